@@ -11,8 +11,8 @@ from typing import Any, Final
 from rich.console import Console
 
 from bench.results import BenchmarkResult, median, results_table
-from pool_master.core.hosts.affinity_moves import decide_moves
-from pool_master.core.rules.load import host_load
+from pool_master.core.balancing.affinity_moves import decide_moves
+from pool_master.core.rules.capacity.load import host_load
 from tests.support.facts import GIB, a_pool, host_ref
 from tests.support.load import (
     HOUR_S,

@@ -28,8 +28,8 @@ from bench.results import BenchmarkResult, results_table
 from pool_master.core.log import events as ev
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, seal_savepoint
 from pool_master.shell.log.follower import SAVEPOINT_INTERVAL_EVENTS
-from shared.protocol.forecast import Forecast, ForecastRequest
-from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT
+from shared.forecast.results import Forecast, ForecastRequest
+from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT
 from tests.support.forecast_pools import GIB, pool_events
 from vmpool.client.forecast import run_forecast
 from vmpool.simulator.runs.incident import load_incident

@@ -42,10 +42,10 @@ from pool_master.core.log.hash_chain import UnsealedRecord, seal
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, seal_savepoint
 from pool_master.shell.archive.records import ReplicaRecord
+from pool_master.shell.audit.past_state import PoolHistory
 from pool_master.shell.leader.archiving import archive_old_records
 from pool_master.shell.leader.savepoints import NoStream
 from pool_master.shell.log.follower import Follower, decode_events
-from pool_master.shell.log.past import PoolHistory
 from pool_master.shell.log.replica import LogReplica, Savepoint
 from pool_master.shell.log.replica_verify import verify_derived_data
 from pool_master.shell.log.stream import JetStreamLog

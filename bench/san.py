@@ -18,7 +18,7 @@ from bench.real_hosts import TWIN, time_call, twin_xml
 from bench.results import BenchmarkResult, median, median_pair, results_table
 from deploy.lab.preflight import lab_unavailable_reason
 from host_agent.core.domains.xml import domain_name
-from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT
+from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT
 from tests.support.linux.machine import LinuxMachine
 from tests.support.linux.network import Network
 from tests.support.linux.san import scsi_id

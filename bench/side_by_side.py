@@ -34,7 +34,7 @@ from rich.table import Table
 
 from bench.results import median, percentile
 from shared.process.programs import die_with_parent
-from shared.process.tls import TlsSettings
+from shared.tls.contexts import TlsSettings
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.pool import until
 from tests.support.vms import vm_record

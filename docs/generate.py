@@ -41,9 +41,9 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.pool import Pool
 from pool_master.shell.metrics.prometheus import metrics_registry
 from pool_master.shell.process.metrics import Metrics as MasterMetrics
-from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
-from shared.protocol.metrics import MetricRows
-from shared.protocol.settings import SETTINGS, settings_of
+from shared.protocol.requests.metrics import MetricRows
+from shared.settings.definitions import SETTINGS, settings_of
+from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from tests import coverage_table
 from vmpool.machine.config.nats_config import ServerSettings, nats_config
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from playwright.sync_api import sync_playwright
 
-from bench.ui_pools import fill_with_typical, occupy_disks
+from bench.ui.pools import fill_with_typical, occupy_disks
 from tests.support.cluster import PASSWORD, USER, running_cluster
 
 DIRECTORY: Final = Path(__file__).parent

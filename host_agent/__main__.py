@@ -85,18 +85,18 @@ from shared.messaging.login import nats_credentials
 from shared.messaging.nats_bus import NatsBus, connect
 from shared.messaging.topics import Topics
 from shared.process import event_loop
+from shared.process.config import ConfigError
 from shared.process.files import write_atomically
 from shared.process.launcher_client import LAUNCHER
 from shared.process.logs import log_as_json
 from shared.process.priority import reset_priority_on_fork
-from shared.process.settings import ConfigError
-from shared.process.tls import GUESTS_CA_FILE, TlsSettings
-from shared.protocol.console_log import CONSOLE_LOG
-from shared.protocol.frame_filter import FRAME_FILTER
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import LeaseRequest
-from shared.protocol.unbound import UnboundGuests
+from shared.protocol.requests.console_log import CONSOLE_LOG
+from shared.protocol.requests.frame_filter import FRAME_FILTER
+from shared.settings.ha_timeout import TIMEOUT_S_MIN
+from shared.tls.contexts import GUESTS_CA_FILE, TlsSettings
 
 EXIT_CONFIG: Final = 2
 EXIT_UNAVAILABLE: Final = 3

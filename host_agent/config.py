@@ -13,10 +13,10 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Final
 
-from host_agent.core.domains.destinations import is_destination
-from shared.process.settings import ConfigError, load_settings, setting
+from host_agent.core.domains.migration_destinations import is_destination
+from shared.limits.names import is_guest_address, is_share
+from shared.process.config import ConfigError, load_settings, setting
 from shared.protocol.messages import REPORTS_PER_MESSAGE_MAX
-from shared.protocol.names import is_guest_address, is_share
 
 ENVIRONMENT_PREFIX: Final = "VMPOOL_AGENT_"
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")

@@ -37,6 +37,8 @@ from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.leader import LeaderTracker
 from pool_master.shell.api.shell_calls import ShellCalls
 from pool_master.shell.api.unknown_paths import UnknownPathRoute
+from pool_master.shell.audit.index import INDEX_FILE
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.console.access import ConsoleAccess
 from pool_master.shell.console.http import ConsoleApp
 from pool_master.shell.election.leadership import LeaderKey, Leadership, own_process_id
@@ -52,14 +54,12 @@ from pool_master.shell.leader.credentials import BACKUPS, SITES, CredentialStore
 from pool_master.shell.leader.log_check import LogCheck
 from pool_master.shell.leader.master import Master, MasterParts
 from pool_master.shell.leader.savepoints import savepoint_runner
-from pool_master.shell.log.audit import AuditLog
-from pool_master.shell.log.audit_index import INDEX_FILE
-from pool_master.shell.log.checkpoint_loop import (
+from pool_master.shell.log.follower import HistoryBroken
+from pool_master.shell.log.integrity.checkpoint_loop import (
     CheckpointDestinations,
     CheckpointLoop,
     signing_key,
 )
-from pool_master.shell.log.follower import HistoryBroken
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.restore_guard import restore_marker_key, wait_for_complete_log
 from pool_master.shell.log.stream import JetStreamLog
@@ -94,17 +94,17 @@ from shared.messaging.rate_limit import PoolHosts
 from shared.messaging.topics import Topics
 from shared.process import event_loop
 from shared.process.background import in_background
-from shared.process.certificates import CertificateFiles, ensure_certificate
+from shared.process.config import ConfigError
 from shared.process.extras import install_command
 from shared.process.files import write_atomically
 from shared.process.hang import exit_on_hang
 from shared.process.logs import log_as_json
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.priority import reset_priority_on_fork
-from shared.process.settings import ConfigError
-from shared.process.tls import CRL_NAME, TlsSettings
 from shared.protocol.certificate import HostCa
 from shared.protocol.machine_login import MACHINE_SECRET_FILE
+from shared.tls.certificates import CertificateFiles, ensure_certificate
+from shared.tls.contexts import CRL_NAME, TlsSettings
 from shared.xenapi.product import PRODUCT
 
 EXIT_CONFIG: Final = 2

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from pool_master.core.leases.lease import HEARTBEATS_PER_LEASE, LEASE_S_MIN, LeaseTimes
-from shared.process.package_signature import EXTRA_KEYS_DIRECTORY
-from shared.process.settings import ConfigError, load_settings, setting
+from shared.process.config import ConfigError, load_settings, setting
+from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 
 ENVIRONMENT_PREFIX: Final = "VMPOOL_MASTER_"
 # With fewer records in the log store, a master would need the archives of other masters after only

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from pool_master.core.rules.vm_operations import (
+from pool_master.core.rules.allowed.vm_operations import (
     ADVERTISED,
     ALLOWED_ON_SNAPSHOT,
     ALLOWED_ON_TEMPLATE,

@@ -20,7 +20,7 @@ from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
 from pool_master.core.apply import alerts, sr_access_alerts
 from pool_master.shell.leader import floods, log_check
-from pool_master.shell.log import foreign
+from pool_master.shell.log import foreign_messages as foreign
 from pool_master.shell.process.nats_server import find_binary
 from tests.support.pool import running_pool
 from tests.test_house_rules import text_files
@@ -88,7 +88,7 @@ def test_every_package_is_in_the_code_map() -> None:
         for contract in contracts["contracts"]
         for container in contract.get("containers", ())
         for layer in contract["layers"]
-        for name in layer.split("|")
+        for name in re.split("[|:]", layer)
     }
     packages = {path for path in layers if (ROOT / path).is_dir()}
     page = (ROOT / "docs" / "ARCHITECTURE.md").read_text()

@@ -99,7 +99,7 @@ def test_no_function_grows_too_long() -> None:
 def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
     """A new type would silently take the wrong branch. Ask its `SrType` instead."""
     # The first defines the types' locations, and the second examines the devices of a guest.
-    exempt = ("shared/protocol/sr_locations.py", "vmpool/backup/file_restore/file_reader.py")
+    exempt = ("shared/storage/sr_locations.py", "vmpool/backup/file_restore/file_reader.py")
     found = [
         f"{name_of(path)}: {test[0]}"
         for path in python_files("pool_master", "host_agent", "vmpool", "shared")
@@ -220,7 +220,7 @@ OPENERS: Final = (
     "ThreadingHTTPServer",
     "start_http_server",
 )
-ADMISSION_CONTROL_MODULES: Final = ("shared/process/listener.py",)
+ADMISSION_CONTROL_MODULES: Final = ("shared/network/listener.py",)
 # The packages that run in production: all but the simulator.
 PRODUCT: Final = (
     *("pool_master", "host_agent", "shared"),
@@ -260,7 +260,7 @@ FORKING_MODULES: Final = (
     "host_agent/shell/lease/watchdog.py",
     "host_agent/shell/networks/neighbour.py",
     "shared/process/launcher_client.py",
-    "shared/process/sandbox.py",
+    "shared/untrusted/sandbox.py",
     "shared/process/supervision.py",
 )
 FORK: Final = re.compile(
@@ -297,7 +297,7 @@ def test_a_port_without_admission_control_is_found(source: str) -> None:
 # Parsers of untrusted files, each with the only modules that may call it. These modules limit its
 # resources or sandbox it.
 READERS: Final = (
-    (r"tarfile\.open\((?!fileobj=io\.BytesIO|.*\"w:)", ("shared/process/archives.py",)),
+    (r"tarfile\.open\((?!fileobj=io\.BytesIO|.*\"w:)", ("shared/untrusted/archives.py",)),
     (r"\bread_ovf\(", ("pool_master/shell/transfers/ovf_apart.py",)),
     (r"\bread_index\b(?![`\"])", ("pool_master/shell/transfers/xva_index.py",)),
     # Reads only the master's own archived log records.

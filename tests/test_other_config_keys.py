@@ -7,8 +7,8 @@ and later acts on belongs in a typed field instead (ADR 69).
 from typing import Final
 
 from pool_master.core.api.classes import method_table
-from pool_master.core.rules.protected import KEY_ROLES
-from shared.protocol.settings import SETTINGS
+from pool_master.core.rules.access.protected_settings import KEY_ROLES
+from shared.settings.definitions import SETTINGS
 from shared.xenapi.enums import SCOPED_ROLES
 from shared.xenapi.vm_keys import is_state_key
 from tests.support.other_config_keys import keys_in, keys_read
@@ -31,7 +31,7 @@ USER_KEYS: Final = {
     "owner": "never selects an ISO or a disk that another VM has",
     "destroy_at_end": "has the effect of task.destroy, which the task's owner may call",
 }
-# A change of these keys can move an object into a scope; rules/scopes.py checks that (I32).
+# A change of these keys can move an object into a scope; rules/access/scopes.py checks that (I32).
 SCOPE_KEYS: Final = ("folder", "scope")
 # These keys are read only on classes that no role with a scope can write.
 OPERATOR_KEYS: Final = {

@@ -10,7 +10,7 @@ import pytest
 
 from tests.test_house_rules import PRODUCT, ROOT, name_of, python_files
 
-FORMATTERS: Final = ("shared/protocol/time_zones.py", "ui/src/time.ts")
+FORMATTERS: Final = ("shared/schedules/time_zones.py", "ui/src/time.ts")
 # A pattern that ends in Z is a wire format or an identifier, and names UTC itself.
 PYTHON_FORMAT: Final = re.compile(
     r"(?:%[YHI]|:%[cxXFTR])(?![-:%\w]*Z)|\b(?:ctime|asctime|localtime)\("

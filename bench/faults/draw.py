@@ -14,7 +14,7 @@ from typing import Final
 from bench.faults.extra_faults import VERBS
 from bench.faults.store_damage import DAMAGES
 from pool_master.core.leases.lease import LeaseTimes
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from vmpool.simulator.faults.draw import draw_faults
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.verbs import LEADER, LOG_LEADER, STANDBY, Action

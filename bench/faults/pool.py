@@ -30,7 +30,7 @@ from bench.faults.world import ProcessWorld
 from pool_master.core.ha.planner import RESTART
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
-from shared.protocol.ha_timeout import TIMEOUT_KEY
+from shared.settings.ha_timeout import TIMEOUT_KEY
 from tests.support.cluster import HOST, Loopback, RunningCluster
 from tests.support.pool import processes_naming, until
 from vmpool.simulator.clients.client import Refused

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from shared.process.package_signature import signature_member, signed_content
+from shared.untrusted.package_signature import signature_member, signed_content
 
 SIGNING_KEY: Final = "SIGNING_KEY"
 GPG_TIMEOUT_S: Final = 600  # The user may have to type a passphrase.

@@ -5,9 +5,9 @@ import socket
 from pathlib import Path
 
 from host_agent.config import AgentConfig
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
 from shared.protocol.certificate import CertificateShown, ShowCertificate
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 
 
 class HostCertificate:

@@ -6,7 +6,7 @@ from typing import Final
 
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.qemu.console_logs import ConsoleLogs
-from shared.protocol.console_log import (
+from shared.protocol.requests.console_log import (
     ConsoleLogTail,
     ReadConsoleLog,
     SweepConsoleLogs,

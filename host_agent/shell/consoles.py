@@ -12,7 +12,9 @@ from typing import Final
 from host_agent.shell.host_console.process import HostConsole
 from host_agent.shell.ports.consoles import Consoles, ConsoleStream
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
-from shared.protocol.console import (
+from shared.limits.quotas import HOST_CONSOLES
+from shared.protocol.messages import DomainObservation
+from shared.protocol.requests.console import (
     CHUNK_BYTES_MAX,
     READ_WAIT_S,
     CloseConsole,
@@ -24,8 +26,6 @@ from shared.protocol.console import (
     ReadConsole,
     WriteConsole,
 )
-from shared.protocol.messages import DomainObservation
-from shared.protocol.quotas import HOST_CONSOLES
 from shared.xenapi.enums import ConsoleProtocol, PowerState
 from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState, XenApiError
 

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from shared.process.background import run_program_async
-from shared.protocol.diagnostics import (
+from shared.protocol.requests.diagnostics import (
     COLLECT_TIMEOUT_S,
     DIAGNOSTICS_TIMEOUT_S,
     CollectLogs,

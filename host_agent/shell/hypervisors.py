@@ -51,12 +51,12 @@ from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.storage.without_nfs import NoNfsMounts, probe_without_nfs
+from shared.process.config import ConfigError
 from shared.process.extras import LIBVIRT_PYTHON
-from shared.process.settings import ConfigError
-from shared.protocol.metrics import PortProbeResult, ProbePort
-from shared.protocol.migration_checks import MigrationCheckRequest, MigrationCheckResponse
-from shared.protocol.probes import ProbeStorage, StorageFound
-from shared.protocol.unbound import ALL_VMS, UnboundGuests
+from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
+from shared.protocol.requests.metrics import PortProbeResult, ProbePort
+from shared.protocol.requests.migration_checks import MigrationCheckRequest, MigrationCheckResponse
+from shared.protocol.requests.probes import ProbeStorage, StorageFound
 
 SIMULATED_POLL_INTERVAL_S: Final = 0.5
 QEMU: Final = "qemu"

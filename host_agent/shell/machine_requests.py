@@ -9,8 +9,8 @@ from typing import Final
 import structlog
 
 from host_agent.shell.power import SYSTEMCTL, run_command
-from shared.protocol.diagnostics import ForwardLog, RequestOutcome, RestartAgent
-from shared.protocol.names import is_server
+from shared.limits.names import is_server
+from shared.protocol.requests.diagnostics import ForwardLog, RequestOutcome, RestartAgent
 
 # Long enough for the response to be sent first.
 RESTART_DELAY_S: Final = 1.0

@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from shared.messaging.nats_bus import Credentials
-from shared.process.tls import TlsSettings
+from shared.tls.contexts import TlsSettings
 
 
 class LoginSettings(Protocol):

@@ -35,7 +35,7 @@ from shared.messaging.rate_limit import HOST_WILDCARD, LimitedSubscription, Pool
 from shared.messaging.reconnect import ReconnectingClient
 from shared.messaging.service import Service
 from shared.messaging.topics import Topics
-from shared.process.trust import explain_verification_error
+from shared.tls.trust import explain_verification_error
 
 PING_INTERVAL_S: Final = 0.5
 # The connection is closed after this many unanswered pings. Packet loss is thus detected in 1 to

@@ -1,4 +1,4 @@
-"""Applies the policy of shared/process/outbound.py to the addresses that another pool supplies.
+"""Applies the policy of shared/network/outbound.py to the addresses that another pool supplies.
 
 The leader checks them to refuse a migration early. The host that connects checks them again,
 because a name can resolve differently there, and because only the host knows all of its own
@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 
 from msgspec.structs import replace
 
-from shared.process.outbound import ForbiddenAddress, pin_url
+from shared.network.outbound import ForbiddenAddress, pin_url
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.migration import MigrateDomain
 from shared.xenapi.errors import OperationNotAllowed

@@ -15,6 +15,8 @@ from typing import ClassVar, Final
 
 from msgspec import Struct, field
 
+from shared.hardware.rtc import RtcOffsetSeen as RtcOffsetSeen
+from shared.limits.quotas import POOL
 from shared.protocol.action import Action
 from shared.protocol.cleanups import CleanupChanged as CleanupChanged
 from shared.protocol.devices import AttachDisk as AttachDisk
@@ -28,6 +30,7 @@ from shared.protocol.devices import DeviceChange as DeviceChange
 from shared.protocol.devices import DisconnectNetwork as DisconnectNetwork
 from shared.protocol.devices import HostNetwork as HostNetwork
 from shared.protocol.devices import NicConfig as NicConfig
+from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.firmware import EfiVariablesSeen as EfiVariablesSeen
 from shared.protocol.firmware import UefiConfig as UefiConfig
 from shared.protocol.guest import GuestChanged as GuestChanged
@@ -36,7 +39,6 @@ from shared.protocol.guest import GuestLoaded as GuestLoaded
 from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
 from shared.protocol.hotplug import GrowDomain as GrowDomain
-from shared.protocol.luns import LunPath
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.memory_images import CommitResume as CommitResume
 from shared.protocol.memory_images import DiscardImage as DiscardImage
@@ -50,8 +52,6 @@ from shared.protocol.migration import MigrateDomain as MigrateDomain
 from shared.protocol.migration import MoveDisk as MoveDisk
 from shared.protocol.power import MachineStops as MachineStops
 from shared.protocol.power import StopMachine as StopMachine
-from shared.protocol.quotas import POOL
-from shared.protocol.rtc import RtcOffsetSeen as RtcOffsetSeen
 from shared.protocol.sr_access import SrRequest
 from shared.protocol.storage import (
     ConfiguredStorage,
@@ -62,11 +62,11 @@ from shared.protocol.storage import (
 )
 from shared.protocol.storage import DirectoryUsage as DirectoryUsage
 from shared.protocol.storage import SpaceExhausted as SpaceExhausted
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.usb import DetachUsb as DetachUsb
 from shared.protocol.usb import UsbDevice as UsbDevice
 from shared.protocol.vtpm import VTPM_STATE as VTPM_STATE
 from shared.protocol.vtpm import DiscardVtpm as DiscardVtpm
+from shared.storage.luns import LunPath
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, VmTrigger
 
 

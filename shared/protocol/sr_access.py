@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from shared.protocol.luns import Reservation
+from shared.storage.luns import Reservation
 
 # The volume of the storage heartbeat. All hosts write to it, each to its own slot.
 HEARTBEAT_VOLUME: Final = "heartbeat"

@@ -7,9 +7,9 @@ from msgspec import Struct, field
 from shared.protocol.action import Action
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
-from shared.protocol.sr_locations import RbdAccess, sr_location
-from shared.protocol.sr_types import SrType, type_named
 from shared.protocol.vtpm import CopyVtpm
+from shared.storage.sr_locations import RbdAccess, sr_location
+from shared.storage.sr_types import SrType, type_named
 from shared.xenapi.enums import Quiescence
 
 # The capability of hosts that know all fields of MergeImages, and fence their offline merges.

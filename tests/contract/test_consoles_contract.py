@@ -20,7 +20,7 @@ from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
-from shared.protocol.console import (
+from shared.protocol.requests.console import (
     CloseConsole,
     ConsoleBytes,
     ConsoleEnded,

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.qemu.accelerator import can_run_guest
+from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.hotplug import ADDRESS_BITS
 from shared.protocol.messages import (
     AttachNic,
@@ -16,7 +17,6 @@ from shared.protocol.messages import (
     MigrateDomain,
     NicConfig,
 )
-from shared.protocol.unbound import UnboundGuests
 from shared.xenapi.errors import (
     BootloaderFailed,
     DomainExists,

@@ -16,7 +16,7 @@ from shared.process import launcher_client
 from shared.process.background import run_program_async
 from shared.process.launcher_client import LAUNCHER, spawn
 from shared.process.programs import run_program
-from shared.process.sandbox import _landlock_ruleset, start_sandboxed
+from shared.untrusted.sandbox import _landlock_ruleset, start_sandboxed
 from tests.support.launcher import using_launcher
 
 TIMEOUT_S: Final = 120.0

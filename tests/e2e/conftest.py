@@ -12,7 +12,7 @@ import pytest
 import XenAPI
 
 from deploy.package.signing import SigningKey
-from shared.process.package_signature import EXTRA_KEYS_DIRECTORY
+from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 from tests.support.browser import logged_in, running_browser
 from tests.support.cluster import RunningCluster
 from tests.support.pool import RunningPool, running_pool, until

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.forecast import VmForecast
+from shared.forecast.results import VmForecast
 from tests.support.cli import create_vm, json_output, vmpool
 from tests.support.pool import running_pool
 from vmpool.simulator.forecast.cases import kill_case

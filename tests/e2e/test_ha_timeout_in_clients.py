@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import pytest
 
-from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from tests.support.browser import logged_in, needs_browser, open_view, region
 from tests.support.cli import create_vm, json_output, vmpool, xe_on
 from tests.support.pool import LONG_TIMEOUTS, RunningPool, running_pool, until

@@ -12,7 +12,7 @@ import pytest
 from defusedxml.ElementTree import fromstring
 from msgspec.structs import replace
 
-from shared.protocol.luns import Lun, LunContent, Reservation
+from shared.storage.luns import Lun, LunContent, Reservation
 from tests.support.browser import logged_in, needs_browser, open_form, open_view, table_row
 from tests.support.cli import json_output, vmpool
 from tests.support.pool import refusal, until

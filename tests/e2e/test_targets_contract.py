@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 import pytest
 
-from shared.protocol.settings import SITE_REPLICA_RETENTION
+from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.errors import OtherOperationInProgress
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
 from tests.e2e.test_second_site import written

@@ -16,11 +16,11 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.package.signing import SigningKey
-from pool_master.core.hosts.machines import Machine as Updated
-from pool_master.core.hosts.machines import machines_in_update_order
+from pool_master.core.hosts.update_order import Machine as Updated
+from pool_master.core.hosts.update_order import machines_in_update_order
 from pool_master.shell.transfers.updates import PACKAGES
-from shared.protocol.ha_timeout import PLANNED_RESTART_S
-from shared.protocol.settings import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
+from shared.settings.definitions import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
+from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.jobs import UpdateJob
 from shared.xenapi.product import PRODUCT
 from tests.e2e.conftest import MakeVm

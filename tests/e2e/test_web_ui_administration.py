@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 from host_agent.shell.images.chains import SR_MARKER
-from pool_master.core.api.notifications import web_ui_url
+from pool_master.core.api.alerts.notifications import web_ui_url
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import MessageClass

@@ -77,7 +77,8 @@ def test_a_bulk_snapshot_names_the_selected_vm_that_it_left_out(
 
     page.get_by_role("dialog").get_by_role("button", name="Take snapshots").click()
 
-    page.wait_for_timeout(4000); raise AssertionError(page.locator("body").inner_text()[:900].replace("\n","|"))
+    page.wait_for_timeout(4000)
+    raise AssertionError(page.locator("body").inner_text()[:900].replace("\n", "|"))
     region(page, "Selected VMs").get_by_text("twin blocked:").wait_for()
     none, (snapshot,) = (xenapi.VM.get_snapshots(vm) for vm in vms)
     assert (none, xenapi.VM.get_name_label(snapshot)) == ([], "before")

@@ -41,6 +41,7 @@ from host_agent.shell.storage.router import StorageRouter
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.storage.volumes import PoolStorage
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.limits.names import is_directory_path, is_share
 from shared.protocol.messages import (
     ConnectNetwork,
     DomainConfig,
@@ -48,9 +49,8 @@ from shared.protocol.messages import (
     HostCommand,
     NicConfig,
 )
-from shared.protocol.names import is_directory_path, is_share
-from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import DiskConfig, StorageAction, StorageConfig
+from shared.storage.sr_types import SrDriver
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 from tests.fuzz.hosts import EMULATION, OPTION
 

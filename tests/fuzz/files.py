@@ -15,7 +15,7 @@ from host_agent.shell.images.chains import resolve_chain
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.ovf import OvfDisk, OvfVm, render_ovf
 from pool_master.shell.transfers.xva_index import read_index
-from shared.protocol.disk_images import ImageError, read_image_header
+from shared.storage.disk_images import ImageError, read_image_header
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.xva import END, INDEX, XvaReader, piece_files, tar_file
 from tests.fuzz.inputs import damaged, json_value, text, value_of

@@ -10,7 +10,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 import defusedxml.ElementTree
 from msgspec.structs import replace
 
-from host_agent.core.domains.destinations import is_destination, is_migration_address
+from host_agent.core.domains.migration_destinations import is_destination, is_migration_address
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
 from host_agent.core.incoming_migration.calls import NotAllowed, Procedure, read_call
 from host_agent.core.incoming_migration.definitions import (
@@ -19,10 +19,10 @@ from host_agent.core.incoming_migration.definitions import (
     with_local_backing_chains,
 )
 from host_agent.shell.images.qemu_img import file_options, rbd_options
-from pool_master.core.rules.unknown_disks import is_plain_location
-from shared.protocol.found_domains import HARDWARE
+from pool_master.core.rules.storage.unknown_disks import is_plain_location
 from shared.protocol.messages import DomainConfig, IncomingVmPermit
-from shared.protocol.sr_locations import RbdAccess
+from shared.protocol.requests.found_domains import HARDWARE
+from shared.storage.sr_locations import RbdAccess
 from shared.xenapi.errors import XenApiError
 from tests.fuzz.inputs import damaged, text, value_of
 from tests.support.lab.libvirt_calls import migration_call

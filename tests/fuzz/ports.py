@@ -15,8 +15,8 @@ from host_agent.shell.lease.peers import TcpPeers
 from host_agent.shell.ports.storage import ImageOptions
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.transfers.nbd_server import NbdServer
-from shared.process.tls import TlsSettings
 from shared.protocol.codec import encode
+from shared.tls.contexts import TlsSettings
 from tests.fuzz.inputs import damaged, text, value_of
 from tests.fuzz.wires import HEADERS
 from tests.support.http import TIMEOUT_S

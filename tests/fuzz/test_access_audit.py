@@ -13,8 +13,8 @@ from typing import Any, Final
 import pytest
 from starlette.routing import Route
 
+from pool_master.core.api.accounts.roles import HTTP_PERMISSIONS, HttpPermission
 from pool_master.core.api.classes import method_table
-from pool_master.core.api.roles import HTTP_PERMISSIONS, HttpPermission
 from pool_master.core.log import access_events as aev
 from pool_master.core.log.events import RecordedEvent, SignInRefused
 from pool_master.core.schema.datamodel import Audit, Kind, MethodKind, Parameter, secret_call
@@ -25,8 +25,8 @@ from pool_master.shell.http.peers import Remote
 from pool_master.shell.log.writer import ProposalDropped, Writer
 from pool_master.shell.transfers import pool_dump, updates
 from shared.protocol.codec import encode
-from shared.protocol.diagnostics import CollectLogs, LogsCollected
-from shared.protocol.nbd import ExportByNbd, NbdExported
+from shared.protocol.requests.diagnostics import CollectLogs, LogsCollected
+from shared.protocol.requests.nbd import ExportByNbd, NbdExported
 from shared.protocol.vtpm import ReadVtpm, VtpmResponse, WriteVtpm
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL

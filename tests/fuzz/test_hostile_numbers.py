@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.api.classes import CLASS_BY_NAME, CLASSES, method_table
-from pool_master.core.api.scoped_access import is_scoped
+from pool_master.core.api.guards.scoped_access import is_scoped
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.commands import plan_all_commands
@@ -23,10 +23,10 @@ from pool_master.shell.http import jsonrpc, xmlrpc
 from pool_master.shell.http.calls import Call, Failure, Success
 from pool_master.shell.leader.reconcile_loop import CONTROLLERS
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.limits.quotas import POOL
 from shared.protocol.codec import datetime_from_us, encode
 from shared.protocol.messages import StartDomain
-from shared.protocol.quotas import POOL
-from shared.protocol.settings import SETTINGS
+from shared.settings.definitions import SETTINGS
 from shared.xenapi import vm_keys
 from shared.xenapi.enums import Role
 from tests.fuzz.inputs import FLOATS, INTEGERS, NUMBER_TEXTS, TIMES

@@ -10,8 +10,12 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.api.classes import CLASS_BY_NAME, CLASSES, method_table
-from pool_master.core.rules.adjustments import SETTINGS_ADJUSTED
-from pool_master.core.rules.protected import RESTRICTIONS, ProtectedSetting, protected_settings
+from pool_master.core.rules.access.protected_settings import (
+    RESTRICTIONS,
+    ProtectedSetting,
+    protected_settings,
+)
+from pool_master.core.rules.copying.adjustments import SETTINGS_ADJUSTED
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, Kind, Parameter
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.core.schema.marshal import constructor_type

@@ -13,10 +13,10 @@ from typing import Any, Final
 import pytest
 from starlette.routing import Route
 
+from pool_master.core.api.accounts.roles import HTTP_ROLES
 from pool_master.core.api.classes import method_table
-from pool_master.core.api.roles import HTTP_ROLES
-from pool_master.core.api.scoped_access import SCOPED_PERMISSIONS
-from pool_master.core.rules.rights import PUBLIC, ids_in
+from pool_master.core.api.guards.scoped_access import SCOPED_PERMISSIONS
+from pool_master.core.rules.access.rights import PUBLIC, ids_in
 from pool_master.core.schema.datamodel import ApiMethod, Kind, Parameter
 from pool_master.core.state.pool import TABLE_OF_CLASS
 from pool_master.shell.http.calls import Success

@@ -17,14 +17,14 @@ from starlette.routing import Route
 from pool_master.__main__ import build_application
 from pool_master.config import MasterConfig
 from pool_master.core.api.classes import method_table
-from pool_master.core.rules.replicator import ACCESS_CHECKS
+from pool_master.core.rules.access.replicator import ACCESS_CHECKS
 from pool_master.core.schema.datamodel import Kind
 from pool_master.shell.api.shell_calls import ShellCalls
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.http.bodies import BufferAccount, BufferTotals
 from pool_master.shell.http.calls import Call, Success
 from pool_master.shell.http.peers import Remote
 from pool_master.shell.http.tunnel import TUNNEL
-from pool_master.shell.log.audit import AuditLog
 from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.incoming import IncomingVms
 from shared.protocol.certificate import HostCa

@@ -17,8 +17,8 @@ from pool_master.shell.http.jsonrpc import parse as parse_json
 from pool_master.shell.http.xmlrpc import parse as parse_xml
 from pool_master.shell.server.protocol import HttpLimits
 from shared.protocol.codec import DecodeError, decode, encode
-from shared.protocol.console import ConsoleMessage, ConsoleResponse
 from shared.protocol.messages import CommandBatch, HostCommand, LeaseReply, ReportBatch
+from shared.protocol.requests.console import ConsoleMessage, ConsoleResponse
 from tests.fuzz.inputs import damaged, text, value_of
 from tests.support.http import TIMEOUT_S, FakeApi, raw, serving
 

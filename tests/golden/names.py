@@ -24,8 +24,8 @@ from pool_master.core.state.pool import TABLE_TYPES, Pool
 from pool_master.core.state.savepoint import SCALARS
 from pool_master.shell.metrics.prometheus import metrics_registry
 from pool_master.shell.process.metrics import Metrics as MasterMetrics
-from shared.protocol.metrics import Consolidation, MetricRows
-from shared.protocol.settings import SETTINGS
+from shared.protocol.requests.metrics import Consolidation, MetricRows
+from shared.settings.definitions import SETTINGS
 from shared.xenapi.errors import XenApiError
 from tests.golden.sources import calls_of, product_sources, product_subclasses
 from vmpool.cli.app import app_for

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 from msgspec import Struct, defstruct, field
 
-from pool_master.core.state.backup import BackupSchedule
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES
+from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.shell.leader.channels import Mail
 from tests.golden.names import current_names, recorded_names
 from tests.golden.shapes import Comparison, compare_shapes, recorded_shapes, wire_types

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from pool_master.core.api.reason import Topic
+from pool_master.core.explain.reason_types import Topic
 from pool_master.core.vm.templates import TEMPLATES
 from tests.test_house_rules import PRODUCT, ROOT, python_files
 

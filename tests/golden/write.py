@@ -18,11 +18,11 @@ from pool_master.core.log.codec import EVENT_VERSION_DEFAULT, event_to_plain
 from pool_master.core.log.upcast import EVENT_VERSIONS
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA
 from pool_master.shell.election.leadership import LeaderKey
-from shared.protocol.console import ConsoleMessage, ConsoleResponse
-from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import CommandBatch, LeaseReply, LeaseRequest, ReportBatch
-from shared.protocol.metrics import MetricRows, ReadMetrics
-from shared.protocol.transfer import TransferRequest, TransferResponse
+from shared.protocol.requests.console import ConsoleMessage, ConsoleResponse
+from shared.protocol.requests.found_domains import DomainsFound, FindDomains
+from shared.protocol.requests.metrics import MetricRows, ReadMetrics
+from shared.protocol.requests.transfer import TransferRequest, TransferResponse
 from tests.golden.names import NAMES, current_names, recorded_names
 from tests.golden.replay import EVENTS, STATE, State, compute_state, recorded_state
 from tests.golden.samples import samples

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 _CORE: Final = "tests/unit/pool_master/core"
-_SR_RULES: Final = "pool_master/core/rules/sr_access.py"
+_SR_RULES: Final = "pool_master/core/rules/storage/sr_access.py"
 _SCENARIO: Final = "tests/sim/test_scenarios.py::test_scenario_passes"
 _HOST: Final = "tests/unit/host_agent/core"
 
@@ -214,7 +214,7 @@ LEASES: Final = (
 API: Final = (
     Mutant(
         rule="a session does only what its role allows",
-        file="pool_master/core/rules/roles.py",
+        file="pool_master/core/rules/access/roles.py",
         old="    if not is_allowed(held, least, permission):\n",
         new="    if held not in Role:\n",
         tests=("tests/unit/pool_master/shell/api/test_roles.py",),
@@ -250,28 +250,28 @@ API: Final = (
     ),
     Mutant(
         rule="allowed_operations lists only what would not be refused",
-        file="pool_master/core/rules/vm_operations.py",
+        file="pool_master/core/rules/allowed/vm_operations.py",
         old="if error(x) is None",
         new="if vm.power_state in ALLOWED_POWER_STATES[x]",
         tests=(f"{_CORE}/rules/test_allowed_operations.py",),
     ),
     Mutant(
         rule="an operation is refused while a conflicting one is in progress",
-        file="pool_master/core/rules/vm_operations.py",
+        file="pool_master/core/rules/allowed/vm_operations.py",
         old="    if vm.current_operations and not _is_allowed_concurrently(operation, vm):\n",
         new="    if vm.current_operations and operation not in ADVERTISED:\n",
         tests=(f"{_CORE}/rules/test_allowed_operations.py",),
     ),
     Mutant(
         rule="a host's memory is never overcommitted",
-        file="pool_master/core/rules/placement.py",
+        file="pool_master/core/rules/capacity/placement.py",
         old="    return max(0, available)\n",
         new="    return max(available, promised(pool, host).memory)\n",
         tests=(f"{_CORE}/rules/test_placement.py",),
     ),
     Mutant(
         rule="two guests never write to one disk",
-        file="pool_master/core/rules/disks.py",
+        file="pool_master/core/rules/storage/disks.py",
         old="        if writes or vbd.config.mode is VbdMode.RW:\n",
         new="        if writes and vbd.config.mode is VbdMode.RO:\n",
         tests=(f"{_CORE}/devices/test_vm_disks.py",),

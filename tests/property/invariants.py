@@ -12,13 +12,13 @@ from hypothesis.stateful import (
 from pool_master.core.apply.record import apply
 from pool_master.core.apply.vm import REBOOTING, RESERVING
 from pool_master.core.log.codec import event_from_bytes
-from pool_master.core.rules.internal_errors import ALERT
-from pool_master.core.rules.placement import committed_resources, cpu_used, memory_needed
-from pool_master.core.rules.vm_operations import (
+from pool_master.core.rules.allowed.vm_operations import (
     ADVERTISED,
     allowed_operations,
     operation_error,
 )
+from pool_master.core.rules.capacity.placement import committed_resources, cpu_used, memory_needed
+from pool_master.core.rules.internal_errors import ALERT
 from pool_master.core.state.arguments import Revert
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
 from pool_master.core.state.storage import StorageOperationRecord

@@ -16,7 +16,7 @@ from hypothesis.stateful import (
 )
 
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.vm_operations import allowed_operations
+from pool_master.core.rules.allowed.vm_operations import allowed_operations
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation

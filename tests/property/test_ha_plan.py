@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from pool_master.core.ha import planner as ha_plan
 from pool_master.core.ha.planner import Layout, plan_exists
-from pool_master.core.rules import scheduler as planner
-from pool_master.core.rules.scheduler import (
+from pool_master.core.rules.scheduling import scheduler as planner
+from pool_master.core.rules.scheduling.scheduler import (
     GroupRule,
     Guest,
     HostCapacity,

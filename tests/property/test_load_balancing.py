@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pool_master.core.ha.planner import layout_of, plan_exists
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
-from pool_master.core.rules.load import hosts_of_load_migration
+from pool_master.core.rules.capacity.load import hosts_of_load_migration
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
 from shared.xenapi.enums import PlacementPolicy, VmOperation

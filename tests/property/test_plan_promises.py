@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from pool_master.core.log.ha_events import HostUnresponsive
 from pool_master.core.log.vm_group_events import VmGrouped
-from pool_master.core.rules.placement import possible_hosts
-from pool_master.core.state.restart import HELD_BACK
+from pool_master.core.rules.capacity.placement import possible_hosts
+from pool_master.core.state.ha.restart import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef, derive
 from tests.support import spec

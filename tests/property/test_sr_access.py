@@ -26,11 +26,11 @@ from pool_master.shell.hosts.sr_requests import SrRequests
 from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
 from shared.messaging.bus import BusUnavailable
 from shared.protocol.codec import decode
-from shared.protocol.luns import Reservation
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import ReportBatch
-from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
 from shared.protocol.storage import StorageConfig
+from shared.storage.luns import Reservation
+from shared.storage.sr_locations import SHARED_GROUP_PREFIX
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 from tests.support import spec
 from tests.support.facts import MASTER, POOL, a_pool, host_ref, host_uuid, master_elected

@@ -7,8 +7,8 @@ from hypothesis import given as with_any
 from hypothesis import strategies as st
 
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.disks import children_of, layers_of, vbds_of_vm
-from pool_master.core.rules.merges import cancel_blocking_merges, merges_in_flight
+from pool_master.core.rules.storage.disks import children_of, layers_of, vbds_of_vm
+from pool_master.core.rules.storage.merges import cancel_blocking_merges, merges_in_flight
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY, LIVE_TASKS

@@ -20,8 +20,8 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.shell.hosts.unbound_lists import UnboundLists
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.protocol.messages import LeaseGranted, LeaseRequest
-from shared.protocol.unbound import ALL_VMS
 from tests.support.facts import (
     HOST,
     OTHER_VM,

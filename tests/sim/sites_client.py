@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import orjson
 
-from shared.protocol.transfer import CHUNK_BYTES_MAX
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from vmpool.client.errors import ApiError, Unreachable
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.settings import Target

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from pool_master.core.recovery.clock import HOLD_BEGUN, HOLD_ENDED, MACHINE_CORRECTED, MACHINE_WRONG
-from pool_master.shell.log.audit import AuditLog
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.replica import LogReplica
 from shared.protocol.codec import datetime_from_us
 from vmpool.simulator.clients.client import Client, Refused

@@ -7,8 +7,8 @@ import pytest
 
 from pool_master.core.ha import daily_forecast as daily
 from pool_master.core.log import events as ev
-from shared.protocol.forecast import ForecastRequest
-from shared.protocol.forecast_summary import summarize
+from shared.forecast.results import ForecastRequest
+from shared.forecast.summary import summarize
 from shared.xenapi.jobs import ForecastJob
 from tests.support.controllers import run_until_stable
 from tests.support.forecast_pools import pool_events

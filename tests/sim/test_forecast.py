@@ -15,8 +15,8 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HaEnabled
-from shared.process.sandbox import _CREATE_RULESET, _libc
-from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, ForecastRequest, VmForecast
+from shared.forecast.results import CaseForecast, CaseKind, Forecast, ForecastRequest, VmForecast
+from shared.untrusted.sandbox import _CREATE_RULESET, _libc
 from tests.support.forecast_pools import GIB, VmPlan, incident_of, memory_fields, pool_events
 from vmpool.cli.app import main
 from vmpool.cli.commands import forecast as command

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from pool_master.shell.log.foreign import ALERT
+from pool_master.shell.log.foreign_messages import ALERT
 from vmpool.simulator.runs.stepped import SteppedWorld
 from vmpool.simulator.world.cluster import MasterNode
 

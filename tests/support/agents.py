@@ -25,7 +25,7 @@ from shared.messaging.bus import BusUnavailable
 from shared.messaging.nats_bus import NatsBus
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
-from shared.protocol.ha_timeout import PLANNED_RESTART_S
+from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import (
     REPORT_VERSION,
     CommandBatch,
@@ -43,7 +43,7 @@ from shared.protocol.messages import (
     StartDomain,
 )
 from shared.protocol.migration import IncomingVmPermit
-from shared.protocol.unbound import UnboundGuests
+from shared.settings.ha_timeout import PLANNED_RESTART_S
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats

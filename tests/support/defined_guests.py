@@ -29,8 +29,8 @@ from host_agent.shell.libvirt.process import ThreadConnections
 from host_agent.shell.libvirt.settings import prepare_embedded
 from pool_master.core.log.network_events import NetworkCreated
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.disks import vbds_of_vm
-from pool_master.core.rules.vifs import vifs_of
+from pool_master.core.rules.networks.vifs import vifs_of
+from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.state.network import NetworkConfig, Vif
 from pool_master.core.state.storage import Vbd
 from shared.protocol import messages as msg

@@ -9,7 +9,7 @@ from pool_master.core.apply.record import apply_record
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HaEnabled, HostWatchdogSeen
 from pool_master.core.state.pool import Pool
-from shared.protocol.ha_timeout import TIMEOUT_KEY
+from shared.settings.ha_timeout import TIMEOUT_KEY
 from vmpool.simulator.runs.generated_pool import ACTOR, BEGINNING_US, generate_events
 from vmpool.simulator.runs.incident import Incident
 from vmpool.simulator.world.config import SimulationConfig

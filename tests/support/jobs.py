@@ -2,7 +2,7 @@
 
 from typing import Any, TypeVar
 
-from pool_master.core.api.job_queue import current_jobs
+from pool_master.core.jobs.job_queue import current_jobs
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.jobs import QueuedJob, decode_job, encode_job
 from tests.support.spec import Example

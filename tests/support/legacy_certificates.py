@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_public_key
 
-from shared.process.certificates import common_name, private_key_pem
+from shared.tls.certificates import common_name, private_key_pem
 from vmpool.machine.config.certificates import Authority
 
 

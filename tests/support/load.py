@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from pool_master.core.hosts.affinity_moves import decide_moves
+from pool_master.core.balancing.affinity_moves import decide_moves
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.state.task import Operation

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
-from host_agent.core.domains.guest_load import LoadHistory, LoadSample, update_load
+from host_agent.core.metrics.guest_load import LoadHistory, LoadSample, update_load
 from pool_master.core.log import events as ev
 from shared.protocol.guest_limits import LOAD_WINDOW_S
 from shared.xenapi.refs import HostRef, derive

@@ -24,9 +24,9 @@ from host_agent.shell.storage.lvm.driver import LvmStorage
 from host_agent.shell.storage.lvm.images import QemuVolumeImages
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.router import StorageRouter
-from shared.protocol.disk_images import ImageError, Qcow2Header, read_qcow2_header
-from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import StorageConfig
+from shared.storage.disk_images import ImageError, Qcow2Header, read_qcow2_header
+from shared.storage.sr_types import SrDriver
 from shared.xenapi.errors import SrBackendFailure
 
 EXTENT_BYTES: Final = 4 << 20

@@ -5,7 +5,7 @@ from typing import Any, Final
 from pool_master.core.log import events as ev
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import HostInventory
-from shared.protocol.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
+from shared.storage.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from tests.support.facts import HOST, a_pool, host_described, inventory
 
 SCSI_ID: Final = "36001405aaaaaaaaaaaaaaaaaaaaaaaaa"

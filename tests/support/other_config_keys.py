@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from shared.protocol.settings import SETTINGS
+from shared.settings.definitions import SETTINGS
 
 ROOT: Final = Path(__file__).parents[2]
 PACKAGES: Final = (
@@ -22,7 +22,7 @@ PACKAGES: Final = (
 
 def keys_read() -> dict[str, str]:
     """Return each key with a file that reads it. Keys that a caller chooses are omitted."""
-    found = {setting.key: "shared/protocol/settings.py" for setting in SETTINGS}
+    found = {setting.key: "shared/settings/definitions.py" for setting in SETTINGS}
     for path in (path for name in PACKAGES for path in sorted((ROOT / name).rglob("*.py"))):
         source, relative = path.read_text(encoding="utf-8"), path.relative_to(ROOT)
         if "other_config" not in source:

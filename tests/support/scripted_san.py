@@ -28,7 +28,8 @@ from host_agent.shell.reports import lun_watch
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from shared.process.files import write_atomically
 from shared.process.programs import die_with_parent
-from shared.protocol.luns import (
+from shared.protocol.storage import StorageConfig, StorageObservation
+from shared.storage.luns import (
     IscsiTarget,
     Lun,
     LunContent,
@@ -40,9 +41,8 @@ from shared.protocol.luns import (
     Reservation,
     check_new_lun,
 )
-from shared.protocol.sr_locations import CHAP_PASSWORD, SCSI_ID
-from shared.protocol.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
-from shared.protocol.storage import StorageConfig, StorageObservation
+from shared.storage.sr_locations import CHAP_PASSWORD, SCSI_ID
+from shared.storage.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from tests.support.luns import TARGET_IQN
 from tests.support.pool import Process, RunningPool
 from vmpool.cli.app import main

@@ -17,9 +17,9 @@ from pool_master.core.log.hash_chain import (
     unseal,
 )
 from pool_master.shell.archive.records import archived_record
-from pool_master.shell.log.proofs import TrustedKey
+from pool_master.shell.log.integrity.merkle_tree import TREE_FILE_NAME, LogTree
+from pool_master.shell.log.integrity.proofs import TrustedKey
 from pool_master.shell.log.replica import LogReplica
-from pool_master.shell.log.tree import TREE_FILE_NAME, LogTree
 from shared.messaging.nkeys import Nkey
 from shared.xenapi.refs import HostRef, PoolRef
 from tests.golden.samples import samples

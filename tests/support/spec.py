@@ -15,7 +15,7 @@ from typing import Any
 
 from pool_master.core.api.accessors import AccessorRequest
 from pool_master.core.api.classes import method_table
-from pool_master.core.api.limits import assert_within_limits
+from pool_master.core.api.guards.size_limits import assert_within_limits
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context

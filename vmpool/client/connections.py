@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from shared.process.revoked import reject_revoked
-from shared.process.trust import (
+from shared.tls.revocation import reject_revoked
+from shared.tls.trust import (
     RENEWABLE_ERRORS,
     STRICT_MODE_ERRORS,
     VALIDITY_PERIOD_ERRORS,
@@ -311,7 +311,7 @@ class _SecureConnection(http.client.HTTPSConnection):
         and the cache is used if this server offers no renewal. The result is "" if the target has
         no CA, or if no renewal is known.
         """
-        from shared.process.certificates import find_renewals
+        from shared.tls.certificates import find_renewals
 
         ca_file, authority = key = self._target.ca_file, self._target.authority
         if not (ca_file or authority):

@@ -42,7 +42,7 @@ def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, A
         vm: The VM's record.
     """
     # Imported here, because msgspec is slow to import.
-    from shared.protocol.sr_types import type_or_default
+    from shared.storage.sr_types import type_or_default
 
     found = {}
     for ref in vm["VBDs"]:

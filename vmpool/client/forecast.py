@@ -21,9 +21,7 @@ from typing import Final
 
 import msgspec
 
-from shared.process.own_python import PYTHON_COMMAND
-from shared.process.sandbox import start_sandboxed
-from shared.protocol.forecast import (
+from shared.forecast.results import (
     CaseForecast,
     Forecast,
     ForecastFinished,
@@ -32,6 +30,8 @@ from shared.protocol.forecast import (
     ForecastRefused,
     ForecastRequest,
 )
+from shared.process.own_python import PYTHON_COMMAND
+from shared.untrusted.sandbox import start_sandboxed
 from vmpool.client.errors import OperationError
 
 # A name instead of an import, because the simulator is in a higher layer.

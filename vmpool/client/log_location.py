@@ -74,7 +74,7 @@ def _location_from_data_directory(directory: Path) -> LogLocation:
 def _location_from_config(config: Path) -> LogLocation:
     from pool_master.config import load_config
     from shared.messaging.login import nats_credentials
-    from shared.process.settings import ConfigError
+    from shared.process.config import ConfigError
 
     try:
         master_config = load_config(config)

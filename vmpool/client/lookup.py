@@ -10,7 +10,7 @@ from vmpool.client.errors import ApiError, NotFound
 from vmpool.client.pool_client import REFERENCE_PREFIX, PoolClient
 
 if TYPE_CHECKING:
-    from shared.protocol.setting_values import Setting
+    from shared.settings.values import Setting
 
 T = TypeVar("T")
 

@@ -1,6 +1,6 @@
 """Parses, changes and shows the KEY=VALUE settings of commands such as `vmpool pool set`.
 
-The settings are declared in shared/protocol/settings.py.
+The settings are declared in shared/settings/definitions.py.
 """
 
 from collections.abc import Collection, Sequence
@@ -8,10 +8,10 @@ from typing import Annotated, Final
 
 import typer
 
-from shared.protocol.schedule_settings import SCHEDULE_KEYS, format_with_zone
-from shared.protocol.setting_values import Setting, ValueType, suggest_setting
-from shared.protocol.settings import settings_of
-from shared.protocol.time_zones import UTC_NAME, load_zone
+from shared.schedules.time_zones import UTC_NAME, load_zone
+from shared.settings.definitions import settings_of
+from shared.settings.schedule_settings import SCHEDULE_KEYS, format_with_zone
+from shared.settings.values import Setting, ValueType, suggest_setting
 from vmpool.client.errors import UsageError
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.pool_client import PoolClient

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
-from shared.protocol.ha_timeout import TIMEOUT_S_MAX
+from shared.settings.ha_timeout import TIMEOUT_S_MAX
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from shared.protocol.transfer import UNKNOWN_BYTES, USER_AGENT
+from shared.protocol.requests.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.xenapi.compression import Compressor, create_compressor
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable, wrap_os_error
 from vmpool.client.pool_client import PoolClient

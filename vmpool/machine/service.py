@@ -30,10 +30,10 @@ from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, serve_http
 from pool_master.shell.transfers.updates import PACKAGES
-from shared.process.certificates import CertificateFiles
 from shared.process.internal_errors import InternalErrorHandler
 from shared.process.periodic_jobs import PeriodicJobs, periodic
-from shared.process.tls import TlsSettings
+from shared.tls.certificates import CertificateFiles
+from shared.tls.contexts import TlsSettings
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target

@@ -52,15 +52,15 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from shared.protocol.ha_timeout import (
+from shared.protocol.fencing_exemptions import ALL_VMS, NONE_UNBOUND, UnboundGuests, intersect_vms
+from shared.protocol.messages import LeaseGranted
+from shared.protocol.peers import PROMISED_S_MIN
+from shared.settings.ha_timeout import (
     CLOCK_DRIFT,
     RECONNECT_MARGIN_S,
     TIMEOUT_S_DEFAULT,
     TIMEOUT_S_MIN,
 )
-from shared.protocol.messages import LeaseGranted
-from shared.protocol.peers import PROMISED_S_MIN
-from shared.protocol.unbound import ALL_VMS, NONE_UNBOUND, UnboundGuests, intersect_vms
 
 # Allowance for clock drift and scheduling delays between two hosts, on top of lease and fence.
 PROMISE_MARGIN_S: Final = 1.0

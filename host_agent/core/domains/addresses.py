@@ -7,7 +7,7 @@ Mechanism: libvirt first expands the definition with its implicit devices and co
 recorded addresses then replace those that libvirt has chosen. No list of device types is needed.
 
 Safety: users can edit the record. An address is used only if it exists on the machine and is free,
-and libvirt assigns all others. shared/protocol/device_addresses.py describes the format.
+and libvirt assigns all others. shared/hardware/device_addresses.py describes the format.
 """
 
 import re
@@ -19,7 +19,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 import defusedxml.ElementTree
 
-from shared.protocol.device_addresses import (
+from shared.hardware.device_addresses import (
     BUS_MAX,
     CHIPSET,
     I440FX,

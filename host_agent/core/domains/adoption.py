@@ -11,16 +11,16 @@ from xml.etree.ElementTree import Element
 
 import defusedxml.ElementTree
 
-from host_agent.core.domains.hardware import (
+from host_agent.core.domains.adopted_hardware import (
     DEVICES,
     hardware_of,
     is_preserved_device,
     lost_hardware,
     lost_settings,
 )
-from shared.protocol.disk_names import drive_letters
-from shared.protocol.found_domains import FoundDisk, FoundDomain, FoundNic
 from shared.protocol.messages import DomainState
+from shared.protocol.requests.found_domains import FoundDisk, FoundDomain, FoundNic
+from shared.storage.disk_names import drive_letters
 
 ARCH: Final = "x86_64"
 FORMATS: Final = ("qcow2", "raw")

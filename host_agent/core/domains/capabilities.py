@@ -5,8 +5,8 @@ from xml.etree.ElementTree import Element, tostring
 
 import defusedxml.ElementTree
 
+from shared.hardware.machine_types import format_ranges
 from shared.protocol.hotplug import ADDRESS_BITS
-from shared.protocol.machine_types import format_ranges
 from shared.xenapi.virtual_hardware import CPU_FEATURES, CPU_MISSING_FEATURES, CPU_MODEL
 
 _SIGNATURE: Final = ("family", "model", "stepping")

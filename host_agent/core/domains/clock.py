@@ -5,7 +5,7 @@ from typing import Final
 import defusedxml.ElementTree
 
 from host_agent.core.domains.xml import read_metadata
-from shared.protocol.rtc import (
+from shared.hardware.rtc import (
     SYNC_TIME,
     TIME_OFFSET,
     ZONE_STEP_S,

@@ -7,8 +7,8 @@ import re
 from enum import StrEnum
 from typing import Final
 
-from shared.protocol.disk_locks import lock_error
-from shared.protocol.sr_locations import RBD_PREFIX
+from shared.storage.disk_locks import lock_error
+from shared.storage.sr_locations import RBD_PREFIX
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
     BootloaderFailed,

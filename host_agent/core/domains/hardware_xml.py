@@ -8,7 +8,7 @@ by name.
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement
 
-from shared.protocol.device_addresses import SATA_UNITS
+from shared.hardware.device_addresses import SATA_UNITS
 from shared.protocol.messages import DomainConfig, UefiConfig
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.virtual_hardware import (

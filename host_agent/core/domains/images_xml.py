@@ -9,7 +9,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 import defusedxml.ElementTree
 
-from shared.protocol.names import is_device
+from shared.limits.names import is_device
 
 Images = Callable[[Path, str], Sequence[Path]]
 

@@ -10,9 +10,9 @@ from typing import Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
 from host_agent.core.domains.xml import add_ceph
-from shared.protocol.names import is_store_name, is_uuid, validate
-from shared.protocol.sr_locations import rbd_access
+from shared.limits.names import is_store_name, is_uuid, validate
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import rbd_access
 from shared.xenapi.errors import SrUnknownDriver
 
 NAME: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\.raw")

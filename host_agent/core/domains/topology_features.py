@@ -16,7 +16,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 import defusedxml.ElementTree
 
-from shared.protocol.machine_types import Version
+from shared.hardware.machine_types import Version
 
 _HT, _CMP_LEGACY = "ht", "cmp_legacy"
 _FIRST_REPORTING_QEMU: Final = (10,)

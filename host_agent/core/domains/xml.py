@@ -19,10 +19,9 @@ from xml.etree.ElementTree import Element, ParseError, SubElement, register_name
 import defusedxml.ElementTree
 from msgspec.structs import replace
 
+from host_agent.core.domains.adopted_hardware import add_hardware
 from host_agent.core.domains.default_devices import add_default_devices
 from host_agent.core.domains.graphics import listen_on_socket, vnc_address
-from host_agent.core.domains.guest_agent import CHANNEL
-from host_agent.core.domains.hardware import add_hardware
 from host_agent.core.domains.hardware_xml import (
     add_firmware,
     add_machine,
@@ -46,17 +45,8 @@ from host_agent.core.domains.scheduling import (
     quota_of,
     shares_of,
 )
-from shared.protocol.codec import DecodeError, decode, encode
-from shared.protocol.disk_names import drive_letters
-from shared.protocol.found_domains import HARDWARE
-from shared.protocol.messages import (
-    AttachedDisk,
-    DomainConfig,
-    GuestCpu,
-    NicConfig,
-)
-from shared.protocol.metrics import SAMPLE_INTERVAL_S
-from shared.protocol.names import (
+from host_agent.core.guest_agent.responses import CHANNEL
+from shared.limits.names import (
     is_directory_path,
     is_image_format,
     is_server,
@@ -64,8 +54,18 @@ from shared.protocol.names import (
     is_uuid,
     validate,
 )
-from shared.protocol.sr_locations import RBD_PREFIX, RbdAccess, host_and_port
+from shared.protocol.codec import DecodeError, decode, encode
+from shared.protocol.messages import (
+    AttachedDisk,
+    DomainConfig,
+    GuestCpu,
+    NicConfig,
+)
+from shared.protocol.requests.found_domains import HARDWARE
+from shared.protocol.requests.metrics import SAMPLE_INTERVAL_S
 from shared.protocol.storage import DiskConfig
+from shared.storage.disk_names import drive_letters
+from shared.storage.sr_locations import RBD_PREFIX, RbdAccess, host_and_port
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
 from shared.xenapi.errors import BootloaderFailed, UnknownBootloader
 from shared.xenapi.virtual_hardware import CPU_FEATURES, MACHINE

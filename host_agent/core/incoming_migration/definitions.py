@@ -17,17 +17,17 @@ from xml.etree.ElementTree import Element, ParseError, tostring
 
 import defusedxml.ElementTree
 
-from host_agent.core.domains.destinations import is_migration_address
+from host_agent.core.domains.adopted_hardware import DEVICES, RANDOM_DEVICES, ZONE, is_harmless
 from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.graphics import with_graphics_sockets
-from host_agent.core.domains.hardware import DEVICES, RANDOM_DEVICES, ZONE, is_harmless
 from host_agent.core.domains.images_xml import Images, with_backing_chains
-from host_agent.core.domains.moved_xml import with_console, without_tap_names
+from host_agent.core.domains.migration_destinations import is_migration_address
+from host_agent.core.domains.migration_xml import with_console, without_tap_names
 from host_agent.core.domains.topology_features import QemuHost, adapt_cookie
 from host_agent.core.domains.xml import domain_name, read_metadata
 from host_agent.core.incoming_migration.calls import Call, NotAllowed, replace_string
 from shared.protocol.migration import IncomingVmPermit
-from shared.protocol.sr_locations import RBD_PREFIX
+from shared.storage.sr_locations import RBD_PREFIX
 
 _DEFINITION, _NAME, _ADDRESS = "destination_xml", "destination_name", "migrate_uri"
 # Parameters that name no host resource. Any other could: a listen address, a socket, or another

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from shared.protocol.metrics import ARCHIVE_ROWS
+from shared.protocol.requests.metrics import ARCHIVE_ROWS
 
 
 class Span(NamedTuple):

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from shared.protocol.names import (
+from shared.limits.names import (
     INTERFACE_CHARACTERS_MAX,
     InterfaceName,
     is_interface_name,

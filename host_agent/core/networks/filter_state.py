@@ -15,7 +15,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from host_agent.core.networks.segments import Ip
-from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
+from shared.protocol.requests.frame_filter import (
+    Attachment,
+    FilterPolicy,
+    GuestNic,
+    SyncFrameFilter,
+)
 
 
 class Tap(Struct, frozen=True):

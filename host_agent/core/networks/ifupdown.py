@@ -12,7 +12,7 @@ from host_agent.core.networks.iproute import ADD, DELETE, SET
 from host_agent.core.networks.iproute import connection_change as ip_connection_change
 from host_agent.core.networks.references import Line, deletion_commands, split_lines
 from host_agent.core.networks.stanzas import UP_HOOKS, Stanza, boot_names, move_to_bridge
-from shared.protocol.names import InterfaceName
+from shared.limits.names import InterfaceName
 
 MAIN_FILE: Final = Path("/etc/network/interfaces")
 INCLUDE_DIRECTORY: Final = Path("/etc/network/interfaces.d")

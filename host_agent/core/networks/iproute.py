@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from host_agent.core.networks.change import HASH_POLICY, Change, Command, Connection, Interface
 from host_agent.core.networks.ip_state import Entry
-from shared.protocol.names import InterfaceName
+from shared.limits.names import InterfaceName
 
 ADD: Final = ("ip", "link", "add")
 SET: Final = ("ip", "link", "set", "dev")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from typing import Any, Final
 
-from shared.protocol.frame_filter import Attachment
+from shared.protocol.requests.frame_filter import Attachment
 
 # libvirt names the tap device of each guest interface vnet0, vnet1 and so on.
 TAP_PREFIX: Final = "vnet"

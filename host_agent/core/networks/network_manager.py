@@ -23,7 +23,7 @@ from host_agent.core.networks.change import (
 from host_agent.core.networks.ip_state import IPV4, IPV6, Entry, default_metric
 from host_agent.core.networks.iproute import DELETE
 from host_agent.core.networks.references import name_pattern, split_lines
-from shared.protocol.names import InterfaceName
+from shared.limits.names import InterfaceName
 
 TRIAL_DIRECTORY: Final = Path("/run/NetworkManager/system-connections")
 PERSISTENT_DIRECTORY: Final = Path("/etc/NetworkManager/system-connections")

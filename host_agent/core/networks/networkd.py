@@ -17,7 +17,7 @@ from host_agent.core.networks.change import (
 )
 from host_agent.core.networks.iproute import DELETE
 from host_agent.core.networks.references import name_pattern, split_lines
-from shared.protocol.names import InterfaceName
+from shared.limits.names import InterfaceName
 
 TRIAL_DIRECTORY: Final = Path("/run/systemd/network")
 PERSISTENT_DIRECTORY: Final = Path("/etc/systemd/network")

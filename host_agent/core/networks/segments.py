@@ -13,7 +13,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_interface
 from typing import Final
 
 from host_agent.core.networks.links import Address, Link, Links
-from shared.protocol.frame_filter import Attachment
+from shared.protocol.requests.frame_filter import Attachment
 
 # Tag 0 only carries a priority, and VLAN 1 is the default untagged VLAN of switches.
 PRIORITY_TAG, NATIVE_TAG = 0, 1

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.notifier import Notifier
+from shared.hardware.rtc import TIME_OFFSET
 from shared.protocol.messages import (
     CancelCommand,
     DestroyDomain,
@@ -30,7 +31,6 @@ from shared.protocol.messages import (
     UnpauseDomain,
     image_name,
 )
-from shared.protocol.rtc import TIME_OFFSET
 from shared.xenapi.errors import (
     DiskLocked,
     DomainExists,

@@ -22,8 +22,8 @@ from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.live_snapshots import merge_live
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite, Storage
-from shared.protocol.disk_names import boot_image
 from shared.protocol.storage import MergeImages, StorageObservation
+from shared.storage.disk_names import boot_image
 from shared.xenapi.errors import HostNotLive, SrBackendFailure
 
 DELAY_S_MAX: Final = 10.0

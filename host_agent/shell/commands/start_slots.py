@@ -15,8 +15,8 @@ from weakref import WeakValueDictionary
 
 import anyio
 
+from shared.limits.quotas import POOL
 from shared.process.threads import directories_of
-from shared.protocol.quotas import POOL
 
 
 class StartSlots:

@@ -55,8 +55,8 @@ from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.reports.reporter import Reporter
+from shared.limits.quotas import HOST_COMMANDS, POOL, SlotPool
 from shared.protocol.messages import CancelCommand, CommandFailed, HostCommand
-from shared.protocol.quotas import HOST_COMMANDS, POOL, SlotPool
 from shared.xenapi.errors import InternalError, ReportedError, TaskCancelled
 
 log = structlog.get_logger(__name__)

@@ -11,7 +11,7 @@ from host_agent.shell.ports.consoles import ConsoleStream
 from host_agent.shell.qemu.consoles import SocketConsole
 from shared.process.background import start_process, wait_for_exit
 from shared.process.launcher_client import spawn
-from shared.protocol.console import CHUNK_BYTES_MAX, OPEN_TIMEOUT_S
+from shared.protocol.requests.console import CHUNK_BYTES_MAX, OPEN_TIMEOUT_S
 from shared.xenapi.enums import ConsoleProtocol
 from shared.xenapi.errors import OperationNotAllowed
 

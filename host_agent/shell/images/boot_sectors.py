@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from host_agent.shell.images.chains import open_image, resolve_chain
-from shared.protocol.disk_images import QCOW2
 from shared.protocol.storage import DiskConfig
+from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import SrBackendFailure, UnsafeImage
 
 _SECTOR_BYTES: Final = 512

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from host_agent.shell.ports.storage import validate_image_name
-from shared.protocol.disk_images import RAW, ImageError, Qcow2Header, read_qcow2_header
-from shared.protocol.names import is_image_name
+from shared.limits.names import is_image_name
+from shared.storage.disk_images import RAW, ImageError, Qcow2Header, read_qcow2_header
 from shared.xenapi.errors import SrBackendFailure, UnsafeImage
 
 # The file that identifies an SR's directory. It is absent if the storage is not mounted.

@@ -19,7 +19,7 @@ from host_agent.shell.images.image_map import QEMU_IMAGES, differing_blocks
 from host_agent.shell.images.qemu_img import chain_options
 from host_agent.shell.ports.storage import CommandControl
 from shared.process.threads import on_sr_file
-from shared.protocol.disk_images import QCOW2
+from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import XenApiError
 
 DEFAULT_CLUSTER_BYTES: Final = 64 * 1024

@@ -18,9 +18,9 @@ from pathlib import Path
 import structlog
 
 from host_agent.shell.images.chains import read_header
-from shared.process.sandbox import start_sandboxed
-from shared.protocol.disk_images import RAW
 from shared.protocol.storage import DiskConfig
+from shared.storage.disk_images import RAW
+from shared.untrusted.sandbox import start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
 
 log = structlog.get_logger(__name__)

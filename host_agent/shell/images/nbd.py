@@ -22,8 +22,8 @@ from host_agent.core.images.parts import DiskRange, FileRange, Part, Zeros
 from host_agent.shell.images.qemu_img import format_arguments, pass_key
 from host_agent.shell.ports.storage import ImageOptions
 from shared.process.background import shield, start_process, wait_for_exit
-from shared.process.sandbox import start_sandboxed
 from shared.process.threads import directories_of, in_sr_thread
+from shared.untrusted.sandbox import start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
 
 T = TypeVar("T")

@@ -37,8 +37,8 @@ from shared.process.background import in_background, start_process, wait_for_exi
 from shared.process.files import fsync_path
 from shared.process.launcher_client import spawn
 from shared.process.threads import in_sr_thread, on_sr_file
-from shared.protocol.disk_images import QCOW2
 from shared.protocol.storage import MergeImages
+from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import SrBackendFailure
 
 _RENEW_INTERVAL_S: Final = 0.2

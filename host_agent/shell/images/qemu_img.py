@@ -29,12 +29,12 @@ from host_agent.shell.ports.storage import (
     sr_full_error,
 )
 from shared.process.background import start_process, wait_for_exit
-from shared.process.sandbox import IMAGE_CHECK_CPU_S_MAX, start_sandboxed
 from shared.process.threads import directories_of, in_sr_thread
-from shared.protocol.disk_locks import lock_error
 from shared.protocol.foreign_addresses import TLS_HOSTNAME
-from shared.protocol.sr_locations import RbdAccess, host_and_port
 from shared.protocol.storage import DiskSpec, StorageConfig
+from shared.storage.disk_locks import lock_error
+from shared.storage.sr_locations import RbdAccess, host_and_port
+from shared.untrusted.sandbox import IMAGE_CHECK_CPU_S_MAX, start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
 
 NO_SPACE: Final = "No space left on device"

@@ -26,7 +26,7 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
-from shared.protocol.space_reserve import reserve_bytes
+from shared.storage.space_reserve import reserve_bytes
 from shared.xenapi.errors import SrFull
 
 CLAIM_PREFIX: Final = ".vmpool-claim-"

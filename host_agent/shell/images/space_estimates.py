@@ -17,7 +17,7 @@ from host_agent.shell.images.image_map import list_extents
 from host_agent.shell.images.qemu_img import file_driver
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from shared.process.threads import in_sr_thread, on_sr_file
-from shared.protocol.disk_images import RAW
+from shared.storage.disk_images import RAW
 
 # qcow2 metadata: 10 bytes for each cluster of 64 KiB, in tables that are allocated whole.
 _METADATA_DIVISOR: Final = 1024

@@ -21,13 +21,13 @@ import anyio.to_thread
 import structlog
 
 from host_agent.shell.ports.storage import TLS_DIRECTORY
+from shared.limits.names import is_uuid, validate
 from shared.process.files import write_atomically
-from shared.process.tls import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME, TlsSettings
 from shared.protocol.authorities import validate_authority
 from shared.protocol.certificate import HostCa
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.migration import IncomingVmPermit
-from shared.protocol.names import is_uuid, validate
+from shared.tls.contexts import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME, TlsSettings
 
 # A subdirectory of the agent's data directory, with one file per VM.
 CA_DIRECTORY: Final = "foreign"

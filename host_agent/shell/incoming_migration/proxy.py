@@ -45,12 +45,12 @@ from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.incoming_migration.foreign import QueryArrivals
 from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.qemu.io_uring import suits_io_uring
-from shared.process.certificates import is_signed_by
-from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
+from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
 from shared.process.threads import directories_of, in_sr_thread
-from shared.process.tls import TlsSettings, peer_names
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import IncomingVmPermit
+from shared.tls.certificates import is_signed_by
+from shared.tls.contexts import TlsSettings, peer_names
 from shared.xenapi.errors import XenApiError
 
 # A stolen machine has a valid certificate, and must not be able to block other hosts' migrations.

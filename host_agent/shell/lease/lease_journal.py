@@ -19,8 +19,8 @@ from host_agent.core.control.lease import UNSTATED_PROMISE_S_MAX, LeaseGuard
 from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.notifier import Notifier
 from shared.protocol.codec import decode, encode
+from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import LeaseGranted
-from shared.protocol.unbound import NONE_UNBOUND
 
 LEASE_KEY: Final = "lease"
 # The boot ID with which the host last received a lease.

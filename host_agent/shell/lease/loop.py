@@ -52,7 +52,7 @@ from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.watchdog import FencingOptions, Watchdog
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
-from shared.protocol.ha_timeout import PLANNED_RESTART_S, RECONNECT_MARGIN_S, TIMEOUT_S_MIN
+from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     REPLACED,
@@ -65,7 +65,7 @@ from shared.protocol.messages import (
     LeaseRequest,
 )
 from shared.protocol.peers import addresses_digest, peers_digest
-from shared.protocol.unbound import ALL_VMS
+from shared.settings.ha_timeout import PLANNED_RESTART_S, RECONNECT_MARGIN_S, TIMEOUT_S_MIN
 
 # Long enough for a failed leader to be replaced. A limit on the number of attempts would not do,
 # because requests can fail immediately while there is no leader.

@@ -21,9 +21,9 @@ from typing import Final, Protocol
 import structlog
 
 from host_agent.core.control.lease import PeerRequest, PeerResponse
-from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
-from shared.process.tls import TlsSettings, peer_names
+from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
 from shared.protocol.codec import DecodeError, decode, encode
+from shared.tls.contexts import TlsSettings, peer_names
 
 FRAME_BYTES_MAX: Final = 4_096
 SERVE_TIMEOUT_S: Final = 2.0

@@ -36,7 +36,7 @@ from host_agent.shell.lease.watchdog_takeover import (
 )
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
 from shared.process.launcher_client import spawn
-from shared.protocol.unbound import UnboundGuests
+from shared.protocol.fencing_exemptions import UnboundGuests
 
 ACK_TIMEOUT_S: Final = 3.0
 START_TIMEOUT_S: Final = 30.0

@@ -7,7 +7,7 @@ import structlog
 
 from host_agent.core.domains.addresses import with_drive_positions, with_pci_addresses
 from host_agent.core.domains.xml import read_metadata
-from shared.protocol.found_domains import HARDWARE
+from shared.protocol.requests.found_domains import HARDWARE
 
 log = structlog.get_logger(__name__)
 

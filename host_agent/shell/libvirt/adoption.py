@@ -36,14 +36,14 @@ from host_agent.shell.libvirt.process import ignoring
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.qemu.firmware import link_nvram
 from shared.protocol.codec import encode
-from shared.protocol.found_domains import (
+from shared.protocol.messages import DomainConfig
+from shared.protocol.requests.found_domains import (
     HARDWARE,
     RESPONSE_BYTES_MAX,
     DomainsFound,
     FindDomains,
     FoundDomain,
 )
-from shared.protocol.messages import DomainConfig
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState
 

@@ -28,11 +28,11 @@ from host_agent.core.domains.clock import (
     rtc_offset_s,
     rtc_report,
 )
-from host_agent.core.domains.guest_agent import is_agent_connected
+from host_agent.core.guest_agent.responses import is_agent_connected
 from host_agent.shell.libvirt.guest import GUEST_AGENT_TIMEOUT_S, UNDECODABLE
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.ports.notifier import Notifier
-from shared.protocol.rtc import RtcOffsetSeen
+from shared.hardware.rtc import RtcOffsetSeen
 
 # The delay before each attempt to correct a guest's clock.
 ATTEMPT_DELAYS_S: Final = (0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)

@@ -72,7 +72,7 @@ from host_agent.shell.ports.hypervisor import HypervisorUnavailable, MigrationSt
 from host_agent.shell.qemu.firmware import remove_nvram
 from host_agent.shell.qemu.memory_images import update_cookie
 from host_agent.shell.qemu.pid_files import AdoptedGuests
-from shared.protocol.machine_types import parse_version
+from shared.hardware.machine_types import parse_version
 from shared.protocol.messages import DomainChange, DomainObservation, DomainState, HostNetwork
 from shared.xenapi.errors import DomainExists, VmHasNoSuspendVdi
 

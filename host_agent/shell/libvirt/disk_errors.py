@@ -15,7 +15,7 @@ from typing import Any, Final
 import libvirt
 import structlog
 
-from host_agent.core.domains.moved_xml import pool_disks
+from host_agent.core.domains.migration_xml import pool_disks
 from host_agent.core.domains.xml import read_disks
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
 from host_agent.shell.ports.hypervisor import StalledGuest

@@ -14,8 +14,8 @@ from typing import Final
 import structlog
 
 from host_agent.core.domains.state import DomainStatus, change_between
+from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import DomainChange, DomainChanged, DomainObservation, DomainState
-from shared.protocol.unbound import UnboundGuests
 
 log = structlog.get_logger(__name__)
 

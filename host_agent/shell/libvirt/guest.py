@@ -11,7 +11,7 @@ from typing import Any, Final
 import libvirt
 import libvirt_qemu
 
-from host_agent.core.domains.guest_agent import (
+from host_agent.core.guest_agent.responses import (
     is_agent_connected,
     parse_agent_version,
     read_guest_info,

@@ -9,7 +9,6 @@ from typing import Any, Final
 import libvirt
 import libvirt_qemu
 
-from host_agent.core.domains.guest_agent import is_agent_connected
 from host_agent.core.domains.hotplug import (
     OnlineResources,
     dimm_xml,
@@ -18,6 +17,7 @@ from host_agent.core.domains.hotplug import (
     parse_units,
 )
 from host_agent.core.domains.xml import read_metadata
+from host_agent.core.guest_agent.responses import is_agent_connected
 from host_agent.shell.libvirt.guest import GUEST_AGENT_TIMEOUT_S
 from shared.protocol.hotplug import GrowDomain, assert_vcpus_fit
 

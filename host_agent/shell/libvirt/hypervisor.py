@@ -90,8 +90,8 @@ from host_agent.shell.qemu.processes import (
 )
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
+from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
-from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
     ConnectNetwork,
     DomainChange,
@@ -105,8 +105,8 @@ from shared.protocol.messages import (
     MigrateDomain,
     ResumeDomain,
 )
+from shared.protocol.requests.found_domains import DomainsFound, FindDomains
 from shared.protocol.storage import DiskConfig
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import (

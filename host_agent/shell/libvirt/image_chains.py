@@ -55,8 +55,8 @@ from host_agent.shell.ports.hypervisor import (
     MergeDisk,
     MirrorDisk,
 )
-from shared.protocol.disk_images import QCOW2
 from shared.protocol.storage import DiskConfig
+from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure
 
 _LIVE: Final = 1

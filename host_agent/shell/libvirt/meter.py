@@ -19,7 +19,7 @@ from host_agent.shell.machine import machine_counters, machine_gauges
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.process.event_loop import loop_time
 from shared.process.threads import PartitionedThreads
-from shared.protocol.metrics import HOST
+from shared.protocol.requests.metrics import HOST
 
 _KIB: Final = 1024
 _STATS_TIMEOUT_S: Final = 10.0

@@ -9,7 +9,7 @@ from xml.sax.saxutils import escape
 import libvirt
 
 from host_agent.core.domains.graphics import with_tcp_vnc
-from host_agent.core.domains.moved_xml import (
+from host_agent.core.domains.migration_xml import (
     has_only_shared_disks,
     pool_disks,
     with_console,

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from host_agent.core.domains.moved_xml import assert_migratable_cpu, with_console
+from host_agent.core.domains.migration_xml import assert_migratable_cpu, with_console
 from host_agent.core.incoming_migration.calls import REFUSAL, NotAllowed
 from host_agent.core.incoming_migration.definitions import validate_definition
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
@@ -11,7 +11,7 @@ from host_agent.shell.libvirt.migration import destination_xml
 from host_agent.shell.libvirt.settings import assert_safe_files, migration_target
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.process.threads import directories_of, in_sr_thread
-from shared.protocol.migration_checks import (
+from shared.protocol.requests.migration_checks import (
     CheckArrival,
     DescribeGuest,
     MigrationCheckRequest,

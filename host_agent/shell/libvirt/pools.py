@@ -19,8 +19,8 @@ from host_agent.core.domains.storage_pool_xml import (
 )
 from host_agent.shell.libvirt.process import ignoring
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
-from shared.protocol.sr_locations import LVM
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import LVM
 from shared.xenapi.errors import SrBackendFailure, SrOperationNotSupported, VdiInUse
 
 _UNSUPPORTED: Final = (libvirt.VIR_ERR_NO_SUPPORT, libvirt.VIR_ERR_OPERATION_UNSUPPORTED)

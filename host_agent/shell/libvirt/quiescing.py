@@ -25,14 +25,14 @@ import libvirt
 import libvirt_qemu
 import structlog
 
-from host_agent.core.domains.freeze_marker import (
+from host_agent.core.domains.xml import read_disks
+from host_agent.core.guest_agent.freeze_marker import (
     MARKER_KEY,
     MARKER_NAMESPACE,
     MARKER_XML,
     has_freeze_marker,
 )
-from host_agent.core.domains.guest_agent import is_agent_connected
-from host_agent.core.domains.xml import read_disks
+from host_agent.core.guest_agent.responses import is_agent_connected
 from host_agent.shell.libvirt.connection import LibvirtConnection
 from host_agent.shell.libvirt.guest import UNDECODABLE
 from host_agent.shell.libvirt.process import ignoring

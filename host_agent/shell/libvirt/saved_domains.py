@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from host_agent.core.domains.graphics import has_vnc_socket, with_graphics_sockets, with_tcp_vnc
-from host_agent.core.domains.moved_xml import with_console, xml_for_resume
+from host_agent.core.domains.migration_xml import with_console, xml_for_resume
 from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata, vnc_path
 from host_agent.core.incoming_migration.calls import NotAllowed
 from host_agent.core.incoming_migration.definitions import validate_definition

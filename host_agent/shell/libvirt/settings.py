@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from host_agent.core.domains.destinations import is_destination, is_migration_address
 from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.images_xml import Images, with_backing_chains
+from host_agent.core.domains.migration_destinations import is_destination, is_migration_address
 from host_agent.core.domains.xml import (
     DomainEmulation,
     domain_name,
@@ -31,14 +31,14 @@ from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.ports.hypervisor import HostDescription
 from host_agent.shell.qemu.firmware import firmware_capabilities, write_nvram
 from host_agent.shell.qemu.io_uring import suits_io_uring
+from shared.hardware.machine_types import MACHINE_TYPES
+from shared.limits.names import is_device
 from shared.protocol.hotplug import HOTPLUG
-from shared.protocol.machine_types import MACHINE_TYPES
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
-from shared.protocol.migration_checks import MIGRATION_CHECKS
-from shared.protocol.names import is_device
-from shared.protocol.sr_types import LVM_OVERLAYS_CAPABILITY
+from shared.protocol.requests.migration_checks import MIGRATION_CHECKS
 from shared.protocol.storage import COALESCING, DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
+from shared.storage.sr_types import LVM_OVERLAYS_CAPABILITY
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 

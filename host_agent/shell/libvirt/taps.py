@@ -7,7 +7,7 @@ import libvirt
 from host_agent.core.domains.nic_locks import read_taps
 from host_agent.core.domains.xml import NAME_PREFIX, read_metadata
 from host_agent.core.networks.filter_state import Tap
-from shared.protocol.frame_filter import GuestNic
+from shared.protocol.requests.frame_filter import GuestNic
 
 
 def list_taps(connection: Any) -> dict[str, Tap]:

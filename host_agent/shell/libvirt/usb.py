@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.core.domains.usb_xml import UsbAddress, with_usb_devices
-from shared.protocol.names import is_usb_port, validate
+from shared.limits.names import is_usb_port, validate
 from shared.protocol.usb import UsbDevice
 from shared.xenapi.errors import OperationNotAllowed
 

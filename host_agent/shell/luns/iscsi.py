@@ -22,7 +22,7 @@ from typing import Final
 
 from host_agent.shell.luns.devices import read_attribute
 from host_agent.shell.luns.programs import failure_reason, run, run_directory
-from shared.protocol.luns import (
+from shared.storage.luns import (
     TARGETS_MAX,
     IscsiTarget,
     LunError,

@@ -34,7 +34,9 @@ from host_agent.shell.luns.iscsi import Credentials
 from host_agent.shell.luns.programs import RUN_DIRECTORY, run_directory, write_attributes
 from host_agent.shell.luns.reservations import LunReservations
 from shared.process.files import write_atomically
-from shared.protocol.luns import (
+from shared.protocol.requests.probes import PROBE_TIMEOUT_S
+from shared.protocol.storage import StorageConfig
+from shared.storage.luns import (
     ALL_TARGETS,
     LUNS_MAX,
     PORTALS_MAX,
@@ -52,10 +54,8 @@ from shared.protocol.luns import (
     lun_address,
     lun_in_use_error,
 )
-from shared.protocol.probes import PROBE_TIMEOUT_S
-from shared.protocol.sr_locations import CHAP_PASSWORD
-from shared.protocol.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
-from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import CHAP_PASSWORD
+from shared.storage.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 
 # The Debian package of each program that all shared LUNs need, and that iSCSI needs.

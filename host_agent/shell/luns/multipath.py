@@ -21,8 +21,8 @@ from host_agent.shell.luns.devices import (
 from host_agent.shell.luns.iscsi import INTERFACE
 from host_agent.shell.luns.programs import UDEV_TIMEOUT_S, failure_reason, poll, run, run_checked
 from shared.process.files import write_atomically
-from shared.protocol.luns import LunError, LunFault
-from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import LunError, LunFault
+from shared.storage.sr_locations import SHARED_GROUP_PREFIX
 
 _CONFIGURATION: Final = Path("/etc/multipath/conf.d")
 _KNOWN_IDS: Final = Path("/etc/multipath/wwids")

@@ -29,7 +29,7 @@ from host_agent.shell.luns.devices import Disk, disks_of, multipath_device, veri
 from host_agent.shell.luns.multipath import is_configured, set_path_enabled
 from host_agent.shell.luns.programs import SAN_TIMEOUT_S, failure_reason, run, run_directory
 from host_agent.shell.ports.luns import KeyNotRegistered
-from shared.protocol.luns import Reservation
+from shared.storage.luns import Reservation
 from shared.xenapi.errors import SrBackendFailure
 
 # An array may need long to abort the commands of a host that does not respond.

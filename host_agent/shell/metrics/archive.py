@@ -17,7 +17,7 @@ import structlog
 from host_agent.core.metrics.periods import CompletedPeriod, Span, completed_periods, consolidate
 from host_agent.core.metrics.rates import MetricValues
 from shared.protocol.codec import decode, encode
-from shared.protocol.metrics import (
+from shared.protocol.requests.metrics import (
     ARCHIVE_ROWS,
     HOST,
     SAMPLE_INTERVAL_S,

@@ -8,8 +8,8 @@ from typing import Final
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
-from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
-from shared.process.local_requests import may_come_from_web_page
+from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
+from shared.network.local_requests import may_come_from_web_page
 
 # No client authenticates, so every connection ends after `auth_timeout_s`.
 CONNECTION_LIMITS: Final = ConnectionLimits(total_max=32, per_network_max=32, auth_timeout_s=30.0)

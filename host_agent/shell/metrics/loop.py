@@ -25,7 +25,7 @@ from shared.protocol.filesystems import (
     Filesystem,
 )
 from shared.protocol.messages import FreeMemoryChanged
-from shared.protocol.metrics import (
+from shared.protocol.requests.metrics import (
     ARCHIVE_ROWS,
     HOST,
     SAMPLE_INTERVAL_S,

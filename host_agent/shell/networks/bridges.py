@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from host_agent.core.networks.links import INTERNAL_GROUP
 from host_agent.shell.networks.enforcement import ignore_router_advertisements, restrict_arp_replies
+from shared.limits.names import InterfaceName, is_interface_name, validate
 from shared.process.programs import run_for_error
 from shared.protocol.messages import HostNetwork, NicConfig
-from shared.protocol.names import InterfaceName, is_interface_name, validate
 from shared.xenapi.errors import OperationNotAllowed
 
 INTERFACES: Final = Path("/sys/class/net")

@@ -13,8 +13,8 @@ from msgspec import Struct
 
 from host_agent.core.networks.frame_rules import TABLES
 from host_agent.core.networks.links import Link, Links, parse_links, tap_group
+from shared.limits.names import is_interface_name
 from shared.process.programs import program_output, run_for_error, run_program
-from shared.protocol.names import is_interface_name
 
 COMMAND_TIMEOUT_S: Final = 10.0
 STATUS_FILE: Final = "frame_filter_status.json"

@@ -13,8 +13,8 @@ from typing import Final
 import structlog
 
 from host_agent.shell.networks.bridges import INTERFACES, host_bridges, is_internal
+from shared.limits.names import is_interface_name
 from shared.process.programs import run_program
-from shared.protocol.names import is_interface_name
 
 # For each iptables tool, the sysctl that makes its rules apply to bridged frames.
 BRIDGE_SYSCTLS: Final = Path("/proc/sys/net/bridge")

@@ -46,7 +46,7 @@ from host_agent.shell.networks.probes import Probe, find_owners, find_same_lan_i
 from host_agent.shell.networks.servers import parse_addresses, resolve, storage_servers
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.process.files import write_atomically
-from shared.protocol.frame_filter import Attachment, FilterReport, SyncFrameFilter
+from shared.protocol.requests.frame_filter import Attachment, FilterReport, SyncFrameFilter
 from shared.xenapi.errors import XenApiError
 
 STATE_FILE: Final = "frame_filter.json"

@@ -34,10 +34,10 @@ from host_agent.shell.networks.config_files import (
     read_text,
 )
 from host_agent.shell.networks.ip_state import await_state, read_state
+from shared.limits.names import InterfaceName, is_interface_name, validate
 from shared.process.files import write_atomically
 from shared.process.programs import program_output, run_program
 from shared.protocol.messages import ConnectNetwork, HostNetwork
-from shared.protocol.names import InterfaceName, is_interface_name, validate
 from shared.xenapi.errors import PifConfigurationError
 
 COMMAND_TIMEOUT_S: Final = 60.0

@@ -22,7 +22,7 @@ import structlog
 
 from host_agent.core.domains.nic_mtu import smallest_mtus, with_mtu_limits
 from host_agent.shell.networks.bridges import INTERFACES, host_bridges
-from shared.protocol.ranges import MTU_RANGE
+from shared.limits.ranges import MTU_RANGE
 
 POLL_INTERVAL_S: Final = 3.0
 # The ioctl request that sets an interface's MTU (netdevice(7)).

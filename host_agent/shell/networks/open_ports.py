@@ -13,9 +13,9 @@ import structlog
 
 from host_agent.shell.networks import neighbour
 from host_agent.shell.networks.bridges import is_internal
+from shared.limits.names import GuestAddress, InterfaceName, is_guest_address, is_interface_name
 from shared.process.background import run_program_async
-from shared.protocol.metrics import ADDRESSES_MAX, PortProbeResult, ProbePort
-from shared.protocol.names import GuestAddress, InterfaceName, is_guest_address, is_interface_name
+from shared.protocol.requests.metrics import ADDRESSES_MAX, PortProbeResult, ProbePort
 
 # Shorter than the master's timeout for the response.
 PROBE_TIMEOUT_S: Final = 2.0

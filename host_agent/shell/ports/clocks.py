@@ -2,7 +2,7 @@
 
 from typing import Protocol
 
-from shared.protocol.rtc import RtcOffsetSeen
+from shared.hardware.rtc import RtcOffsetSeen
 
 
 class GuestClocks(Protocol):

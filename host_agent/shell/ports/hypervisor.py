@@ -19,8 +19,8 @@ from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.clocks import GuestClocks
 from host_agent.shell.ports.storage import CommandControl
+from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
-from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
     AttachDisk,
     ConnectNetwork,
@@ -35,8 +35,8 @@ from shared.protocol.messages import (
     MigrateDomain,
     ResumeDomain,
 )
+from shared.protocol.requests.found_domains import DomainsFound, FindDomains
 from shared.protocol.storage import DiskConfig
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.usb import UsbDevice
 from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import Quiescence

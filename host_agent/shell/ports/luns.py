@@ -14,8 +14,8 @@ registrants"), and survives a power loss of the array.
 
 from typing import Protocol
 
-from shared.protocol.luns import Lun, LunPath, LunsFound, ProbeLuns, Reservation
 from shared.protocol.storage import StorageConfig
+from shared.storage.luns import Lun, LunPath, LunsFound, ProbeLuns, Reservation
 from shared.xenapi.errors import SrBackendFailure
 
 

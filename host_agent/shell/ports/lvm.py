@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Protocol
 
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, MergeWrite
-from shared.protocol.disk_images import Qcow2Header
 from shared.protocol.storage import MergeImages
+from shared.storage.disk_images import Qcow2Header
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

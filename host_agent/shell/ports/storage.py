@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from shared.protocol.names import ImageName, is_image_name
+from shared.limits.names import ImageName, is_image_name
 from shared.protocol.storage import (
     DiskSpec,
     MergeImages,

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
+from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

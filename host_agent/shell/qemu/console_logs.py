@@ -20,7 +20,7 @@ from typing import Final
 import structlog
 
 from host_agent.core.domains.xml import NAME_PREFIX, domain_name
-from shared.protocol.console_log import TAIL_BYTES_MAX, ConsoleLogTail
+from shared.protocol.requests.console_log import TAIL_BYTES_MAX, ConsoleLogTail
 
 # A log that exceeds this size is cut down to its tail.
 LOG_BYTES_MAX: Final = 1024 * 1024

@@ -11,8 +11,8 @@ import tty
 from typing import Final
 
 from host_agent.shell.ports.consoles import ConsoleStream, no_console_error
-from shared.protocol.console import CHUNK_BYTES_MAX
 from shared.protocol.messages import DomainObservation
+from shared.protocol.requests.console import CHUNK_BYTES_MAX
 from shared.xenapi.enums import ConsoleProtocol
 
 CONNECT_TIMEOUT_S: Final = 5.0

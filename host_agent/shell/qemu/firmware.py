@@ -16,7 +16,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import structlog
 
-from host_agent.core.domains.efi_variables import (
+from host_agent.core.firmware.efi_variables import (
     export_variables,
     has_platform_key,
     nvram_image,

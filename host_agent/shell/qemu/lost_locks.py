@@ -25,8 +25,8 @@ import anyio
 import structlog
 
 from host_agent.shell.qemu.processes import find_guests, is_iso
+from shared.limits.names import is_device
 from shared.process.threads import PartitionedThreads
-from shared.protocol.names import is_device
 
 PROBE_TIMEOUT_S: Final = 2.0
 _BLOCK_BYTES: Final = 4_096

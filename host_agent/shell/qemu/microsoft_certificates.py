@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from shared.process.sandbox import start_sandboxed
+from shared.untrusted.sandbox import start_sandboxed
 from shared.xenapi.secure_boot import PREDECESSORS, read_certificates
 
 # The tool is a dependency of vmpool, so it is installed next to the interpreter.

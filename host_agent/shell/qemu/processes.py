@@ -16,7 +16,7 @@ from typing import Final
 from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.shell.lease.watchdog_guests import freeze_process, is_frozen
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
-from shared.protocol.unbound import UnboundGuests
+from shared.protocol.fencing_exemptions import UnboundGuests
 
 _GUEST: Final = re.compile(rb"\0-name\0guest=([^,\0]+).*\0-uuid\0([0-9a-f-]{36})\0", re.DOTALL)
 

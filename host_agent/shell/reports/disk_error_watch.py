@@ -18,9 +18,9 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
-from shared.protocol.disk_images import QCOW2
 from shared.protocol.messages import DomainChanged
 from shared.protocol.storage import DiskConfig
+from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import XenApiError
 
 RETRY_INTERVAL_S: Final = 10.0

@@ -15,8 +15,8 @@ import structlog
 from anyio.abc import TaskGroup
 from msgspec import structs
 
-from host_agent.core.domains.agent_silence import REBOOTING, RESPONDING, AgentSilence
-from host_agent.core.domains.guest_load import LoadHistory, LoadSample, update_load
+from host_agent.core.guest_agent.silence import REBOOTING, RESPONDING, AgentSilence
+from host_agent.core.metrics.guest_load import LoadHistory, LoadSample, update_load
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.reports.filesystem_usage import FilesystemUsage
 from shared.process.internal_errors import InternalErrorHandler

@@ -12,8 +12,8 @@ import structlog
 from msgspec.structs import replace
 
 from host_agent.shell.ports.luns import Luns
-from shared.protocol.luns import LunPath
 from shared.protocol.messages import HostInventory
+from shared.storage.luns import LunPath
 from shared.xenapi.errors import XenApiError
 
 POLL_INTERVAL_S: Final = 5.0

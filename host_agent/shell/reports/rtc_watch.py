@@ -14,8 +14,8 @@ import structlog
 
 from host_agent.shell.ports.clocks import GuestClocks
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
+from shared.hardware.rtc import RtcOffsetSeen, is_same_offset
 from shared.protocol.guest_limits import RTC_REPORTS
-from shared.protocol.rtc import RtcOffsetSeen, is_same_offset
 
 RETRY_DELAY_S: Final = 10.0
 

@@ -2,7 +2,7 @@
 
 import anyio
 
-from shared.protocol.rtc import RtcOffsetSeen
+from shared.hardware.rtc import RtcOffsetSeen
 
 
 class SimulatedClocks:

@@ -67,8 +67,8 @@ from host_agent.shell.simulated.machine import (
     SimulatedMachine,
     SimulatedTimings,
 )
+from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
-from shared.protocol.found_domains import DomainsFound, FindDomains
 from shared.protocol.messages import (
     ConnectNetwork,
     DomainChange,
@@ -83,8 +83,8 @@ from shared.protocol.messages import (
     MigrateDomain,
     ResumeDomain,
 )
+from shared.protocol.requests.found_domains import DomainsFound, FindDomains
 from shared.protocol.storage import DiskConfig
-from shared.protocol.unbound import NONE_UNBOUND, UnboundGuests
 from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import PowerState, Quiescence
 from shared.xenapi.errors import (

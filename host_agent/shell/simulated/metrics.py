@@ -14,7 +14,7 @@ from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from host_agent.shell.simulated.machine import DEFAULT_MACHINE, SimulatedMachine
 from shared.protocol.messages import DomainState
-from shared.protocol.metrics import HOST
+from shared.protocol.requests.metrics import HOST
 
 _KIB: Final = 1024
 _BYTES_PER_S: Final = 20e6

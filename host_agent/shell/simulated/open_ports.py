@@ -7,7 +7,7 @@ from typing import Final
 
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from shared.protocol.messages import DomainConfig, DomainState
-from shared.protocol.metrics import PortProbeResult, ProbePort
+from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 
 # The key in a VM's `platform` map for a port on which its simulated guest does not listen.
 CLOSED_PORT: Final = "vmpool-closed-port"

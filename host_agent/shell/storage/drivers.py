@@ -11,7 +11,7 @@ from host_agent.shell.storage.lvm.images import QemuVolumeImages
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.router import StorageRouter
 from host_agent.shell.storage.volumes import LibvirtCalls, PoolStorage
-from shared.protocol.sr_types import SrDriver
+from shared.storage.sr_types import SrDriver
 
 
 def machine_storage(libvirt: LibvirtCalls, groups: VolumeGroups) -> StorageRouter:

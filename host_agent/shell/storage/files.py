@@ -55,18 +55,15 @@ from host_agent.shell.ports.storage import (
 )
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.isos import observe_directory
-from shared.process.files import fsync_path
-from shared.process.threads import directories_of, in_sr_thread, on_sr_file
-from shared.protocol.disk_images import RAW, Qcow2Header
-from shared.protocol.disk_names import boot_image
-from shared.protocol.names import (
+from shared.limits.names import (
     ImageFormat,
     is_directory_path,
     is_image_format,
     is_image_name,
     validate,
 )
-from shared.protocol.sr_locations import nfs_share_of, sr_location
+from shared.process.files import fsync_path
+from shared.process.threads import directories_of, in_sr_thread, on_sr_file
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
@@ -75,6 +72,9 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
+from shared.storage.disk_images import RAW, Qcow2Header
+from shared.storage.disk_names import boot_image
+from shared.storage.sr_locations import nfs_share_of, sr_location
 from shared.xenapi.errors import SrBackendFailure, SrFull, SrNotEmpty, SrUnknownDriver
 
 DISKS_MAX: Final = 10_000

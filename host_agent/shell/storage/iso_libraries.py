@@ -10,15 +10,15 @@ import anyio
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import unmount
+from shared.limits.names import is_share
 from shared.process.threads import PartitionedThreads, in_sr_thread
-from shared.protocol.names import is_share
-from shared.protocol.sr_locations import ISO, LOCATION, sr_location
 from shared.protocol.storage import (
     ConfiguredStorage,
     DiskSpec,
     StorageConfig,
     StorageObservation,
 )
+from shared.storage.sr_locations import ISO, LOCATION, sr_location
 from shared.xenapi.errors import XenApiError
 
 # Shorter than the inventory's timeout for all libraries.

@@ -16,12 +16,12 @@ from host_agent.shell.images.space_claims import SpaceRequest, claim_space
 from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.storage.isos import ensure_library_directory, observe_directory, observe_iso
+from shared.limits.names import is_iso_name, validate
 from shared.process.files import fsync_path
 from shared.process.threads import in_sr_thread
-from shared.protocol.disk_images import RAW
-from shared.protocol.names import is_iso_name, validate
-from shared.protocol.sr_locations import LOCATION
 from shared.protocol.storage import DiskSpec, StorageConfig, StorageObservation
+from shared.storage.disk_images import RAW
+from shared.storage.sr_locations import LOCATION
 from shared.xenapi.errors import LocationNotUnique, SrBackendFailure
 from shared.xenapi.refs import derive
 

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.shell.storage.shares import mount
-from shared.protocol.names import is_directory_path, is_iso_name, is_share, validate
-from shared.protocol.sr_locations import ISO, LOCATION, sr_location
+from shared.limits.names import is_directory_path, is_iso_name, is_share, validate
 from shared.protocol.storage import (
     DiskObservation,
     StorageConfig,
     StorageObservation,
 )
+from shared.storage.sr_locations import ISO, LOCATION, sr_location
 from shared.xenapi.errors import SrBackendFailure
 
 ISOS_MAX: Final = 1_000

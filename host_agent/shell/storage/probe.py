@@ -12,9 +12,9 @@ from typing import Final
 
 from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.storage.shares import mount, run_nfs_command, unmount
+from shared.limits.names import Server, is_server, is_share, validate
 from shared.process.threads import in_sr_thread
-from shared.protocol.names import Server, is_server, is_share, validate
-from shared.protocol.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageFound
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 
 _MOUNT_OPTIONS: Final = "vers=4,soft,timeo=50,retrans=1,retry=0,ro,nosymfollow,nodev,nosuid,noexec"

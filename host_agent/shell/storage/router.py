@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from host_agent.shell.images.qemu_img import ImageResolver
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, Storage
-from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import DiskSpec, StorageConfig, StorageObservation
+from shared.storage.sr_types import SrDriver
 from shared.xenapi.errors import SrUnknownDriver
 
 P = ParamSpec("P")

@@ -18,12 +18,12 @@ import anyio.to_thread
 import msgspec
 import structlog
 
+from shared.limits.names import Share, is_share
 from shared.process.files import write_atomically
 from shared.process.programs import run_program
 from shared.process.threads import in_sr_thread
-from shared.protocol.names import Share, is_share
-from shared.protocol.sr_locations import mount_point_of, nfs_share_of, sr_location
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import mount_point_of, nfs_share_of, sr_location
 from shared.xenapi.errors import SrBackendFailure
 
 # With `hard`, guests wait while the server is unreachable. With `soft`, they would get I/O errors,

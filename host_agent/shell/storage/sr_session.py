@@ -29,10 +29,10 @@ from host_agent.shell.ports.lvm import Lvm
 from host_agent.shell.ports.notifier import Notifier
 from shared.process.backoff import Backoff
 from shared.process.event_loop import loop_time
-from shared.protocol.luns import Reservation
 from shared.protocol.sr_access import SrRequest, SrResponse, Verdict
-from shared.protocol.sr_locations import SHARED_GROUP_PREFIX
 from shared.protocol.storage import StorageConfig
+from shared.storage.luns import Reservation
+from shared.storage.sr_locations import SHARED_GROUP_PREFIX
 from shared.xenapi.errors import ReportedError, SrBusy, VdiInUse, XenApiError
 
 KEY_CHECK_INTERVAL_S: Final = 10.0

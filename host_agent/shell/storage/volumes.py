@@ -44,8 +44,6 @@ from host_agent.shell.ports.storage import (
 )
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies
 from host_agent.shell.storage.without_files import WithoutFiles
-from shared.protocol.space_reserve import reserve_bytes
-from shared.protocol.sr_locations import RBD_PREFIX, rbd_access, sr_location
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
@@ -54,6 +52,8 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
+from shared.storage.space_reserve import reserve_bytes
+from shared.storage.sr_locations import RBD_PREFIX, rbd_access, sr_location
 from shared.xenapi.errors import SrBackendFailure, SrNotEmpty, SrOperationNotSupported
 
 T = TypeVar("T")

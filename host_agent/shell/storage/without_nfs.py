@@ -4,10 +4,10 @@ from typing import Final
 
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import NfsMounts
-from shared.protocol.names import is_share
-from shared.protocol.probes import ProbeStorage, StorageFound
-from shared.protocol.sr_locations import nfs_share_of
+from shared.limits.names import is_share
+from shared.protocol.requests.probes import ProbeStorage, StorageFound
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import nfs_share_of
 from shared.xenapi.errors import SrBackendFailure
 
 REFUSAL: Final = "a simulated host does not contact NFS servers; specify a directory instead"

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from host_agent.shell.streams.stream import ImportStream, Stream
 from host_agent.shell.streams.zero_copy import NICENESS, STALL_TIMEOUT_S
-from shared.process.sockets import enable_keepalive
+from shared.network.sockets import enable_keepalive
 from shared.xenapi.errors import VdiIoError
 
 _CONNECT_TIMEOUT_S: Final = 10.0

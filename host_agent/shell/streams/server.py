@@ -21,10 +21,10 @@ import structlog
 from host_agent.shell.streams.fetching import fetch
 from host_agent.shell.streams.stream import ImportStream, Stream, respond
 from host_agent.shell.streams.zero_copy import NICENESS, STALL_TIMEOUT_S
-from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
-from shared.process.sockets import enable_keepalive
-from shared.process.tls import TlsSettings
-from shared.protocol.quotas import HOST_STREAMS, POOL, ServerBusy, SlotPool
+from shared.limits.quotas import HOST_STREAMS, POOL, ServerBusy, SlotPool
+from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
+from shared.network.sockets import enable_keepalive
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.paths import handler_path
 
 # All connections may come from one machine, such as a backup server. There are more connections

@@ -30,10 +30,10 @@ from host_agent.shell.streams.zero_copy import (
     send_file,
     should_splice,
 )
-from shared.process.sockets import is_peer_alive
-from shared.protocol.disk_images import RAW, is_fixed_vhd
-from shared.protocol.quotas import POOL, ServerBusy
-from shared.protocol.transfer import UNKNOWN_BYTES
+from shared.limits.quotas import POOL, ServerBusy
+from shared.network.sockets import is_peer_alive
+from shared.protocol.requests.transfer import UNKNOWN_BYTES
+from shared.storage.disk_images import RAW, is_fixed_vhd
 from shared.xenapi.chunks import CHUNKED, HEAD
 from shared.xenapi.errors import VdiIoError, XenApiError
 

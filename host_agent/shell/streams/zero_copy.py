@@ -18,7 +18,7 @@ from typing import Final
 
 from host_agent.core.images.parts import FileRange
 from host_agent.shell.images.nbd import PIECE_BYTES
-from shared.process.sockets import estimate_drain_s, unacknowledged_bytes
+from shared.network.sockets import estimate_drain_s, unacknowledged_bytes
 
 # The longest time without progress while the peer is still reachable. It is long because either
 # machine may be very busy, or the client may apply a rate limit.

@@ -11,14 +11,14 @@ from host_agent.shell.transfers.exported_images import (
     backing_files,
     blocks_to_export,
 )
-from shared.protocol.storage import ExportDisk
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     ChangedBlocks,
     ReadChangedBlocks,
     TransferEnded,
     TransferResponse,
 )
+from shared.protocol.storage import ExportDisk
 from shared.xenapi.errors import XenApiError
 
 log = structlog.get_logger(__name__)

@@ -60,9 +60,7 @@ from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
 from shared.process.threads import in_sr_thread
 from shared.protocol.cleanups import Cleanup, CleanupKind
-from shared.protocol.disk_images import RAW
-from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     CONNECT_TIMEOUT_S,
     IDLE_TIMEOUT_S,
@@ -86,6 +84,8 @@ from shared.protocol.transfer import (
     WriteTransfer,
     is_zero,
 )
+from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
+from shared.storage.disk_images import RAW
 from shared.xenapi.errors import ReportedError, SrBackendFailure, VdiIoError, XenApiError
 
 _POLL_INTERVAL_S: Final = 1.0

@@ -16,8 +16,8 @@ from host_agent.core.images.vhd import SIZE_MAX, VhdLayout
 from host_agent.shell.images.image_map import QEMU_IMAGES, differing_blocks, read_padded
 from host_agent.shell.ports.images import Images, OpenImage
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, Storage
-from shared.protocol.disk_images import RAW, VHD
 from shared.protocol.storage import BaseDisk, ExportDisk
+from shared.storage.disk_images import RAW, VHD
 from shared.xenapi.errors import VdiIoError
 
 # Below this number of changed blocks (16 MiB), sending discarded blocks as zeros costs less than

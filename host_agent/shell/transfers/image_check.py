@@ -14,9 +14,9 @@ from typing import Final
 from host_agent.core.images.vhd import check_vhd
 from host_agent.core.images.vhdx import check_vhdx
 from host_agent.core.images.vmdk import check_vmdk
-from shared.process.sandboxed_parser import ParseError, parse_in_sandbox, run_parser
 from shared.process.threads import in_sr_thread
-from shared.protocol.disk_images import VHD, VHDX, VMDK
+from shared.storage.disk_images import VHD, VHDX, VMDK
+from shared.untrusted.sandboxed_parser import ParseError, parse_in_sandbox, run_parser
 from shared.xenapi.errors import VdiIoError
 
 _CHECKS: Final = {VHD: check_vhd, VMDK: check_vmdk, VHDX: check_vhdx}

@@ -27,7 +27,9 @@ from host_agent.shell.images.space_estimates import estimate_copy_bytes, estimat
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.transfers.image_check import check_image
 from shared.process.threads import in_sr_thread, on_sr_file
-from shared.protocol.disk_images import (
+from shared.protocol.requests.transfer import is_zero
+from shared.protocol.storage import ImportDisk
+from shared.storage.disk_images import (
     QCOW2,
     VHD,
     VHDX,
@@ -36,8 +38,6 @@ from shared.protocol.disk_images import (
     ImageHeader,
     read_image_header,
 )
-from shared.protocol.storage import ImportDisk
-from shared.protocol.transfer import is_zero
 from shared.xenapi.errors import SrBackendFailure, VdiContentIdMismatch, VdiIoError
 
 _CHUNK_BYTES: Final = 1024 * 1024

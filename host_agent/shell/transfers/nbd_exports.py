@@ -11,8 +11,7 @@ import structlog
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.transfers.exported_images import activate_for_reading
 from host_agent.shell.transfers.nbd_server import NbdServer
-from shared.process.tls import TlsSettings
-from shared.protocol.nbd import (
+from shared.protocol.requests.nbd import (
     ExportByNbd,
     NbdExported,
     NbdRefused,
@@ -21,6 +20,7 @@ from shared.protocol.nbd import (
     NbdResponse,
     RenewNbd,
 )
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 
 log = structlog.get_logger(__name__)

@@ -21,9 +21,9 @@ import structlog
 
 from host_agent.shell.images.nbd import BUFFER_BYTES, retry_during_merges, serve_image
 from host_agent.shell.ports.storage import ImageOptions
-from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
-from shared.protocol.nbd import EXPORT_TTL_S
-from shared.protocol.quotas import NBD_CONNECTIONS, NBD_EXPORTS, POOL, SlotPool
+from shared.limits.quotas import NBD_CONNECTIONS, NBD_EXPORTS, POOL, SlotPool
+from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
+from shared.protocol.requests.nbd import EXPORT_TTL_S
 from shared.xenapi.errors import XenApiError
 
 CONNECTIONS_MAX: Final = 16  # per export

@@ -14,7 +14,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from host_agent.shell.streams.stream import LINGER_TIMEOUT_S, Stream, respond
 from host_agent.shell.streams.zero_copy import discard
-from shared.protocol.transfer import UNKNOWN_BYTES, UploadHeader
+from shared.protocol.requests.transfer import UNKNOWN_BYTES, UploadHeader
 from shared.xenapi.errors import VdiIoError, XenApiError
 from shared.xenapi.xva import XvaReader
 

@@ -10,7 +10,7 @@ from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import TransferError
 from host_agent.shell.transfers.pending_upload import PendingUpload
 from shared.protocol.messages import CommandFailed
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     CONNECT_TIMEOUT_S,
     OPEN_WAIT_S,

@@ -14,8 +14,8 @@ from pool_master.core.api.field_roles import with_roles
 from pool_master.core.api.state_keys import with_state_key_guard, with_state_keys
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.hardware_version import with_preserved_keys
-from pool_master.core.rules.needs import validate_needs
+from pool_master.core.rules.hardware.hardware_version import with_preserved_keys
+from pool_master.core.rules.scheduling.dependencies import validate_needs
 from pool_master.core.schema.datamodel import (
     STRING,
     ApiMethod,
@@ -41,9 +41,9 @@ from pool_master.core.schema.query_language import parse_query, text_of
 from pool_master.core.schema.ranges import validate_keys, with_ranges
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
-from shared.protocol.schedule_settings import SCHEDULE_KEYS, with_zones
-from shared.protocol.setting_values import suggest_setting
-from shared.protocol.settings import NEEDS, settings_of
+from shared.settings.definitions import NEEDS, settings_of
+from shared.settings.schedule_settings import SCHEDULE_KEYS, with_zones
+from shared.settings.values import suggest_setting
 from shared.xenapi.errors import HandleInvalid, InvalidValue, MapDuplicateKey, UuidInvalid
 from shared.xenapi.refs import is_null
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
-from pool_master.core.rules.protected import KEY_ROLES
-from pool_master.core.rules.roles import assert_role, role_for
+from pool_master.core.rules.access.protected_settings import KEY_ROLES
+from pool_master.core.rules.access.roles import assert_role, role_for
 from pool_master.core.schema.datamodel import ApiMethod, ClassModel, Field
 from pool_master.core.schema.marshal import field_value
 from pool_master.core.state.pool import Pool
@@ -28,7 +28,7 @@ def with_roles(model: ClassModel, field: Field, method: ApiMethod) -> ApiMethod:
 
     For the `other_config` of a class with tags, the setter instead checks the caller's role for
     each changed key, and raises PermissionDenied if it is too low. The replicator role is exempt,
-    because rules/replicator.py restricts its keys.
+    because rules/access/replicator.py restricts its keys.
     """
     if field.name != "other_config" or model.field("tags") is None:
         return replace(method, role=field.role or _ROLES.get(field.name, method.role))
@@ -40,7 +40,7 @@ def with_roles(model: ClassModel, field: Field, method: ApiMethod) -> ApiMethod:
         events = decide(pool, request, context)
         role = Role(context.actor.role or Role.POOL_ADMIN)
         if role is Role.REPLICATOR:
-            return events  # rules/replicator.py restricts the keys for this role.
+            return events  # rules/access/replicator.py restricts the keys for this role.
         for key in _changed_keys(
             field_value(pool, pool.tables[model.name][request.self], field), request
         ):

@@ -5,26 +5,21 @@ from dataclasses import replace
 from typing import Final
 
 from pool_master.core.api.accessors import back_reference, class_model
-from pool_master.core.api.external_auth import EXTERNAL_AUTH_FIELDS
+from pool_master.core.api.accounts.external_auth import EXTERNAL_AUTH_FIELDS
 from pool_master.core.apply.control_domain import control_domain_of
+from pool_master.core.balancing import load_balancing
 from pool_master.core.cross_pool import migrate_send
 from pool_master.core.hosts import adoption as adoption_methods
-from pool_master.core.hosts import (
-    data_sources,
-    extensions,
-    findings,
-    load_balancing,
-    machine_actions,
-    unresponsive,
-)
-from pool_master.core.hosts import evacuation as evacuation_methods
-from pool_master.core.hosts import maintenance as maintenance_methods
+from pool_master.core.hosts import data_sources, extensions, machine_actions, unresponsive
+from pool_master.core.hosts import doctor as findings
 from pool_master.core.hosts import membership as host_methods
+from pool_master.core.maintenance import evacuation as evacuation_methods
+from pool_master.core.maintenance import reboot as maintenance_methods
 from pool_master.core.networks import pifs as pif_methods
 from pool_master.core.networks import uplinks
 from pool_master.core.reconciler import host_death
+from pool_master.core.rules.allowed.host_operations import allowed_host_operations
 from pool_master.core.rules.calls import calls_in
-from pool_master.core.rules.host_operations import allowed_host_operations
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import (
     ClassModel,
@@ -48,7 +43,7 @@ from pool_master.core.state.network import (
 )
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import Certificate, TlsCertificate
-from shared.protocol.sr_types import HBA_CAPABILITY
+from shared.storage.sr_types import HBA_CAPABILITY
 from shared.xenapi.enums import CertificateType, HostOperation
 from shared.xenapi.refs import (
     NULL,

@@ -1,7 +1,7 @@
 """Guards the keys of `other_config` that show the pool's own state (I36).
 
 `add_to_other_config` and `remove_from_other_config` change that state only for a pool-operator, and
-for another site's account as far as rules/replicator.py allows. `set_other_config` never changes
+for another site's account as far as rules/access/replicator.py allows. `set_other_config` never changes
 it, so a client that replaces the whole map cannot lose or repeat a request.
 """
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.roles import assert_role
+from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.rules.state_keys import (
     is_trusted,
     shown_other_config,

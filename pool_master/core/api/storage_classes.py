@@ -6,11 +6,18 @@ from typing import Final
 from pool_master.core.api.accessors import back_reference, class_model
 from pool_master.core.devices import vbd as vbd_methods
 from pool_master.core.devices import vbd_hotplug as vbd_plugging
+from pool_master.core.migration import disk_migration
+from pool_master.core.rules.allowed.storage_operations import (
+    allowed_sr_operations,
+    allowed_vdi_operations,
+)
+from pool_master.core.rules.allowed.vbd_operations import (
+    allowed_vbd_operations,
+    current_vbd_operations,
+)
 from pool_master.core.rules.calls import calls_in
-from pool_master.core.rules.disks import virtual_allocation
-from pool_master.core.rules.sr_types import type_of
-from pool_master.core.rules.storage_operations import allowed_sr_operations, allowed_vdi_operations
-from pool_master.core.rules.vbd_operations import allowed_vbd_operations, current_vbd_operations
+from pool_master.core.rules.storage.disks import virtual_allocation
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
     ClassModel,
@@ -39,8 +46,7 @@ from pool_master.core.storage import pbd as pbd_methods
 from pool_master.core.storage import shared_access as sr_reach
 from pool_master.core.storage import sr as sr_methods
 from pool_master.core.storage import vdi as vdi_methods
-from pool_master.core.vm import disk_migration
-from shared.protocol.sr_types import type_named
+from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import (
     NULL,

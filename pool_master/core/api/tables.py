@@ -8,9 +8,9 @@ import functools
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, Final
 
+from pool_master.core.api.accounts.session import EventGetTables
 from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.api.event_from import token_of
-from pool_master.core.api.session import EventGetTables
 from pool_master.core.schema.marshal import column_builder
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
 from shared.xenapi.errors import EventSubscriptionParseFailure

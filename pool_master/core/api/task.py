@@ -5,16 +5,16 @@ from typing import Annotated, Any, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import task_of
-from pool_master.core.rules.roles import assert_role
 from pool_master.core.schema.datamodel import ApiMethod, ClassModel, command
-from pool_master.core.state.backup import BackupWork
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.backup import BackupWork
 from pool_master.core.state.task import Task
-from pool_master.core.vm.transfers import TRANSFER_METHOD, is_needed_for_cleanup
-from shared.protocol.ranges import PROGRESS_RANGE
+from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, is_needed_for_cleanup
+from shared.limits.ranges import PROGRESS_RANGE
 from shared.xenapi.enums import Role, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, TaskCancelled
 from shared.xenapi.refs import TaskRef

@@ -30,9 +30,9 @@ from pool_master.core.log.storage_events import (
     VdiChainMeasured,
 )
 from pool_master.core.rules.alerts import alerts_of, last_alert
-from pool_master.core.rules.disks import LAYERS_MAX
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.merges import (
+from pool_master.core.rules.storage.disks import LAYERS_MAX
+from pool_master.core.rules.storage.merges import (
     CHAIN_TOO_DEEP,
     MERGE_FAILED,
     disk_name,
@@ -56,10 +56,10 @@ from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageT
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import VTPM_STATE
-from shared.protocol.time_zones import format_time
-from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.errors import PifConfigurationError, SrBackendFailure, UnsafeImage
 from shared.xenapi.refs import REF_PREFIX, HostRef, MessageRef, PifRef, VmRef

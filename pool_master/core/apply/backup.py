@@ -6,7 +6,9 @@ from pool_master.core.apply.applies import applies
 from pool_master.core.apply.operation_task import begin_task
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log.events import RecordedEvent
-from pool_master.core.state.backup import (
+from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.pool_record import PoolRecord
+from pool_master.core.state.protection.backup import (
     SCRUB_INTERVAL,
     BackupAction,
     BackupSchedule,
@@ -14,8 +16,6 @@ from pool_master.core.state.backup import (
     BackupWork,
     VmBackup,
 )
-from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.xenapi.refs import VmBackupRef, derive, derive_ref

@@ -21,18 +21,22 @@ from pool_master.core.apply.applies import applies, applies_placement_neutral
 from pool_master.core.log.clock_events import ClockStatusChanged, ClockStepped
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.rules.clock import retention_suspension_reason
-from pool_master.core.state.backup import BackupScheduleState
 from pool_master.core.state.clock import ClockStatus, ClockSteps
-from pool_master.core.state.downtime import Downtime
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import EvacuatedGuest, Evacuation, MigrationFailures
-from pool_master.core.state.forecast import ForecastState
 from pool_master.core.state.guest_alerts import GuestAlerts
+from pool_master.core.state.ha.downtime import Downtime
+from pool_master.core.state.ha.forecast import ForecastState
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostMetrics
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool, Touched
 from pool_master.core.state.pool_record import PoolRecord
-from pool_master.core.state.replication import FailoverRequest, Replication, SiteReplication
-from pool_master.core.state.restart import Restart
+from pool_master.core.state.protection.backup import BackupScheduleState
+from pool_master.core.state.protection.replication import (
+    FailoverRequest,
+    Replication,
+    SiteReplication,
+)
 from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
 from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task

@@ -12,7 +12,7 @@ from pool_master.core.log.live_events import (
     VmGuestAgentSilent,
     VmWatchdogExpired,
 )
-from pool_master.core.rules.placement import adjust_committed_cpu, cpu_used
+from pool_master.core.rules.capacity.placement import adjust_committed_cpu, cpu_used
 from pool_master.core.state.guest_alerts import VmGuestAlertsChanged
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.vm import Vm, VmGuestMetrics

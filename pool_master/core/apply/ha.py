@@ -27,19 +27,19 @@ from pool_master.core.log.ha_events import (
     VmRestartWaitLimited,
 )
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
-from pool_master.core.state.forecast import NO_FORECAST, ForecastState
+from pool_master.core.state.ha.forecast import NO_FORECAST, ForecastState
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, StaleDomain, Touched, stale_key
 from pool_master.core.state.pool_record import PoolRecord
-from pool_master.core.state.restart import Restart
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.forecast.summary import ForecastSummary
+from shared.limits.ranges import POSTPONEMENT_RANGE
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.protocol.forecast_summary import ForecastSummary
-from shared.protocol.ha_timeout import TIMEOUT_KEY, timeout_of
-from shared.protocol.ranges import POSTPONEMENT_RANGE
-from shared.protocol.unbound import ALL_VMS
+from shared.protocol.fencing_exemptions import ALL_VMS
+from shared.settings.ha_timeout import TIMEOUT_KEY, timeout_of
 from shared.xenapi.refs import PoolRef
 
 # Up to this many failures, a host retries the removal of a stale domain with every inventory, which

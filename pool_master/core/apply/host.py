@@ -24,8 +24,8 @@ from pool_master.core.log.ha_events import (
     HostUnresponsive,
     HostWatchdogSeen,
 )
-from pool_master.core.rules.affinity import preferred_hosts
-from pool_master.core.rules.placement import invalidate_committed
+from pool_master.core.rules.capacity.placement import invalidate_committed
+from pool_master.core.rules.scheduling.affinity import preferred_hosts
 from pool_master.core.rules.state_keys import Stateful
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
@@ -35,7 +35,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import matching_fields
-from shared.protocol.settings import VM_BALANCE
+from shared.settings.definitions import VM_BALANCE
 from shared.xenapi.refs import (
     NULL_HOST,
     HostCpuRef,

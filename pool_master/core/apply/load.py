@@ -6,7 +6,7 @@ from typing import Final
 from pool_master.core.apply.applies import applies_placement_neutral
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.ha_events import HostLoadChanged
-from pool_master.core.rules.load import MINUTE_US
+from pool_master.core.rules.capacity.load import MINUTE_US
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.with_changes import with_changes

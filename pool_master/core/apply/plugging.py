@@ -15,8 +15,8 @@ from pool_master.core.log.events import (
     TaskFailed,
     TaskSucceeded,
 )
-from pool_master.core.rules.disks import is_reset_for, vbds_of_vdi
-from pool_master.core.rules.own_disks import is_subject_to_cleanup
+from pool_master.core.rules.storage.disks import is_reset_for, vbds_of_vdi
+from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Vbd
 from pool_master.core.state.task import DeviceOperation

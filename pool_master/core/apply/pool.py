@@ -3,13 +3,13 @@
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.load import await_reports_to_new_leader
 from pool_master.core.log import events as ev
-from pool_master.core.rules.memory_update import inherited_overcommit
-from pool_master.core.rules.placement import invalidate_committed
+from pool_master.core.rules.capacity.memory_update import inherited_overcommit
+from pool_master.core.rules.capacity.placement import invalidate_committed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.pool_record import Certificate, PoolRecord, TlsCertificate, host_part_of
 from pool_master.core.state.storage import Sm
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.sr_types import SR_TYPES
+from shared.storage.sr_types import SR_TYPES
 from shared.xenapi.refs import NULL_HOST, CertificateRef, HostRef, SmRef, derive, derive_ref
 
 

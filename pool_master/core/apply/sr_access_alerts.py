@@ -6,7 +6,7 @@ from typing import Any, Final
 from pool_master.core.apply.alerts import AlertSpec, MaybeAlert
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.storage_events import SrCreated
-from pool_master.core.rules.sr_access import access_of, lacks_reservations
+from pool_master.core.rules.storage.sr_access import access_of, lacks_reservations
 from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import SrRef

@@ -24,13 +24,13 @@ from pool_master.core.rules.state_keys import (
 from pool_master.core.state import arguments as args
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.replication import FailoverRequest
+from pool_master.core.state.protection.replication import FailoverRequest
 from pool_master.core.state.storage import StorageOperationRecord, Vdi
 from pool_master.core.state.subject import Actor
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.vm_keys import (
     BACKUP_CHECK,
     CHECK_SUFFIX,

@@ -16,19 +16,19 @@ from pool_master.core.apply.state_keys import method_of, new_object_state
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.rules.alerts import alerts_of
-from pool_master.core.rules.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
-from pool_master.core.rules.merges import CHAIN_TOO_DEEP, MERGE_FAILED
-from pool_master.core.rules.own_disks import is_subject_to_cleanup
-from pool_master.core.rules.sr_access import lacks_reservations
-from pool_master.core.rules.unknown_disks import mark_changed_during_scan
+from pool_master.core.rules.storage.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
+from pool_master.core.rules.storage.merges import CHAIN_TOO_DEEP, MERGE_FAILED
+from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
+from pool_master.core.rules.storage.sr_access import lacks_reservations
+from pool_master.core.rules.storage.unknown_disks import mark_changed_during_scan
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Pbd, Sr, Vbd, Vdi
 from pool_master.core.state.with_changes import with_changes
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
-from shared.protocol.settings import DISK_SCOPE
-from shared.protocol.sr_locations import SCSI_ID
+from shared.settings.definitions import DISK_SCOPE
+from shared.storage.sr_locations import SCSI_ID
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
 

@@ -14,9 +14,9 @@ from pool_master.core.apply.plugging import touched_by_disk
 from pool_master.core.apply.vm import put_vm
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent, TaskFailed, TaskSucceeded
-from pool_master.core.rules.disks import destination_vdis, layers_of, pbd_of
-from pool_master.core.rules.merges import retried_image, updated_retry_state
-from pool_master.core.rules.unknown_disks import (
+from pool_master.core.rules.storage.disks import destination_vdis, layers_of, pbd_of
+from pool_master.core.rules.storage.merges import retried_image, updated_retry_state
+from pool_master.core.rules.storage.unknown_disks import (
     mark_changed_during_scan,
     may_have_changed_volume,
     may_have_left_disks,

@@ -20,15 +20,15 @@ from pool_master.core.apply.vm import (
     with_reservation,
 )
 from pool_master.core.log import events as ev
-from pool_master.core.rules.disks import vdis_held
-from pool_master.core.rules.load import hosts_of_load_migration
+from pool_master.core.rules.capacity.load import hosts_of_load_migration
+from pool_master.core.rules.storage.disks import vdis_held
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
-from pool_master.core.state.backup import BackupWork
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.protection.backup import BackupWork
 from pool_master.core.state.schedule import SnapshotRun
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation, Operation, Task

@@ -3,7 +3,7 @@
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import vm_group_events as gev
 from pool_master.core.log.events import RecordedEvent
-from pool_master.core.rules.affinity import MEMBERS
+from pool_master.core.rules.scheduling.affinity import MEMBERS
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.vm_group import VmGroup

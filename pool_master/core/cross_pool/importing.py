@@ -1,7 +1,7 @@
 """VM.import_record: creates a VM from the records in a backup or an export.
 
 Whether the new VM keeps the identity of the original depends on the import mode, and on whether the
-original still exists (rules/derivation.py). The VM and all its devices are created in one batch of
+original still exists (rules/copying/derivation.py). The VM and all its devices are created in one batch of
 events, so a failure never leaves a partial VM to clean up. Alerts about the new VM list the
 settings that were dropped or adjusted.
 """
@@ -19,15 +19,16 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.vm_group_events import VmGrouped
 from pool_master.core.networks.networks import create as create_network
 from pool_master.core.networks.networks import created_network
-from pool_master.core.rules.adjustments import (
+from pool_master.core.protection.snapshot_schedules.methods import set_snapshot_schedule
+from pool_master.core.rules.access.protected_settings import drop_forbidden, role_of_actor
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.copying.adjustments import (
     adjust_record,
     adjust_vm,
     label_with_device,
     report_adjustments,
 )
-from pool_master.core.rules.calls import call
-from pool_master.core.rules.counterparts import counterpart
-from pool_master.core.rules.derivation import (
+from pool_master.core.rules.copying.derivation import (
     MAC,
     Derivation,
     PartPolicy,
@@ -35,8 +36,8 @@ from pool_master.core.rules.derivation import (
     import_alert,
     part_policy,
 )
-from pool_master.core.rules.mac import generated_mac
-from pool_master.core.rules.protected import drop_forbidden, role_of_actor
+from pool_master.core.rules.networks.mac import generated_mac
+from pool_master.core.rules.networks.network_mapping import counterpart
 from pool_master.core.rules.state_keys import is_trusted, set_state
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import (
@@ -48,9 +49,9 @@ from pool_master.core.schema.datamodel import (
     record_of,
     set_of,
 )
-from pool_master.core.state.backup import BackupWork
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.backup import BackupWork
 from pool_master.core.state.storage import VbdConfig
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
@@ -63,8 +64,7 @@ from pool_master.core.vm.creation import (
     new_vm,
 )
 from pool_master.core.vm.hardware_identity import record_existing_vm
-from pool_master.core.vm.snapshot_schedules import set_snapshot_schedule
-from shared.protocol.names import is_uuid
+from shared.limits.names import is_uuid
 from shared.xenapi.enums import ImportMode, PowerState, Role
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, InvalidValue
 from shared.xenapi.refs import NULL_VMSS, VmGroupRef, VmssRef, derive

@@ -4,7 +4,7 @@ Two pools share no event log and no coordinator, yet the guest must never run in
 This pool only responds. The source pool repeats each request until it gets a response, and every
 response is derived from this pool's event log, so any leader can continue the migration.
 
-The migration has the phases of vm/migration_steps.py:
+The migration has the phases of migration/hand_over.py:
 
 - PREPARE: the VM and its incomplete disks are recorded, and the destination host creates the disks.
   For a halted VM, the host also copies their contents.
@@ -42,28 +42,30 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.adjustments import (
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.migration.hand_over import Phase, create_disks_action, phase_of
+from pool_master.core.rules.access.revocation import changed_subjects
+from pool_master.core.rules.capacity.placement import host_error, requirements_of
+from pool_master.core.rules.copying.adjustments import (
     adjust_record,
     adjust_vm,
     label_with_device,
     report_adjustments,
 )
-from pool_master.core.rules.compatibility import compatibility_error
-from pool_master.core.rules.derivation import Derivation, describe_changes, import_alert
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.copying.derivation import Derivation, describe_changes, import_alert
+from pool_master.core.rules.domains import is_domain_active, started_event
+from pool_master.core.rules.hardware.compatibility import compatibility_error
+from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr, vtpm_sr_of
+from pool_master.core.rules.lookup import network_of, sr_of
+from pool_master.core.rules.networks.vifs import new_vif, nics_on
+from pool_master.core.rules.storage.disks import (
     destination_vdis,
     device_names,
     has_no_disk,
     missing_sr,
     vbds_of_vm,
 )
-from pool_master.core.rules.domains import is_domain_active, started_event
-from pool_master.core.rules.lookup import network_of, sr_of
-from pool_master.core.rules.placement import host_error, requirements_of
-from pool_master.core.rules.revocation import changed_subjects
-from pool_master.core.rules.sr_types import new_disk_format, new_disk_location
-from pool_master.core.rules.vifs import new_vif, nics_on
-from pool_master.core.rules.vtpms import choose_vtpm_sr, vtpm_sr_of
+from pool_master.core.rules.storage.sr_types import new_disk_format, new_disk_location
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
@@ -77,17 +79,15 @@ from pool_master.core.storage.suspend_images import delete_images
 from pool_master.core.storage.vdi import new_disk, validate_disk_size
 from pool_master.core.vm.cloning import new_vbd
 from pool_master.core.vm.creation import created_vm, new_vm
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
-from pool_master.core.vm.migration_steps import Phase, create_disks_action, phase_of
 from pool_master.core.vm.operations import accept, advance_operation
 from pool_master.core.vm.saga import CommandResult, Saga
+from shared.limits.names import is_uuid, validate
 from shared.protocol.messages import (
     CommandFailed,
     CommitMigration,
     HostAction,
     MigrateDomain,
 )
-from shared.protocol.names import is_uuid, validate
 from shared.xenapi.enums import TaskStatus, VmOperation
 from shared.xenapi.errors import (
     DuplicateVm,

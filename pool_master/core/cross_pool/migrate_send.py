@@ -20,11 +20,19 @@ from msgspec import Struct
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.migration.acceptance import is_forced
+from pool_master.core.migration.disk_migration import (
+    HOST,
+    Relocation,
+    accept_migrate_send,
+    check_can_mirror,
+    validate_migrate_send,
+)
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import has_no_disk, users_of, vbds_of_vm, vdi_in
 from pool_master.core.rules.lookup import vm_of
-from pool_master.core.rules.vifs import vifs_of
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.networks.vifs import vifs_of
+from pool_master.core.rules.storage.disks import has_no_disk, users_of, vbds_of_vm, vdi_in
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
     STRING,
@@ -41,14 +49,6 @@ from pool_master.core.state.storage import VbdConfig, VdiConfig
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.storage.vdi import guard_vdi
 from pool_master.core.vm.creation import vm_of_task
-from pool_master.core.vm.disk_migration import (
-    HOST,
-    Relocation,
-    accept_migrate_send,
-    check_can_mirror,
-    validate_migrate_send,
-)
-from pool_master.core.vm.migration import is_forced
 from pool_master.core.vm.operations import accept
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain

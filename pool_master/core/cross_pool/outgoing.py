@@ -4,7 +4,7 @@ The guest must neither run in both pools (split brain) nor be lost needlessly, a
 can be unreachable for a long time. This module builds the requests to the destination pool, and
 turns its responses into events.
 
-The phases are those of a migration within the pool (vm/migration_steps.py), but the destination
+The phases are those of a migration within the pool (migration/hand_over.py), but the destination
 pool decides two of them:
 
 - PREPARE: the destination pool creates the VM and its disks, or refuses the VM. A halted VM skips
@@ -35,10 +35,17 @@ from pool_master.core.cross_pool.migrate_send import (
 from pool_master.core.devices.vtpm import destroy_vtpms
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.migration.hand_over import (
+    Phase,
+    has_left_source,
+    is_migration_committed,
+    phase_of,
+    roll_back_migration,
+)
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import vbds_of_vm
-from pool_master.core.rules.space import allocated_bytes
-from pool_master.core.rules.vifs import vifs_of
+from pool_master.core.rules.networks.vifs import vifs_of
+from pool_master.core.rules.storage.disks import vbds_of_vm
+from pool_master.core.rules.storage.space import allocated_bytes
 from pool_master.core.schema.datamodel import EMPTY_MAP, command
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -46,16 +53,9 @@ from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.suspend_images import delete_images
-from pool_master.core.vm.migration_steps import (
-    Phase,
-    has_left_source,
-    is_migration_committed,
-    phase_of,
-    roll_back_migration,
-)
+from pool_master.core.vm.deferred_shutdowns import release_waiting
 from pool_master.core.vm.operations import advance_operation
 from pool_master.core.vm.saga import CommandResult, Saga
-from pool_master.core.vm.waiting import release_waiting
 from shared.protocol.certificate import HostCa
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.xenapi.enums import Role

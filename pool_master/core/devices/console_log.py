@@ -15,8 +15,8 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.process.control_characters import sanitize_line
 from shared.protocol.codec import EPOCH
-from shared.protocol.console_log import TAIL_BYTES_MAX, ConsoleLogTail, plain_text
-from shared.protocol.time_zones import format_time
+from shared.protocol.requests.console_log import TAIL_BYTES_MAX, ConsoleLogTail, plain_text
+from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import VmRef

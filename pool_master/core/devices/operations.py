@@ -7,7 +7,7 @@ the host observes in the domain.
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import missing_disk_refs
+from pool_master.core.rules.storage.disks import missing_disk_refs
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.vm import Vm

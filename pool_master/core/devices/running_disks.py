@@ -9,14 +9,13 @@ from pool_master.core.devices.operations import DETACH_TIMEOUT_S, end_device_tas
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.addresses import hotplug_address
-from pool_master.core.rules.disks import DISKS_MAX, disk_at, has_no_disk, vbds_of_vm
+from pool_master.core.rules.device_addresses import hotplug_address
+from pool_master.core.rules.storage.disks import DISKS_MAX, disk_at, has_no_disk, vbds_of_vm
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd
 from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.disk_configs import disk_config
-from shared.protocol.disk_names import drive_letters
 from shared.protocol.messages import (
     AttachDisk,
     AttachedDisk,
@@ -28,6 +27,7 @@ from shared.protocol.messages import (
     DomainObservation,
 )
 from shared.protocol.storage import DiskConfig
+from shared.storage.disk_names import drive_letters
 from shared.xenapi.enums import VbdOperation, VbdType
 from shared.xenapi.refs import HostRef, VbdRef, VmRef
 

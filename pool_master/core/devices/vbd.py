@@ -9,8 +9,10 @@ from typing import Annotated, Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.vbd_operations import busy_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.lookup import vdi_of, vm_of
+from pool_master.core.rules.storage.disks import (
     DISKS_MAX,
     has_conflicting_user,
     has_no_disk,
@@ -18,8 +20,6 @@ from pool_master.core.rules.disks import (
     vbds_of_vdi,
     vbds_of_vm,
 )
-from pool_master.core.rules.lookup import vdi_of, vm_of
-from pool_master.core.rules.vbd_operations import busy_error
 from pool_master.core.schema.datamodel import (
     STRING,
     command,
@@ -31,7 +31,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, VbdConfig, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.disk_names import drive_letters
+from shared.storage.disk_names import drive_letters
 from shared.xenapi.enums import Role, VbdMode, VbdType, VdiType, VmOperation
 from shared.xenapi.errors import (
     DeviceAlreadyAttached,

@@ -6,10 +6,10 @@ from pool_master.core.devices.vbd import validate_disk
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.addresses import reserve_address
+from pool_master.core.rules.allowed.vbd_operations import vbd_operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import can_access_sr
-from pool_master.core.rules.vbd_operations import vbd_operation_error
+from pool_master.core.rules.device_addresses import reserve_address
+from pool_master.core.rules.storage.disks import can_access_sr
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi

@@ -15,12 +15,21 @@ from pool_master.core.devices.vif_locks import apply_vif_change, check_addresses
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.addresses import hotplug_address, reserve_address
+from pool_master.core.rules.allowed.vif_operations import (
+    current_vif_operations,
+    vif_operation_error,
+)
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.device_addresses import hotplug_address, reserve_address
 from pool_master.core.rules.lookup import network_of, vm_of
-from pool_master.core.rules.mac import generated_mac, is_valid_mac
-from pool_master.core.rules.vif_operations import current_vif_operations, vif_operation_error
-from pool_master.core.rules.vifs import DEVICES, free_devices, nic_on, vif_network_error, vifs_of
+from pool_master.core.rules.networks.mac import generated_mac, is_valid_mac
+from pool_master.core.rules.networks.vifs import (
+    DEVICES,
+    free_devices,
+    nic_on,
+    vif_network_error,
+    vifs_of,
+)
 from pool_master.core.schema.datamodel import (
     STRING,
     command,

@@ -11,15 +11,15 @@ from typing import Annotated, Any, Final
 from pool_master.core.devices.operations import accept_device_operation
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.vif_operations import current_vif_operations
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.device_operations import domain_error
-from pool_master.core.rules.vif_operations import current_vif_operations
-from pool_master.core.rules.vifs import traffic_filter
+from pool_master.core.rules.networks.vifs import traffic_filter
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.network import VLAN_TAGS, Network, Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.ranges import VLAN_RANGE
+from shared.limits.ranges import VLAN_RANGE
 from shared.xenapi.enums import (
     NetworkDefaultLockingMode,
     PowerState,

@@ -11,12 +11,12 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import srs_of_vm
+from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr, hosts_with_vtpms, vtpm_sr_of
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.rules.responsiveness import reachable_hosts
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
-from pool_master.core.rules.vtpms import choose_vtpm_sr, hosts_with_vtpms, vtpm_sr_of
+from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import STRING, Audit, command, secret_call
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host

@@ -9,7 +9,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import usb_events as uev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.usb import (
+from pool_master.core.rules.hardware.usb import (
     VUSBS_MAX,
     assert_vusbs_changeable,
     devices_in,

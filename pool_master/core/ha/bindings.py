@@ -24,7 +24,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
-from shared.protocol.unbound import ALL_VMS, intersect_vms
+from shared.protocol.fencing_exemptions import ALL_VMS, intersect_vms
 from shared.xenapi.refs import HostRef, VmRef
 
 _RESTARTED: Final = (RESTART, BEST_EFFORT)

@@ -26,13 +26,12 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.schema.datamodel import STRING, command, map_of, query
 from pool_master.core.state.alert import new_alert_event
-from pool_master.core.state.forecast import NO_FORECAST
+from pool_master.core.state.ha.forecast import NO_FORECAST
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.codec import EPOCH
-from shared.protocol.forecast_summary import (
+from shared.forecast.summary import (
     PREDICTIONS_MAX,
     PROBLEM_CHARACTERS_MAX,
     RISKS_MAX,
@@ -43,6 +42,7 @@ from shared.protocol.forecast_summary import (
     truncate_cases,
     vm_key,
 )
+from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.jobs import ForecastJob

@@ -10,7 +10,7 @@ from typing import Final
 
 from pool_master.core.ha.planner import ALIVE, RESTART
 from pool_master.core.log import events as ev
-from pool_master.core.rules.replicator import source_of
+from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation

@@ -16,7 +16,7 @@ running again.
 from pool_master.core.ha.bindings import is_bound
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import FenceDeviceFailed, FenceDeviceVerified
-from pool_master.core.rules.sr_access import unpreemptible_accesses
+from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState

@@ -26,7 +26,7 @@ from pool_master.core.ha.planner import (
 )
 from pool_master.core.ha.settled_pool import after_migrations
 from pool_master.core.log.context import Context
-from pool_master.core.rules.scheduler import GroupRule, Guest
+from pool_master.core.rules.scheduling.scheduler import GroupRule, Guest
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef

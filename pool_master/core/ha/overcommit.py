@@ -24,10 +24,14 @@ from pool_master.core.ha.planner import (
 from pool_master.core.ha.settled_pool import after_migrations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.placement import eligible_hosts
-from pool_master.core.rules.replicas import hosts_for_replica, is_stopped_replica, replicas_of
-from pool_master.core.rules.scheduler import COARSE_BANDS, FINE_BANDS
-from pool_master.core.rules.vm_operations import restart_error
+from pool_master.core.rules.allowed.vm_operations import restart_error
+from pool_master.core.rules.capacity.placement import eligible_hosts
+from pool_master.core.rules.replica_queries import (
+    hosts_for_replica,
+    is_stopped_replica,
+    replicas_of,
+)
+from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan

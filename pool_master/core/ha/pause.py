@@ -14,8 +14,8 @@ from pool_master.core.log.ha_events import HaPaused
 from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
+from shared.limits.ranges import POSTPONEMENT_RANGE
 from shared.protocol.codec import EPOCH, datetime_to_us
-from shared.protocol.ranges import POSTPONEMENT_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import HaNotEnabled
 

@@ -20,16 +20,17 @@ from math import comb, factorial
 from operator import attrgetter
 from typing import Final
 
-from pool_master.core.rules.affinity import count_members
-from pool_master.core.rules.disks import disks_of, srs_of_vm, vdi_in
-from pool_master.core.rules.placement import (
+from pool_master.core.rules.allowed.vm_operations import restart_error
+from pool_master.core.rules.capacity.placement import (
     eligible_hosts,
     guest_to_place,
     memory_needed,
 )
-from pool_master.core.rules.replicas import failover_hosts
-from pool_master.core.rules.reservations import reserved_host
-from pool_master.core.rules.scheduler import (
+from pool_master.core.rules.networks.vifs import hosts_using, is_internal
+from pool_master.core.rules.replica_queries import failover_hosts
+from pool_master.core.rules.scheduling.affinity import count_members
+from pool_master.core.rules.scheduling.reservations import reserved_host
+from pool_master.core.rules.scheduling.scheduler import (
     GroupRule,
     Guest,
     HostAssignments,
@@ -37,8 +38,7 @@ from pool_master.core.rules.scheduler import (
     place_all,
     place_all_or_most,
 )
-from pool_master.core.rules.vifs import hosts_using, is_internal
-from pool_master.core.rules.vm_operations import restart_error
+from pool_master.core.rules.storage.disks import disks_of, srs_of_vm, vdi_in
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState

@@ -18,15 +18,15 @@ from pool_master.core.ha.planner import (
 )
 from pool_master.core.ha.restart_throttle import awaited_hosts
 from pool_master.core.log import events as ev
+from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import srs_of_vm
 from pool_master.core.rules.lookup import host_of, vm_of
-from pool_master.core.rules.scheduler import HostAssignments
-from pool_master.core.rules.vm_operations import restart_error
+from pool_master.core.rules.scheduling.scheduler import HostAssignments
+from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
-from shared.protocol.ranges import HOST_FAILURES_RANGE
+from shared.limits.ranges import HOST_FAILURES_RANGE
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,

@@ -2,7 +2,7 @@
 
 The failover plan simulates host failures with `Layout.choose_hosts`. Its result is only true if
 real restarts use the same hosts, so they get them from the same function, and keep them while they
-wait (rules/reservations.py). A reservation moves only if its host can no longer take the VM, is
+wait (rules/scheduling/reservations.py). A reservation moves only if its host can no longer take the VM, is
 unresponsive, or has failed to start the VM.
 """
 
@@ -12,7 +12,7 @@ from dataclasses import replace
 from pool_master.core.ha.headroom import remaining_failures
 from pool_master.core.ha.planner import Layout, layout_of, max_failures, plan_exists
 from pool_master.core.rules.responsiveness import avoided_hosts
-from pool_master.core.rules.scheduler import Guest, HostAssignments, place_all
+from pool_master.core.rules.scheduling.scheduler import Guest, HostAssignments, place_all
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, VmRef
 

@@ -16,7 +16,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostsAwaited
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import EPOCH
-from shared.protocol.settings import HA_STORM_FRACTION
+from shared.settings.definitions import HA_STORM_FRACTION
 from shared.xenapi.refs import HostRef
 
 SIMULTANEOUS_WINDOW_S: Final = 5.0

@@ -15,15 +15,15 @@ from pool_master.core.schema.datamodel import EMPTY_MAP, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
+from shared.limits.ranges import HA_TIMEOUT_RANGE, POSTPONEMENT_RANGE
 from shared.protocol.codec import datetime_to_us
-from shared.protocol.ha_timeout import (
+from shared.settings.ha_timeout import (
     TIMEOUT_KEY,
     TIMEOUT_S_MAX,
     TIMEOUT_S_MIN,
     parse_timeout,
     timeout_of,
 )
-from shared.protocol.ranges import HA_TIMEOUT_RANGE, POSTPONEMENT_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HaIsEnabled,

@@ -7,8 +7,8 @@ existing plan would then allow anything, so they also examine the pool that this
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.affinity import effective_host, is_migrating
-from pool_master.core.rules.disks import can_access_sr, srs_of_vm
+from pool_master.core.rules.scheduling.affinity import effective_host, is_migrating
+from pool_master.core.rules.storage.disks import can_access_sr, srs_of_vm
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm

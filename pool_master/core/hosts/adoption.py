@@ -20,11 +20,11 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import can_access_sr
-from pool_master.core.rules.placement import config_error, memory_available, memory_needed
-from pool_master.core.rules.sr_types import type_of
-from pool_master.core.rules.vifs import DEVICES, new_vif
-from pool_master.core.rules.virtual_hardware import firmware_error
+from pool_master.core.rules.capacity.placement import config_error, memory_available, memory_needed
+from pool_master.core.rules.hardware.virtual_hardware import firmware_error
+from pool_master.core.rules.networks.vifs import DEVICES, new_vif
+from pool_master.core.rules.storage.disks import can_access_sr
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import STRING, map_of, operation, shell_call
 from pool_master.core.schema.ranges import validate_number, validate_record
 from pool_master.core.state import arguments as args
@@ -40,11 +40,11 @@ from pool_master.core.vm.cloning import new_vbd
 from pool_master.core.vm.creation import created_vm, new_vm
 from pool_master.core.vm.operations import accept
 from pool_master.core.vm.saga import Saga
-from shared.protocol.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
+from shared.limits.names import is_image_format, is_uuid
+from shared.limits.ranges import BYTES_RANGE, INCARNATION_RANGE
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainState
-from shared.protocol.names import is_image_format, is_uuid
-from shared.protocol.ranges import BYTES_RANGE, INCARNATION_RANGE
-from shared.protocol.sr_locations import sr_location
+from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
+from shared.storage.sr_locations import sr_location
 from shared.xenapi.enums import (
     OnCrashBehaviour,
     OnNormalExit,

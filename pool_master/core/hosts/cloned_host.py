@@ -9,8 +9,8 @@ from pool_master.core.log.events import Event
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
+from shared.limits.names import is_server
 from shared.protocol.messages import LeaseRequest
-from shared.protocol.names import is_server
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 

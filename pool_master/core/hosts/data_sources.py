@@ -12,10 +12,10 @@ from pool_master.core.hosts.metric_definitions import (
     MetricDefinition,
     find_metric_definition,
 )
+from pool_master.core.rules.allowed.vm_operations import ALLOWED_POWER_STATES
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of, vm_of
-from pool_master.core.rules.vifs import vifs_of
-from pool_master.core.rules.vm_operations import ALLOWED_POWER_STATES
+from pool_master.core.rules.networks.vifs import vifs_of
 from pool_master.core.schema.datamodel import DATETIME, FLOAT, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool

@@ -6,7 +6,7 @@ vmpool has no plugins, extensions or licenses, so those methods return constants
 from typing import Final
 
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.virtual_hardware import SECURE_BOOT_CAPABILITY
+from pool_master.core.rules.hardware.virtual_hardware import SECURE_BOOT_CAPABILITY
 from pool_master.core.schema.datamodel import BOOL, STRING, map_of, query
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool

@@ -9,10 +9,10 @@ from pool_master.core.ha.restart_throttle import awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.host_operations import UNREACHABLE, enable_error, live_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.host_operations import UNREACHABLE, enable_error, live_error
-from pool_master.core.rules.placement import memory_available
-from pool_master.core.rules.sr_access import unpreemptible_accesses
+from pool_master.core.rules.capacity.placement import memory_available
+from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.schema.datamodel import (
     INT,
     STRING,
@@ -25,7 +25,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
-from shared.protocol.names import is_server, validate
+from shared.limits.names import is_server, validate
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import HostHasResidentVms, HostIsLive, InvalidValue
 from shared.xenapi.refs import HostRef, PbdRef, derive_ref

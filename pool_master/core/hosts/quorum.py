@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from math import comb
 from typing import Annotated, Final
 
-from pool_master.core.hosts.machines import UNREACHABLE
+from pool_master.core.hosts.update_order import UNREACHABLE
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.schema.datamodel import STRING, map_of, shell_call
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import host_part_of
-from shared.protocol.ranges import HOST_FAILURES_RANGE
+from shared.limits.ranges import HOST_FAILURES_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import HostRef
 

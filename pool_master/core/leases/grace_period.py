@@ -8,8 +8,8 @@ pool's state: it covers the HA timeout while high availability is enabled, and i
 
 from pool_master.core.leases.lease import LeaseTimes
 from pool_master.core.state.pool import Pool
-from shared.protocol.ha_timeout import PLANNED_RESTART_S, timeout_of
-from shared.protocol.settings import RESTARTS_UNTIL
+from shared.settings.definitions import RESTARTS_UNTIL
+from shared.settings.ha_timeout import PLANNED_RESTART_S, timeout_of
 
 
 def configured_grace_s(pool: Pool, times: LeaseTimes, *, now_us: int) -> float:

@@ -33,8 +33,8 @@ from dataclasses import astuple, dataclass, field
 from typing import Final
 
 from pool_master.core.leases.authority import Predecessor
-from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S
 from shared.protocol.peers import PROMISED_S_MIN
+from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S
 
 FENCE_S_MIN: Final = 1.5
 LEASE_S_MIN: Final = 3.5

@@ -4,7 +4,7 @@ from datetime import datetime
 
 from pool_master.core.schema.datamodel import NO_ENTRIES
 from pool_master.core.schema.event import Event
-from pool_master.core.state.backup import BackupAction, BackupSchedule
+from pool_master.core.state.protection.backup import BackupAction, BackupSchedule
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import NULL_HOST, NULL_NETWORK, NULL_SR, HostRef, NetworkRef, SrRef, TaskRef

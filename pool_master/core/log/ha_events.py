@@ -4,8 +4,8 @@ from msgspec import field
 
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
-from pool_master.core.state.downtime import Downtime
-from shared.protocol.forecast_summary import ForecastSummary
+from pool_master.core.state.ha.downtime import Downtime
+from shared.forecast.summary import ForecastSummary
 from shared.protocol.machine import MachineIdentity
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef
 

@@ -18,7 +18,7 @@ from pool_master.core.networks.uplinks import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
-from pool_master.core.rules.pifs import pif_ids
+from pool_master.core.rules.networks.pifs import pif_ids
 from pool_master.core.schema.datamodel import EMPTY_MAP, operation
 from pool_master.core.state.network import BOND_WITH, VLANS_ON, Bond, Network, Pif, Uplink
 from pool_master.core.state.pool import Pool

@@ -6,14 +6,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.sr_types import type_of
-from pool_master.core.rules.vifs import INTERNAL_NETWORKS, vifs_of
+from pool_master.core.rules.networks.vifs import INTERNAL_NETWORKS, vifs_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
-from shared.protocol.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, GuestNic
-from shared.protocol.luns import lun_address
-from shared.protocol.names import is_guest_address
-from shared.protocol.sr_locations import host_and_port, nfs_share_of, rbd_access
+from shared.limits.names import is_guest_address
+from shared.protocol.requests.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, GuestNic
+from shared.storage.luns import lun_address
+from shared.storage.sr_locations import host_and_port, nfs_share_of, rbd_access
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 

@@ -11,11 +11,11 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import alerts_of
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.pifs import bridge_mtus
+from pool_master.core.rules.networks.pifs import bridge_mtus
 from pool_master.core.state.alert import AlertsDismissed, new_alert_event
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
-from shared.protocol.ranges import MTU_RANGE
+from shared.limits.ranges import MTU_RANGE
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 

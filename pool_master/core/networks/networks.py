@@ -8,14 +8,14 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.mtu import decide_mtu
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.counterparts import counterpart
-from pool_master.core.rules.pifs import pif_ids, pifs_of
+from pool_master.core.rules.networks.network_mapping import counterpart
+from pool_master.core.rules.networks.pifs import pif_ids, pifs_of
 from pool_master.core.schema.datamodel import command, query, record_of
 from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
+from shared.limits.names import is_interface_name, validate
 from shared.protocol.messages import HostNetwork
-from shared.protocol.names import is_interface_name, validate
 from shared.xenapi.enums import NetworkPurpose, Role
 from shared.xenapi.errors import (
     BridgeNameExists,

@@ -10,7 +10,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.networks import create_discovered_network
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.pifs import pif_ids
+from pool_master.core.rules.networks.pifs import pif_ids
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import BOND_WITH, VLANS_ON, Network, Pif

@@ -16,7 +16,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.pifs import ensure_free_pif, free_interface_of, placeholder_bridge
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.pifs import pif_ids, pif_on
+from pool_master.core.rules.networks.pifs import pif_ids, pif_on
 from pool_master.core.schema.datamodel import operation as host_operation
 from pool_master.core.state.network import VLANS_ON, Network, Pif, Uplink
 from pool_master.core.state.pool import Pool

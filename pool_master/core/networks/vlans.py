@@ -17,11 +17,11 @@ from pool_master.core.networks.uplinks import (
     vlan_ref,
 )
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.pifs import pif_ids, pif_on, pifs_of
+from pool_master.core.rules.networks.pifs import pif_ids, pif_on, pifs_of
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.network import BOND_WITH, VLAN_TAGS, Network, Pif, Uplink, Vlan
 from pool_master.core.state.pool import Pool
-from shared.protocol.ranges import VLAN_RANGE
+from shared.limits.ranges import VLAN_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     CannotAddVlanToBondSlave,

@@ -18,12 +18,13 @@ from typing import Final
 
 from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.reports import stale_command_id
+from pool_master.core.rules.hardware.vtpms import can_access_vtpm_sr
 from pool_master.core.rules.internal_errors import describe_exception
-from pool_master.core.rules.vtpms import can_access_vtpm_sr
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
 from pool_master.core.state.subject import ActorKind
 from pool_master.core.state.task import NO_OWNER
 from pool_master.core.state.with_changes import with_changes
+from shared.limits.quotas import POOL, owner_of
 from shared.protocol.messages import (
     VTPM_STATE,
     CancelCommand,
@@ -34,7 +35,6 @@ from shared.protocol.messages import (
     HostCommand,
     image_name,
 )
-from shared.protocol.quotas import POOL, owner_of
 from shared.xenapi.refs import HostRef, TaskRef, derive
 
 TARGET_GONE: Final = "the object of the operation no longer exists"

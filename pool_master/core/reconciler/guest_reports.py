@@ -14,7 +14,7 @@ from pool_master.core.apply.alerts import INFORMATION_PRIORITY
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmGuestAgentResponded, VmGuestAgentSilent
-from pool_master.core.rules.virtual_hardware import lacks_certificates
+from pool_master.core.rules.hardware.virtual_hardware import lacks_certificates
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm

@@ -29,6 +29,7 @@ from pool_master.core.ha.restart_throttle import decide_awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostDeathConfirmed
+from pool_master.core.migration.hand_over import is_migration_committed
 from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.recovery.reset import reset
 from pool_master.core.recovery.restarts import reset_vms_of_dead_hosts
@@ -45,7 +46,6 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.sr_access import decide_fenced_without_key
-from pool_master.core.vm.migration_steps import is_migration_committed
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import HostIsLive

@@ -36,9 +36,9 @@ from pool_master.core.reconciler.storage.configured import (
 from pool_master.core.reconciler.storage.luns import decide_luns
 from pool_master.core.recovery.crashes import decide_crash, halt_and_restart
 from pool_master.core.recovery.restarts import decide_restart_after_stop, restarts_with_host
+from pool_master.core.rules.capacity.observed_size import record_growth
 from pool_master.core.rules.domains import ALIVE, is_domain_active
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
-from pool_master.core.rules.observed_size import record_growth
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.host import Host

@@ -12,14 +12,15 @@ from typing import Any, Final
 from pool_master.core.devices.running_disks import disk_action, handle_disk_result
 from pool_master.core.devices.vif import handle_vif_result, vif_action
 from pool_master.core.devices.vusb import handle_vusb_result, vusb_action
-from pool_master.core.hosts.power import (
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.maintenance.power_operation import (
     complete_stop_on_host_loss,
     handle_stop_result,
     stop_action,
     stop_target,
 )
-from pool_master.core.log import events as ev
-from pool_master.core.log.context import Context
+from pool_master.core.migration.hand_over import is_migration_committed
 from pool_master.core.networks.uplinks import handle_pif_result, pif_action, pif_target
 from pool_master.core.reconciler.sagas import decide_vm_host_lost, decide_vm_result, vm_action
 from pool_master.core.reconciler.storage.sagas import (
@@ -30,7 +31,6 @@ from pool_master.core.reconciler.storage.sagas import (
 )
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.task import DeviceOperation, Operation
-from pool_master.core.vm.migration_steps import is_migration_committed
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.xenapi.errors import HostOffline
 

@@ -14,9 +14,10 @@ Safety:
 from functools import partial
 from typing import assert_never
 
-from pool_master.core.hosts.maintenance import decide_system_shutdown
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.maintenance.reboot import decide_system_shutdown
+from pool_master.core.migration.hand_over import decide_space_exhausted
 from pool_master.core.reconciler.cleanups import decide_cleanup_alert
 from pool_master.core.reconciler.guest_reports import decide_guest_report, decide_thaw_alert
 from pool_master.core.reconciler.inventory import (
@@ -28,17 +29,16 @@ from pool_master.core.reconciler.restored import decide_host_confirmation
 from pool_master.core.reconciler.storage.usage import decide_usage
 from pool_master.core.recovery.restarts import decide_restart_after_stop
 from pool_master.core.rules.domains import events_after_failure, is_halted
+from pool_master.core.rules.hardware.rtc import decide_rtc_offset
 from pool_master.core.rules.internal_errors import (
     contain_errors,
     fail_with_internal_error,
     operation_label,
 )
-from pool_master.core.rules.rtc import decide_rtc_offset
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain, stale_key
 from pool_master.core.state.task import Operation
+from pool_master.core.vm.deferred_shutdowns import release_waiting
 from pool_master.core.vm.hardware_identity import record_after_command
-from pool_master.core.vm.migration_steps import decide_space_exhausted
-from pool_master.core.vm.waiting import release_waiting
 from shared.protocol import messages as msg
 from shared.protocol.fields import struct_from
 from shared.xenapi.errors import XenApiError

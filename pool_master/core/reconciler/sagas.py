@@ -9,6 +9,7 @@ from pool_master.core.ha.desired_state import decide_always_run_after_failure
 from pool_master.core.hosts.adoption import ADOPTION
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.migration import hand_over as migration_steps
 from pool_master.core.reconciler.inventory import (
     SIGNALS,
     is_guest_exit,
@@ -28,10 +29,10 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm import boot, live_changes, migration_steps, pause, shutdown, suspend
+from pool_master.core.vm import boot, live_changes, pause, shutdown, suspend
+from pool_master.core.vm.deferred_shutdowns import is_waiting, release_waiting
 from pool_master.core.vm.resizing import GROWTH
 from pool_master.core.vm.saga import SAGAS, CommandResult, Saga
-from pool_master.core.vm.waiting import is_waiting, release_waiting
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,

@@ -17,6 +17,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStatusChanged
 from pool_master.core.log.context import Context
+from pool_master.core.protection.site_replication.recovery_site import minimum_retention
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.clock import CLOCK_TOLERANCE_S, retention_suspension_reason
 from pool_master.core.rules.state_keys import change_replica
@@ -26,9 +27,8 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.vm.held_replicas import minimum_retention
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.protocol.settings import LOST_DISK_RETENTION, REPLICA_RETENTION
+from shared.settings.definitions import LOST_DISK_RETENTION, REPLICA_RETENTION
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed
 

@@ -19,9 +19,14 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import attach_error, can_access_sr, memory_image_of, missing_sr
 from pool_master.core.rules.domains import halt_events, translate_error
-from pool_master.core.rules.sr_types import can_store_memory_images
+from pool_master.core.rules.storage.disks import (
+    attach_error,
+    can_access_sr,
+    memory_image_of,
+    missing_sr,
+)
+from pool_master.core.rules.storage.sr_types import can_store_memory_images
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import VdiConfig

@@ -35,12 +35,12 @@ from pool_master.core.recovery.overdue_returns import (
 )
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
 from pool_master.core.state.alert import new_alert_event
-from pool_master.core.state.downtime import Downtime
+from pool_master.core.state.ha.downtime import Downtime
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import MessageClass
 
 DOWN: Final = "HA_PROTECTED_VM_DOWN"

@@ -9,10 +9,13 @@ from typing import Final, NamedTuple
 
 from pool_master.core.ha.pause import is_paused
 from pool_master.core.ha.planner import is_protected
+from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
+from pool_master.core.rules.capacity.placement import boot_error
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.internal_errors import ALERT as INTERNAL_ERROR
 from pool_master.core.rules.internal_errors import has_internal_error
-from pool_master.core.rules.needs import (
+from pool_master.core.rules.scheduling.dependencies import (
     DependencyWait,
     StartOrder,
     dependencies_of,
@@ -21,14 +24,11 @@ from pool_master.core.rules.needs import (
     is_vm_ready,
     start_order,
 )
-from pool_master.core.rules.obstacles import LISTED_HOSTS_MAX, boot_obstacles
-from pool_master.core.rules.placement import boot_error
-from pool_master.core.rules.vm_operations import operation_error
-from pool_master.core.rules.waits import has_recent_operation
+from pool_master.core.rules.scheduling.wait_limits import has_recent_operation
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.restart import Restart
 from pool_master.core.state.vm import Vm
-from shared.protocol.time_zones import format_clock, format_time
+from shared.schedules.time_zones import format_clock, format_time
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive
 

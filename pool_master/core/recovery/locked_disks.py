@@ -14,8 +14,8 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.restart import Restart
 from pool_master.core.state.task import Operation
 from shared.protocol.codec import EPOCH, datetime_to_us
 from shared.xenapi.errors import DiskLocked

@@ -1,17 +1,17 @@
 """Finds protected VMs that were stopped for host maintenance and have not returned.
 
 Such a shutdown or suspension clears `ha_always_run`, so that the VM waits for its host
-(hosts/returning.py). The VM's owner did not request the downtime, so a long one raises an alert.
+(maintenance/failback.py). The VM's owner did not request the downtime, so a long one raises an alert.
 """
 
 from datetime import datetime, timedelta
 from typing import Final
 
 from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
-from pool_master.core.hosts.returning import accepts_returns, enabled_at, return_error
 from pool_master.core.log.context import Context
+from pool_master.core.maintenance.failback import accepts_returns, enabled_at, return_error
 from pool_master.core.recovery.downtime_causes import Cause
-from pool_master.core.state.downtime import Downtime
+from pool_master.core.state.ha.downtime import Downtime
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm

@@ -11,7 +11,7 @@ Rules:
   coincide, the stop wins.
 - An action that is not done within LATENESS_MAX of its time is abandoned with an alert.
 - A start is scheduled as a restart (restarts.py), with the same order, delays and retries. Stops
-  use the reverse order, with limited waits (rules/waits.py).
+  use the reverse order, with limited waits (rules/scheduling/wait_limits.py).
 - A time in a zone that this master does not know is ignored, so no VM stops at the wrong hour.
 - A time that may be due only because of a wrong clock waits until the clock is accepted
   (rules/clock.py).
@@ -29,11 +29,16 @@ from pool_master.core.ha.desired_state import STOPPING, decide_always_run
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.schedule_events import PowerOrderAdvanced
+from pool_master.core.protection.snapshot_schedules.methods import is_schedulable
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.clock import is_time_in_doubt
 from pool_master.core.rules.internal_errors import contain_errors, isolate, step_of_vm
-from pool_master.core.rules.needs import start_order
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
-from pool_master.core.rules.waits import OPERATION_WAIT_MAX, TOTAL_WAIT_MAX, shutdown_delay
+from pool_master.core.rules.scheduling.dependencies import start_order
+from pool_master.core.rules.scheduling.wait_limits import (
+    OPERATION_WAIT_MAX,
+    TOTAL_WAIT_MAX,
+    shutdown_delay,
+)
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.schedule import PowerOrder
@@ -42,12 +47,11 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import start
 from pool_master.core.vm.shutdown import shutdown
-from pool_master.core.vm.snapshot_schedules import is_schedulable
 from shared.protocol.codec import EPOCH
-from shared.protocol.recurrence import Occurrence
-from shared.protocol.schedule_settings import zone_of
-from shared.protocol.settings import START_AT, STOP_AT
-from shared.protocol.time_zones import format_time
+from shared.schedules.recurrence import Occurrence
+from shared.schedules.time_zones import format_time
+from shared.settings.definitions import START_AT, STOP_AT
+from shared.settings.schedule_settings import zone_of
 from shared.xenapi.enums import MessageClass, PowerState, VmOperation
 from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,

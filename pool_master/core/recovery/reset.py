@@ -11,15 +11,15 @@ a migration to another pool.
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.migration.hand_over import is_migration_committed
+from pool_master.core.rules.allowed.host_operations import live_error
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.host_operations import live_error
-from pool_master.core.rules.vm_operations import operation_error
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.suspend_images import discard_saved_memory
-from pool_master.core.vm.migration_steps import is_migration_committed
 from shared.xenapi.enums import PowerState, Role, VmOperation
 from shared.xenapi.errors import CannotResetControlDomain, HostIsLive, HostOffline
 from shared.xenapi.refs import NULL_HOST

@@ -1,4 +1,4 @@
-"""Limits how long a restart waits for the start order and for `needs` (rules/waits.py).
+"""Limits how long a restart waits for the start order and for `needs` (rules/scheduling/wait_limits.py).
 
 The limit cannot count from the time at which the restart became due. If storage returns an hour
 after a power failure, for example, the VMs must still start in order. A restart therefore gets a
@@ -12,11 +12,15 @@ from typing import Final
 from pool_master.core.ha.desired_state import STARTING
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import VmRestartWaitLimited
-from pool_master.core.rules.needs import DependencyWait, dependency_wait
-from pool_master.core.rules.placement import possible_hosts
-from pool_master.core.rules.waits import TOTAL_WAIT_MAX, has_recent_operation, start_delay
+from pool_master.core.rules.capacity.placement import possible_hosts
+from pool_master.core.rules.scheduling.dependencies import DependencyWait, dependency_wait
+from pool_master.core.rules.scheduling.wait_limits import (
+    TOTAL_WAIT_MAX,
+    has_recent_operation,
+    start_delay,
+)
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.restart import Restart
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import EPOCH, datetime_to_us
 from shared.xenapi.enums import PowerState

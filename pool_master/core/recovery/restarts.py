@@ -14,7 +14,7 @@ Scheduling:
 - A protected VM has a host reserved while it waits (ha/restart_plan.py). Other VMs start only where
   they preserve the plan for the remaining failures to tolerate (ha/headroom.py).
 - Lower `order` values start first and negative ones last, with `start_delay` before the next order.
-  A VM also waits until the VMs that it needs are ready (rules/needs.py). These waits are limited
+  A VM also waits until the VMs that it needs are ready (rules/scheduling/dependencies.py). These waits are limited
   (restart_waits.py), and an internal error affects only its own VM.
 - A VM whose disks were only on dead hosts fails over to its newest replica (vm/replicas.py).
 - If more hosts are dead than the pool is configured to tolerate, the fault may be in the pool
@@ -58,6 +58,7 @@ from pool_master.core.ha.restart_throttle import decide_awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmWatchdogExpired
+from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.recovery.crashes import restarts_after_crash, schedule_ha_crash_restart
 from pool_master.core.recovery.locked_disks import expects_release
 from pool_master.core.recovery.power_schedules import START_REASON
@@ -68,28 +69,32 @@ from pool_master.core.recovery.restart_waits import (
     is_starting,
     limit_wait,
 )
-from pool_master.core.rules.affinity import effective_host
-from pool_master.core.rules.disks import attach_error, merge_error
-from pool_master.core.rules.internal_errors import isolate, step_of_vm
-from pool_master.core.rules.needs import DependencyWait, StartOrder, dependency_wait, start_order
-from pool_master.core.rules.placement import (
+from pool_master.core.rules.allowed.vm_operations import restart_error
+from pool_master.core.rules.capacity.placement import (
     choose_among,
     choose_host,
     hosts_if_memory_freed,
     memory_needed,
     possible_hosts,
 )
+from pool_master.core.rules.hardware.sizes import resize_events
+from pool_master.core.rules.internal_errors import isolate, step_of_vm
 from pool_master.core.rules.responsiveness import prefer_responsive
-from pool_master.core.rules.scheduler import COARSE_BANDS, FINE_BANDS, HostAssignments
-from pool_master.core.rules.sizes import resize_events
-from pool_master.core.rules.vm_operations import restart_error
-from pool_master.core.rules.waits import start_delay
+from pool_master.core.rules.scheduling.affinity import effective_host
+from pool_master.core.rules.scheduling.dependencies import (
+    DependencyWait,
+    StartOrder,
+    dependency_wait,
+    start_order,
+)
+from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS, HostAssignments
+from pool_master.core.rules.scheduling.wait_limits import start_delay
+from pool_master.core.rules.storage.disks import attach_error, merge_error
 from pool_master.core.state.evacuation import Evacuation
+from pool_master.core.state.ha.restart import HELD_BACK, Restart
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.restart import HELD_BACK, Restart
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import accept_restart, accept_start_on
-from pool_master.core.vm.replicas import decide_automatic_failover
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainChange, DomainChanged

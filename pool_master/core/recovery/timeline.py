@@ -36,7 +36,7 @@ from pool_master.core.recovery.downtime_causes import Cause, CauseKey, RestartQu
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.settings import READY_PORT, RTO
+from shared.settings.definitions import READY_PORT, RTO
 from shared.xenapi.refs import HostRef, VmRef
 
 SECOND_US: Final = 1_000_000

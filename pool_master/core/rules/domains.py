@@ -7,16 +7,16 @@ the event log.
 from typing import Final
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.disks import missing_disk_refs
-from pool_master.core.rules.sizes import resize_events
+from pool_master.core.rules.hardware.sizes import resize_events
+from pool_master.core.rules.storage.disks import missing_disk_refs
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from shared.protocol.disk_locks import lock_error
 from shared.protocol.fields import struct_from
 from shared.protocol.messages import CommandFailed, DomainObservation, DomainState
+from shared.storage.disk_locks import lock_error
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, VmMigrateFailed
 from shared.xenapi.refs import HostRef

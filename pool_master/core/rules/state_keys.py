@@ -16,7 +16,7 @@ from msgspec import to_builtins
 from pool_master.core.log.events import FieldSet
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.replication import HeldReplica
+from pool_master.core.state.protection.replication import HeldReplica
 from pool_master.core.state.storage import Vdi
 from pool_master.core.state.subject import Actor, ActorKind
 from pool_master.core.state.vm import Vm

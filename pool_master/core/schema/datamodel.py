@@ -22,8 +22,8 @@ import msgspec
 from msgspec import NODEFAULT, Struct, structs
 
 from pool_master.core.schema.sizes import OBJECT_BYTES_MAX, OBJECTS_MAX
-from shared.protocol.key_rules import KeyRules
-from shared.protocol.ranges import Range
+from shared.hardware.key_rules import KeyRules
+from shared.limits.ranges import Range
 from shared.xenapi import refs
 from shared.xenapi.enums import Role, VbdOperation, VifOperation, VmOperation
 

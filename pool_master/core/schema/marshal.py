@@ -13,8 +13,8 @@ from typing import Any, Final, get_type_hints
 
 from pool_master.core.schema.datamodel import MANDATORY, ClassModel, Field, Kind, WireType
 from pool_master.core.schema.sizes import MEMBERS_MAX, NAME_BYTES_MAX, NAME_FIELDS, VALUE_BYTES_MAX
+from shared.limits.ranges import clamp_time
 from shared.protocol.codec import encode
-from shared.protocol.ranges import clamp_time
 from shared.xenapi.errors import FieldTypeError, InvalidValue, ValueNotSupported
 from shared.xenapi.refs import NULL
 

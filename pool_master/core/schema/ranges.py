@@ -1,4 +1,4 @@
-"""Enforces the ranges that fields, parameters and settings declare (shared/protocol/ranges.py).
+"""Enforces the ranges that fields, parameters and settings declare (shared/limits/ranges.py).
 
 A field declares its range with `constructor(doc, range=...)` or `rw(doc, range=...)`, a string map
 the rules for its keys with `keys=...`, and a parameter its range with `Annotated[int, Range(...)]`.
@@ -15,10 +15,10 @@ from msgspec import Struct, structs
 
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import ApiMethod, Field, Kind, fields_of
-from shared.protocol.key_rules import KeyRules
-from shared.protocol.ranges import UNCHANGED, Enforcement, Range
-from shared.protocol.setting_values import Setting
-from shared.protocol.settings import settings_of
+from shared.hardware.key_rules import KeyRules
+from shared.limits.ranges import UNCHANGED, Enforcement, Range
+from shared.settings.definitions import settings_of
+from shared.settings.values import Setting
 from shared.xenapi.errors import InvalidValue
 
 Record = TypeVar("Record", bound=Struct)

@@ -22,9 +22,9 @@ from pool_master.core.schema.datamodel import (
     runtime,
     rw,
 )
+from shared.hardware.key_rules import VIF_QOS_PARAMETERS
+from shared.limits.ranges import MTU_RANGE, VLAN_RANGE
 from shared.protocol.codec import EPOCH
-from shared.protocol.key_rules import VIF_QOS_PARAMETERS
-from shared.protocol.ranges import MTU_RANGE, VLAN_RANGE
 from shared.xenapi.enums import (
     BondMode,
     IpConfigurationMode,

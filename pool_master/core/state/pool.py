@@ -21,14 +21,14 @@ from msgspec import Struct
 
 from pool_master.core.schema.datamodel import REF_CLASSES
 from pool_master.core.state.alert import Alert
-from pool_master.core.state.backup import BackupWork, VmBackup
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.foreign_keys import FOREIGN_KEYS, NO_CASCADE
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostCpu, HostMetrics
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
 from pool_master.core.state.pool_record import Certificate, PoolRecord
-from pool_master.core.state.restart import Restart
+from pool_master.core.state.protection.backup import BackupWork, VmBackup
 from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
 from pool_master.core.state.sr_access import SrAccess
 from pool_master.core.state.storage import Crashdump, Pbd, Sm, Sr, StorageOperationRecord, Vbd, Vdi
@@ -146,7 +146,7 @@ class Selection(NamedTuple):
 
 
 class NeedsNode(NamedTuple):
-    """A VM in the graph of `needs` settings (rules/needs_graph.py).
+    """A VM in the graph of `needs` settings (rules/scheduling/dependency_graph.py).
 
     `needed` is empty for a VM in a cycle. `order` is its position in the start order.
     `chain_wait_s` is its own `ready-wait-s` plus the `chain_wait_s` of each VM that it needs.
@@ -224,7 +224,7 @@ class Pool:
     tombstones: deque[Tombstone] = attribute(default_factory=lambda: deque(maxlen=TOMBSTONES_MAX))
     # The remaining attributes are caches. `host_usage` has the totals of each host's resident VMs.
     # Every event that affects a total updates it, or sets it to UNKNOWN_USAGE. Read it only through
-    # rules/placement.py.
+    # rules/capacity/placement.py.
     host_usage: Records[HostRef, HostUsage] = attribute(
         default_factory=Table, repr=False, compare=False
     )
@@ -234,7 +234,7 @@ class Pool:
         default_factory=dict, repr=False, compare=False
     )
     # The memory reserved for restarts on each host, preceded by the event sequence at which it was
-    # computed. Read it only through rules/placement.py.
+    # computed. Read it only through rules/capacity/placement.py.
     restart_reservations: tuple[int, dict[HostRef, int]] | None = attribute(
         default=None, repr=False, compare=False
     )

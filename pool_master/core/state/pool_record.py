@@ -14,13 +14,13 @@ from pool_master.core.schema.datamodel import (
     runtime,
     rw,
 )
-from pool_master.core.state.backup import BackupScheduleState
 from pool_master.core.state.clock import ClockStatus
 from pool_master.core.state.directory import DirectoryConfig
-from pool_master.core.state.forecast import NO_FORECAST, ForecastState
+from pool_master.core.state.ha.forecast import NO_FORECAST, ForecastState
+from pool_master.core.state.protection.backup import BackupScheduleState
+from shared.limits.ranges import HOST_FAILURES_RANGE
 from shared.protocol.codec import EPOCH
-from shared.protocol.ranges import HOST_FAILURES_RANGE
-from shared.protocol.time_zones import UTC_NAME
+from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.refs import (
     NULL,
     NULL_HOST,

@@ -6,9 +6,9 @@ from typing import Annotated, ClassVar, Final
 from msgspec import Struct, field
 
 from pool_master.core.schema.datamodel import constructor, runtime, rw
+from shared.limits.ranges import RETAINED_SNAPSHOTS_RANGE
 from shared.protocol.codec import EPOCH
-from shared.protocol.ranges import RETAINED_SNAPSHOTS_RANGE
-from shared.protocol.time_zones import UTC_NAME
+from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import VmssFrequency, VmssType
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, HostRef, TaskRef, VdiRef, VmRef, VmssRef
 

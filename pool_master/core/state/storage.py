@@ -19,8 +19,8 @@ from pool_master.core.schema.datamodel import (
     rw,
 )
 from pool_master.core.state import arguments as args
+from shared.limits.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
 from shared.protocol.codec import EPOCH
-from shared.protocol.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VbdType, VdiOperation, VdiType
 from shared.xenapi.refs import (
     NULL_TASK,

@@ -11,8 +11,13 @@ from dataclasses import dataclass
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import hosts_with_access, is_merge, is_related, vbds_of_vdi
 from pool_master.core.rules.lookup import vdi_of
+from pool_master.core.rules.storage.disks import (
+    hosts_with_access,
+    is_merge,
+    is_related,
+    vbds_of_vdi,
+)
 from pool_master.core.schema.datamodel import STRING, command, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -20,9 +25,9 @@ from pool_master.core.state.storage import Vdi
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.transfers import export_action
 from pool_master.core.storage.vdi import guard_unused_vdi, guard_vdi
-from shared.protocol.disk_images import RAW
-from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import ExportDisk
+from shared.storage.disk_images import RAW
+from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import Role, VdiOperation, VdiType
 from shared.xenapi.errors import (
     OperationNotAllowed,

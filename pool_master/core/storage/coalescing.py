@@ -3,7 +3,7 @@
 Every snapshot adds an image to a disk's chain. Unless images are merged after their snapshots are
 deleted, the chain grows without limit and their space is never released.
 
-In each round, the controller plans a merge for every unnecessary image (rules/merges.py),
+In each round, the controller plans a merge for every unnecessary image (rules/storage/merges.py),
 regardless of which operation left it behind. If one running guest depends on the image, its QEMU
 performs a live merge. If no guest does, any host of the SR performs an offline merge. The
 controller also garbage-collects temporary snapshots and images whose deletion has failed. It
@@ -25,7 +25,10 @@ from pool_master.core.ha.planner import ALIVE
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.allowed.storage_operations import sr_operation_error
+from pool_master.core.rules.internal_errors import contain_errors
+from pool_master.core.rules.replica_queries import is_disk_of_replica
+from pool_master.core.rules.storage.disks import (
     children_of,
     hosts_with_access,
     is_reset_for,
@@ -34,8 +37,7 @@ from pool_master.core.rules.disks import (
     persistent_disk_error,
     vbds_of_vdi,
 )
-from pool_master.core.rules.internal_errors import contain_errors
-from pool_master.core.rules.merges import (
+from pool_master.core.rules.storage.merges import (
     MergePlan,
     cancel_merge,
     images_above,
@@ -47,8 +49,6 @@ from pool_master.core.rules.merges import (
     plan_merge,
     vms_with,
 )
-from pool_master.core.rules.replicas import is_disk_of_replica
-from pool_master.core.rules.storage_operations import sr_operation_error
 from pool_master.core.state import arguments as args
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool

@@ -18,12 +18,12 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.storage.disks import (
     children_of,
     hosts_with_access,
     may_have_unknown_child,
 )
-from pool_master.core.rules.sr_access import is_mapped_by_dead_host
+from pool_master.core.rules.storage.sr_access import is_mapped_by_dead_host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.disk_configs import storage_config

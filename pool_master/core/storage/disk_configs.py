@@ -4,7 +4,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.networks.vifs import nics_on
+from pool_master.core.rules.storage.disks import (
     backing_locations,
     device_names,
     has_no_disk,
@@ -13,23 +14,22 @@ from pool_master.core.rules.disks import (
     pbd_of,
     vbds_of_vm,
 )
-from pool_master.core.rules.sr_types import type_of
-from pool_master.core.rules.vifs import nics_on
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
-from shared.protocol.disk_names import boot_image
+from shared.limits.ranges import SPACE_RESERVE_RANGE
 from shared.protocol.migration import IncomingVmPermit
-from shared.protocol.ranges import SPACE_RESERVE_RANGE
-from shared.protocol.sr_locations import (
+from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
+from shared.storage.disk_names import boot_image
+from shared.storage.sr_locations import (
     CHAP_PASSWORD,
     CHAP_SECRET,
     CHAP_USER,
     rbd_access,
     sr_location,
 )
-from shared.protocol.sr_types import QCOW2, RAW
-from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
+from shared.storage.sr_types import QCOW2, RAW
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import HostRef, SrRef, VmRef
 from shared.xenapi.virtual_hardware import has_current_hardware

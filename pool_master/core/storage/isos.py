@@ -7,14 +7,14 @@ name, until all its data has arrived.
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.rules.disks import vbds_of_vdi
-from pool_master.core.rules.luns import type_of_operation
-from pool_master.core.rules.sr_types import new_disk_location
+from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.rules.storage.luns import type_of_operation
+from pool_master.core.rules.storage.sr_types import new_disk_location
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, Vdi, VdiConfig
-from shared.protocol.names import is_iso_name, validate
-from shared.protocol.sr_types import RAW
+from shared.limits.names import is_iso_name, validate
 from shared.protocol.storage import DiskObservation
+from shared.storage.sr_types import RAW
 from shared.xenapi.errors import LocationNotUnique
 from shared.xenapi.refs import SrRef, VdiRef, derive, derive_ref
 

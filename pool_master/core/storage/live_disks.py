@@ -20,7 +20,7 @@ from pool_master.core.log.storage_events import (
     VdiMeasured,
     VdiRebased,
 )
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     is_reset_for,
     layers_of,
@@ -28,7 +28,7 @@ from pool_master.core.rules.disks import (
     vbds_of_vm,
     vdi_in,
 )
-from pool_master.core.rules.unknown_disks import BASE_COPY
+from pool_master.core.rules.storage.unknown_disks import BASE_COPY
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
@@ -50,8 +50,8 @@ from pool_master.core.storage.vdi import (
     guard_vdi,
     with_new_base,
 )
-from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageObservation
+from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import PowerState, VbdMode, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     HostOffline,

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from typing import Any, Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
-from pool_master.core.rules.luns import sr_on_lun
+from pool_master.core.rules.storage.luns import sr_on_lun
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.pool import Pool
-from shared.protocol.luns import (
+from shared.storage.luns import (
     ALL_TARGETS,
     ERASE,
     LUNS_MAX,
@@ -24,7 +24,7 @@ from shared.protocol.luns import (
     LunsFound,
     check_new_lun,
 )
-from shared.protocol.sr_locations import SCSI_ID, TARGET, TARGET_IQN, host_and_port
+from shared.storage.sr_locations import SCSI_ID, TARGET, TARGET_IQN, host_and_port
 from shared.xenapi.errors import PARAMETER_CHARACTERS_MAX, ReportedError
 from shared.xenapi.lun_uses import LunUse
 

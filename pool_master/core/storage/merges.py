@@ -16,13 +16,13 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.storage.disks import (
     backing_locations,
     children_of,
     layers_of,
     may_have_unknown_child,
 )
-from pool_master.core.rules.merges import images_above, only_child
+from pool_master.core.rules.storage.merges import images_above, only_child
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi

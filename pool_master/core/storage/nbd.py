@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from functools import partial
 
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import hosts_with_access, is_checkpoint_memory
 from pool_master.core.rules.lookup import vdi_of
-from pool_master.core.rules.pifs import pifs_of
+from pool_master.core.rules.networks.pifs import pifs_of
+from pool_master.core.rules.storage.disks import hosts_with_access, is_checkpoint_memory
 from pool_master.core.schema.datamodel import Audit, record_of, secret_call, set_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from pool_master.core.storage.transfers import export_action
-from shared.protocol.disk_images import RAW
 from shared.protocol.storage import ExportDisk
+from shared.storage.disk_images import RAW
 from shared.xenapi.enums import NetworkPurpose, Role, VdiType
 from shared.xenapi.errors import OperationNotAllowed, VdiIncompatibleType, VdiMissing
 from shared.xenapi.refs import HostRef, VdiRef

@@ -11,8 +11,8 @@ from typing import Any
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import hosts_with_access
 from pool_master.core.rules.responsiveness import prefer_responsive
+from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask

@@ -11,10 +11,10 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import held_vdis_of, pbd_of, srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.lookup import host_of, sr_of
-from pool_master.core.rules.luns import assert_lun_unused, lun_access_error, same_initiators
-from pool_master.core.rules.sr_types import check_device_config, type_of
+from pool_master.core.rules.storage.disks import held_vdis_of, pbd_of, srs_of_vm, vbds_of_vdi
+from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error, same_initiators
+from pool_master.core.rules.storage.sr_types import check_device_config, type_of
 from pool_master.core.schema.datamodel import (
     StringMap,
     command,
@@ -36,12 +36,12 @@ from pool_master.core.storage.operations import (
 from pool_master.core.storage.sr import guard_sr
 from shared.protocol.codec import EPOCH
 from shared.protocol.fields import struct_from
-from shared.protocol.luns import ERASE, LUN_ERRORS
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.sr_access import CLEAR_KEYS
-from shared.protocol.sr_locations import SCSI_ID, nfs_share_of, sr_location
-from shared.protocol.sr_types import type_named
 from shared.protocol.storage import AttachStorage, DetachStorage, StorageConfig, StorageObservation
+from shared.storage.luns import ERASE, LUN_ERRORS
+from shared.storage.sr_locations import SCSI_ID, nfs_share_of, sr_location
+from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role, StorageOperation
 from shared.xenapi.errors import (
     HostOffline,

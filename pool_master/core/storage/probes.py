@@ -11,21 +11,21 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of
-from pool_master.core.rules.luns import lun_access_error, same_initiators, sr_on_lun
-from pool_master.core.rules.sr_types import check_device_config, probe_address
+from pool_master.core.rules.storage.luns import lun_access_error, same_initiators, sr_on_lun
+from pool_master.core.rules.storage.sr_types import check_device_config, probe_address
 from pool_master.core.schema.datamodel import STRING, StringMap, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.lun_probes import list_xml, lun_probe_records, lun_probe_xml, sr_stat
-from shared.protocol.luns import ERASE, LUN_ERRORS, LunAddress, LunsFound
-from shared.protocol.probes import ProbeStorage, StorageFound
-from shared.protocol.sr_locations import (
+from shared.protocol.requests.probes import ProbeStorage, StorageFound
+from shared.storage.luns import ERASE, LUN_ERRORS, LunAddress, LunsFound
+from shared.storage.sr_locations import (
     SERVER,
     SERVER_PATH,
     nfs_share_of,
     sr_location,
 )
-from shared.protocol.sr_types import type_named, type_or_default
+from shared.storage.sr_types import type_named, type_or_default
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     ReportedError,

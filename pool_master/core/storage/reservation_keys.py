@@ -10,12 +10,12 @@ it may belong to a live host whose record was lost in a restore of the log.
 
 from typing import Final, NamedTuple
 
-from pool_master.core.rules.sr_access import access_of, is_current_boot
+from pool_master.core.rules.storage.sr_access import access_of, is_current_boot
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import Pbd
 from shared.protocol.codec import EPOCH
-from shared.protocol.luns import Reservation
+from shared.storage.luns import Reservation
 from shared.xenapi.enums import StorageOperation
 from shared.xenapi.refs import HostRef, PbdRef, SrRef, derive
 

@@ -2,7 +2,7 @@
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.sr_types import check_device_config, type_of
+from pool_master.core.rules.storage.sr_types import check_device_config, type_of
 from pool_master.core.schema.datamodel import StringMap, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Pbd, Sr

@@ -6,13 +6,17 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.luns import assert_lun_unused, lun_access_error
 from pool_master.core.rules.responsiveness import reachable_hosts
-from pool_master.core.rules.sr_types import assert_holds_vm_disks, check_device_config
-from pool_master.core.rules.storage_operations import sr_operation_error
-from pool_master.core.rules.unknown_disks import discovery_events, is_outdated, rebase_events
+from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error
+from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks, check_device_config
+from pool_master.core.rules.storage.unknown_disks import (
+    discovery_events,
+    is_outdated,
+    rebase_events,
+)
 from pool_master.core.schema.datamodel import (
     StringMap,
     command,
@@ -36,11 +40,11 @@ from pool_master.core.storage.operations import (
 )
 from pool_master.core.storage.reservation_keys import connected_hosts
 from pool_master.core.storage.suspend_images import delete_unused_memory_images, is_unwritten
-from shared.protocol.luns import LUN_ERRORS
+from shared.limits.ranges import INT64_RANGE
 from shared.protocol.messages import HostAction
-from shared.protocol.ranges import INT64_RANGE
-from shared.protocol.sr_types import SR_TYPES, type_named
 from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservation
+from shared.storage.luns import LUN_ERRORS
+from shared.storage.sr_types import SR_TYPES, type_named
 from shared.xenapi.enums import MessageClass, Role, StorageOperation
 from shared.xenapi.errors import (
     HostOffline,

@@ -6,7 +6,7 @@ dead can still write to the LUN.
 Mechanism: a host sends its complete state for the SR, and waits for the response. The decision has
 four steps. It records what the host has released. It records the fencing of hosts whose keys the
 requester has found to be gone. It issues a key if the requester has none. Finally it grants the
-claims and the lock that have no conflict (rules/sr_access.py). If a dead host is in the way, the
+claims and the lock that have no conflict (rules/storage/sr_access.py). If a dead host is in the way, the
 decision revokes that host's key, and the response orders the requester to preempt it.
 
 Safety:
@@ -29,16 +29,16 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.context import Context
-from pool_master.core.rules import sr_access as rules
-from pool_master.core.rules.disks import pbd_of
-from pool_master.core.rules.sr_types import type_of
+from pool_master.core.rules.storage import sr_access as rules
+from pool_master.core.rules.storage.disks import pbd_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage import reservation_keys as keys
-from shared.protocol.luns import Reservation
 from shared.protocol.sr_access import CLEAR_KEYS, SrRequest, SrResponse, Verdict
+from shared.storage.luns import Reservation
 from shared.xenapi.errors import DiskLocked, SrBusy, VdiInUse, XenApiError
 from shared.xenapi.refs import HostRef, SrRef, derive
 

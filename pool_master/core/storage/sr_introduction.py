@@ -7,8 +7,8 @@ from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import StringMap, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.sr import created_sr
-from shared.protocol.names import is_uuid, validate
-from shared.protocol.sr_types import type_named
+from shared.limits.names import is_uuid, validate
+from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SrUuidExists
 from shared.xenapi.refs import derive

@@ -11,14 +11,14 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.responsiveness import prefer_responsive
+from pool_master.core.rules.storage.disks import (
     can_access_sr,
     hosts_with_access,
     is_image_held,
     memory_image_of,
 )
-from pool_master.core.rules.responsiveness import prefer_responsive
-from pool_master.core.rules.sr_types import can_store_memory_images
+from pool_master.core.rules.storage.sr_types import can_store_memory_images
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageTask, Vdi, VdiConfig
 from pool_master.core.state.task import Operation

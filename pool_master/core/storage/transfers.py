@@ -12,17 +12,17 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.access.replicator import IMPORT_DISK, assert_replicator_access
+from pool_master.core.rules.lookup import task_of, vdi_of
+from pool_master.core.rules.replica_queries import is_disk_of_replica, replica_reserve_error
+from pool_master.core.rules.storage.disks import (
     backing_locations,
     children_of,
     common_layer,
     hosts_with_access,
     is_related,
 )
-from pool_master.core.rules.lookup import task_of, vdi_of
-from pool_master.core.rules.replicas import is_disk_of_replica, replica_reserve_error
-from pool_master.core.rules.replicator import IMPORT_DISK, assert_replicator_access
-from pool_master.core.rules.sr_types import type_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
@@ -36,10 +36,10 @@ from pool_master.core.storage.operations import (
     task_succeeded,
 )
 from pool_master.core.storage.vdi import finish_disk_change, guard_unused_vdi, guard_vdi
-from shared.protocol.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, QCOW2, RAW, VHD
 from shared.protocol.messages import CommandFailed
+from shared.protocol.requests.transfer import partial_content_id
 from shared.protocol.storage import BaseDisk, ExportDisk, ImportDisk, StorageObservation
-from shared.protocol.transfer import partial_content_id
+from shared.storage.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, QCOW2, RAW, VHD
 from shared.xenapi.enums import VdiOperation
 from shared.xenapi.errors import (
     OperationNotAllowed,

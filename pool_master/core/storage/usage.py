@@ -9,8 +9,8 @@ from collections import defaultdict
 from typing import Final
 
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import layers_of, vbds_of_vdi
-from pool_master.core.rules.sr_types import type_of
+from pool_master.core.rules.storage.disks import layers_of, vbds_of_vdi
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, Vdi

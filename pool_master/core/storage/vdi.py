@@ -6,8 +6,10 @@ from pool_master.core.ha.planner import ALIVE
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import (
+from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     is_suspended_and_idle,
     layers_of,
@@ -15,9 +17,7 @@ from pool_master.core.rules.disks import (
     vbds_of_vdi,
     writers_of,
 )
-from pool_master.core.rules.lookup import sr_of
-from pool_master.core.rules.sr_types import assert_holds_vm_disks, formats_of, type_of
-from pool_master.core.rules.storage_operations import online_resize_vbd, vdi_operation_error
+from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks, formats_of, type_of
 from pool_master.core.schema.datamodel import command, operation, record_of
 from pool_master.core.schema.ranges import validate_number
 from pool_master.core.state import arguments as args
@@ -41,10 +41,10 @@ from pool_master.core.storage.operations import (
     task_succeeded,
 )
 from pool_master.core.storage.sr import guard_sr
+from shared.limits.ranges import DISK_SIZE_RANGE
 from shared.protocol.messages import HostAction
-from shared.protocol.ranges import DISK_SIZE_RANGE
-from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import ResizeDisk, StorageObservation
+from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import OnBoot, PowerState, Role, StorageOperation, VdiOperation
 from shared.xenapi.errors import (
     HostOffline,

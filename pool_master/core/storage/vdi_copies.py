@@ -3,10 +3,10 @@
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import users_of, writers_of
 from pool_master.core.rules.lookup import sr_of, vdi_of
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.storage.disks import users_of, writers_of
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool

@@ -6,7 +6,7 @@ from typing import Annotated, Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.unknown_disks import discovery_events, rebase_events
+from pool_master.core.rules.storage.unknown_disks import discovery_events, rebase_events
 from pool_master.core.schema.datamodel import StringMap, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -26,9 +26,9 @@ from pool_master.core.storage.operations import (
 )
 from pool_master.core.storage.sr import guard_sr, scan_action
 from pool_master.core.storage.vdi import created_vdi, new_disk
+from shared.limits.names import is_uuid, validate
+from shared.limits.ranges import INT64_RANGE
 from shared.protocol.codec import EPOCH
-from shared.protocol.names import is_uuid, validate
-from shared.protocol.ranges import INT64_RANGE
 from shared.protocol.storage import StorageObservation
 from shared.xenapi.enums import Role, StorageOperation, VdiType
 from shared.xenapi.errors import (

@@ -1,6 +1,6 @@
 """Dynamic memory control: adjusts running guests to their share of the host's memory.
 
-The shares (rules/balloons.py) shrink when VMs arrive on a host, and grow when they leave. Guests
+The shares (rules/capacity/balloons.py) shrink when VMs arrive on a host, and grow when they leave. Guests
 are shrunk before any guest is grown. A guest follows its target as soon as its balloon driver runs.
 If it does not comply, there is no retry until its share changes again.
 """
@@ -11,8 +11,8 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.balloons import balloon_share, balloon_target, is_dynamic
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.capacity.balloons import balloon_share, balloon_target, is_dynamic
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where

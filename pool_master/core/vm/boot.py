@@ -8,26 +8,35 @@ from pool_master.core.ha.desired_state import decide_always_run_for_operation
 from pool_master.core.ha.overcommit import guard_failover_plan, place_within_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.addresses import boot_addresses
-from pool_master.core.rules.balloons import balloon_share, balloon_target, is_dynamic
+from pool_master.core.rules.allowed.vm_operations import (
+    assert_vm_operation_allowed,
+    operation_error,
+)
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.compatibility import (
+from pool_master.core.rules.capacity.balloons import balloon_share, balloon_target, is_dynamic
+from pool_master.core.rules.capacity.placement import boot_error, choose_host
+from pool_master.core.rules.device_addresses import boot_addresses
+from pool_master.core.rules.domains import stale_domain_event
+from pool_master.core.rules.hardware.compatibility import (
     common_cpu,
     common_enlightenments,
     machine_version,
     with_offered_machine_type,
 )
-from pool_master.core.rules.disks import attach_error, can_access_sr, disks_of, media_error, vdi_in
-from pool_master.core.rules.domains import stale_domain_event
-from pool_master.core.rules.hardware_version import hardware_version_error
-from pool_master.core.rules.placement import boot_error, choose_host
-from pool_master.core.rules.rtc import platform_at_boot
-from pool_master.core.rules.sizes import memory_limit, resized, vcpus_limit
-from pool_master.core.rules.usb import usb_devices_of, usb_error
-from pool_master.core.rules.vifs import network_error, nics_on
-from pool_master.core.rules.virtual_hardware import uefi_config
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed, operation_error
-from pool_master.core.rules.vtpms import vtpm_sr_of
+from pool_master.core.rules.hardware.hardware_version import hardware_version_error
+from pool_master.core.rules.hardware.rtc import platform_at_boot
+from pool_master.core.rules.hardware.sizes import memory_limit, resized, vcpus_limit
+from pool_master.core.rules.hardware.usb import usb_devices_of, usb_error
+from pool_master.core.rules.hardware.virtual_hardware import uefi_config
+from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
+from pool_master.core.rules.networks.vifs import network_error, nics_on
+from pool_master.core.rules.storage.disks import (
+    attach_error,
+    can_access_sr,
+    disks_of,
+    media_error,
+    vdi_in,
+)
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host

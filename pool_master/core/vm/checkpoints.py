@@ -10,9 +10,9 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAdvanced
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import disks_of, vbds_of_vm
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.storage.disks import disks_of, vbds_of_vm
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool

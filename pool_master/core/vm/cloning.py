@@ -13,19 +13,23 @@ from pool_master.core.devices.vtpm import create_template_vtpm
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.adjustments import label_with_device, report_adjustments
+from pool_master.core.rules.access.protected_settings import (
+    drop_privileges,
+    role_of_actor,
+    role_of_task,
+)
+from pool_master.core.rules.access.scopes import create_in_scope
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.derivation import Derivation, derive_config
-from pool_master.core.rules.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
-from pool_master.core.rules.hardware_version import cloned_platform
-from pool_master.core.rules.inheritance import cloned_settings, current_vm, inherited_vifs
+from pool_master.core.rules.copying.adjustments import label_with_device, report_adjustments
+from pool_master.core.rules.copying.derivation import Derivation, derive_config
+from pool_master.core.rules.copying.inheritance import cloned_settings, current_vm, inherited_vifs
+from pool_master.core.rules.hardware.hardware_version import cloned_platform
 from pool_master.core.rules.lookup import sr_of
-from pool_master.core.rules.protected import drop_privileges, role_of_actor, role_of_task
-from pool_master.core.rules.scopes import create_in_scope
-from pool_master.core.rules.sr_types import assert_holds_vm_disks
+from pool_master.core.rules.networks.vifs import copies_of_vifs
 from pool_master.core.rules.state_keys import job_of_clone, set_state
-from pool_master.core.rules.vifs import copies_of_vifs
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
+from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool

@@ -9,12 +9,15 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.usb_events import VusbDestroyed
 from pool_master.core.log.vm_group_events import VmGrouped
+from pool_master.core.rules.allowed.vm_operations import (
+    assert_vm_operation_allowed,
+    operation_error,
+)
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.hardware_version import new_vm_platform
-from pool_master.core.rules.placement import is_memory_too_small
-from pool_master.core.rules.replicas import replica_cleanup_events
-from pool_master.core.rules.sizes import withdraw_pending
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed, operation_error
+from pool_master.core.rules.capacity.placement import is_memory_too_small
+from pool_master.core.rules.hardware.hardware_version import new_vm_platform
+from pool_master.core.rules.hardware.sizes import withdraw_pending
+from pool_master.core.rules.replica_queries import replica_cleanup_events
 from pool_master.core.schema.datamodel import EMPTY_MAP, command, record_of
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.vifs import is_internal, traffic_filter, vifs_of
+from pool_master.core.rules.networks.vifs import is_internal, traffic_filter, vifs_of
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.guest_alerts import GuestAlerts, VmGuestAlertsChanged
@@ -31,7 +31,7 @@ from pool_master.core.state.vm import Vm, VmGuestMetrics
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.guest_limits import GUEST_ALERTS, printable
-from shared.protocol.settings import FILESYSTEM_FULL, SHARED_ADDRESSES
+from shared.settings.definitions import FILESYSTEM_FULL, SHARED_ADDRESSES
 from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.refs import VmRef
 

@@ -10,22 +10,22 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.addresses import (
+from pool_master.core.rules.copying.derivation import renew_generation_id
+from pool_master.core.rules.device_addresses import (
     first_version_addresses,
     merge_observed,
     record_addresses,
     set_platform_key,
 )
-from pool_master.core.rules.compatibility import pinned_machine_type
-from pool_master.core.rules.derivation import renew_generation_id
+from pool_master.core.rules.hardware.compatibility import pinned_machine_type
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import NO_GENERATION_ID, Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.hardware.machine_types import parse_machine_type
 from shared.protocol.codec import encode
-from shared.protocol.found_domains import HARDWARE
-from shared.protocol.machine_types import parse_machine_type
 from shared.protocol.messages import DomainObservation
+from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 from shared.xenapi.virtual_hardware import (

@@ -16,8 +16,8 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.operations import accept, host_for_operation
-from shared.protocol.key_rules import VCPU_PARAMETERS
-from shared.protocol.ranges import VCPUS_RANGE
+from shared.hardware.key_rules import VCPU_PARAMETERS
+from shared.limits.ranges import VCPUS_RANGE
 from shared.xenapi.enums import Role, VmOperation, VmTrigger
 from shared.xenapi.errors import InvalidValue, MapDuplicateKey
 

@@ -9,7 +9,7 @@ from typing import Any, Final, assert_never
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.domains import events_after_success, is_current_target, is_domain_active
-from pool_master.core.rules.sizes import withdraw_pending
+from pool_master.core.rules.hardware.sizes import withdraw_pending
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation

@@ -13,18 +13,18 @@ from typing import Annotated, Any, Final
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.placement import (
+from pool_master.core.rules.capacity.placement import (
     OVERHEAD_FLOOR,
     OVERHEAD_SHARE,
     is_memory_too_small,
     memory_available,
     memory_needed,
 )
-from pool_master.core.rules.reservations import reserved_host
-from pool_master.core.rules.sizes import withdraw_pending
-from pool_master.core.rules.video_memory import extra_video_memory
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.hardware.sizes import withdraw_pending
+from pool_master.core.rules.hardware.video_memory import extra_video_memory
+from pool_master.core.rules.scheduling.reservations import reserved_host
 from pool_master.core.schema.datamodel import INT, command, operation, query
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -32,7 +32,7 @@ from pool_master.core.state.vm import Vm, VmConfig, platform_has
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.live_changes import set_vm_field
 from pool_master.core.vm.operations import accept, host_for_operation
-from shared.protocol.ranges import BYTES_RANGE, MEMORY_RANGE
+from shared.limits.ranges import BYTES_RANGE, MEMORY_RANGE
 from shared.xenapi.enums import PowerState, Role, VmOperation
 from shared.xenapi.errors import (
     HostNotEnoughFreeMemory,

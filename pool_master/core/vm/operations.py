@@ -8,7 +8,7 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool

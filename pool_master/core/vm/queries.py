@@ -2,17 +2,20 @@
 
 from typing import Any
 
+from pool_master.core.rules.allowed.vm_operations import (
+    assert_vm_operation_allowed,
+    operation_error,
+)
 from pool_master.core.rules.calls import build_method, call
-from pool_master.core.rules.own_disks import own_disks
-from pool_master.core.rules.placement import (
+from pool_master.core.rules.capacity.placement import (
     agile_error,
     boot_error,
     config_error,
     memory_overhead,
     possible_hosts,
 )
-from pool_master.core.rules.virtual_hardware import has_uefi
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed, operation_error
+from pool_master.core.rules.hardware.virtual_hardware import has_uefi
+from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.schema.datamodel import (
     INT,
     STRING,

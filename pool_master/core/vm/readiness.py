@@ -10,16 +10,21 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmAnswered
-from pool_master.core.rules.needs import dependencies_of, is_running, is_vm_ready, ready_deadline
-from pool_master.core.rules.needs_graph import is_guest
-from pool_master.core.rules.vifs import nics_on
+from pool_master.core.rules.networks.vifs import nics_on
+from pool_master.core.rules.scheduling.dependencies import (
+    dependencies_of,
+    is_running,
+    is_vm_ready,
+    ready_deadline,
+)
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
-from shared.protocol.metrics import ADDRESSES_MAX, ProbePort
-from shared.protocol.names import is_guest_address
-from shared.protocol.settings import NEEDS, READY_ADDRESS, READY_PORT, READY_WAIT
+from shared.limits.names import is_guest_address
+from shared.protocol.requests.metrics import ADDRESSES_MAX, ProbePort
+from shared.settings.definitions import NEEDS, READY_ADDRESS, READY_PORT, READY_WAIT
 from shared.xenapi.enums import MessageClass
 
 NOT_READY_ALERT: Final = "VM_DID_NOT_ANSWER"

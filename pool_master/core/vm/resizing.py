@@ -18,19 +18,19 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.access.protected_settings import role_of_actor
+from pool_master.core.rules.access.roles import assert_role
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.capacity.placement import config_error, size_error
 from pool_master.core.rules.domains import is_current_target, is_domain_active
-from pool_master.core.rules.placement import config_error, size_error
-from pool_master.core.rules.protected import role_of_actor
-from pool_master.core.rules.roles import assert_role
-from pool_master.core.rules.sizes import (
+from pool_master.core.rules.hardware.sizes import (
     has_headroom,
     resize_events,
     resized,
     set_pending,
     withdraw_pending,
 )
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.schema.units import format_size
@@ -43,9 +43,9 @@ from pool_master.core.state.vm import Vm, is_set_in_platform
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.operations import accept, host_for_operation
 from pool_master.core.vm.saga import CommandResult, Saga
+from shared.limits.ranges import MEMORY_RANGE, VCPUS_RANGE
 from shared.protocol.hotplug import HOTPLUG, GrowDomain
 from shared.protocol.messages import CommandFailed
-from shared.protocol.ranges import MEMORY_RANGE, VCPUS_RANGE
 from shared.xenapi.enums import MessageClass, PowerState, Role, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationBlocked, XenApiError
 from shared.xenapi.refs import NULL_HOST, TaskRef

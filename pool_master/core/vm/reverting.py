@@ -13,23 +13,33 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.adjustments import report_adjustments
+from pool_master.core.rules.access.protected_settings import (
+    drop_forbidden,
+    role_of_actor,
+    role_of_task,
+)
+from pool_master.core.rules.access.replicator import source_of
+from pool_master.core.rules.access.scopes import preserve_scopes
+from pool_master.core.rules.allowed.storage_operations import vdi_operation_error
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.derivation import Derivation, apply_part_policies
-from pool_master.core.rules.disks import disks_of, merge_error, vbds_of_vdi, vbds_of_vm, vdi_in
-from pool_master.core.rules.inheritance import inherited_vifs
+from pool_master.core.rules.copying.adjustments import report_adjustments
+from pool_master.core.rules.copying.derivation import Derivation, apply_part_policies
+from pool_master.core.rules.copying.inheritance import inherited_vifs
 from pool_master.core.rules.internal_errors import (
     contain_errors,
     fail_with_internal_error,
     operation_label,
 )
 from pool_master.core.rules.lookup import vm_of
-from pool_master.core.rules.protected import drop_forbidden, role_of_actor, role_of_task
-from pool_master.core.rules.replicator import source_of
-from pool_master.core.rules.scopes import preserve_scopes
-from pool_master.core.rules.storage_operations import vdi_operation_error
-from pool_master.core.rules.vifs import new_vif, vifs_of
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.networks.vifs import new_vif, vifs_of
+from pool_master.core.rules.storage.disks import (
+    disks_of,
+    merge_error,
+    vbds_of_vdi,
+    vbds_of_vm,
+    vdi_in,
+)
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.schema.ranges import clamp_record

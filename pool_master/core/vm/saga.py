@@ -15,7 +15,7 @@ from pool_master.core.rules.domains import events_after_success
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.waiting import release_waiting
+from pool_master.core.vm.deferred_shutdowns import release_waiting
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainObservation, HostAction
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import HostOffline

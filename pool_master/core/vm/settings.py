@@ -9,9 +9,9 @@ import re
 from typing import Any, Final
 
 from pool_master.core.log import events as ev
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.virtual_hardware import certificates_state
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.hardware.virtual_hardware import certificates_state
 from pool_master.core.schema.datamodel import command
 from pool_master.core.schema.marshal import assert_storable
 from pool_master.core.state.host import Host

@@ -9,13 +9,13 @@ from pool_master.core.devices.vtpm import create_snapshot_vtpm
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.derivation import Derivation, derive_config
-from pool_master.core.rules.disks import disks_of, vdi_in
+from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.lookup import vdi_of
+from pool_master.core.rules.networks.vifs import new_vif, vifs_of
 from pool_master.core.rules.state_keys import is_trusted
-from pool_master.core.rules.vifs import new_vif, vifs_of
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -28,7 +28,7 @@ from pool_master.core.storage.vdi import cloned_disk, guard_unused_vdi
 from pool_master.core.vm.cloning import copy_vbds
 from pool_master.core.vm.creation import created_vm, new_vm
 from pool_master.core.vm.working_snapshots import is_replicated_to
-from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.enums import PowerState, Quiescence, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     NoHostsAvailable,

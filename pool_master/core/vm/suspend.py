@@ -24,18 +24,18 @@ from pool_master.core.ha.overcommit import guard_failover_plan, place_within_pla
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import VdiDestroyed
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.compatibility import compatibility_error
-from pool_master.core.rules.disks import memory_image_of, merge_error
+from pool_master.core.rules.capacity.placement import boot_error, choose_host
 from pool_master.core.rules.domains import (
     is_current_target,
     is_domain_active,
     resumed_event,
     stale_domain_event,
 )
-from pool_master.core.rules.placement import boot_error, choose_host
-from pool_master.core.rules.vm_operations import operation_error
-from pool_master.core.rules.vtpms import vtpm_sr_of
+from pool_master.core.rules.hardware.compatibility import compatibility_error
+from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
+from pool_master.core.rules.storage.disks import memory_image_of, merge_error
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host

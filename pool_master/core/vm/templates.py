@@ -14,14 +14,14 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.disks import disks_of
+from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import PLAIN_CONFIG, Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import new_vm
-from shared.protocol.rtc import LOCAL_TIME
-from shared.protocol.settings import TEMPLATE_SET
+from shared.hardware.rtc import LOCAL_TIME
+from shared.settings.definitions import TEMPLATE_SET
 from shared.xenapi.enums import OnCrashBehaviour, Role
 from shared.xenapi.refs import PoolRef, VmRef
 from shared.xenapi.virtual_hardware import CRASH_BACKOFF, CURRENT_HARDWARE_VERSION, HARDWARE_VERSION

@@ -14,16 +14,16 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
-from shared.protocol.schedule_settings import SCHEDULE_KEYS, zone_of
-from shared.protocol.settings import SUMMARY_AT
-from shared.protocol.time_zones import is_zone_name, zone_error, zone_or_utc
+from shared.schedules.time_zones import is_zone_name, zone_error, zone_or_utc
+from shared.settings.definitions import SUMMARY_AT
+from shared.settings.schedule_settings import SCHEDULE_KEYS, zone_of
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import ValueNotSupported
 

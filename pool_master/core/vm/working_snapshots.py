@@ -4,7 +4,7 @@ An incremental backup or replica is computed against a snapshot that stays in th
 snapshot. The next run replaces that snapshot. Without a next run, it would occupy storage forever.
 
 A working snapshot is recognized by its `job` field (I36). Deletion first renames it, so that no
-later run uses a snapshot that has lost some of its disks. The cleanup in replication_steps.py,
+later run uses a snapshot that has lost some of its disks. The cleanup in host_replication/controller.py,
 which any leader can continue, then deletes it.
 
 Backups and replicas are never deleted here. Neither are the working snapshots of
@@ -15,14 +15,14 @@ from collections.abc import Iterator
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import disks_of, is_merge, vdi_in
-from pool_master.core.state.backup import BackupAction, BackupSchedule, BackupWork
+from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.replication import Replication
+from pool_master.core.state.protection.backup import BackupAction, BackupSchedule, BackupWork
+from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import NULL_SR
 from shared.xenapi.vm_keys import BACKUP_CHECK, job_kind
@@ -107,7 +107,7 @@ def delete_with_disks(pool: Pool, snapshot: Vm) -> ev.Event:
     """Return the event that queues a snapshot and its disks for deletion.
 
     The snapshot gets a stopped replication that lists the snapshot itself as unused, so the
-    replication controller (replication_steps.py) deletes it.
+    replication controller (host_replication/controller.py) deletes it.
     """
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot)]
     sr = disks[0].config.SR if disks else NULL_SR

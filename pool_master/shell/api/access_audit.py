@@ -8,11 +8,11 @@ counted (audit_counts.py), and do not depend on a working log.
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
-from pool_master.core.api.access_audit import access_events, denial_of, target_of_call
-from pool_master.core.api.session import Session, actor_of
+from pool_master.core.api.accounts.session import Session, actor_of
+from pool_master.core.api.guards.access_audit import access_events, denial_of, target_of_call
 from pool_master.core.log.access_events import AccessDenied, AuditLogRead
 from pool_master.core.log.events import Event, RecordedEvent, TaskCreated, TaskFailed
-from pool_master.core.rules.rights import pool_wide_role
+from pool_master.core.rules.access.rights import pool_wide_role
 from pool_master.core.schema.datamodel import Audit
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes

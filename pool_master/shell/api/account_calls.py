@@ -1,18 +1,18 @@
 """Handlers for the API methods that manage passwords, API tokens and logged-in users.
 
 Password hashing is slow and needs randomness, so it is done here, in a thread. The decisions are in
-core/api/subject.py.
+core/api/accounts/subject.py.
 """
 
 import asyncio
 from typing import Final, get_args
 
-from pool_master.core.api.session import (
+from pool_master.core.api.accounts.session import (
     ChangePassword,
     GetAllSubjectIdentifiers,
     LogoutSubjectIdentifier,
 )
-from pool_master.core.api.subject import (
+from pool_master.core.api.accounts.subject import (
     CreateToken,
     SetPassword,
     decide_create_token,

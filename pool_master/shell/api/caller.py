@@ -5,15 +5,15 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Protocol
 
-from pool_master.core.api.authorization import decide_authorized
-from pool_master.core.api.scoped_access import assign_to_scope, role_in_call
-from pool_master.core.api.session import Session, actor_of
+from pool_master.core.api.accounts.session import Session, actor_of
+from pool_master.core.api.guards.authorization import decide_authorized
+from pool_master.core.api.guards.scoped_access import assign_to_scope, role_in_call
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, Event
-from pool_master.core.rules.replicator import assert_replicator_access
-from pool_master.core.rules.revocation import changed_subjects
-from pool_master.core.rules.rights import Rights
-from pool_master.core.rules.scopes import assert_scopes_unchanged
+from pool_master.core.rules.access.replicator import assert_replicator_access
+from pool_master.core.rules.access.revocation import changed_subjects
+from pool_master.core.rules.access.rights import Rights
+from pool_master.core.rules.access.scopes import assert_scopes_unchanged
 from pool_master.core.schema.datamodel import ApiMethod, ClassModel, Decider
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task

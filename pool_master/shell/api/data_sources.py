@@ -22,7 +22,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.vm.time_zones import local_time
 from pool_master.shell.hosts.queries import HostQueries
 from shared.protocol.certificate import CertificateShown, ShowCertificate
-from shared.protocol.metrics import PortProbeResult, ProbePort, ReadMetrics
+from shared.protocol.requests.metrics import PortProbeResult, ProbePort, ReadMetrics
 from shared.xenapi.errors import InvalidValue
 
 # The name of a VM's data source whose value is 1 while the guest accepts TCP connections on the

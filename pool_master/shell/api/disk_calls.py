@@ -8,9 +8,9 @@ import base64
 from contextlib import suppress
 from typing import Any, Final
 
-from pool_master.core.api.session import Session
+from pool_master.core.api.accounts.session import Session
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, vtpm_host_and_vm
-from pool_master.core.rules.vtpms import vtpm_sr_of
+from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks, plan_changed_blocks
@@ -18,7 +18,7 @@ from pool_master.core.storage.nbd import VdiGetNbdInfo, plan_snapshot_export
 from pool_master.shell.hosts.queries import REQUEST_TIMEOUT_S, HostQueries
 from pool_master.shell.sessions.sessions import Sessions
 from shared.process.periodic_jobs import periodic
-from shared.protocol.nbd import (
+from shared.protocol.requests.nbd import (
     RENEWAL_INTERVAL_S,
     ExportByNbd,
     NbdExported,
@@ -27,7 +27,7 @@ from shared.protocol.nbd import (
     NbdResponse,
     RenewNbd,
 )
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     CBT_BLOCK_BYTES,
     ChangedBlocks,
     ReadChangedBlocks,

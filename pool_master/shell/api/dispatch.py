@@ -13,13 +13,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from pool_master.core.api.access_audit import target_of_call
 from pool_master.core.api.classes import method_names, method_table
-from pool_master.core.api.scoped_access import assert_granted
+from pool_master.core.api.guards.access_audit import target_of_call
+from pool_master.core.api.guards.scoped_access import assert_granted
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.revocation import subject_digests
-from pool_master.core.rules.roles import assert_role
+from pool_master.core.rules.access.revocation import subject_digests
+from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.schema.datamodel import ApiMethod, Audit, ClassModel, MethodKind
 from pool_master.core.schema.marshal import to_wire
 from pool_master.core.state.pool import Pool
@@ -58,8 +58,8 @@ from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.chap_passwords import DEVICE_CONFIG_POSITIONS
 from pool_master.shell.sessions.sessions import Sessions
+from shared.limits.quotas import CALLS, EVENT_WAITS, SlotPool
 from shared.process.backoff import Backoff
-from shared.protocol.quotas import CALLS, EVENT_WAITS, SlotPool
 from shared.xenapi.errors import (
     HandleInvalid,
     HostStillBooting,

@@ -14,6 +14,16 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from pool_master.core.api.accounts.session import (
+    EventClasses,
+    EventFrom,
+    EventGetLog,
+    EventGetProof,
+    EventGetReasons,
+    EventGetTables,
+    EventInject,
+    Session,
+)
 from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.api.event_from import (
     Change,
@@ -24,29 +34,23 @@ from pool_master.core.api.event_from import (
     token_of,
     valid_ref_counts,
 )
-from pool_master.core.api.reasons import reasons_of
-from pool_master.core.api.session import (
-    EventClasses,
-    EventFrom,
-    EventGetLog,
-    EventGetProof,
-    EventGetReasons,
-    EventGetTables,
-    EventInject,
-    Session,
+from pool_master.core.api.guards.visibility import (
+    VisibleObjects,
+    grants_fingerprint,
+    visible_changes,
 )
 from pool_master.core.api.tables import tables_of
-from pool_master.core.api.visibility import VisibleObjects, grants_fingerprint, visible_changes
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
-from pool_master.core.rules.rights import Rights
+from pool_master.core.rules.access.rights import Rights
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.marshal import assert_storable
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
 from pool_master.shell.api.caller import Caller, LeaderServices, restricted_view_of
 from pool_master.shell.api.redaction import visible_log_entries
 from pool_master.shell.api.visibility_cache import VisibilityCache
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.http.calls import LONG_POLL_METHODS, Call, WireInt
-from pool_master.shell.log.audit import AuditLog
 from pool_master.shell.log.changes import ANY
 from pool_master.shell.sessions.sessions import EventRegistration, Sessions
 from shared.xenapi.enums import EventOperation

@@ -3,12 +3,16 @@
 import asyncio
 from typing import Any, Final
 
-from pool_master.core.hosts.findings import GetFindings, GetHostFindings
+from pool_master.core.hosts.doctor import GetFindings, GetHostFindings
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.queries import HostQueries
-from shared.protocol.diagnostics import DIAGNOSTICS_TIMEOUT_S, ProblemsFound, RunDiagnostics
+from shared.protocol.requests.diagnostics import (
+    DIAGNOSTICS_TIMEOUT_S,
+    ProblemsFound,
+    RunDiagnostics,
+)
 from shared.xenapi.errors import CannotContactHost
 
 # Each query starts a process on its host, but none on the master.

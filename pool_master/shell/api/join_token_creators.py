@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from pool_master.core.api.external_auth import directory_of
-from pool_master.core.api.session import LoginMethod, Session
-from pool_master.core.api.totp import is_totp_required
-from pool_master.core.rules.revocation import changed_subjects, subject_digests
+from pool_master.core.api.accounts.external_auth import directory_of
+from pool_master.core.api.accounts.session import LoginMethod, Session
+from pool_master.core.api.accounts.totp import is_totp_required
+from pool_master.core.rules.access.revocation import changed_subjects, subject_digests
 from pool_master.core.state.pool import Pool
 from shared.process.cache import evict_oldest
 from shared.protocol.codec import datetime_to_us

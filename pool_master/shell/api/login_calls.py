@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, get_args
 
-from pool_master.core.api import totp
-from pool_master.core.api.external_auth import (
+from pool_master.core.api.accounts import totp
+from pool_master.core.api.accounts.external_auth import (
     BIND_PASSWORD,
     DisableExternalAuth,
     EnableExternalAuth,
     directory_config,
 )
-from pool_master.core.api.session import LoginMethod
+from pool_master.core.api.accounts.session import LoginMethod
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.hash_chain import LOG_FORMAT
 from pool_master.core.rules.lookup import lookup_record

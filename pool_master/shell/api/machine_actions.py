@@ -6,7 +6,7 @@ from pool_master.core.hosts.machine_actions import HostRestartAgent, MachineActi
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.queries import HostQueries
-from shared.protocol.diagnostics import ForwardLog, RequestOutcome, RestartAgent
+from shared.protocol.requests.diagnostics import ForwardLog, RequestOutcome, RestartAgent
 from shared.xenapi.errors import OperationNotAllowed
 
 # The key in `host.logging` that XenServer uses for the remote syslog server.

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from functools import partial
 
-from pool_master.core.rules.merges import cancel_blocking_merges
+from pool_master.core.rules.storage.merges import cancel_blocking_merges
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.xenapi.errors import XenApiError
 

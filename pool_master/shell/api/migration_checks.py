@@ -11,17 +11,17 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from pool_master.core.hosts.evacuation_plan import plan_evacuation
-from pool_master.core.hosts.evacuation_steps import ATTEMPTS_WITHOUT_BACKOFF
+from pool_master.core.maintenance.evacuation_plan import plan_evacuation
+from pool_master.core.maintenance.evacuation_steps import ATTEMPTS_WITHOUT_BACKOFF
+from pool_master.core.migration.disk_migration import Relocation, validate_migrate_send
+from pool_master.core.migration.hand_over import migrate_action_to
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.evacuation import MigrationFailures
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.disk_configs import drives_to_eject, incoming_vm_permit
-from pool_master.core.vm.disk_migration import Relocation, validate_migrate_send
-from pool_master.core.vm.migration_steps import migrate_action_to
 from pool_master.shell.hosts.queries import HostQueries
-from shared.protocol.migration_checks import (
+from shared.protocol.requests.migration_checks import (
     MIGRATION_CHECKS,
     CheckArrival,
     DescribeGuest,

@@ -16,9 +16,9 @@ from pool_master.core.storage.probes import (
 )
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.sessions.chap_passwords import ChapPasswords
-from shared.protocol.luns import LunAddress, LunsFound, ProbeLuns, lun_in_use_error
-from shared.protocol.probes import PROBE_TIMEOUT_S, StorageFound
-from shared.protocol.sr_locations import CHAP_PASSWORD
+from shared.protocol.requests.probes import PROBE_TIMEOUT_S, StorageFound
+from shared.storage.luns import LunAddress, LunsFound, ProbeLuns, lun_in_use_error
+from shared.storage.sr_locations import CHAP_PASSWORD
 
 
 async def probe_storage(

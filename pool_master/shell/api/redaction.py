@@ -3,11 +3,11 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from pool_master.core.api.visibility import VisibleObjects
-from pool_master.core.rules.rights import PUBLIC, Rights, ids_in
+from pool_master.core.api.guards.visibility import VisibleObjects
+from pool_master.core.rules.access.rights import PUBLIC, Rights, ids_in
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import Caller, LeaderServices, restricted_view_of
-from pool_master.shell.log.audit import AuditLog, AuditScope
+from pool_master.shell.audit.queries import AuditLog, AuditScope
 from shared.xenapi.errors import ReportedError, UuidInvalid, XenApiError
 from shared.xenapi.refs import NULL
 

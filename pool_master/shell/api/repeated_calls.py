@@ -23,7 +23,7 @@ from datetime import datetime, timedelta
 from hashlib import sha256
 from typing import Any, Final
 
-from pool_master.core.api.session import Session
+from pool_master.core.api.accounts.session import Session
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from shared.xenapi.enums import PowerState, TaskStatus

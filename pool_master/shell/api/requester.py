@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from starlette.requests import Request
 
-from pool_master.core.api.access_audit import access_events
-from pool_master.core.api.roles import HTTP_PERMISSIONS, HTTP_ROLES
-from pool_master.core.api.scoped_access import assert_granted, authorize_http_request
-from pool_master.core.api.session import Session, actor_of
+from pool_master.core.api.accounts.roles import HTTP_PERMISSIONS, HTTP_ROLES
+from pool_master.core.api.accounts.session import Session, actor_of
+from pool_master.core.api.guards.access_audit import access_events
+from pool_master.core.api.guards.scoped_access import assert_granted, authorize_http_request
 from pool_master.core.log.events import Event
-from pool_master.core.rules.roles import assert_role
+from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.schema.datamodel import Audit
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import LeaderServices, restricted_view_of, rights_of

@@ -8,15 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from pool_master.core.api.alert_channels import SendTestAlert, SetAlertSecrets
-from pool_master.core.api.event_from import (
-    parse_subscription,
-    sequence_of,
-)
-from pool_master.core.api.job_queue import current_jobs
-from pool_master.core.api.pool import CreateJoinToken, IsJoinTokenRevoked
-from pool_master.core.api.reasons import reasons_of
-from pool_master.core.api.session import (
+from pool_master.core.api.accounts.session import (
     SESSION_MODEL,
     EventFrom,
     EventGetReasons,
@@ -26,21 +18,35 @@ from pool_master.core.api.session import (
     SessionGetByUuid,
     SessionGetter,
 )
+from pool_master.core.api.alerts.channels import SendTestAlert, SetAlertSecrets
+from pool_master.core.api.event_from import (
+    parse_subscription,
+    sequence_of,
+)
+from pool_master.core.api.pool import CreateJoinToken, IsJoinTokenRevoked
 from pool_master.core.api.tables import tables_of
 from pool_master.core.apply.backup import server_of, settings_of, target_of
+from pool_master.core.balancing.load_balancing import GetBalanceRecommendations, recommendations
+from pool_master.core.balancing.move_limits import running_migrations
 from pool_master.core.cross_pool.migrate_send import MigrateReceive
 from pool_master.core.devices.console_log import GetConsoleLog, decide_console_log_read
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.hosts.adoption import GetUnknownDomains
 from pool_master.core.hosts.data_sources import MetricsRequest
-from pool_master.core.hosts.findings import GetFindings, GetHostFindings
-from pool_master.core.hosts.load_balancing import GetBalanceRecommendations, recommendations
+from pool_master.core.hosts.doctor import GetFindings, GetHostFindings
 from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionRequest
 from pool_master.core.hosts.membership import GetServerCertificate
-from pool_master.core.hosts.move_limits import running_migrations
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
+from pool_master.core.jobs.job_queue import current_jobs
 from pool_master.core.log.access_events import SignedOut
+from pool_master.core.protection.backup.credentials import GetBackupSecrets, SetBackupSecrets
+from pool_master.core.protection.site_replication.accounts import (
+    GetAuthority,
+    GetSiteAccount,
+    SetSiteAccount,
+)
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.recovery.clock import ConfirmTime, decide_time_confirmation
 from pool_master.core.rules.lookup import vm_of
@@ -49,8 +55,6 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks
 from pool_master.core.storage.nbd import VdiGetNbdInfo
 from pool_master.core.storage.probes import SrProbe
-from pool_master.core.vm.backup_secrets import GetBackupSecrets, SetBackupSecrets
-from pool_master.core.vm.site_accounts import GetAuthority, GetSiteAccount, SetSiteAccount
 from pool_master.shell.api.account_calls import REQUESTS as ACCOUNT_REQUESTS
 from pool_master.shell.api.account_calls import handle_account_call
 from pool_master.shell.api.caller import Caller, LeaderServices
@@ -67,11 +71,11 @@ from pool_master.shell.api.probes import assert_erased_lun_unused, probe_storage
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.api.slow_results import SlowResult
 from pool_master.shell.api.tickets import Tickets
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.hosts.console_logs import fetch_console_log
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.http.peers import Peer
-from pool_master.shell.log.audit import AuditLog
 from pool_master.shell.sessions.sessions import Sessions
 from shared.xenapi.errors import (
     HandleInvalid,

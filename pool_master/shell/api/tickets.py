@@ -14,15 +14,15 @@ from dataclasses import dataclass, replace
 from typing import Final
 from urllib.parse import urlsplit
 
-from pool_master.core.api.session import Session
+from pool_master.core.api.accounts.session import Session
 from pool_master.core.cross_pool.migrate_send import AUTHORITY, MASTERS, TICKET, MigrateReceive
+from pool_master.core.migration.disk_migration import HOST
+from pool_master.core.rules.access.revocation import subject_digests
 from pool_master.core.rules.lookup import host_of, network_of
-from pool_master.core.rules.revocation import subject_digests
 from pool_master.core.state.pool import Pool
-from pool_master.core.vm.disk_migration import HOST
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.process.sources import REAL_SOURCES
-from shared.protocol.quotas import TICKETS
+from shared.limits.quotas import TICKETS
 from shared.xenapi.refs import NULL, HostRef, SubjectRef
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 

@@ -7,9 +7,13 @@ state.
 from collections import OrderedDict
 from typing import Final
 
-from pool_master.core.api.visibility import VisibleObjects, grants_fingerprint, visible_objects
-from pool_master.core.rules.rights import Rights
-from pool_master.shell.log.audit import AuditLog
+from pool_master.core.api.guards.visibility import (
+    VisibleObjects,
+    grants_fingerprint,
+    visible_objects,
+)
+from pool_master.core.rules.access.rights import Rights
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.writer import Writer
 from shared.process.cache import evict_oldest
 from shared.xenapi.errors import EventsLost, InvalidValue

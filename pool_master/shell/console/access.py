@@ -16,11 +16,11 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
-from pool_master.core.api.roles import CONSOLE_METHOD, HOST_CONSOLE_METHOD, HTTP_ROLES
-from pool_master.core.api.scoped_access import authorize_http_request
-from pool_master.core.api.session import Session, actor_of
+from pool_master.core.api.accounts.roles import CONSOLE_METHOD, HOST_CONSOLE_METHOD, HTTP_ROLES
+from pool_master.core.api.accounts.session import Session, actor_of
+from pool_master.core.api.guards.scoped_access import authorize_http_request
 from pool_master.core.devices.console import ConsoleTarget, decide_console_opened, find_console
-from pool_master.core.rules.roles import assert_role
+from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import LeaderServices, rights_of
 from pool_master.shell.api.dispatch import Api
@@ -30,9 +30,9 @@ from pool_master.shell.http.peers import Peer
 from pool_master.shell.log.changes import RECHECK_INTERVAL_S
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
+from shared.limits.quotas import CONSOLES, HOST_CONSOLES, SlotPool
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
-from shared.protocol.quotas import CONSOLES, HOST_CONSOLES, SlotPool
 from shared.xenapi.errors import HandleInvalid, UuidInvalid, XenApiError
 
 CLOSE_TIMEOUT_S: Final = 2.0

@@ -8,7 +8,7 @@ from typing import Final
 from pool_master.core.devices.console import ConsoleTarget
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
-from shared.protocol.console import (
+from shared.protocol.requests.console import (
     OPEN_TIMEOUT_S,
     CloseConsole,
     ConsoleBytes,

@@ -11,7 +11,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.log.writer import Writer
 from shared.process.periodic_jobs import periodic
-from shared.protocol.console_log import (
+from shared.protocol.requests.console_log import (
     CONSOLE_LOG,
     ConsoleLogTail,
     ReadConsoleLog,

@@ -25,7 +25,7 @@ from typing import Any, Final, Protocol
 import structlog
 
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
-from shared.process.settings import ConfigError
+from shared.process.config import ConfigError
 
 log = structlog.get_logger(__name__)
 

@@ -6,10 +6,10 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Final
 
+from shared.limits.quotas import POOL
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
-from shared.protocol.quotas import POOL
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     CONNECT_TIMEOUT_S,
     EndTransfer,

@@ -26,18 +26,18 @@ from msgspec.structs import replace
 
 from pool_master.core.ha.bindings import has_bound_guests
 from pool_master.core.hosts.cloned_host import clone_alert
-from pool_master.core.hosts.ejection import has_revoked_keys
 from pool_master.core.leases.first_lease import decide_admission, is_full_member, may_be_full_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.leases.machine_identity import decide_boot_accepted, identity_refusal
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.maintenance.ejection import has_revoked_keys
+from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.inventory import decide_watchdog_seen
 from pool_master.core.reconciler.reports import UnknownHost, decide_report
 from pool_master.core.rules.internal_errors import operation_label
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
-from pool_master.core.vm.migration_steps import incoming_permits
 from pool_master.shell.hosts.commands import AddPassword, CommandSender
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
@@ -53,8 +53,8 @@ from shared.messaging.topics import Topics, host_of
 from shared.process.background import shield
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import DecodeError, decode, encode, tag_of
+from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.fields import struct_from
-from shared.protocol.ha_timeout import PLANNED_RESTART_S
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     OLD_JOURNAL,
@@ -73,7 +73,7 @@ from shared.protocol.messages import (
     ReportBatch,
     ReportBody,
 )
-from shared.protocol.unbound import UnboundGuests
+from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.errors import InternalError, XenApiError
 from shared.xenapi.host_status import UNKNOWN_HOST
 from shared.xenapi.refs import TaskRef

@@ -13,7 +13,7 @@ from pool_master.core.state.host import Host
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.messaging.topics import Topics
 from shared.protocol.codec import DecodeError, decode, encode
-from shared.protocol.metrics import (
+from shared.protocol.requests.metrics import (
     ARCHIVE_ROWS,
     Column,
     MetricRows,

@@ -15,8 +15,8 @@ from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import LeaseRequest
-from shared.protocol.unbound import UnboundGuests
 from shared.xenapi.errors import XenApiError
 
 log = structlog.get_logger(__name__)

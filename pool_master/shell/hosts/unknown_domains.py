@@ -12,7 +12,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.queries import HostQueries
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
-from shared.protocol.found_domains import DomainsFound, FindDomains, FoundDomain
+from shared.protocol.requests.found_domains import DomainsFound, FindDomains, FoundDomain
 from shared.xenapi.refs import HostRef
 
 REQUEST_TIMEOUT_S: Final = 30.0

@@ -12,7 +12,7 @@ from typing import Final
 
 from starlette.types import Message, Receive
 
-from shared.protocol.quotas import POOL
+from shared.limits.quotas import POOL
 
 # A body up to this size needs no credential and is not counted. A login with an OIDC token takes up
 # to 20 KB.

@@ -14,7 +14,7 @@ from starlette.responses import Response
 from pool_master.shell.http.credentials import credentials_of
 from pool_master.shell.http.peers import FORWARDED_FOR
 from pool_master.shell.http.responses import make_response
-from shared.protocol.diagnostics import COLLECT_TIMEOUT_S
+from shared.protocol.requests.diagnostics import COLLECT_TIMEOUT_S
 from shared.xenapi.paths import SYSTEM_STATUS_PATH, handler_path
 
 RESPONSE_TIMEOUT_S: Final = 10.0

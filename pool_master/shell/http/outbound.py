@@ -21,11 +21,11 @@ from urllib.parse import SplitResult, urljoin, urlsplit
 from pool_master.config import is_loopback
 from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
+from shared.limits.names import is_url
+from shared.network.outbound import is_permitted, resolve
+from shared.network.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.process.event_loop import loop_time
-from shared.process.outbound import is_permitted, resolve
-from shared.process.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.protocol.address_policy import AddressPolicy
-from shared.protocol.names import is_url
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import ImportFailed
 

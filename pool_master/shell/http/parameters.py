@@ -6,7 +6,7 @@ from typing import Final
 from starlette.requests import Request
 
 from pool_master.core.schema.ranges import validate_number
-from shared.protocol.ranges import Range
+from shared.limits.ranges import Range
 from shared.xenapi.errors import InvalidValue
 
 _FLAGS: Final = {"": False, "false": False, "true": True}

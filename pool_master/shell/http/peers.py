@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 from starlette.datastructures import Headers
 from starlette.types import Receive, Scope
 
-from shared.process.listener import client_network
+from shared.network.listener import client_network
 
 # The key in the ASGI scope for a peer that is not identified by its address.
 PEER: Final = "vmpool.peer"

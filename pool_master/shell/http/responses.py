@@ -6,7 +6,7 @@ from typing import Final
 from starlette.datastructures import URL
 from starlette.responses import Response
 
-from shared.protocol.quotas import ServerBusy
+from shared.limits.quotas import ServerBusy
 from shared.xenapi.errors import (
     CannotContactHost,
     HandleInvalid,

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from uvicorn.protocols.http.flow_control import FlowControl
 
-from shared.protocol.console import CHUNK_BYTES_MAX
+from shared.protocol.requests.console import CHUNK_BYTES_MAX
 
 # The key in the ASGI scope of a request that may become a tunnel.
 TUNNEL: Final = "vmpool.tunnel"

@@ -17,7 +17,7 @@ import msgspec
 from pool_master.core.state.pool import Pool
 from pool_master.shell.leader.channels import Channel, Mail, RestrictedMail, RestrictedWebhook
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
-from shared.protocol.settings import (
+from shared.settings.definitions import (
     MAIL_MIN_PRIORITY,
     MAIL_SERVER,
     MAIL_USER,

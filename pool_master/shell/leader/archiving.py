@@ -10,7 +10,7 @@ The log's stream would otherwise grow without limit. Archiving takes three steps
 Safety: each step starts only after the previous one is complete. Whichever step fails, every record
 is still in the stream or in the archive of every master that was live. These are at least two,
 unless the pool has only one master. A master that was down fetches the records from the others
-(old_records.py).
+(archived_records.py).
 """
 
 import asyncio

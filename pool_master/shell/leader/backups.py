@@ -8,22 +8,22 @@ import structlog
 
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
-from pool_master.core.rules.clock import occurrence_id
-from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.state.pool import Pool
-from pool_master.core.vm.backup_schedules import (
+from pool_master.core.protection.backup.backups import decide_scheduled_backup
+from pool_master.core.protection.backup.schedules import (
     backup_that_resolves_alert,
     last_due,
     overdue_backups,
 )
-from pool_master.core.vm.backup_scrubs import decide_scrub, overdue_scrubs
-from pool_master.core.vm.backups import decide_scheduled_backup
+from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scrubs
+from pool_master.core.rules.clock import occurrence_id
+from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.state.pool import Pool
 from pool_master.shell.leader.log_check import raise_alert
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.settings import SCRUB_RATE
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
+from shared.settings.definitions import SCRUB_RATE
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.vm_keys import (
     BACKED_UP,

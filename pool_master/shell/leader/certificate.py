@@ -15,10 +15,10 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
 from pool_master.shell.leader.log_check import raise_alert
 from pool_master.shell.log.writer import Proposal, Writer
-from shared.process.certificates import CA_WARNING_PERIOD
 from shared.process.periodic_jobs import periodic
 from shared.protocol.certificate import HostCa
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
+from shared.tls.certificates import CA_WARNING_PERIOD
 from shared.xenapi.errors import XenApiError
 
 CA_EXPIRING: Final = "POOL_CA_CERTIFICATE_EXPIRING"

@@ -24,18 +24,18 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Struct
 
-from pool_master.core.api.notifications import Notification
+from pool_master.core.api.alerts.notifications import Notification
 from pool_master.shell.http.outbound import (
     external_address_filter,
     post_external,
     resolve_permitted,
 )
 from pool_master.shell.http.post import JSON_HEADERS, post
+from shared.limits.names import MailAddress, Server, is_mail_address, is_server
+from shared.process.config import ConfigError
 from shared.process.control_characters import sanitize_line, sanitize_text
-from shared.process.settings import ConfigError
-from shared.protocol.names import MailAddress, Server, is_mail_address, is_server
-from shared.protocol.recurrence import Recurrence
-from shared.protocol.time_zones import UTC_NAME, load_zone
+from shared.schedules.recurrence import Recurrence
+from shared.schedules.time_zones import UTC_NAME, load_zone
 from shared.xenapi.errors import ImportFailed
 
 SMTP_TIMEOUT_S: Final = 20.0

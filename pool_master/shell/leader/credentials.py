@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from pool_master.core.log.events import Actor, MapKeySet
-from pool_master.core.vm.backup_schedules import NAME_PATTERN
+from pool_master.core.protection.backup.schedules import NAME_PATTERN
 from pool_master.shell.leader.alert_settings import (
     KEY_TIMEOUT_S,
     SECRET_CHARACTERS_MAX,
@@ -26,8 +26,8 @@ from pool_master.shell.leader.alert_settings import (
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.sessions.chap_passwords import ChapPasswords
 from shared.messaging.bus import BusUnavailable, KeyValue
-from shared.process.certificates import missing_extensions_in_pem
-from shared.protocol.settings import BACKUPS_WITH_SECRETS
+from shared.settings.definitions import BACKUPS_WITH_SECRETS
+from shared.tls.certificates import missing_extensions_in_pem
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.vm_keys import BACKUP_SECRETS, SITE_ACCOUNT, SITE_ACCOUNTS, SITE_NAME
 

@@ -9,7 +9,13 @@ from pool_master.core.storage.nbd import plan_export
 from pool_master.shell.api.disk_calls import export_by_nbd
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.addresses import netloc_of
-from shared.protocol.nbd import EXPORT_TTL_S, RENEWAL_INTERVAL_S, ExportByNbd, NbdRenewed, RenewNbd
+from shared.protocol.requests.nbd import (
+    EXPORT_TTL_S,
+    RENEWAL_INTERVAL_S,
+    ExportByNbd,
+    NbdRenewed,
+    RenewNbd,
+)
 from shared.xenapi.errors import CannotContactHost, SrHasNoPbds
 from shared.xenapi.refs import TaskRef, VdiRef
 

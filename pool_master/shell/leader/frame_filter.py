@@ -14,7 +14,12 @@ from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import encode
-from shared.protocol.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, SyncFrameFilter
+from shared.protocol.requests.frame_filter import (
+    FRAME_FILTER,
+    FilterPolicy,
+    FilterReport,
+    SyncFrameFilter,
+)
 from shared.xenapi.errors import CannotContactHost, XenApiError
 
 POLL_INTERVAL_S: Final = 2.0

@@ -16,7 +16,7 @@ from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.periodic_jobs import periodic
 from shared.protocol.filesystems import Filesystem, filesystems_in
-from shared.protocol.metrics import ReadMetrics
+from shared.protocol.requests.metrics import ReadMetrics
 from shared.xenapi.errors import CannotContactHost, XenApiError
 from shared.xenapi.refs import VmRef
 

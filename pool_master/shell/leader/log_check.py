@@ -18,14 +18,14 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from pool_master.core.api.message import create as create_alert
+from pool_master.core.api.alerts.message import create as create_alert
 from pool_master.core.log.events import Event
 from pool_master.core.log.hash_chain import is_foreign
 from pool_master.core.state.pool import Pool
 from pool_master.shell.election.registry import LogDamage, MasterRegistry
-from pool_master.shell.log.checkpoints import ParsedCheckpoints
-from pool_master.shell.log.foreign import ALERT as FOREIGN
-from pool_master.shell.log.foreign import ForeignRecords
+from pool_master.shell.log.foreign_messages import ALERT as FOREIGN
+from pool_master.shell.log.foreign_messages import ForeignRecords
+from pool_master.shell.log.integrity.checkpoints import ParsedCheckpoints
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.stream import EventLog, LogUnavailable
 from pool_master.shell.log.verify import Runbook, verify

@@ -39,13 +39,14 @@ from pool_master.core.leases.grace_period import configured_grace_s, longest_gra
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.rules.memory_update import unreserved_memory_alerts
+from pool_master.core.rules.capacity.memory_update import unreserved_memory_alerts
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
 from pool_master.core.vm.hardware_identity import record_existing_vms
 from pool_master.core.vm.templates import create_default_templates
 from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.dispatch import Api
+from pool_master.shell.audit.publisher import EventPublisher
 from pool_master.shell.election.leadership import Election, Leadership
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.election.transfer import LeadershipTransfer
@@ -71,10 +72,9 @@ from pool_master.shell.leader.reconcile_loop import ReconcileLoop
 from pool_master.shell.leader.replica_transfers import ReplicaTransfers
 from pool_master.shell.leader.standbys import report_masters, unregister_removed_masters
 from pool_master.shell.leader.task_expiry import expire_tasks
+from pool_master.shell.log.archived_records import LogWithArchive, serve_old_records
 from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.follower import Follower
-from pool_master.shell.log.old_records import LogWithArchive, serve_old_records
-from pool_master.shell.log.publisher import EventPublisher
 from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.stream import EventLog, LogConflict, LogUnavailable
 from pool_master.shell.log.unconfirmed import UnconfirmedAppends

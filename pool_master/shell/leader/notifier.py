@@ -22,7 +22,7 @@ from typing import Final
 
 import structlog
 
-from pool_master.core.api.notifications import (
+from pool_master.core.api.alerts.notifications import (
     Notification,
     last_silenced_position,
     next_notification,
@@ -38,7 +38,7 @@ from pool_master.shell.log.writer import Proposal, Writer
 from shared.messaging.bus import BusUnavailable
 from shared.process.backoff import Backoff
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.settings import ALERT_SECRETS
+from shared.settings.definitions import ALERT_SECRETS
 from shared.xenapi.errors import XenApiError
 
 log = structlog.get_logger(__name__)

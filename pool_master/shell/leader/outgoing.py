@@ -34,10 +34,10 @@ from pool_master.core.cross_pool.outgoing import (
 from pool_master.core.devices.vtpm import choose_vtpm_host
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.rules.disks import srs_of_vm
+from pool_master.core.rules.access.protected_settings import role_of_task
+from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.rules.internal_errors import describe_exception
-from pool_master.core.rules.protected import role_of_task
-from pool_master.core.rules.vtpms import vtpm_sr_of
+from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation

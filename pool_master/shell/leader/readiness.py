@@ -13,7 +13,7 @@ from pool_master.core.vm.readiness import decide_readiness, port_probe_for, vms_
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.periodic_jobs import periodic
-from shared.protocol.metrics import PortProbeResult
+from shared.protocol.requests.metrics import PortProbeResult
 from shared.xenapi.errors import CannotContactHost, XenApiError
 
 LABEL: Final = "readiness probes"

@@ -1,6 +1,6 @@
 """Connects the two hosts of each disk transfer for VM replication.
 
-core/vm/replication_steps.py starts an export on the source host, and an import on the target host
+core/protection/host_replication/controller.py starts an export on the source host, and an import on the target host
 that names the export's task as its sender. The leader only gives the target the URL of the export.
 The target then fetches the data directly, so the transfer survives a leader change. If the source
 host has no stream server, the leader relays the data.
@@ -21,8 +21,8 @@ from pool_master.shell.log.changes import ChangeNotifier, while_running
 from pool_master.shell.log.writer import Commit, Writer
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
-from shared.protocol.settings import REPLICATION_RATE
-from shared.protocol.transfer import CHUNK_BYTES_MAX, FetchTransfer, TransferPending
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX, FetchTransfer, TransferPending
+from shared.settings.definitions import REPLICATION_RATE
 from shared.xenapi.refs import TaskRef
 
 POLL_INTERVAL_S: Final = 5.0

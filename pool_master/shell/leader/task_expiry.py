@@ -10,15 +10,15 @@ from datetime import timedelta
 from typing import Final
 
 from pool_master.core.api.task import is_to_be_destroyed
-from pool_master.core.hosts.ejection import decide_unstarted_ejections
 from pool_master.core.log import events as ev
+from pool_master.core.maintenance.ejection import decide_unstarted_ejections
+from pool_master.core.protection.host_replication.controller import is_successful_replication_task
 from pool_master.core.state.pool import Pool
-from pool_master.core.vm.replication_steps import is_successful_replication_task
-from pool_master.core.vm.transfers import is_needed_for_cleanup
+from pool_master.core.vm.interrupted_transfers import is_needed_for_cleanup
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.limits.quotas import FINISHED_TASKS, owner_of
 from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.quotas import FINISHED_TASKS, owner_of
 from shared.xenapi.errors import XenApiError
 
 # XenAPI reference 4.5: finished tasks are destroyed after 65 minutes. If there are more than

@@ -46,7 +46,7 @@ from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, open_savepoint, seal_savepoint
 from pool_master.shell.archive.records import ReplicaRecord, replica_record
 from pool_master.shell.log.debounce import debounce
-from pool_master.shell.log.foreign import ForeignRecords
+from pool_master.shell.log.foreign_messages import ForeignRecords
 from pool_master.shell.log.replica import (
     IndexRow,
     LogReplica,

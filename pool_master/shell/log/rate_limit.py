@@ -12,8 +12,8 @@ from typing import Final
 from pool_master.core.apply.operation_task import AcceptanceEvent
 from pool_master.core.log.access_events import CountedEvent
 from pool_master.core.log.events import Actor, ActorKind, Event
+from shared.limits.quotas import owner_of
 from shared.process.cache import store_newest
-from shared.protocol.quotas import owner_of
 from shared.xenapi.errors import OperationNotAllowed
 
 # For comparison, a busy pool writes 2.5 GB per year, and importing a VM writes 10 KB.

@@ -26,7 +26,7 @@ from pool_master.core.log.hash_chain import (
     verify_next,
 )
 from pool_master.shell.archive.records import ReplicaRecord, replica_record
-from pool_master.shell.log.checkpoints import Checkpoint, HistoryComparison
+from pool_master.shell.log.integrity.checkpoints import Checkpoint, HistoryComparison
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.stream import EventLog, LogDamaged
 from shared.messaging.bus import StoredMessage

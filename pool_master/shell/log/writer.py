@@ -30,7 +30,7 @@ from typing import Final
 
 import structlog
 
-from pool_master.core.api.limits import assert_within_limits
+from pool_master.core.api.guards.size_limits import assert_within_limits
 from pool_master.core.apply.operation_task import AcceptanceEvent
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.log.clock_events import ClockStepped
@@ -40,9 +40,9 @@ from pool_master.core.log.events import Actor, ActorKind, Event, RecordedEvent
 from pool_master.core.log.hash_chain import ChainBreak, Tail, UnsealedRecord, seal, verify_next
 from pool_master.core.rules.internal_errors import describe_exception, internal_error_alert
 from pool_master.core.state.pool import Pool
+from pool_master.shell.log.event_descriptions import describe_cause
 from pool_master.shell.log.pool_clock import PoolClock
 from pool_master.shell.log.rate_limit import WriteRateLimiter
-from pool_master.shell.log.sentences import describe_cause
 from pool_master.shell.log.stream import EventLog, LogConflict, LogUnavailable
 from pool_master.shell.process.metrics import Metrics
 from shared.process.background import shield

@@ -37,8 +37,8 @@ from pool_master.shell.metrics.rrd import (
     xport_json,
     xport_xml,
 )
-from shared.protocol.metrics import ARCHIVE_ROWS, Consolidation, ReadMetrics
-from shared.protocol.ranges import QUERY_SECONDS_RANGE
+from shared.limits.ranges import QUERY_SECONDS_RANGE
+from shared.protocol.requests.metrics import ARCHIVE_ROWS, Consolidation, ReadMetrics
 from shared.xenapi.errors import (
     InvalidValue,
     OperationNotAllowed,

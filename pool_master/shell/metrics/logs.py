@@ -8,13 +8,13 @@ from starlette.responses import Response
 
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.requester import Requester
+from pool_master.shell.audit.queries import AuditLog
+from pool_master.shell.audit.text import audit_text
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.responses import make_response, text_response
 from pool_master.shell.http.routes import XenServerRoute
-from pool_master.shell.log.audit import AuditLog
-from pool_master.shell.log.audit_text import audit_text
 from pool_master.shell.metrics.leader_only import leader_routes, selected_host
-from shared.protocol.diagnostics import COLLECT_TIMEOUT_S, CollectLogs, LogsCollected
+from shared.protocol.requests.diagnostics import COLLECT_TIMEOUT_S, CollectLogs, LogsCollected
 from shared.xenapi.errors import HostOffline
 from shared.xenapi.paths import AUDIT_LOG_PATH, HOST_LOGS_PATH, SYSTEM_STATUS_PATH
 from shared.xenapi.refs import NULL_HOST

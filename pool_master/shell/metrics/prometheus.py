@@ -13,12 +13,12 @@ from pool_master.core.hosts.metric_definitions import (
     MetricDefinition,
     find_metric_definition,
 )
+from pool_master.core.protection.status import copy_statuses
 from pool_master.core.state.pool import Pool
-from pool_master.core.vm.copy_status import copy_statuses
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.hosts.queries import HostQueries
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.protocol.metrics import MetricRows, ReadMetrics
+from shared.protocol.requests.metrics import MetricRows, ReadMetrics
 
 
 class SampleCollector(Collector):

@@ -11,7 +11,7 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 
 import orjson
 
-from shared.protocol.metrics import (
+from shared.protocol.requests.metrics import (
     ARCHIVE_ROWS,
     SAMPLE_INTERVAL_S,
     Column,

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from shared.process.listener import assert_port_free
+from shared.network.listener import assert_port_free
 from shared.process.programs import run_program
 
 # The supported release series, as (major, minor), without gaps. Store repair parses the private

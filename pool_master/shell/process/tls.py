@@ -6,7 +6,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from pool_master.core.state.pool_record import TlsCertificate
-from shared.process.certificates import CertificateFiles
+from shared.tls.certificates import CertificateFiles
 
 
 def server_context(files: CertificateFiles) -> ssl.SSLContext:

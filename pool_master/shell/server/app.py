@@ -59,7 +59,7 @@ from pool_master.shell.http.responses import (
 from pool_master.shell.server.deduplication import ConnectionCalls
 from pool_master.shell.server.protocol import CONSOLE_PATH, HttpLimits
 from pool_master.shell.server.web_ui import UI_PATH, web_ui_routes
-from shared.process.local_requests import may_come_from_web_page
+from shared.network.local_requests import may_come_from_web_page
 from shared.xenapi.errors import (
     HostStillBooting,
     InternalError,

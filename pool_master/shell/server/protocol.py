@@ -26,7 +26,7 @@ from uvicorn.server import ServerState
 from pool_master.shell.http.bodies import BufferAccount, BufferTotals
 from pool_master.shell.http.tunnel import TUNNEL, Tunnel
 from pool_master.shell.server.deduplication import ConnectionCalls, LostCalls
-from shared.process.sockets import unacknowledged_bytes
+from shared.network.sockets import unacknowledged_bytes
 
 CONSOLE_PATH: Final = "/console"
 # Matches the complete header of an HTTP/1.0 PUT without a length. Clients send it in one write.

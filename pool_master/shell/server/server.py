@@ -27,7 +27,7 @@ from pool_master.shell.server.protocol import (
     HttpLimits,
     is_active,
 )
-from shared.process.listener import BACKLOG, ClientConnection, ConnectionLimits, LimitedListener
+from shared.network.listener import BACKLOG, ClientConnection, ConnectionLimits, LimitedListener
 
 CANCEL_TIMEOUT_S: Final = 1.0
 # The time allowed to send the last bytes of the responses, and for clients to close their side.

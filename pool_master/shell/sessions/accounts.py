@@ -29,12 +29,12 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
 
-from pool_master.core.api.external_auth import directory_of
-from pool_master.core.api.session import LoginMethod
-from pool_master.core.api.subject import find_subject, is_group
-from pool_master.core.api.totp import is_exempt, is_totp_required
-from pool_master.core.rules.rights import effective_scoped_grants
-from pool_master.core.rules.roles import highest
+from pool_master.core.api.accounts.external_auth import directory_of
+from pool_master.core.api.accounts.session import LoginMethod
+from pool_master.core.api.accounts.subject import find_subject, is_group
+from pool_master.core.api.accounts.totp import is_exempt, is_totp_required
+from pool_master.core.rules.access.rights import effective_scoped_grants
+from pool_master.core.rules.access.roles import highest
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import Grant, Subject

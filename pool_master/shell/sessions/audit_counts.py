@@ -28,7 +28,7 @@ from pool_master.core.log.access_events import AccessDenied, CountedEvent
 from pool_master.core.log.events import Actor, ActorKind, RecordedEvent, SignInRefused
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
-from shared.protocol.quotas import owner_of
+from shared.limits.quotas import owner_of
 from shared.xenapi.errors import XenApiError
 
 log = structlog.get_logger(__name__)

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from shared.process.listener import client_network
+from shared.network.listener import client_network
 
 WAITERS_PER_ADDRESS_MAX: Final = 50
 ADDRESSES_MAX: Final = 200

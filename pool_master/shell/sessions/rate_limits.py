@@ -14,8 +14,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
 
+from shared.network.listener import client_network
 from shared.process.cache import store_newest
-from shared.process.listener import client_network
 
 ENTRIES_MAX: Final = 10_000
 USER_BUCKETS: Final = 4_096

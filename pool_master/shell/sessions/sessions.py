@@ -20,18 +20,18 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from pool_master.config import is_loopback
+from pool_master.core.api.accounts.external_auth import directory_of
+from pool_master.core.api.accounts.session import LoginMethod, Session, actor_of
+from pool_master.core.api.accounts.subject import decide_set_password
+from pool_master.core.api.accounts.totp import ENROLMENT_CALLS, is_totp_required
 from pool_master.core.api.classes import required_roles, role_permissions
-from pool_master.core.api.external_auth import directory_of
-from pool_master.core.api.scoped_access import assert_granted, granted_permissions
-from pool_master.core.api.session import LoginMethod, Session, actor_of
-from pool_master.core.api.subject import decide_set_password
-from pool_master.core.api.totp import ENROLMENT_CALLS, is_totp_required
+from pool_master.core.api.guards.scoped_access import assert_granted, granted_permissions
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.access_events import AccessDenied
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.events import Actor, ActorKind, Event
-from pool_master.core.rules.revocation import changed_subjects, subject_digests
-from pool_master.core.rules.roles import assert_role
+from pool_master.core.rules.access.revocation import changed_subjects, subject_digests
+from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import MACHINE_NAME, Subject
@@ -47,10 +47,10 @@ from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.machine_secret import is_machine, is_reserved_name
 from pool_master.shell.sessions.oidc import OidcProvider
-from shared.process.listener import client_network
+from shared.limits.quotas import PASSWORD_CHANGES, POOL, SESSIONS, SlotPool, owner_of
+from shared.network.listener import client_network
 from shared.process.periodic_jobs import periodic
 from shared.protocol.machine_login import parse_machine_login
-from shared.protocol.quotas import PASSWORD_CHANGES, POOL, SESSIONS, SlotPool, owner_of
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     EventsLost,

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from pool_master.core.state.pool import Pool
 from pool_master.shell.sessions.secret_store import SecretMap, SecretStoreUnavailable
 from shared.messaging.bus import KeyValue
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.totp import CODE_PATTERN
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from starlette.requests import Request
 
-from pool_master.core.api.scoped_access import authorize_http_request
-from pool_master.core.api.session import Session, actor_of
+from pool_master.core.api.accounts.session import Session, actor_of
+from pool_master.core.api.guards.scoped_access import authorize_http_request
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.lookup import host_of
@@ -23,7 +23,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.deletion import is_briefly_busy
 from pool_master.core.storage.transfers import DiskTransfer, unused_task
-from pool_master.core.vm.transfers import (
+from pool_master.core.vm.interrupted_transfers import (
     TRANSFER_METHOD,
     decide_transfer_abandoned,
     decide_transfer_started,
@@ -42,9 +42,9 @@ from pool_master.shell.log.changes import while_running
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.transfers.revocation import TransferGrant, TransferGrants
+from shared.limits.quotas import TRANSFERS, SlotPool
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
-from shared.protocol.quotas import TRANSFERS, SlotPool
 from shared.xenapi.errors import (
     CannotContactHost,
     HostStillBooting,

@@ -13,9 +13,14 @@ from typing import Final
 import msgspec
 from starlette.requests import Request
 
-from pool_master.core.rules.cloud_init import CloudInit, cloud_identity, host_name, seed_files
-from pool_master.core.rules.disks import disks_of, vdi_in
+from pool_master.core.rules.hardware.cloud_init import (
+    CloudInit,
+    cloud_identity,
+    host_name,
+    seed_files,
+)
 from pool_master.core.rules.lookup import vm_of
+from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.default_records import OWNED_BOOT_VBD
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm

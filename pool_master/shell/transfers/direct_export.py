@@ -16,7 +16,7 @@ from pool_master.shell.transfers.compression import requested_compression
 from pool_master.shell.transfers.http import Download
 from pool_master.shell.transfers.redirects import can_redirect, repeated_target
 from pool_master.shell.transfers.xva import VmExport
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     OfferVm,
     TransferOpened,

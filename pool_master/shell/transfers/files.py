@@ -33,8 +33,8 @@ from pool_master.shell.transfers.redirects import prepare_upload
 from pool_master.shell.transfers.relay import stream_body
 from pool_master.shell.transfers.streamed_file import StreamedFile
 from pool_master.shell.transfers.vms import relay_vm, sr_from_query
-from shared.protocol.disk_images import ImageError
-from shared.protocol.image_files import assert_not_iso
+from shared.storage.disk_images import ImageError
+from shared.storage.image_files import assert_not_iso
 from shared.xenapi.compression import decompress_head, detect_compression
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import FILE_PATH

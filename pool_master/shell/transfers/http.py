@@ -31,7 +31,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from pool_master.core.rules.replicator import IMPORT_DISK
+from pool_master.core.rules.access.replicator import IMPORT_DISK
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.transfers import DiskTransfer, decide_export, decide_import
 from pool_master.shell.api.requester import task_of_request
@@ -61,11 +61,11 @@ from pool_master.shell.transfers.relay import (
     relay_upload,
     stream_body,
 )
+from shared.network.progress import BYTES_PER_S_MIN, ProgressBudget
+from shared.network.sockets import estimate_drain_s
 from shared.process.event_loop import loop_time
-from shared.process.progress import BYTES_PER_S_MIN, ProgressBudget
-from shared.process.sockets import estimate_drain_s
-from shared.protocol.disk_images import RAW
-from shared.protocol.transfer import CHUNK_BYTES_MAX, ZEROES
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX, ZEROES
+from shared.storage.disk_images import RAW
 from shared.xenapi.chunks import CHUNKED, HEAD
 from shared.xenapi.errors import (
     HostStillBooting,

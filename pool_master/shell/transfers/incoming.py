@@ -22,7 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from pool_master.core.api.session import actor_of
+from pool_master.core.api.accounts.session import actor_of
 from pool_master.core.cross_pool.incoming import (
     build_response,
     decide_abandon,
@@ -40,8 +40,8 @@ from pool_master.core.cross_pool.migrate_send import (
 )
 from pool_master.core.cross_pool.outgoing import refusal_response as refused
 from pool_master.core.devices.vtpm import choose_vtpm_host
-from pool_master.core.rules.disks import DISKS_MAX
-from pool_master.core.rules.vtpms import vtpm_sr_of
+from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
+from pool_master.core.rules.storage.disks import DISKS_MAX
 from pool_master.core.state.arguments import TicketTerms
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import LeaderServices

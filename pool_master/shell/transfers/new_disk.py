@@ -9,8 +9,8 @@ from pool_master.shell.transfers.access import ClientTask, TransferCaller
 from pool_master.shell.transfers.http import write_stream
 from pool_master.shell.transfers.relay import relay_upload
 from pool_master.shell.transfers.streamed_file import StreamedFile
-from shared.protocol.disk_images import VHD, ImageError, ImageHeader
-from shared.protocol.image_files import identify_image_file
+from shared.storage.disk_images import VHD, ImageError, ImageHeader
+from shared.storage.image_files import identify_image_file
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.refs import VdiRef
 

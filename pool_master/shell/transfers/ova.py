@@ -17,8 +17,8 @@ from typing import Any, Final, cast
 from urllib.parse import unquote
 
 from pool_master.core.log.context import Context
-from pool_master.core.rules.counterparts import counterpart
-from pool_master.core.rules.sr_types import assert_holds_vm_disks
+from pool_master.core.rules.networks.network_mapping import counterpart
+from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.default_records import (
     IMPORTED_RECORD,
     OWNED_BOOT_VBD,

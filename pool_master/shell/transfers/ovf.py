@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import Final
 from xml.sax.saxutils import escape, quoteattr
 
-from shared.protocol.device_addresses import ADDRESSES_RULE
-from shared.protocol.key_rules import PLATFORM_NUMBERS
-from shared.protocol.machine_types import MACHINE_TYPE_RULE
-from shared.protocol.rtc import LOCAL_TIME, TIME_OFFSET
+from shared.hardware.device_addresses import ADDRESSES_RULE
+from shared.hardware.key_rules import PLATFORM_NUMBERS
+from shared.hardware.machine_types import MACHINE_TYPE_RULE
+from shared.hardware.rtc import LOCAL_TIME, TIME_OFFSET
 from shared.xenapi.virtual_hardware import (
     CURRENT_HARDWARE_VERSION,
     DEVICE_ADDRESSES,

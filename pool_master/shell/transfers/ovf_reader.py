@@ -36,7 +36,7 @@ from pool_master.shell.transfers.ovf import (
     OvfVm,
     identity_entries,
 )
-from shared.protocol.ranges import DELAY_RANGE, MEMORY_RANGE, ORDER_RANGE, VCPUS_RANGE
+from shared.limits.ranges import DELAY_RANGE, MEMORY_RANGE, ORDER_RANGE, VCPUS_RANGE
 from shared.xenapi.virtual_hardware import (
     DISK_TYPES,
     NIC_TYPES,

@@ -15,7 +15,7 @@ from pool_master.shell.log.backup_file import write_backup
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller
 from pool_master.shell.transfers.http import Download, DownloadEndpoint
 from pool_master.shell.transfers.scratch import scratch_directory
-from shared.protocol.transfer import CHUNK_BYTES_MAX
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 
 DUMP_PATH: Final = "/pool/xmldbdump"
 METHOD: Final = "http/get_pool_xml_db_sync"

@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from pool_master.config import is_loopback
 from pool_master.core.rules.lookup import host_of
-from pool_master.core.rules.sr_types import assert_holds_vm_disks
+from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import host_part_of
 from pool_master.core.storage.operations import host_for_srs
@@ -25,8 +25,8 @@ from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken, send_tra
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.responses import error_response, text_response
 from pool_master.shell.transfers.access import TransferCaller
-from shared.protocol.names import is_url
-from shared.protocol.transfer import (
+from shared.limits.names import is_url
+from shared.protocol.requests.transfer import (
     UNKNOWN_BYTES,
     USER_AGENT,
     AcceptUpload,

@@ -17,9 +17,9 @@ from starlette.responses import Response
 from starlette.types import Receive
 
 from pool_master.shell.http.responses import error_response, text_response
+from shared.network.progress import UPLOAD_BYTES_PER_S_MIN, ProgressBudget
 from shared.process.event_loop import loop_time
-from shared.process.progress import UPLOAD_BYTES_PER_S_MIN, ProgressBudget
-from shared.protocol.transfer import UNKNOWN_BYTES
+from shared.protocol.requests.transfer import UNKNOWN_BYTES
 from shared.xenapi.errors import VdiIoError
 
 # The grace period for a client that sends too slowly (progress.py).

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from pool_master.core.api.session import Session
+from pool_master.core.api.accounts.session import Session
 from pool_master.core.log import events as ev
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.leader import LeaderTracker

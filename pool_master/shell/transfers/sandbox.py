@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from shared.process import sandboxed_parser
-from shared.process.sandboxed_parser import ParseError, parse_in_sandbox
+from shared.untrusted import sandboxed_parser
+from shared.untrusted.sandboxed_parser import ParseError, parse_in_sandbox
 from shared.xenapi.errors import ImportFailed
 
 _parser_lock: Final = asyncio.Lock()

@@ -19,14 +19,14 @@ from typing import Final
 
 from starlette.requests import Request
 
-from pool_master.core.hosts.machines import assert_updatable, machines_in_update_order
+from pool_master.core.hosts.update_order import assert_updatable, machines_in_update_order
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller
 from pool_master.shell.transfers.http import UploadEndpoint, rechunk
 from pool_master.shell.transfers.relay import content_length, stream_body
 from pool_master.shell.transfers.scratch import scratch_directory
 from pool_master.shell.transfers.streamed_file import StreamedFile
-from shared.process.package_signature import SignatureError, assert_signed
+from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import UPDATE_PATH
 

@@ -4,7 +4,7 @@ A halted or suspended VM is exported with its records and disks, but without sna
 memory. An import creates a new, halted VM with new disks in one SR (`sr_id` or `sr_uuid`, else the
 pool's default). With `restore=true`, the VM keeps its MAC addresses. The result of the request's
 task is the reference of the new VM. If an import fails, its objects are removed
-(core/vm/transfers.py).
+(core/vm/interrupted_transfers.py).
 
 GET /export_metadata and PUT /import_metadata transfer only the records, for one VM or for `all`
 VMs, in any power state. The imported VMs are attached to the existing disks that have the same
@@ -21,14 +21,14 @@ from typing import Final
 
 from starlette.requests import Request
 
-from pool_master.core.api.roles import HTTP_ROLES
-from pool_master.core.api.scoped_access import assert_granted, authorize_http_request
+from pool_master.core.api.accounts.roles import HTTP_ROLES
+from pool_master.core.api.guards.scoped_access import assert_granted, authorize_http_request
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import disks_of
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.hardware.vtpms import vtpms_of
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.state_keys import without_state_keys
-from pool_master.core.rules.vm_operations import assert_vm_operation_allowed
-from pool_master.core.rules.vtpms import vtpms_of
+from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.transfers import DiskTransfer, decide_export, decide_import
@@ -65,7 +65,7 @@ from pool_master.shell.transfers.redirects import (
 from pool_master.shell.transfers.relay import content_length, relay_upload, stream_body
 from pool_master.shell.transfers.xva import VmExport, build_export, collect_records
 from pool_master.shell.transfers.xva_index import VmImport, parse_index_async
-from shared.protocol.quotas import ServerBusy
+from shared.limits.quotas import ServerBusy
 from shared.xenapi.enums import ImportMode, PowerState, VmOperation
 from shared.xenapi.errors import (
     DefaultSrNotFound,

@@ -14,10 +14,10 @@ from host_agent.shell.hypervisors import libvirt_targets
 from host_agent.shell.lease.watchdog_guests import GuestTracker
 from host_agent.shell.libvirt.process import ignoring, open_libvirt
 from host_agent.shell.ports.hypervisor import Hypervisor
-from shared.protocol.found_domains import HARDWARE, FindDomains, FoundDomain
+from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange, DomainConfig, DomainState
+from shared.protocol.requests.found_domains import HARDWARE, FindDomains, FoundDomain
 from shared.protocol.storage import DiskConfig
-from shared.protocol.unbound import NONE_UNBOUND
 from shared.xenapi.errors import OperationNotAllowed
 from tests.contract.hypervisors import (
     EMBEDDED,

@@ -32,7 +32,6 @@ from shared.protocol.messages import (
     SuspendDomain,
     UnpauseDomain,
 )
-from shared.protocol.sr_locations import FILE, LOCATION, LVM_HBA
 from shared.protocol.storage import (
     CopyLiveDisks,
     DeleteDisk,
@@ -44,6 +43,7 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageConfig,
 )
+from shared.storage.sr_locations import FILE, LOCATION, LVM_HBA
 from shared.xenapi.errors import DiskLocked
 from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, running_hypervisor
 from tests.contract.storage.test_storage_contract import calm

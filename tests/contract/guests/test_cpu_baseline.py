@@ -20,7 +20,7 @@ from deploy.lab.preflight import lab_unavailable_reason
 from host_agent.core.domains.platform_xml import add_platform
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.settings import LibvirtSettings
-from pool_master.core.rules.compatibility import common_cpu
+from pool_master.core.rules.hardware.compatibility import common_cpu
 from tests.contract.hypervisors import opened
 from tests.support.facts import HOST, a_pool, host_described
 from tests.support.lab.networks import own_network

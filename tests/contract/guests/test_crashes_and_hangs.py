@@ -13,6 +13,7 @@ from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.qemu import console_logs
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
+from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import (
     DomainChange,
     DomainChanged,
@@ -20,7 +21,6 @@ from shared.protocol.messages import (
     SendSysrq,
     SendTrigger,
 )
-from shared.protocol.unbound import NONE_UNBOUND
 from shared.xenapi.enums import OnCrashBehaviour, VmTrigger
 from tests.contract.guests.booting import SAID_S_MAX, Guest, booted, booted_linux
 from tests.contract.hypervisors import config

@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from host_agent.core.domains.addresses import read_addresses
-from host_agent.core.domains.hardware import hardware_of
+from host_agent.core.domains.adopted_hardware import hardware_of
 from host_agent.core.domains.xml import domain_xml
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.networks.bridges import can_create_bridges
 from pool_master.core.log.events import HostCameAlive
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.addresses import first_version_addresses, recorded_addresses
+from pool_master.core.rules.device_addresses import first_version_addresses, recorded_addresses
 from pool_master.core.state.network import Vif
 from pool_master.core.vm.hardware_identity import record_existing_vms
-from shared.protocol.device_addresses import bridges_of
+from shared.hardware.device_addresses import bridges_of
 from shared.protocol.messages import AttachDisk, AttachNic, NicConfig
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import VbdType

@@ -10,7 +10,7 @@ from host_agent.core.metrics.rates import Reading, metrics_between
 from host_agent.shell.libvirt.meter import LibvirtMeter
 from host_agent.shell.networks.bridges import can_create_bridges
 from shared.protocol.messages import AttachDisk
-from shared.protocol.metrics import HOST
+from shared.protocol.requests.metrics import HOST
 from tests.contract.guests.booting import MIB, Guest, booted_linux
 from tests.contract.guests.test_disk_hotplug import a_disk
 from tests.contract.guests.test_internal_networks import nic

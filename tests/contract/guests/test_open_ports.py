@@ -13,7 +13,7 @@ import pytest
 from host_agent.shell.networks.bridges import can_create_bridges, create_internal_bridges
 from host_agent.shell.networks.open_ports import probe_port
 from shared.protocol.messages import NicConfig
-from shared.protocol.metrics import PortProbeResult, ProbePort
+from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 
 pytestmark = pytest.mark.skipif(
     not can_create_bridges() or shutil.which("unshare") is None, reason="needs root and ip"

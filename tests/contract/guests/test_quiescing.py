@@ -10,7 +10,7 @@ import anyio
 import libvirt_qemu
 import pytest
 
-from host_agent.core.domains.freeze_marker import has_freeze_marker
+from host_agent.core.guest_agent.freeze_marker import has_freeze_marker
 from host_agent.shell.libvirt import quiescing
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.ports import cleanups

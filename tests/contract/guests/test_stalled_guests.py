@@ -15,9 +15,9 @@ from host_agent.shell.libvirt import meter
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.jobs import is_monitor_occupied
 from host_agent.shell.qemu.processes import find_guests
+from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange
 from shared.protocol.storage import DiskConfig
-from shared.protocol.unbound import NONE_UNBOUND
 from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, opened, running_hypervisor
 
 pytestmark = pytest.mark.libvirt

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from deploy.lab.hosts import default_cache
-from host_agent.core.domains.efi_variables import export_variables, nvram_image
+from host_agent.core.firmware.efi_variables import export_variables, nvram_image
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.qemu.firmware import nvram_template
 from shared.protocol.messages import (

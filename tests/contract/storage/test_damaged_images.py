@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 
 from host_agent.shell.transfers.imported_images import validate_image
-from shared.protocol.disk_images import QCOW2, VHDX
+from shared.storage.disk_images import QCOW2, VHDX
 from shared.xenapi.errors import VdiIoError
 from tests.contract.storage.test_storage_contract import MIB, needs_qemu
 

@@ -42,11 +42,7 @@ from host_agent.shell.transfers.imported_images import (
     load_uploaded_image,
     vhd_uuid,
 )
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
-from shared.protocol.disk_images import QCOW2, RAW, VHD
-from shared.protocol.storage import BaseDisk, DiskSpec, ExportDisk, ImportDisk, StorageConfig
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     ChangedBlocks,
     EndTransfer,
     OpenTransfer,
@@ -54,6 +50,10 @@ from shared.protocol.transfer import (
     TransferOpened,
     WriteTransfer,
 )
+from shared.protocol.storage import BaseDisk, DiskSpec, ExportDisk, ImportDisk, StorageConfig
+from shared.storage.disk_images import QCOW2, RAW, VHD
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import VdiContentIdMismatch, VdiIoError
 from tests.contract.storage.test_storage_contract import calm, needs_qemu, opened, qemu_io
 from tests.support.clients.xen_orchestra import vhd_of

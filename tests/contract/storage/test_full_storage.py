@@ -10,11 +10,11 @@ from urllib.parse import urlsplit
 import pytest
 
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
-from shared.process.tls import TlsSettings
-from shared.protocol.disk_images import QCOW2, RAW, VHD
-from shared.protocol.space_reserve import reserve_bytes
+from shared.protocol.requests.transfer import TransferOpened
 from shared.protocol.storage import DiskSpec, ImportDisk
-from shared.protocol.transfer import TransferOpened
+from shared.storage.disk_images import QCOW2, RAW, VHD
+from shared.storage.space_reserve import reserve_bytes
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import SrFull
 from tests.contract.conftest import SMALL_FILESYSTEM_BYTES
 from tests.contract.storage.test_storage_contract import (

@@ -21,18 +21,8 @@ from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.nbd_exports import nbd_exports
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
-from shared.protocol.nbd import ExportByNbd, NbdExported
-from shared.protocol.storage import (
-    BaseDisk,
-    DiskConfig,
-    ExportDisk,
-    ImportDisk,
-    MergeImages,
-    StorageConfig,
-)
-from shared.protocol.transfer import (
+from shared.protocol.requests.nbd import ExportByNbd, NbdExported
+from shared.protocol.requests.transfer import (
     ChangedBlocks,
     EndTransfer,
     ReadChangedBlocks,
@@ -41,6 +31,16 @@ from shared.protocol.transfer import (
     TransferOpened,
     WriteTransfer,
 )
+from shared.protocol.storage import (
+    BaseDisk,
+    DiskConfig,
+    ExportDisk,
+    ImportDisk,
+    MergeImages,
+    StorageConfig,
+)
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import (
     DiskLocked,
     SrBackendFailure,

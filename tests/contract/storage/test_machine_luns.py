@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from deploy.lab.preflight import lab_unavailable_reason
 from host_agent.shell.ports.luns import KeyNotRegistered, Luns
-from shared.protocol.luns import (
+from shared.protocol.storage import StorageConfig
+from shared.storage.luns import (
     IscsiTarget,
     LunContent,
     LunFault,
@@ -24,7 +25,6 @@ from shared.protocol.luns import (
     check_new_lun,
     lun_address,
 )
-from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import XenApiError
 from tests.support.linux.machine import LinuxMachine
 from tests.support.linux.network import STORAGE_NETWORKS, Network

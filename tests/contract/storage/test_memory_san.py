@@ -10,8 +10,8 @@ import pytest
 from host_agent.shell.storage.lvm.driver import LvmStorage
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.router import StorageRouter
-from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_types import SrDriver
 from tests.contract.storage import test_lvm, test_machine_luns
 from tests.support.volume_groups import MIB, CheckingCoordinator, GroupHost
 from vmpool.simulator.memory import lvm

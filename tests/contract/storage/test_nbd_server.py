@@ -18,11 +18,11 @@ from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.transfers import nbd_server
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from host_agent.shell.transfers.nbd_server import NbdServer
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
-from shared.protocol.nbd import ExportByNbd, NbdExported
-from shared.protocol.quotas import NBD_EXPORTS
+from shared.limits.quotas import NBD_EXPORTS
+from shared.protocol.requests.nbd import ExportByNbd, NbdExported
 from shared.protocol.storage import ExportDisk, StorageConfig
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import OperationNotAllowed
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")

@@ -18,8 +18,8 @@ from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import NfsMounts
-from shared.protocol.sr_locations import sr_location
 from shared.protocol.storage import DiskSpec, StorageConfig
+from shared.storage.sr_locations import sr_location
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.test_storage_contract import MIB, a_clone, names_in, needs_qemu
 from tests.support.nfs import CAN_SERVE, running_nfs_server

@@ -19,11 +19,11 @@ from host_agent.shell.storage import volumes as pool_storage
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.router import StorageRouter
 from host_agent.shell.transfers.imported_images import apply_difference, load_difference
-from shared.protocol.disk_images import QCOW2, RAW, VHD
 from shared.protocol.messages import AttachDisk
-from shared.protocol.sr_locations import rbd_access, sr_location
-from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import DiskConfig, DiskSpec, ImportDisk, StorageConfig
+from shared.storage.disk_images import QCOW2, RAW, VHD
+from shared.storage.sr_locations import rbd_access, sr_location
+from shared.storage.sr_types import SrDriver
 from shared.xenapi.errors import (
     SrBackendFailure,
     SrNotEmpty,

@@ -12,7 +12,7 @@ from host_agent.shell.images import qemu_img
 from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, claim_space
 from host_agent.shell.images.space_estimates import estimate_merge_bytes
 from host_agent.shell.images.space_guard import guard_space
-from shared.protocol.space_reserve import reserve_bytes
+from shared.storage.space_reserve import reserve_bytes
 from shared.xenapi.errors import SrBackendFailure, SrFull
 from tests.contract.conftest import SMALL_FILESYSTEM_BYTES
 from vmpool.backup.store.space import NoSpace, claim_directory, guard_download

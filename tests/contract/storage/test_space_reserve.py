@@ -15,10 +15,10 @@ from host_agent.shell.ports.storage import CommandControl, MemoryWrite, MergeWri
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
-from shared.process.tls import TlsSettings
-from shared.protocol.disk_images import QCOW2, RAW, VHD
+from shared.protocol.requests.transfer import EndTransfer, TransferOpened
 from shared.protocol.storage import DiskSpec, ImportDisk, SpaceExhausted, StorageConfig
-from shared.protocol.transfer import EndTransfer, TransferOpened
+from shared.storage.disk_images import QCOW2, RAW, VHD
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrFull
 from tests.contract.conftest import SMALL_FILESYSTEM_BYTES

@@ -18,11 +18,11 @@ from host_agent.shell.ports.storage import Cancelled, CommandControl, MemoryWrit
 from host_agent.shell.simulated.storage import DirectoryMapping, SimulatedStorage
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.protocol.requests.transfer import OpenTransfer, TransferPending, TransferResponse
 from shared.protocol.storage import (
     DiskSpec,
     StorageConfig,
 )
-from shared.protocol.transfer import OpenTransfer, TransferPending, TransferResponse
 from shared.xenapi.errors import SrBackendFailure, SrFull, SrNotEmpty, VdiMissing
 from tests.support.nfs import CAN_MOUNT
 

@@ -19,7 +19,6 @@ from pool_master.core.api.classes import method_table
 from pool_master.shell.leader import floods
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
-from shared.protocol.console import OpenConsole
 from shared.protocol.messages import (
     CommandBatch,
     DestroyDomain,
@@ -29,6 +28,7 @@ from shared.protocol.messages import (
     LeaseRequest,
     ReportBatch,
 )
+from shared.protocol.requests.console import OpenConsole
 from shared.xenapi.enums import ConsoleProtocol, Role
 from shared.xenapi.refs import role_ref
 from tests.e2e.cluster.checks import assert_one_history, guests, homes, running_vm

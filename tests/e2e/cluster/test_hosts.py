@@ -8,7 +8,7 @@ from typing import Any, Final
 import pytest
 import XenAPI
 
-from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
+from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
 from tests.e2e.cluster.checks import create, cut_power, homes
 from tests.e2e.sdk.test_sdk_life_cycle import DEAF
 from tests.support.cluster import RunningCluster, are_hosts_live

@@ -21,7 +21,7 @@ import XenAPI
 from pool_master.core.leases.lease import LeaseTimes
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
-from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
+from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
 from tests.e2e.cluster.checks import assert_one_history, create, followers, guests, running_vm
 from tests.support.cli import vmpool_on
 from tests.support.cluster import HOST, PASSWORD, USER, RunningCluster, are_hosts_live

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT
+from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT
 from tests.e2e.lab.test_joining import (
     START_S_MAX,
     client_of,

@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
-from shared.protocol.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN
+from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 

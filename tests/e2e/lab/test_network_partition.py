@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from shared.protocol.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_DEFAULT
+from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_DEFAULT
 from tests.e2e.lab.test_backup_schedules import leader_of
 from tests.e2e.lab.test_first_night import installs, pool_with_guests
 from tests.e2e.lab.test_joining import START_S_MAX, live

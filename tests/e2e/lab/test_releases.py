@@ -12,8 +12,8 @@ from deploy.lab.network import LabNetwork
 from deploy.package.fresh import build_for_release, build_in_clone, fresh_clone
 from deploy.package.signing import signing_key
 from host_agent.shell.qemu.memory_images import update_cookie
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from shared.protocol.messages import MigrateDomain
+from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from shared.xenapi.errors import XenApiError
 from tests.contract.hypervisors import config, on_lab_host, opened
 from tests.e2e.lab.test_first_night import INSTALL, are_complete, starts, versions

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from shared.protocol.settings import SITE_REPLICATION_RATE
+from shared.settings.definitions import SITE_REPLICATION_RATE
 from shared.xenapi.vm_keys import SITE_DISK_CONTENT_PREFIX, SITE_TIMESTAMP
 from tests.e2e.lab.test_joining import client_of
 from tests.support.lab.booted import BOOTED, BootedMachine

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from tests.e2e.lab.test_joining import client_of, live
 from tests.support.lab.machines import CleanMachine
 from tests.support.lab.protected import cpu_load, events_of, leader_of, protected_pool

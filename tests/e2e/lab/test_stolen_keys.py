@@ -30,10 +30,10 @@ from pool_master.shell.http.join_tokens import JOINING_PATH, SIGNATURE_HEADER
 from shared.messaging.nats_bus import Credentials
 from shared.messaging.nkeys import Nkey
 from shared.messaging.topics import Topics
-from shared.process.tls import TlsSettings
 from shared.protocol.codec import encode
-from shared.protocol.console import OpenConsole
 from shared.protocol.messages import ReportBatch
+from shared.protocol.requests.console import OpenConsole
+from shared.tls.contexts import TlsSettings
 from shared.xenapi.enums import ConsoleProtocol, Role
 from shared.xenapi.refs import role_ref
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, joins, live, target_of

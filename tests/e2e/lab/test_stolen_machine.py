@@ -30,8 +30,8 @@ from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.image_chains import backing_indexes
 from host_agent.shell.libvirt.migration import migrate
 from host_agent.shell.libvirt.settings import LibvirtSettings, MigrationTarget
-from shared.process.tls import TlsSettings
 from shared.protocol.messages import IncomingVmPermit
+from shared.tls.contexts import TlsSettings
 from tests.contract.storage.test_unsafe_images import ATTACKS
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.support.lab.guests import LabPool

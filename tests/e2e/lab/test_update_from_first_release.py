@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from shared.process.revoked import SERIALS_NAME
+from shared.tls.revocation import SERIALS_NAME
 from tests.e2e.lab.test_installed_guests import SHARE, migrate
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine

@@ -7,7 +7,7 @@ from typing import Any
 
 import XenAPI
 
-from pool_master.core.rules.disks import DISKS_MAX
+from pool_master.core.rules.storage.disks import DISKS_MAX
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, device_of, plugged
 from tests.e2e.sdk.test_vifs import vif

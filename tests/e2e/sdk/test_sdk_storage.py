@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from shared.protocol.disk_names import boot_image
+from shared.storage.disk_names import boot_image
 from tests.e2e.sdk.test_sdk_tasks import ended
 from tests.support.pool import RunningPool, refusal, until
 from tests.support.vms import vm_record

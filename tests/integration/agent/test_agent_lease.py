@@ -15,6 +15,7 @@ from host_agent.shell.simulated.machine import SimulatedTimings
 from host_agent.shell.simulated.storage import SimulatedStorage
 from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.codec import encode
+from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -23,7 +24,6 @@ from shared.protocol.messages import (
     StartDomain,
 )
 from shared.protocol.migration import IncomingVmPermit
-from shared.protocol.unbound import ALL_VMS, UnboundGuests
 from tests.support.agents import (
     FENCE_S,
     HOST,

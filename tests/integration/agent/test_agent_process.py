@@ -20,8 +20,8 @@ from host_agent.shell.lease.peers import FRAME_BYTES_MAX, TcpPeers
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.fabric_store import DirectoryStore
 from shared.messaging.topics import Topics
-from shared.process.tls import CRL_NAME, TlsSettings
 from shared.protocol.messages import CommandSucceeded, DestroyDomain, ShutdownDomain, StartDomain
+from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.agent.test_watchdog import eventually, kill_watchdogs, state
 from tests.support.agents import (
     FENCE_S,

@@ -8,8 +8,8 @@ from host_agent.shell.agent import Agent
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.hypervisor import no_faults
 from host_agent.shell.simulated.machine import SimulatedTimings
+from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import CommandSucceeded, DestroyDomain
-from shared.protocol.unbound import UnboundGuests
 from tests.support.agents import (
     HOST,
     START,

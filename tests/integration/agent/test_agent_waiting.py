@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.actions import IGNORES_SHUTDOWN, REFUSES_UNPLUG
 from host_agent.shell.simulated.machine import SimulatedTimings
-from shared.process import outbound
+from shared.network import outbound
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.messages import (
     AttachNic,

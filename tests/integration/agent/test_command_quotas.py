@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from host_agent.shell.commands import vm_queues
 from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.simulated.machine import SimulatedTimings
+from shared.limits.quotas import HOST_COMMANDS, POOL, Quota
 from shared.protocol.messages import HostCommand, StartDomain
-from shared.protocol.quotas import HOST_COMMANDS, POOL, Quota
 from tests.support import agents
 from vmpool.simulator.world.virtual_time import virtual
 

@@ -16,7 +16,7 @@ from host_agent.shell.reports.guest_watch import GuestWatch
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.codec import encode
 from shared.protocol.filesystems import Filesystem
-from shared.protocol.metrics import ReadMetrics
+from shared.protocol.requests.metrics import ReadMetrics
 from tests.integration.agent.test_hostile_guests import HostileGuests
 from vmpool.simulator.world.virtual_time import virtual
 

@@ -17,7 +17,12 @@ import pytest
 from host_agent.config import AgentConfig
 from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.networks import enforcement, frame_filter, probes
-from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
+from shared.protocol.requests.frame_filter import (
+    Attachment,
+    FilterPolicy,
+    GuestNic,
+    SyncFrameFilter,
+)
 from tests.support.lab import frames as f
 from tests.support.linux.network import ip, new_network_namespace
 from tests.support.pool import until

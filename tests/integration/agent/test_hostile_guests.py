@@ -12,7 +12,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.domains.guest_agent import parse_agent_version
+from host_agent.core.guest_agent.responses import parse_agent_version
 from host_agent.shell.reports.guest_watch import GuestWatch
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol import messages as msg

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from host_agent.shell.diagnostics import Diagnostics
-from shared.protocol.diagnostics import CollectLogs, RunDiagnostics
+from shared.protocol.requests.diagnostics import CollectLogs, RunDiagnostics
 from shared.xenapi.errors import OperationNotAllowed
 
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import anyio
 
-from host_agent.core.domains.agent_silence import REBOOT_TIMEOUT_S, SILENCE_TIMEOUT_S
+from host_agent.core.guest_agent.silence import REBOOT_TIMEOUT_S, SILENCE_TIMEOUT_S
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.reports.guest_watch import GuestWatch
 from shared.process.internal_errors import InternalErrorHandler

@@ -18,8 +18,8 @@ from host_agent.shell.storage.without_nfs import REFUSAL
 from shared.protocol.codec import decode, encode
 from shared.protocol.devices import NicConfig
 from shared.protocol.messages import CommandFailed, CommandSucceeded, StartDomain
-from shared.protocol.metrics import PortProbeResult, ProbePort
-from shared.protocol.probes import PROBE_TIMEOUT_S, ProbeStorage, StorageFound
+from shared.protocol.requests.metrics import PortProbeResult, ProbePort
+from shared.protocol.requests.probes import PROBE_TIMEOUT_S, ProbeStorage, StorageFound
 from shared.protocol.storage import AttachStorage, StorageConfig
 from tests.integration.agent.test_agent_process import Program, leading
 from tests.support.agents import HOST, FakeLeader, command, domain

@@ -8,8 +8,8 @@ import httpx
 
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import Stream, respond
-from shared.process.tls import TlsSettings
-from shared.protocol.quotas import HOST_STREAMS, POOL
+from shared.limits.quotas import HOST_STREAMS, POOL
+from shared.tls.contexts import TlsSettings
 
 
 class StalledStream(Stream):

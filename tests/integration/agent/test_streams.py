@@ -22,10 +22,10 @@ from host_agent.shell.streams.stream import ExportStream, Stream, TransferError
 from host_agent.shell.streams.vm_export import VmExportStream
 from host_agent.shell.transfers import pending_upload
 from host_agent.shell.transfers.upload_registry import UploadRegistry
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
 from shared.protocol.messages import CommandFailed
-from shared.protocol.transfer import ExpectClient, TransferOpened
+from shared.protocol.requests.transfer import ExpectClient, TransferOpened
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 from tests.support.http import download
 
 

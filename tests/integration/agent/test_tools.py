@@ -19,7 +19,7 @@ from tests.support.pool import until
 AGENT = """
 import sys, time
 from shared.process.launcher_client import LAUNCHER
-from shared.process.sandbox import start_sandboxed
+from shared.untrusted.sandbox import start_sandboxed
 if sys.argv[1] == "launcher":
     LAUNCHER.enable()
 print(start_sandboxed(["sleep", "1000"], []).pid, flush=True)

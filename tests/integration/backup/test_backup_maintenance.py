@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from shared.protocol.settings import SCRUB_RATE
+from shared.settings.definitions import SCRUB_RATE
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.pool_records import report_prune

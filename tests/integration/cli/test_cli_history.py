@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pool_master.shell.log.checkpoints import (
+from pool_master.shell.log.integrity.checkpoints import (
     CHECKPOINTS,
     CheckpointFile,
     parse_checkpoints,

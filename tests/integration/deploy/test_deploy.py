@@ -12,7 +12,7 @@ import host_agent.config
 import pool_master.config
 from pool_master.shell.process.nats_server import find_binary
 from shared.messaging.nkeys import Nkey
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
+from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from tests.support.plans import write_files
 from vmpool.machine.config.plan import DeployError
 

@@ -22,9 +22,9 @@ from deploy.package.release import (
     write_web_ui_sbom,
 )
 from deploy.package.signing import SIGNING_KEY, SigningKey, signing_key
-from pool_master.core.hosts.machines import Machine
-from shared.process.package_signature import SignatureError, assert_signed
-from shared.protocol.names import SystemName
+from pool_master.core.hosts.update_order import Machine
+from shared.limits.names import SystemName
+from shared.untrusted.package_signature import SignatureError, assert_signed
 from tests.support.http import short_directory
 from tests.support.small_package import new_key, small_package
 from tests.support.tampered_repository import TAMPERINGS

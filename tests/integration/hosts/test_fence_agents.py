@@ -12,7 +12,7 @@ import pytest
 
 from pool_master.shell.hosts.fencing import Fencing, PowerStatus, read_devices
 from shared.messaging.topics import Topics
-from shared.process.settings import ConfigError
+from shared.process.config import ConfigError
 from tests.support.nats import state_of
 from tests.support.pool import until
 from vmpool.simulator.memory.broker import MemoryBroker

@@ -19,9 +19,9 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostAdmitted, HostBootAccepted
 from pool_master.core.log.hash_chain import Tail
+from pool_master.core.migration.pool_migration import pool_migrate
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.pool import Pool
-from pool_master.core.vm.pool_migration import pool_migrate
 from pool_master.shell.hosts.link import HostLink
 from pool_master.shell.hosts.rejected_hosts import (
     REJECTED_MAX,

@@ -21,9 +21,10 @@ from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.sessions.accounts import User
 from pool_master.shell.sessions.sessions import Sessions
+from shared.limits.quotas import CONSOLES, HOST_CONSOLES
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
-from shared.protocol.console import (
+from shared.protocol.requests.console import (
     CloseConsole,
     ConsoleBytes,
     ConsoleEnded,
@@ -31,7 +32,6 @@ from shared.protocol.console import (
     ConsoleResponse,
     OpenConsole,
 )
-from shared.protocol.quotas import CONSOLES, HOST_CONSOLES
 from shared.xenapi.enums import ConsoleProtocol, Role
 from shared.xenapi.errors import XenApiError
 from tests.support.facts import (

@@ -16,7 +16,7 @@ from pool_master.shell.http.peers import LocalRoot, Peer
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import HttpServer, TcpListener, UnixListener, serve_http
-from shared.protocol.console import CHUNK_BYTES_MAX
+from shared.protocol.requests.console import CHUNK_BYTES_MAX
 from shared.xenapi.errors import CannotContactHost, SessionInvalid
 from tests.support.http import (
     LIMITS,

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pool_master.core.api.external_auth import EnableExternalAuth, directory_config
+from pool_master.core.api.accounts.external_auth import EnableExternalAuth, directory_config
 from pool_master.core.log import subject_events as sev
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.subject import SubjectConfig

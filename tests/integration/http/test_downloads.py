@@ -13,8 +13,8 @@ from starlette.types import Receive, Scope, Send
 from host_agent.shell.streams.zero_copy import ClientGoneError, await_receipt
 from pool_master.shell.server.server import TcpListener, serve_http
 from pool_master.shell.transfers.http import Download, serve_download
-from shared.process import sockets
-from shared.process.sockets import estimate_drain_s
+from shared.network import sockets
+from shared.network.sockets import estimate_drain_s
 from tests.support.http import LIMITS, LOOPBACK, eventually
 
 PIECES = 8

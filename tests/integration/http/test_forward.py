@@ -13,8 +13,8 @@ from pool_master.shell.http.forward import proxy_request
 from pool_master.shell.http.peers import Peer, Remote, peer_of
 from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.server import TcpListener, serve_http
-from shared.process.certificates import CertificateFiles
-from shared.process.trust import api_client_context
+from shared.tls.certificates import CertificateFiles
+from shared.tls.trust import api_client_context
 from tests.support.http import LIMITS, LOOPBACK, SESSION, FakeApi, serving
 from vmpool.machine.config.certificates import Authority, new_key, public_key_of
 

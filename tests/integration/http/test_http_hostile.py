@@ -17,7 +17,7 @@ from pool_master.shell.http.bodies import (
 from pool_master.shell.http.calls import Success
 from pool_master.shell.http.parse_cost import VALUES_MAX
 from pool_master.shell.server.protocol import HttpLimits
-from shared.protocol.quotas import POOL
+from shared.limits.quotas import POOL
 from tests.support.http import (
     LIMITS,
     LOOPBACK,

@@ -27,7 +27,7 @@ from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, UnixListener, serve_http
-from shared.process.certificates import ensure_certificate
+from shared.tls.certificates import ensure_certificate
 from tests.support.http import (
     LIMITS,
     LOOPBACK,

@@ -17,8 +17,8 @@ from pool_master.shell.server.app import make_app
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, serve_http
 from pool_master.shell.sessions.sessions import Sessions
-from shared.process import local_requests
-from shared.process.local_requests import may_come_from_web_page
+from shared.network import local_requests
+from shared.network.local_requests import may_come_from_web_page
 from tests.support.http import FakeApi
 
 PROGRAMS: tuple[dict[str, str], ...] = (

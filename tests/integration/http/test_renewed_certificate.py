@@ -17,8 +17,8 @@ from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.tls import read_certificate_info, server_context
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.server import TcpListener, serve_http
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 from tests.support.http import LIMITS, LOOPBACK, FakeApi
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 

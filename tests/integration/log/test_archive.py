@@ -17,10 +17,10 @@ from pool_master.core.log.events import RecordedEvent, RecordsArchived
 from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, hash_of, seal
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import encode_pool
+from pool_master.shell.audit.past_state import PoolHistory
 from pool_master.shell.leader.archiving import archive_old_records
+from pool_master.shell.log.archived_records import LogWithArchive, serve_old_records
 from pool_master.shell.log.follower import Follower, HistoryBroken, decode_events
-from pool_master.shell.log.old_records import LogWithArchive, serve_old_records
-from pool_master.shell.log.past import PoolHistory
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.replica_verify import verify_derived_data
 from pool_master.shell.log.restore import plan_restore, restore, skip_archived_records

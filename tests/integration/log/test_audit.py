@@ -11,13 +11,13 @@ from typing import Any, cast
 
 import pytest
 
-from pool_master.core.api.reasons import reasons_of
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.backup_events import BackupsScheduled
-from pool_master.core.state.backup import BackupSchedule
+from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.with_changes import with_changes
-from pool_master.shell.log.audit import DETAILS_BYTES_MAX, AuditLog
-from pool_master.shell.log.audit_text import audit_text
+from pool_master.shell.audit.queries import DETAILS_BYTES_MAX, AuditLog
+from pool_master.shell.audit.text import audit_text
 from pool_master.shell.log.changes import ChangeNotifier
 from shared.xenapi.enums import VmOperation
 from tests.integration.log.test_follower import copy_in, follow_and_save, records_of

@@ -9,18 +9,19 @@ from typing import Any, cast
 
 import pytest
 
+from pool_master.core.api.accounts.roles import HTTP_PERMISSIONS
 from pool_master.core.api.classes import CLASSES
-from pool_master.core.api.roles import HTTP_PERMISSIONS
 from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.access_events import AccessDenied
 from pool_master.core.log.console_events import ConsoleLogRead
 from pool_master.core.schema.datamodel import Audit
-from pool_master.shell.log import audit_index, index_feed
-from pool_master.shell.log.audit import AuditLog
-from pool_master.shell.log.categories import CATEGORIES, DATA_ACCESS_METHODS, OUTCOMES
+from pool_master.shell.audit import index as audit_index
+from pool_master.shell.audit import index_feed
+from pool_master.shell.audit.categories import CATEGORIES, DATA_ACCESS_METHODS, OUTCOMES
+from pool_master.shell.audit.entries import full_entry
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.changes import ChangeNotifier
-from pool_master.shell.log.entries import full_entry
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from tests.golden.samples import _EVENTS
 from tests.integration.log.test_follower import change, copy_in, follow_and_save, records_of

@@ -12,13 +12,13 @@ import msgspec
 import pytest
 
 from pool_master.core.log.hash_chain import hash_of
-from pool_master.shell.log.checkpoint_loop import (
+from pool_master.shell.log.integrity.checkpoint_loop import (
     CheckpointDestinations,
     CheckpointLoop,
     collect_checkpoints,
     signing_key,
 )
-from pool_master.shell.log.checkpoints import (
+from pool_master.shell.log.integrity.checkpoints import (
     CHECKPOINTS,
     Checkpoint,
     CheckpointFile,

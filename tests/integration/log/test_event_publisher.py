@@ -14,8 +14,8 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.state.pool import Pool
-from pool_master.shell.log import publisher
-from pool_master.shell.log.publisher import RESYNC_INTERVAL_S, EventPublisher
+from pool_master.shell.audit import publisher
+from pool_master.shell.audit.publisher import RESYNC_INTERVAL_S, EventPublisher
 from pool_master.shell.log.writer import RECORD_BYTES_MAX, Proposal, Writer
 from shared.messaging.bus import MESSAGE_BYTES_MAX
 from shared.messaging.topics import Topics

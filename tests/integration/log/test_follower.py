@@ -24,9 +24,9 @@ from pool_master.core.log.hash_chain import (
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import encode_pool, open_savepoint
 from pool_master.shell.archive.records import replica_record
+from pool_master.shell.audit.past_state import PoolHistory
 from pool_master.shell.leader.savepoints import savepoint_runner
 from pool_master.shell.log.follower import Follower, HistoryBroken, decode_events
-from pool_master.shell.log.past import PoolHistory
 from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.replica_verify import verify_derived_data
 from pool_master.shell.log.restore import plan_restore, restore

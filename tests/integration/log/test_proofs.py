@@ -12,13 +12,18 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.merkle import MerkleTree, leaf_hash, root_from_path
-from pool_master.shell.log import tree as tree_module
-from pool_master.shell.log.audit import AuditLog
-from pool_master.shell.log.checkpoint_loop import CheckpointDestinations, CheckpointLoop
-from pool_master.shell.log.checkpoints import Checkpoint
-from pool_master.shell.log.proofs import InvalidProof, TrustedKey, verify_note, verify_proof
+from pool_master.shell.audit.queries import AuditLog
+from pool_master.shell.log.integrity import merkle_tree as tree_module
+from pool_master.shell.log.integrity.checkpoint_loop import CheckpointDestinations, CheckpointLoop
+from pool_master.shell.log.integrity.checkpoints import Checkpoint
+from pool_master.shell.log.integrity.merkle_tree import TREE_FILE_NAME, LogTree, TreeIncomplete
+from pool_master.shell.log.integrity.proofs import (
+    InvalidProof,
+    TrustedKey,
+    verify_note,
+    verify_proof,
+)
 from pool_master.shell.log.replica import LogReplica, LogReplicaDamaged
-from pool_master.shell.log.tree import TREE_FILE_NAME, LogTree, TreeIncomplete
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.nkeys import Nkey, is_signed
 from shared.messaging.topics import Topics

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pool_master.shell.log.proofs import TrustedKey
+from pool_master.shell.log.integrity.proofs import TrustedKey
 from shared.messaging.nkeys import Nkey
 from tests.integration.log.test_proofs import checkpoint_of
 from tests.support.signed_logs import POOL_NAME, RESTORED, TRUSTED, events, open_tree, records

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
 
-from pool_master.shell.log.checkpoints import ParsedCheckpoints, sign_checkpoint
-from pool_master.shell.log.time_stamps import (
+from pool_master.shell.log.integrity.checkpoints import ParsedCheckpoints, sign_checkpoint
+from pool_master.shell.log.integrity.time_stamps import (
     TimeStampError,
     filter_time_stamped,
     load_authorities,

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from pool_master.core.log.hash_chain import hash_of, unseal
 from pool_master.core.log.json_lines import InvalidExport, export_line
 from pool_master.core.log.live_events import VmReverted
-from pool_master.shell.log.checkpoints import Checkpoint, sign_checkpoint
-from pool_master.shell.log.proofs import TreeHead, TrustedKey, sign_note
-from pool_master.shell.log.verify_export import verify_export
+from pool_master.shell.log.integrity.checkpoints import Checkpoint, sign_checkpoint
+from pool_master.shell.log.integrity.proofs import TreeHead, TrustedKey, sign_note
+from pool_master.shell.log.integrity.verify_export import verify_export
 from shared.messaging.nkeys import Nkey
 from tests.support.signed_logs import (
     KEY,

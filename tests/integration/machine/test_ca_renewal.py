@@ -24,10 +24,10 @@ from pool_master.shell.log.writer import Writer
 from pool_master.shell.server.authority import authority_route
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, serve_http
-from shared.process.certificates import ensure_certificate, key_fingerprint, renew_self_signed
-from shared.process.tls import CRL_NAME, TlsSettings
 from shared.protocol.authorities import validate_authority
 from shared.protocol.certificate import HostCa
+from shared.tls.certificates import ensure_certificate, key_fingerprint, renew_self_signed
+from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.http.test_oidc import a_pool
 from tests.support.service_keys import old_keys
 from tests.unit.machine.test_certificates import NAMES, OWN, connect, written

@@ -14,7 +14,7 @@ from pool_master.shell.http import join_tokens
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, serve_http
-from shared.process.package_signature import assert_signed
+from shared.untrusted.package_signature import assert_signed
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.product import PRODUCT
 from tests.support.service_keys import old_keys

@@ -17,7 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from shared.process.files import write_atomically
-from shared.process.tls import TlsSettings
+from shared.tls.contexts import TlsSettings
 from tests.integration.deploy.test_deploy import greet
 from tests.support.service_keys import old_keys
 from tests.unit.machine.test_joining import NotedPrograms

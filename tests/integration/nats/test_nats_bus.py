@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from nats.aio.client import Client
 
-from pool_master.shell.log.publisher import BATCH_EVENTS_MAX
+from pool_master.shell.audit.publisher import BATCH_EVENTS_MAX
 from shared.messaging import discard
 from shared.messaging.bus import (
     MESSAGE_BYTES_MAX,

@@ -11,7 +11,7 @@ import pytest
 from pool_master.shell.process.nats_server import NatsServerError, find_binary
 from shared.messaging.nats_bus import Credentials
 from shared.process.supervision import Child
-from shared.process.tls import TlsSettings
+from shared.tls.contexts import TlsSettings
 from tests.support.nats import RESPONSE_TIMEOUT_S, connect_with_long_timeouts
 from tests.support.parallel import free_port
 from vmpool.cli.up.options import UpError, lock_data_directory, persistent_port

@@ -17,20 +17,23 @@ from pool_master.core.leases.authority import Authority, Predecessor
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.hash_chain import unseal
+from pool_master.core.migration import hand_over as migration_steps
 from pool_master.core.reconciler import inventory
 from pool_master.core.reconciler import reports as host_reports
 from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.recovery import reset as vm_reset
 from pool_master.core.recovery import restarts as ha_restart
-from pool_master.core.rules import disks, placement
-from pool_master.core.rules import vm_operations as allowed
+from pool_master.core.rules.allowed import vm_operations as allowed
+from pool_master.core.rules.capacity import placement
+from pool_master.core.rules.storage import disks
 from pool_master.core.state.pool import HostUsage, Pool
 from pool_master.core.state.savepoint import decode_pool, encode_pool, seal_savepoint
 from pool_master.core.state.storage import Vbd
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm import boot as vm_boot
-from pool_master.core.vm import migration_steps, operations
+from pool_master.core.vm import operations
 from pool_master.shell.api.async_calls import AsyncCalls
+from pool_master.shell.audit.publisher import EventPublisher
 from pool_master.shell.hosts import commands
 from pool_master.shell.hosts import link as host_link
 from pool_master.shell.hosts.failure_detector import FailureDetector
@@ -38,7 +41,6 @@ from pool_master.shell.hosts.link import HostLink
 from pool_master.shell.leader import master, reconcile_loop
 from pool_master.shell.log import follower, pool_clock
 from pool_master.shell.log.follower import Follower
-from pool_master.shell.log.publisher import EventPublisher
 from pool_master.shell.log.stream import JetStreamLog, LogConflict, LogUnavailable
 from pool_master.shell.log.unconfirmed import UnconfirmedAppends
 from pool_master.shell.log.writer import UnconfirmedAppend, Writer

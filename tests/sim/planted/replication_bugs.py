@@ -9,10 +9,11 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.protection.host_replication import failover as replicas
+from pool_master.core.protection.host_replication import replica_builder as replica_steps
 from pool_master.core.recovery import restarts
-from pool_master.core.rules.replicas import replicas_of
+from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.vm import replica_steps, replicas
 from shared.xenapi.refs import VmRef
 
 Patch = pytest.MonkeyPatch

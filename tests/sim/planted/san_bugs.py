@@ -5,7 +5,7 @@ from collections.abc import Collection
 import pytest
 
 from pool_master.core.log.sr_access_events import SrHostFenced
-from pool_master.core.rules import sr_access as rules
+from pool_master.core.rules.storage import sr_access as rules
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import SrAccess
 from pool_master.core.storage import sr_access as decisions

@@ -12,6 +12,7 @@ from host_agent.shell.agent import Agent
 from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.reporter import Reporter
 from pool_master.core.rules.internal_errors import ALERT
+from pool_master.shell.audit.publisher import EventPublisher
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.hosts.commands import CommandSender
 from pool_master.shell.hosts.failure_detector import FailureDetector
@@ -20,7 +21,6 @@ from pool_master.shell.leader import reconcile_loop
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.outgoing import OutgoingVms
 from pool_master.shell.leader.reconcile_loop import Controller, ReconcileLoop
-from pool_master.shell.log.publisher import EventPublisher
 from vmpool.simulator.runs import simulation
 from vmpool.simulator.scenarios.player import play
 from vmpool.simulator.scenarios.reader import load_scenario

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from host_agent.config import AgentConfig, load_config
-from shared.process.settings import ConfigError, as_toml
+from shared.process.config import ConfigError, as_toml
 
 NEEDED = {"VMPOOL_AGENT_POOL": "lab", "VMPOOL_AGENT_NATS_URLS": "nats://a:1, nats://b:2"}
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from shared.process.certificates import ensure_certificate, missing_extensions_in_pem
-from shared.process.tls import TlsSettings
-from shared.process.trust import api_client_context, explain_verification_error
+from shared.tls.certificates import ensure_certificate, missing_extensions_in_pem
+from shared.tls.contexts import TlsSettings
+from shared.tls.trust import api_client_context, explain_verification_error
 from tests.support.legacy_certificates import legacy_authority, sign_legacy_certificate
 from vmpool.machine.config.certificates import Authority
 from vmpool.machine.config.machine_files import Identity

@@ -4,7 +4,7 @@ from typing import NoReturn
 
 import pytest
 
-from pool_master.core.hosts.machines import Machine
+from pool_master.core.hosts.update_order import Machine
 from vmpool.client import retry
 from vmpool.client.errors import ApiError, Interrupted, Unreachable
 from vmpool.client.output.render import Terminal

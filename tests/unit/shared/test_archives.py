@@ -5,8 +5,8 @@ import tarfile
 
 import pytest
 
-from shared.process import archives
-from shared.process.archives import open_untrusted_tar
+from shared.untrusted import archives
+from shared.untrusted.archives import open_untrusted_tar
 
 
 def archive_of(files: dict[str, bytes]) -> io.BytesIO:

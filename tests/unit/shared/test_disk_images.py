@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as some
 
 from host_agent.shell.images.chains import safe_backing_name
-from shared.protocol.disk_images import (
+from shared.limits.names import is_image_name
+from shared.storage.disk_images import (
     ImageError,
     ImageHeader,
     Qcow2Header,
@@ -16,8 +17,7 @@ from shared.protocol.disk_images import (
     read_image_header,
     read_qcow2_header,
 )
-from shared.protocol.image_files import identify_image_file
-from shared.protocol.names import is_image_name
+from shared.storage.image_files import identify_image_file
 
 MIB = 1024 * 1024
 

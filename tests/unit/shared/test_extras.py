@@ -9,7 +9,7 @@ import pytest
 from host_agent.config import AgentConfig
 from host_agent.shell.hypervisors import choose_backends
 from shared.process import event_loop
-from shared.process.settings import ConfigError
+from shared.process.config import ConfigError
 from vmpool.cli.up.options import UpError, UpOptions, validate_options
 
 

@@ -5,10 +5,10 @@ from xml.etree.ElementTree import tostring
 
 import pytest
 
-from pool_master.core.rules.placement import memory_overhead
+from pool_master.core.rules.capacity.placement import memory_overhead
 from pool_master.core.schema.default_records import PLAIN_VM
-from shared.protocol.found_domains import HARDWARE
-from shared.protocol.hardware_allow_list import DOMAIN, HARDWARE_RULE, Node, _is_allowed
+from shared.hardware.hardware_allow_list import DOMAIN, HARDWARE_RULE, Node, _is_allowed
+from shared.protocol.requests.found_domains import HARDWARE
 from tests.support.facts import VM, a_pool, running, vm_created
 from tests.support.spec import given
 from tests.unit.host_agent.core.domains.test_adoption import MAC, definition, found, started

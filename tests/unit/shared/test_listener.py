@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from shared.process.listener import ClientConnection, ConnectionLimits, LimitedListener
+from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
 from tests.support.http import LOOPBACK, RawClient, raw
 
 PLACES = ConnectionLimits(total_max=3, per_network_max=2, auth_timeout_s=None)

@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from shared.protocol.luns import (
+from shared.storage.luns import (
     Lun,
     LunAddress,
     LunContent,

@@ -7,8 +7,8 @@ from typing import Final, NewType
 
 import pytest
 
-from shared.protocol import names
-from shared.protocol.names import validate
+from shared.limits import names
+from shared.limits.names import validate
 from shared.xenapi.errors import InvalidValue
 from tests.fuzz.texts import HOSTILE
 from tests.test_house_rules import PRODUCT

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from deploy.package.signing import SigningKey
-from shared.process.package_signature import (
+from shared.untrusted.package_signature import (
     SIGNATURE,
     SignatureError,
     assert_signed,

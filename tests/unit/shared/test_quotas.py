@@ -9,10 +9,10 @@ import pytest
 
 from pool_master.shell.hosts.host_disk import CONCURRENT_REQUESTS_MAX
 from pool_master.shell.server.protocol import HttpLimits
+from shared.limits import quotas
+from shared.limits.quotas import POOL, Quota, ServerBusy, SlotPool, owner_of
 from shared.messaging.service import CONCURRENT_HANDLERS_MAX
-from shared.protocol import quotas
-from shared.protocol.quotas import POOL, Quota, ServerBusy, SlotPool, owner_of
-from shared.protocol.settings import PARALLEL_COPIES_MAX
+from shared.settings.definitions import PARALLEL_COPIES_MAX
 
 ROOT = Path(__file__).parents[3]
 QUOTAS = {name: value for name, value in vars(quotas).items() if isinstance(value, Quota)}
@@ -43,7 +43,7 @@ LIMITERS = {
     "shared/messaging/jetstream.py": "used by the masters alone",
     "shared/messaging/service.py": "HOST_CONSOLES and TRANSFERS",
     "shared/process/threads.py": "a slot is held for one call, in the order of arrival",
-    "shared/protocol/quotas.py": "implements the quotas",
+    "shared/limits/quotas.py": "implements the quotas",
 }
 
 

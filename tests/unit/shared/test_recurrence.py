@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shared.protocol.recurrence import EVERY_DAY, Recurrence, parse_recurrence
-from shared.protocol.time_zones import UnknownTimeZone, format_time, is_zone_name, load_zone
+from shared.schedules.recurrence import EVERY_DAY, Recurrence, parse_recurrence
+from shared.schedules.time_zones import UnknownTimeZone, format_time, is_zone_name, load_zone
 
 YEARS = st.datetimes(datetime(2020, 1, 1), datetime(2040, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001
 ZONES = sorted(filter(is_zone_name, available_timezones()))

@@ -3,12 +3,12 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from shared.protocol.restore_points import (
+from shared.backup.restore_points import (
     RestorePoint,
     expired_restore_points,
     parse_restore_points,
 )
-from shared.protocol.retention import Retention
+from shared.backup.retention import Retention
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 
 NOW: Final = datetime(2026, 12, 16, 2, tzinfo=UTC)

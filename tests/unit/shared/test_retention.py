@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from shared.protocol.retention import Retention
+from shared.backup.retention import Retention
 
 # A Sunday, the last day of its ISO week.
 NOW = datetime(2026, 12, 20, 2, tzinfo=UTC)

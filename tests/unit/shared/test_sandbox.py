@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from shared.process.sandbox import start_sandboxed
+from shared.untrusted.sandbox import start_sandboxed
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from shared.protocol.settings import REPLICATION_INTERVAL, SETTINGS, settings_of
+from shared.settings.definitions import REPLICATION_INTERVAL, SETTINGS, settings_of
 from tests.support.facts import POOL, VM, a_pool, vm_created
 from tests.support.spec import given
 from vmpool.client.errors import UsageError

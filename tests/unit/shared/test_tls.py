@@ -3,8 +3,8 @@
 import ssl
 from pathlib import Path
 
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 
 
 def test_a_server_sends_no_session_ticket_after_the_handshake(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ interface Props {
   of: Ref;
   /** The object's displayed state. The explanation is fetched again when this value changes. */
   stateKey?: unknown;
-  /** Show only the reasons with one of these topics (`Topic` in core/api/reason.py). */
+  /** Show only the reasons with one of these topics (`Topic` in core/explain/reason_types.py). */
   topics?: string[];
   isOpen?: boolean;
 }

@@ -1,4 +1,4 @@
-// The pool settings declared in shared/protocol/settings.py, from which `poe docs` generates declared.json.
+// The pool settings declared in shared/settings/definitions.py, from which `poe docs` generates declared.json.
 
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";

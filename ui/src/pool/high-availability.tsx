@@ -23,7 +23,7 @@ import { Badge, Notice } from "../severity";
 
 const PAUSE_DURATION_S = 3_600;
 const QUORUM_POLL_INTERVAL_MS = 10_000;
-/** The same values as in shared/protocol/ha_timeout.py. */
+/** The same values as in shared/settings/ha_timeout.py. */
 const TIMEOUT_S = { default: 60, min: 10, max: 600 };
 
 export function HighAvailability() {

@@ -12,7 +12,7 @@ import { poolZone } from "../pool/time-zone";
 import { guests, formatNames } from "../pool/view";
 import { withExplicitZone, zoneOf } from "../time";
 
-/** The text settings from shared/protocol/settings.py, as [key, label, placeholder]. */
+/** The text settings from shared/settings/definitions.py, as [key, label, placeholder]. */
 const TIME_FIELDS = [
   ["start-at", "Start at", "Never"],
   ["stop-at", "Shut down at", "Never"],
@@ -60,7 +60,7 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
     if (form.has("vmss") && text("vmss") !== original.snapshot_schedule) await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
   }
 
-  // The zone of a time that is entered without one, as in shared/protocol/schedule_settings.py.
+  // The zone of a time that is entered without one, as in shared/settings/schedule_settings.py.
   const zoneFor = (key: string) => {
     const stored = [key, "start-at", "stop-at"].map((each) => vm.other_config[each]).find(Boolean);
     return stored ? zoneOf(stored) : poolZone();

@@ -16,7 +16,7 @@ from typing import IO, TypeVar
 import msgspec
 from msgspec import Struct
 
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.jobs import BackupTargetJob
 from shared.xenapi.paths import BACKUP_FILES_PATH

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from shared.process.programs import run_for_error
-from shared.process.sandbox import MEMORY_BYTES_MAX
+from shared.untrusted.sandbox import MEMORY_BYTES_MAX
 from vmpool.backup.errors import BackupError
 from vmpool.backup.file_restore import file_reader
 

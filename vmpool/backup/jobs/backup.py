@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from shared.protocol.restore_points import restore_points_of
-from shared.protocol.retention import Retention
-from shared.protocol.settings import RESTORES, SCRUB_RATE
+from shared.backup.restore_points import restore_points_of
+from shared.backup.retention import Retention
+from shared.settings.definitions import RESTORES, SCRUB_RATE
 from shared.xenapi.jobs import SCAN, BackupTargetJob
 from shared.xenapi.vm_keys import BACKUP_FAILED, backup_schedule_label
 from vmpool.backup.errors import BackupError

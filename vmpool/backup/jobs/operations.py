@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from shared.protocol.time_zones import UTC_NAME
-from shared.protocol.working_snapshots import SnapshotPurpose
+from shared.backup.working_snapshots import SnapshotPurpose
+from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK, job_kind
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test

@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from shared.protocol.names import is_uuid
-from shared.protocol.restore_points import DAMAGE_CHARACTERS_MAX, RestorePoint, restore_points_of
+from shared.backup.restore_points import DAMAGE_CHARACTERS_MAX, RestorePoint, restore_points_of
+from shared.limits.names import is_uuid
 from shared.xenapi.enums import BackupState
 from shared.xenapi.vm_keys import (
     BACKUP_DAMAGE_CLEARED,

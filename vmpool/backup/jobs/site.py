@@ -9,7 +9,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
-from shared.protocol.settings import SITE_REPLICATION_RATE
+from shared.settings.definitions import SITE_REPLICATION_RATE
 from shared.xenapi.jobs import FailoverJob, JobStatus, SiteReplicationJob
 from vmpool.backup.errors import SiteError
 from vmpool.backup.jobs.failover import run_failover_job

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shared.protocol.settings import BACKUP_EXPECT, READY_PORT
+from shared.settings.definitions import BACKUP_EXPECT, READY_PORT
 from shared.xenapi.vm_keys import BACKUP_CHECK, CHECK_SUFFIX, job_id
 from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.restore.vm import restore

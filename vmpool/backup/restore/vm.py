@@ -5,7 +5,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from shared.protocol.disk_images import RAW
+from shared.storage.disk_images import RAW
 from shared.xenapi.chunks import CHUNKED
 from shared.xenapi.vm_keys import is_state_key, network_identity, renamed_disk
 from vmpool.backup.errors import BackupError

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
 from shared.xenapi.start_blocks import (
     StartBlock,
     decode_start_block,

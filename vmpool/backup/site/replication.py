@@ -17,7 +17,7 @@ Safety:
 - A failover uses only snapshots, so an interrupted transfer never affects a complete replica.
 - A wrong resume point causes a full transfer, but no corruption (see resume_point.py).
 - The account in the remote pool has only the permissions that replication needs
-  (pool_master/core/rules/replicator.py). It cannot change or delete complete replicas (I31).
+  (pool_master/core/rules/access/replicator.py). It cannot change or delete complete replicas (I31).
 - A remote VM that is not a replica is never overwritten. The remote pool is asked to convert it,
   and only if it is halted (I28).
 """
@@ -30,9 +30,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
-from shared.protocol.disk_images import VHD
-from shared.protocol.settings import SITE_REPLICATION_RATE
-from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.settings.definitions import SITE_REPLICATION_RATE
+from shared.storage.disk_images import VHD
 from shared.xenapi.vm_keys import (
     REPLICA_OF,
     SITE_DISK_CONTENT_PREFIX,

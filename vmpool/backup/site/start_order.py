@@ -1,6 +1,6 @@
 """Schedules the failovers of `vmpool site failover`.
 
-The pool's own queue has the same rules (pool_master/core/api/failover_queue.py): VMs fail over in
+The pool's own queue has the same rules (pool_master/core/jobs/failover_queue.py): VMs fail over in
 their start order, and a guest that does not shut down delays only its own scope, for a limited
 time. Each failover is a generator that yields while it waits for the other pool, so no threads are
 needed.
@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
-from shared.protocol.ranges import DELAY_RANGE
-from shared.protocol.settings import NEEDS
+from shared.limits.ranges import DELAY_RANGE
+from shared.settings.definitions import NEEDS
 from shared.xenapi.jobs import (
     CONCURRENT_FAILOVERS_MAX,
     FAILOVER_WAIT_S_MAX,

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 
-from shared.protocol.restore_points import SEQUENCE_MAX
+from shared.backup.restore_points import SEQUENCE_MAX
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.transfer.snapshots import Snapshot, json_fields

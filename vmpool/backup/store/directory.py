@@ -54,13 +54,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from shared.protocol.disk_images import QCOW2
-from shared.protocol.names import is_uuid
-from shared.protocol.restore_points import SEQUENCE_MAX, restore_points_of
-from shared.protocol.settings import BACKUP_RATE
-from shared.protocol.sr_types import type_or_default
-from shared.protocol.time_zones import UTC_NAME, utc_offset_s
-from shared.protocol.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.backup.restore_points import SEQUENCE_MAX, restore_points_of
+from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.limits.names import is_uuid
+from shared.schedules.time_zones import UTC_NAME, utc_offset_s
+from shared.settings.definitions import BACKUP_RATE
+from shared.storage.disk_images import QCOW2
+from shared.storage.sr_types import type_or_default
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.store.checksums import DiskChecksums, write_manifest

@@ -17,7 +17,7 @@ from host_agent.core.images.parts import DiskRange, FileRange
 from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.images.nbd import PIECE_BYTES, BlockingNbdClient, NbdImage
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
-from shared.protocol.disk_locks import lock_error
+from shared.storage.disk_locks import lock_error
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.backup.errors import BackupError

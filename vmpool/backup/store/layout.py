@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from shared.protocol.names import is_uuid
-from shared.protocol.restore_points import SEQUENCE_MAX
+from shared.backup.restore_points import SEQUENCE_MAX
+from shared.limits.names import is_uuid
 from vmpool.backup.store.checksums import DamagedFile, verify_description
 from vmpool.backup.store.description import DESCRIPTION, Backup, is_backup_name, is_safe_name
 from vmpool.backup.store.file_io import read_file

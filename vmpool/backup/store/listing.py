@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from shared.protocol.restore_points import CLOCK_TOLERANCE
+from shared.backup.restore_points import CLOCK_TOLERANCE
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.description import Backup

@@ -27,7 +27,7 @@ from urllib.parse import quote, unquote
 import msgspec
 from msgspec import Struct
 
-from shared.protocol.restore_points import SEQUENCE_MAX
+from shared.backup.restore_points import SEQUENCE_MAX
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.damage import Damage, DamagedBackup, describe_damage

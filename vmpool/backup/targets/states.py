@@ -4,13 +4,13 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from shared.protocol.restore_points import (
+from shared.backup.restore_points import (
     DAMAGE_CHARACTERS_MAX,
     SEQUENCE_MAX,
     RestorePoint,
     expired_restore_points,
 )
-from shared.protocol.retention import Retention
+from shared.backup.retention import Retention
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.damage import Damage

@@ -10,7 +10,7 @@ from functools import partial
 from threading import Lock, Thread
 from typing import Final
 
-from shared.protocol.settings import PARALLEL_DISKS
+from shared.settings.definitions import PARALLEL_DISKS
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.snapshots import HOST_OFFLINE
 from vmpool.client.errors import ApiError

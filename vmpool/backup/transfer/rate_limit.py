@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from threading import Lock
 from typing import Final
 
-from shared.protocol.setting_values import Setting
+from shared.settings.values import Setting
 from vmpool.client.errors import ClientError
 from vmpool.client.lookup import pool_setting
 from vmpool.client.pool_client import PoolClient

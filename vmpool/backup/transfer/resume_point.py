@@ -16,7 +16,7 @@ Safety:
 from dataclasses import dataclass, replace
 from typing import Final
 
-from shared.protocol.transfer import partial_content_id
+from shared.protocol.requests.transfer import partial_content_id
 
 # The size of a part is this number of bytes times a power of two, except at the end of the disk.
 PART_BYTES_MIN: Final = 4 << 20

@@ -24,7 +24,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from shared.protocol.working_snapshots import WorkingSnapshot
+from shared.backup.working_snapshots import WorkingSnapshot
 from shared.xenapi.enums import Quiescence
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.backup.transfer.rate_limit import RateLimit

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from shared.protocol.working_snapshots import WorkingSnapshot
+from shared.backup.working_snapshots import WorkingSnapshot
 from shared.xenapi.enums import Quiescence
 from vmpool.backup.errors import BackupError
 from vmpool.client.disks import snapshots_of

@@ -7,10 +7,10 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from shared.protocol.restore_points import RestorePoint
-from shared.protocol.retention import Retention
-from shared.protocol.settings import SCRUB_RATE
-from shared.protocol.time_zones import format_time
+from shared.backup.restore_points import RestorePoint
+from shared.backup.retention import Retention
+from shared.schedules.time_zones import format_time
+from shared.settings.definitions import SCRUB_RATE
 from vmpool.backup.jobs.operations import select_item
 from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.store.damage import abbreviate

@@ -10,7 +10,7 @@ import msgspec
 import typer
 from rich.text import Text
 
-from shared.protocol.restore_points import RestorePoint, restore_points_of
+from shared.backup.restore_points import RestorePoint, restore_points_of
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.jobs.operations import select_vms_by_tags

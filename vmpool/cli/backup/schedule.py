@@ -10,9 +10,9 @@ from typing import Annotated, Final
 
 import typer
 
-from shared.protocol.names import is_share
-from shared.protocol.retention import Retention
-from shared.protocol.time_zones import UTC_NAME
+from shared.backup.retention import Retention
+from shared.limits.names import is_share
+from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.jobs import SCAN
 from shared.xenapi.vm_keys import BACKUP_SECRETS
 from vmpool.backup.store.directory import Store

@@ -99,7 +99,7 @@ def silence(
     as_json: JsonFlag = False,
 ) -> None:
     """Set a maintenance window, in which alerts are recorded but no notifications are sent."""
-    from shared.protocol.settings import MAINTENANCE
+    from shared.settings.definitions import MAINTENANCE
 
     if end and (length or begin):
         raise UsageError("--end cannot be combined with --for or --from")

@@ -8,11 +8,11 @@ from typing import Any
 
 from pool_master.core.ha.daily_forecast import CaseOutcome, outcomes_by_vm
 from pool_master.core.recovery.timeline import SECOND_US, FailoverTimeline, HostFailure, VmOutage
-from pool_master.core.state.forecast import ForecastState
-from pool_master.shell.log.failovers import PastFailover, past_failovers, replay_failover
+from pool_master.core.state.ha.forecast import ForecastState
+from pool_master.shell.audit.failovers import PastFailover, past_failovers, replay_failover
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
+from shared.forecast.summary import case_label, vm_key
 from shared.protocol.codec import EPOCH, DecodeError, datetime_from_us
-from shared.protocol.forecast_summary import case_label, vm_key
 from vmpool.client.errors import NotFound, OperationError
 
 Report = dict[str, Any]

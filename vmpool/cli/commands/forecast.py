@@ -8,8 +8,8 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 import typer
 
+from shared.forecast.results import TIME_LIMIT_S_DEFAULT, Forecast, ForecastRequest
 from shared.process.files import write_atomically
-from shared.protocol.forecast import TIME_LIMIT_S_DEFAULT, Forecast, ForecastRequest
 from vmpool.cli.commands.forecast_output import print_forecast
 from vmpool.client.errors import OperationError, UsageError, interruptible, wrap_os_error
 from vmpool.client.forecast import repeat_command, run_forecast

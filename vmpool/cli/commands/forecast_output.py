@@ -5,9 +5,9 @@ from typing import Final
 
 from rich.text import Text
 
+from shared.forecast.results import PAIR, CaseForecast, CaseKind, Forecast, VmForecast
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.forecast import PAIR, CaseForecast, CaseKind, Forecast, VmForecast
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
 from vmpool.client.output.render import Terminal, table
 
 NAMES_MAX: Final = 4

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from shared.protocol.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
-from shared.protocol.ranges import DELAY_RANGE
+from shared.limits.ranges import DELAY_RANGE
+from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.cli.commands.host import query_leader_state
 from vmpool.client.batch import Batch
 from vmpool.client.errors import UsageError

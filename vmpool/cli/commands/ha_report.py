@@ -11,7 +11,7 @@ import typer
 from rich.text import Text
 
 from shared.protocol.codec import datetime_to_us
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
 from vmpool.client.errors import OperationError
 from vmpool.client.log_location import locate_log
 from vmpool.client.options import JsonFlag, options_of, pool_session

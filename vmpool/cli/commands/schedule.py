@@ -4,10 +4,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from shared.protocol.recurrence import DAYS, EVERY_DAY, parse_recurrence, split_zone
-from shared.protocol.schedule_settings import zone_of
-from shared.protocol.settings import START_AT, STOP_AT
-from shared.protocol.time_zones import UTC_NAME, zone_error
+from shared.schedules.recurrence import DAYS, EVERY_DAY, parse_recurrence, split_zone
+from shared.schedules.time_zones import UTC_NAME, zone_error
+from shared.settings.definitions import START_AT, STOP_AT
+from shared.settings.schedule_settings import zone_of
 from shared.xenapi.refs import NULL
 from vmpool.cli.commands.time_zones import move_all
 from vmpool.client.batch import Batch

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from shared.protocol.time_zones import format_date
+from shared.schedules.time_zones import format_date
 from vmpool.client.errors import ApiError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, options_of, pool_session

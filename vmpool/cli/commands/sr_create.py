@@ -10,9 +10,9 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from shared.protocol.luns import ERASE
 from shared.protocol.sr_access import CLEAR_KEYS
-from shared.protocol.sr_locations import (
+from shared.storage.luns import ERASE
+from shared.storage.sr_locations import (
     CHAP_PASSWORD,
     CHAP_USER,
     LOCATION,

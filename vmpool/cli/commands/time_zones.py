@@ -8,9 +8,9 @@ from typing import Any
 
 import typer
 
-from shared.protocol.recurrence import split_zone
-from shared.protocol.schedule_settings import SCHEDULE_KEYS, zone_of
-from shared.protocol.time_zones import UTC_NAME
+from shared.schedules.recurrence import split_zone
+from shared.schedules.time_zones import UTC_NAME
+from shared.settings.schedule_settings import SCHEDULE_KEYS, zone_of
 from shared.xenapi.vm_keys import REPLICA_OF
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, OperationError

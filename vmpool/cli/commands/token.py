@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from shared.protocol.settings import SITE_REPLICA_RETENTION
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
+from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import role_ref
 from vmpool.cli.commands.user import (

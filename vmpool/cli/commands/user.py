@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import SCOPED_ROLES, Role
 from shared.xenapi.refs import role_ref
 from shared.xenapi.vm_keys import IN_GROUP, WITH_TAG

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from pool_master.core.rules.cloud_init import CloudInit
+from pool_master.core.rules.hardware.cloud_init import CloudInit
 from shared.xenapi.paths import CLOUD_INIT_PATH
 from vmpool.client.errors import OperationError, wrap_os_error
 from vmpool.client.output.render import Terminal

@@ -10,8 +10,8 @@ from stat import S_ISREG
 from typing import Any, Final
 
 from pool_master.core.schema.default_records import OWNED_BOOT_VBD
-from shared.protocol.disk_images import RAW, ImageError, ImageHeader, read_image_header
-from shared.protocol.image_files import identify_image_file
+from shared.storage.disk_images import RAW, ImageError, ImageHeader, read_image_header
+from shared.storage.image_files import identify_image_file
 from shared.xenapi.chunks import CHUNKED
 from vmpool.cli.disks.chunks import ChunkReader, encode_chunks
 from vmpool.client.disks import create_disk, owned_disks, provisional_disk

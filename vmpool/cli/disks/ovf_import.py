@@ -9,7 +9,7 @@ from itertools import zip_longest
 from typing import Any
 
 from pool_master.shell.transfers.ovf import OvfDisk, OvfVm
-from shared.protocol.disk_images import VMDK
+from shared.storage.disk_images import VMDK
 from vmpool.cli.disks.contents import DiskFile, attach, import_disk
 from vmpool.cli.disks.ovf_package import OvfPackage
 from vmpool.client.disks import create_disk, restore_tpm

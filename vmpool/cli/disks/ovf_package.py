@@ -20,8 +20,8 @@ from urllib.parse import unquote
 
 from pool_master.shell.transfers.ovf import OvfDisk, OvfError
 from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
-from shared.process.archives import open_untrusted_tar
-from shared.protocol.disk_images import RAW
+from shared.storage.disk_images import RAW
+from shared.untrusted.archives import open_untrusted_tar
 from shared.xenapi.errors import ImportFailed
 from vmpool.cli.disks.contents import DiskFile, identify_disk_file
 from vmpool.client.errors import OperationError

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
-from shared.protocol.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, RAW
+from shared.storage.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, RAW
 from vmpool.cli.disks.contents import export_disk, fill_disk, import_disk, open_disk_file
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import find

@@ -11,12 +11,12 @@ from typing import Annotated, Final
 import typer
 from rich.text import Text
 
-from pool_master.shell.log.categories import Category, Outcome
-from pool_master.shell.log.sentences import BOOKKEEPING_EVENTS, sentence_of, split_actor
+from pool_master.shell.audit.categories import Category, Outcome
+from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, sentence_of, split_actor
 from shared.process.backoff import Backoff
 from shared.process.control_characters import sanitize_line
 from shared.protocol.machine_login import MACHINE_ORIGINATOR
-from shared.protocol.time_zones import format_log_time
+from shared.schedules.time_zones import format_log_time
 from vmpool.cli.log.filters import CategoryFilter, OutcomeFilter, parse_choices
 from vmpool.cli.log.history import (
     PAGE_SIZE,

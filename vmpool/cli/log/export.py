@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 from msgspec import Struct, ValidationError, json
 
-from pool_master.shell.log.categories import Category, Outcome, is_selected
+from pool_master.shell.audit.categories import Category, Outcome, is_selected
 from shared.process.backoff import Backoff
 from shared.process.files import write_atomically
 from vmpool.cli.log.destinations import STDOUT, Destination, open_destination
@@ -38,7 +38,7 @@ from vmpool.client.options import options_of
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
-    from pool_master.shell.log.checkpoints import Checkpoint
+    from pool_master.shell.log.integrity.checkpoints import Checkpoint
     from pool_master.shell.log.replica import LogReplica
     from pool_master.shell.log.stream import EventLog
     from shared.messaging.nkeys import Nkey
@@ -107,7 +107,7 @@ def export(
     """Export the event log as raw records, JSON, syslog (RFC 5424) or CloudEvents."""
     import asyncio
 
-    from pool_master.shell.log.audit_index import AuditIndexError
+    from pool_master.shell.audit.index import AuditIndexError
 
     categories, outcomes = _parse_filters(export_format, category, outcome)
     location = locate_log(data or options_of(context).data, config)
@@ -165,7 +165,7 @@ class LogExporter:
         *,
         follows: bool,
     ) -> None:
-        from pool_master.shell.log.audit_index import AuditIndex
+        from pool_master.shell.audit.index import AuditIndex
 
         self.follows = follows
         self.categories: Sequence[str] = ()
@@ -270,7 +270,7 @@ class LogExporter:
 
     def _format_record(self, record: int, data: bytes, *, is_signed: bool) -> list[bytes]:
         from pool_master.core.log.json_lines import export_line
-        from pool_master.shell.log.entries import full_entry
+        from pool_master.shell.audit.entries import full_entry
         from pool_master.shell.log.follower import decode_events
 
         if self._format is Format.RECORDS:
@@ -303,7 +303,7 @@ def _signer(location: LogLocation) -> "Callable[[int, bytes], Checkpoint] | None
 def sign_export(key: "Nkey", record: int, data: bytes, *, pool: str, master: str) -> "Checkpoint":
     """Return the checkpoint that marks the record with this number and data as an export's end."""
     from pool_master.core.log.hash_chain import unseal
-    from pool_master.shell.log.checkpoints import Checkpoint, sign_checkpoint
+    from pool_master.shell.log.integrity.checkpoints import Checkpoint, sign_checkpoint
 
     unsigned = Checkpoint(
         pool=pool,
@@ -342,7 +342,7 @@ def _read_position(file: Path | None) -> ExportPosition:
 
 async def _export(exporter: LogExporter, location: LogLocation, *, from_replica: bool) -> None:
     from pool_master.core.log.hash_chain import RecordDamaged
-    from pool_master.shell.log.old_records import LogWithArchive
+    from pool_master.shell.log.archived_records import LogWithArchive
     from pool_master.shell.log.replica import LogReplica, LogReplicaError
     from pool_master.shell.log.stream import JetStreamLog, LogDamaged, LogUnavailable
     from shared.messaging.topics import Topics

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from pool_master.shell.log.categories import Outcome
-from pool_master.shell.log.sentences import truncate
+from pool_master.shell.audit.categories import Outcome
+from pool_master.shell.log.event_descriptions import truncate
 from shared.process.control_characters import sanitize_line
 
 Formatter = Callable[[str, Mapping[str, str]], bytes]

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from pool_master.shell.log.categories import Part
-from pool_master.shell.log.sentences import split_actor
+from pool_master.shell.audit.categories import Part
+from pool_master.shell.log.event_descriptions import split_actor
 from vmpool.client.errors import ApiError, NotFound
 from vmpool.client.lookup import find
 from vmpool.client.output.advice import explain

@@ -17,7 +17,7 @@ from vmpool.client.options import JsonFlag, options_of
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
-    from pool_master.shell.log.proofs import TrustedKey
+    from pool_master.shell.log.integrity.proofs import TrustedKey
     from shared.messaging.nkeys import Nkey
 
 KeyOption = Annotated[
@@ -45,7 +45,7 @@ def keys(
     """
     import asyncio
 
-    from pool_master.shell.log.proofs import TrustedKey
+    from pool_master.shell.log.integrity.proofs import TrustedKey
 
     location = locate_log(data or options_of(context).data, config)
     with wrap_os_error(f"cannot read the log replica at {location.replica_path}"):
@@ -61,8 +61,8 @@ def keys(
 
 
 async def _read_key_name(path: Path) -> str:
+    from pool_master.shell.log.integrity.merkle_tree import read_key_name
     from pool_master.shell.log.replica import LogReplica
-    from pool_master.shell.log.tree import read_key_name
 
     replica = await LogReplica.open(path)
     try:
@@ -103,7 +103,7 @@ def own_key(location: LogLocation) -> "Nkey":
     Raises:
         OperationError: The key cannot be read.
     """
-    from pool_master.shell.log.checkpoint_loop import signing_key_file
+    from pool_master.shell.log.integrity.checkpoint_loop import signing_key_file
     from shared.messaging.nkeys import Nkey
 
     file = signing_key_file(location.credentials.nkey_seed_file, location.replica_path.parent)
@@ -121,7 +121,7 @@ def parse_keys(values: list[str]) -> list["TrustedKey"]:
     Raises:
         OperationError: A value is neither a key nor a file with keys.
     """
-    from pool_master.shell.log.proofs import TrustedKey
+    from pool_master.shell.log.integrity.proofs import TrustedKey
 
     found = []
     for value in values:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from shared.process.programs import run_program
-from shared.protocol.diagnostics import LOGS_BYTES_MAX
+from shared.protocol.requests.diagnostics import LOGS_BYTES_MAX
 from vmpool.cli.log.history import newest_events
 from vmpool.cli.log.redaction import FILE_BYTES_MAX, Redactor, is_secret_file
 from vmpool.client.errors import ClientError, wrap_os_error

@@ -20,8 +20,8 @@ from vmpool.client.options import JsonFlag, options_of
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
-    from pool_master.shell.log.checkpoints import ParsedCheckpoints
-    from pool_master.shell.log.proofs import TrustedKey
+    from pool_master.shell.log.integrity.checkpoints import ParsedCheckpoints
+    from pool_master.shell.log.integrity.proofs import TrustedKey
     from shared.messaging.nats_bus import NatsBus
 
 CHECKPOINT_TIMEOUT_S: Final = 1.0
@@ -136,7 +136,7 @@ def verify(
     readable events must match their bytes. A proof shows that its event is in the log, but not that
     no event was left out.
     """
-    from pool_master.shell.log.proofs import TrustedKey
+    from pool_master.shell.log.integrity.proofs import TrustedKey
 
     terminal, location = Terminal(is_json=as_json), None
     if not (files and key):
@@ -174,7 +174,7 @@ def _locate_log(data: str, config: Path | None, *, needs_key: bool) -> LogLocati
 
 def _verify_files(files: list[Path], trust: _Trust) -> bool:
     """Verify exports and proofs, print the results, and return whether all are valid."""
-    from pool_master.shell.log.checkpoints import ParsedCheckpoints
+    from pool_master.shell.log.integrity.checkpoints import ParsedCheckpoints
     from vmpool.cli.log.verify_files import verify_files
 
     signed = trust.select(ParsedCheckpoints()).checkpoints
@@ -319,8 +319,8 @@ async def _load_checkpoints(location: LogLocation, bus: "NatsBus") -> "ParsedChe
     Raises:
         OperationError: A checkpoint file cannot be read.
     """
-    from pool_master.shell.log.checkpoint_loop import collect_checkpoints
-    from pool_master.shell.log.checkpoints import CHECKPOINTS
+    from pool_master.shell.log.integrity.checkpoint_loop import collect_checkpoints
+    from pool_master.shell.log.integrity.checkpoints import CHECKPOINTS
     from shared.messaging.topics import Topics
 
     found = await collect_checkpoints(bus, Topics(location.pool), wait_s=CHECKPOINT_TIMEOUT_S)
@@ -331,7 +331,7 @@ async def _load_checkpoints(location: LogLocation, bus: "NatsBus") -> "ParsedChe
 
 
 def _read_checkpoints(file: Path, pool: str | None) -> "ParsedCheckpoints":
-    from pool_master.shell.log.checkpoints import parse_checkpoints
+    from pool_master.shell.log.integrity.checkpoints import parse_checkpoints
 
     with wrap_os_error(f"cannot read {file}"):
         return parse_checkpoints(file.read_bytes().splitlines(), pool)
@@ -348,7 +348,7 @@ def _filter_time_stamped(
     """
     if authority is None:
         return checkpoints
-    from pool_master.shell.log.time_stamps import filter_time_stamped, load_authorities
+    from pool_master.shell.log.integrity.time_stamps import filter_time_stamped, load_authorities
 
     try:
         return filter_time_stamped(checkpoints, load_authorities(authority))

@@ -9,9 +9,14 @@ from typing import Any, Final
 from pool_master.core.log.codec import event_from_bytes
 from pool_master.core.log.json_lines import InvalidExport, readable_event
 from pool_master.core.log.merkle import split_leaf
-from pool_master.shell.log.checkpoints import Checkpoint
-from pool_master.shell.log.proofs import PROOF_HEADER, InvalidProof, TrustedKey, verify_proof
-from pool_master.shell.log.verify_export import verify_export
+from pool_master.shell.log.integrity.checkpoints import Checkpoint
+from pool_master.shell.log.integrity.proofs import (
+    PROOF_HEADER,
+    InvalidProof,
+    TrustedKey,
+    verify_proof,
+)
+from pool_master.shell.log.integrity.verify_export import verify_export
 from shared.process.control_characters import sanitize_line
 from shared.protocol.codec import DecodeError
 from vmpool.cli.log.proofs import LIMITS_OF_PROOFS, PROOF_SUFFIX

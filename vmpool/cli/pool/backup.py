@@ -27,7 +27,7 @@ from pool_master.shell.log.backup_format import (
     MANIFEST,
     Manifest,
 )
-from shared.process.archives import open_untrusted_tar
+from shared.untrusted.archives import open_untrusted_tar
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
 from vmpool.client.log_location import LogLocation, locate_log, restore_log

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shared.protocol.sr_locations import FILE, ISO, LOCATION, NFS, share_config
+from shared.storage.sr_locations import FILE, ISO, LOCATION, NFS, share_config
 from vmpool.cli.pool.options import AllowLocalDiskFlag, OwnDiskAlias
 from vmpool.client.errors import OperationError
 from vmpool.client.options import pool_session

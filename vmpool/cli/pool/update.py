@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from pool_master.core.hosts.machines import oldest_version
+from pool_master.core.hosts.update_order import oldest_version
 from shared.xenapi.paths import UPDATE_PATH
 from vmpool.client.errors import Interrupted, OperationError
 from vmpool.client.options import OvercommitFlag, options_of

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from pool_master.shell.process.nats_server import free_port
+from shared.network.listener import assert_port_free
 from shared.process.extras import LIBVIRT_PYTHON
-from shared.process.listener import assert_port_free
 from vmpool.client.settings import (
     CONFIG_FILE,
     default_data_directories,

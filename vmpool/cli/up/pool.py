@@ -27,10 +27,10 @@ from rich.console import Console
 from host_agent.shell.lease.watchdog_takeover import find_watchdogs
 from pool_master.shell.process.nats_server import NatsServerError
 from shared.process.files import write_atomically
-from shared.process.package_signature import EXTRA_KEYS_DIRECTORY
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.supervision import Child, ChildFailed
 from shared.protocol.machine_login import MachineLogin
+from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 from shared.xenapi.jobs import BackupTargetJob, ForecastJob
 from vmpool.cli.up.options import (
     UpError,

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from shared.protocol.found_domains import HARDWARE
+from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.virtual_hardware import (
     CURRENT_HARDWARE_CAPABILITY,
     CURRENT_HARDWARE_VERSION,

@@ -6,8 +6,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from shared.protocol.sr_locations import ISO_SUFFIX
-from shared.protocol.sr_types import type_or_default
+from shared.storage.sr_locations import ISO_SUFFIX
+from shared.storage.sr_types import type_or_default
 from shared.xenapi.enums import VdiType
 from vmpool.cli.disks.contents import add_tpm, attach, create_vm, destroy_vm_on_error
 from vmpool.cli.disks.vdi import SrOption

@@ -272,7 +272,7 @@ def _full_copy_warning(client: PoolClient, vm: str, status: dict[str, str]) -> s
     The key "whole" of the replication's `status` says whether the raw disks are the replica's or
     the VM's. The remedy is to choose another SR, or to fail over to a qcow2 replica.
     """
-    from shared.protocol.disk_images import RAW  # Lazy: msgspec would slow down `vm show`.
+    from shared.storage.disk_images import RAW  # Lazy: msgspec would slow down `vm show`.
 
     if not (side := status.get("whole")):
         return ""

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from shared.protocol.settings import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS
+from shared.settings.definitions import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS
 from shared.xenapi.refs import NULL
 from shared.xenapi.vm_keys import renamed_disk
 from vmpool.cli.vm.resize import (

@@ -11,8 +11,8 @@ import typer
 
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.shell.transfers.ovf import EMULATED_HARDWARE, OvfVm
-from shared.protocol.disk_images import ImageError
-from shared.protocol.image_files import assert_not_iso
+from shared.storage.disk_images import ImageError
+from shared.storage.image_files import assert_not_iso
 from shared.xenapi.xva import INDEX
 from vmpool.cli.disks.cloud_init import (
     CloudInitOption,

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
-from shared.protocol.disk_images import EXPORT_FORMATS, RAW
+from shared.storage.disk_images import EXPORT_FORMATS, RAW
 from shared.xenapi.compression import parse_compression
 from shared.xenapi.errors import InvalidValue
 from vmpool.cli.disks.contents import XVA_PATH, export_disk, fill_disk, import_xva, open_disk_file

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
-from shared.protocol.ha_timeout import timeout_of
-from shared.protocol.time_zones import format_time
+from shared.schedules.time_zones import format_time
+from shared.settings.ha_timeout import timeout_of
 from shared.xenapi.host_status import UNRESPONSIVE
 
 NULL: Final = "OpaqueRef:NULL"

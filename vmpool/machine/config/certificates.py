@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec import Struct
 
-from shared.process.certificates import (
+from shared.tls.certificates import (
     LIFETIME_DAYS,
     alternative_names,
     ca_certificate_builder,

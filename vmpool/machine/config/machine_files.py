@@ -18,11 +18,11 @@ from msgspec.structs import replace
 import deploy
 from pool_master.core.leases.lease import LeaseTimes
 from shared.messaging.nkeys import Nkey
+from shared.process.config import as_toml
 from shared.process.files import write_atomically
-from shared.process.revoked import SERIALS_NAME, format_serials
-from shared.process.settings import as_toml
-from shared.process.tls import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME
 from shared.protocol.machine_login import MACHINE_SECRET_FILE
+from shared.tls.contexts import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME
+from shared.tls.revocation import SERIALS_NAME, format_serials
 from vmpool.machine.config.certificates import new_key, public_key_of, revoked_serials
 from vmpool.machine.config.nats_config import (
     CLIENT_PORT,

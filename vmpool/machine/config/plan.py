@@ -22,9 +22,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from shared.limits.names import is_share
 from shared.messaging.nkeys import is_public_key
-from shared.protocol.names import is_share
-from shared.protocol.sr_locations import mount_point_of
+from shared.storage.sr_locations import mount_point_of
 from vmpool.machine.config.certificates import Authority, longer_crl, revoked_serials
 from vmpool.machine.config.nats_config import LISTENER, MASTER, SERVER
 

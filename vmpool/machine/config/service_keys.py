@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec import Struct
 from msgspec.structs import replace
 
-from shared.process.certificates import key_fingerprint
+from shared.tls.certificates import key_fingerprint
 from vmpool.machine.config.certificates import (
     needs_renewal,
     new_key,

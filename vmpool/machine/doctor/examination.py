@@ -29,11 +29,11 @@ from host_agent.shell.ports.storage import TLS_DIRECTORY
 from pool_master.config import MasterConfig, is_loopback
 from pool_master.shell.http.join_tokens import PORT
 from shared.messaging.bus import BusUnavailable
-from shared.process.certificates import CA_WARNING_PERIOD, missing_extensions_in_pem
+from shared.process.config import ConfigError
 from shared.process.programs import run_for_error
-from shared.process.settings import ConfigError
 from shared.protocol.messages import HostNetwork
-from shared.protocol.time_zones import format_date, format_time
+from shared.schedules.time_zones import format_date, format_time
+from shared.tls.certificates import CA_WARNING_PERIOD, missing_extensions_in_pem
 from vmpool.machine.config.machine_files import ETC, LOCAL, NATS_STORE, ROOT, Identity
 from vmpool.machine.config.nats_config import CLIENT_PORT
 from vmpool.machine.config.plan import DeployError, parse_plan

@@ -5,7 +5,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any
 
 from host_agent.shell.luns.machine_luns import ISCSI_PACKAGES, PACKAGES
-from shared.protocol.sr_types import type_or_default
+from shared.storage.sr_types import type_or_default
 from vmpool.machine.doctor.findings import Finding
 
 Records = Mapping[str, Mapping[str, Any]]

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from shared.protocol.forecast import Forecast, ForecastRequest
-from shared.protocol.forecast_summary import ForecastReport, summarize
+from shared.forecast.results import Forecast, ForecastRequest
+from shared.forecast.summary import ForecastReport, summarize
 from shared.xenapi.jobs import ForecastJob
 from vmpool.client.forecast import ForecastFailed, NothingToForecast, repeat_command, run_forecast
 from vmpool.client.log_location import locate_log

@@ -18,9 +18,9 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Final
 
-from pool_master.core.hosts.machines import missing_package_advice
-from shared.process.package_signature import SignatureError, assert_signed
-from shared.process.revoked import reject_revoked
+from pool_master.core.hosts.update_order import missing_package_advice
+from shared.tls.revocation import reject_revoked
+from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.product import PRODUCT
 from vmpool.machine.config.machine_files import CA_FILE, ROOT
 from vmpool.machine.config.plan import DeployError, Installation, Machine, Plan

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 from typing import Final
 
-from pool_master.core.hosts.machines import oldest_version
+from pool_master.core.hosts.update_order import oldest_version
 from shared.process.periodic_jobs import periodic
 from vmpool.client.errors import ApiError, ClientError, Unreachable
 from vmpool.client.pool_client import open_client

@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from pool_master.core.hosts.machines import Machine
+from pool_master.core.hosts.update_order import Machine
 from shared.xenapi.jobs import UpdateJob
 from vmpool.client.errors import ClientError, Interrupted, OperationError
 from vmpool.client.pool_client import open_client

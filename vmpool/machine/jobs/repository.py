@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from pool_master.core.hosts.machines import Machine, oldest_version, version_key
-from shared.protocol.names import SystemName, is_system_name
+from pool_master.core.hosts.update_order import Machine, oldest_version, version_key
+from shared.limits.names import SystemName, is_system_name
 from vmpool.client.errors import OperationError
 
 SOURCES: Final = Path("/etc/apt/sources.list.d/vmpool.sources")

@@ -26,9 +26,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from pool_master.core.hosts.machines import LEADER_STATE, Machine, machines_in_update_order
-from shared.protocol.ha_timeout import PLANNED_RESTART_S
-from shared.protocol.settings import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
+from pool_master.core.hosts.update_order import LEADER_STATE, Machine, machines_in_update_order
+from shared.settings.definitions import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
+from shared.settings.ha_timeout import PLANNED_RESTART_S
 from vmpool.client.errors import ApiError, ClientError, Interrupted, OperationError
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import Notice, Progress

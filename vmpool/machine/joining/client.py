@@ -13,9 +13,9 @@ from typing import Final
 import msgspec
 
 from pool_master.shell.http.join_tokens import PORT, SIGNATURE_HEADER
-from shared.process.revoked import reject_revoked
-from shared.process.trust import explain_verification_error
 from shared.protocol.machine_login import MachineLogin
+from shared.tls.revocation import reject_revoked
+from shared.tls.trust import explain_verification_error
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.settings import Target
 from vmpool.machine.config.certificates import Authority

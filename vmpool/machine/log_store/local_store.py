@@ -9,7 +9,7 @@ from shared.messaging.nats_bus import Credentials, NatsKeyValue, connect_in_back
 from shared.messaging.stores import REPAIR_KEY
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
-from shared.process.tls import TlsSettings
+from shared.tls.contexts import TlsSettings
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import Target

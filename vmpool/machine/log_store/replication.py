@@ -21,7 +21,7 @@ import structlog
 from shared.messaging.jetstream import JetStream
 from shared.messaging.link import StreamRefused
 from shared.messaging.nats_bus import Credentials, NatsBus, connect
-from shared.process.tls import TlsSettings
+from shared.tls.contexts import TlsSettings
 from vmpool.machine.config.machine_files import CA_FILE, MASTER_SEED
 from vmpool.machine.config.nats_config import CLIENT_PORT, SERVER
 from vmpool.machine.config.plan import MASTERS, Machine, Plan

@@ -31,8 +31,8 @@ from pool_master.shell.log.restore import RestoreRefused, check_replica_intact
 from shared.messaging.nats_bus import NatsKeyValue
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
-from shared.protocol.ha_timeout import PLANNED_RESTART_S
-from shared.protocol.settings import RESTARTS_UNTIL
+from shared.settings.definitions import RESTARTS_UNTIL
+from shared.settings.ha_timeout import PLANNED_RESTART_S
 from vmpool.client.errors import ClientError
 from vmpool.client.log_location import locate_log, log_connection, restore_log
 from vmpool.client.pool_client import PoolClient, open_client

@@ -32,9 +32,9 @@ from host_agent.shell.networks.interfaces import (
     roll_back_change,
 )
 from host_agent.shell.networks.ip_state import await_state, read_state, restore_state
+from shared.limits.names import is_interface_name
 from shared.process.own_python import PYTHON_COMMAND
 from shared.process.programs import program_output, run_program
-from shared.protocol.names import is_interface_name
 from shared.xenapi.errors import XenApiError
 from vmpool.machine.config.plan import DeployError
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, is_mounted, mount, unmount
-from shared.protocol.names import is_share
+from shared.limits.names import is_share
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.machine.config.plan import DeployError, Plan, parse_plan, with_shared_storage
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.log import events as ev
-from pool_master.core.rules.vm_operations import ALLOWED_POWER_STATES
+from pool_master.core.rules.allowed.vm_operations import ALLOWED_POWER_STATES
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.refs import TaskRef, VmRef
 from vmpool.simulator.checks.linearizability import Operation, Verdict, check

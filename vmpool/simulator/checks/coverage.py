@@ -13,11 +13,11 @@ from host_agent.core.control.lease import Expiring, Failsafe, Lapsed, MustFence,
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostBootAccepted
+from pool_master.core.migration.hand_over import MIGRATION_OPERATIONS
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
-from pool_master.core.vm.migration_steps import MIGRATION_OPERATIONS
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 from vmpool.simulator.world.cluster import Cluster, Host, MasterNode

@@ -15,9 +15,9 @@ from typing import Final
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from host_agent.shell.simulated.storage import MARKER, SimulatedDisk, disk_key, read_content
 from pool_master.core.ha.planner import ALIVE
-from pool_master.core.rules.disks import children_of, layers_of, vbds_of_vdi
-from pool_master.core.rules.merges import merges_in_flight
-from pool_master.core.rules.sr_types import type_of
+from pool_master.core.rules.storage.disks import children_of, layers_of, vbds_of_vdi
+from pool_master.core.rules.storage.merges import merges_in_flight
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from shared.protocol.codec import decode
 from shared.xenapi.enums import PowerState

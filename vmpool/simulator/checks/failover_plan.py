@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from pool_master.core.ha.planner import ALIVE, guest_of, layout_of, max_failures
 from pool_master.core.log import events as ev
-from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.refs import VmRef

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from pool_master.core.state.pool import Pool
-from shared.protocol.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN, timeout_of
+from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN, timeout_of
 from vmpool.simulator.memory.servers import ELECTION_S, QUORUM, SERVERS
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 from vmpool.simulator.world.cluster import Cluster

@@ -20,18 +20,18 @@ from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.codec import events_of
 from pool_master.core.log.context import Context
 from pool_master.core.log.hash_chain import EMPTY_TAIL, ChainBreak, Tail, unseal, verify_next
-from pool_master.core.rules.placement import memory_needed
-from pool_master.core.rules.vm_operations import (
+from pool_master.core.rules.allowed.vm_operations import (
     ADVERTISED,
     allowed_operations,
     operation_error,
 )
+from pool_master.core.rules.capacity.placement import memory_needed
 from pool_master.core.rules.vm_traits import TRAITS
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, MethodKind
-from pool_master.core.state.backup import BackupWork
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.backup import BackupWork
 from pool_master.core.state.savepoint import open_savepoint
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from pool_master.core.ha.planner import ALIVE, is_protected
 from pool_master.core.recovery.restarts import ATTEMPTS_WITHOUT_BACKOFF, BACKOFF_MAX_S
-from pool_master.core.rules.placement import possible_hosts
+from pool_master.core.rules.capacity.placement import possible_hosts
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us

@@ -18,10 +18,10 @@ from host_agent.shell.simulated.storage import disk_key, read_content
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.rules.disks import disks_of, vdi_in
+from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.replication import Replication
+from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import DomainState
 from shared.xenapi.refs import PbdRef, VbdRef, VdiRef, VmRef

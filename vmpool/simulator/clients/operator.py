@@ -7,7 +7,7 @@ import asyncio
 import random
 from typing import Any, Final
 
-from shared.protocol.ha_timeout import TIMEOUT_KEY
+from shared.settings.ha_timeout import TIMEOUT_KEY
 from shared.xenapi.refs import NULL
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.clients.client import Refused, Session

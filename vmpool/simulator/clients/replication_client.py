@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from pool_master.core.ha.planner import RESTART
-from pool_master.core.rules.replicas import replicas_of
-from pool_master.core.state.replication import Replication
+from pool_master.core.rules.replica_queries import replicas_of
+from pool_master.core.state.protection.replication import Replication
 from shared.xenapi.refs import NULL
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.checks.vm_replication import CLIENT_NAME, ReplicationChecks

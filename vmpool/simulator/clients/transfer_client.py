@@ -13,7 +13,7 @@ from typing import Final
 from host_agent.shell.simulated.storage import disk_key, read_content
 from pool_master.shell.transfers.http import EXPORT_PATH, IMPORT_PATH
 from shared.protocol.messages import DomainState
-from shared.protocol.transfer import CHUNK_BYTES_MAX
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.xenapi.refs import VdiRef
 from vmpool.simulator.checks.disks import ONE_DISK_WRITER
 from vmpool.simulator.checks.invariants import Checks

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from shared.protocol.ha_timeout import RECONNECT_MARGIN_S
+from shared.settings.ha_timeout import RECONNECT_MARGIN_S
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.messaging import (
     STALL_TARGETS,

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from pool_master.core.rules.merges import merges_in_flight
+from pool_master.core.rules.storage.merges import merges_in_flight
 from pool_master.core.state.pool import Pool
 from vmpool.simulator.faults.schedule import AgentCrash, MergeCrash, PowerCut, start_fault
 from vmpool.simulator.world.cluster import Cluster, Host

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from shared.protocol.forecast import (
+from shared.forecast.results import (
     ForecastFinished,
     ForecastMessage,
     ForecastProgress,

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from itertools import combinations, permutations
 from typing import Final
 
-from shared.protocol.forecast import CaseKind
-from shared.protocol.ha_timeout import timeout_of
+from shared.forecast.results import CaseKind
+from shared.settings.ha_timeout import timeout_of
 from vmpool.simulator.runs.incident import Incident, IncidentError
 
 FAULT_AT_S: Final = 1

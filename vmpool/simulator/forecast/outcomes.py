@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from pool_master.core.ha.planner import BEST_EFFORT, RESTART, is_protected
 from pool_master.core.recovery.timeline import BOOT, SECOND_US, VmOutage
-from shared.protocol.forecast import CaseForecast, CaseKind, VmForecast, Wait
-from shared.protocol.settings import RTO
+from shared.forecast.results import CaseForecast, CaseKind, VmForecast, Wait
+from shared.settings.definitions import RTO
 from vmpool.simulator.forecast.cases import POWER_OUTAGE_S, Case, scenario_text
 from vmpool.simulator.runs.incident import Incident
 from vmpool.simulator.scenarios.failover import Outages

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Final
 
 from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
-from shared.protocol.forecast import (
+from shared.forecast.results import (
     PAIR,
     CaseForecast,
     CaseKind,

@@ -23,8 +23,8 @@ from host_agent.shell.simulated.storage import (
     read_content,
 )
 from shared.protocol.codec import decode, encode
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.protocol.storage import DiskSpec, StorageConfig
-from shared.protocol.transfer import CHUNK_BYTES_MAX
 from vmpool.simulator.memory.san import Initiator
 from vmpool.simulator.memory.stall import StorageStall
 

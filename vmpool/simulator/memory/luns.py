@@ -4,7 +4,8 @@ import asyncio
 from typing import Final
 
 from host_agent.shell.ports.luns import KeyNotRegistered
-from shared.protocol.luns import (
+from shared.protocol.storage import StorageConfig
+from shared.storage.luns import (
     IscsiTarget,
     Lun,
     LunContent,
@@ -15,9 +16,8 @@ from shared.protocol.luns import (
     ProbeLuns,
     Reservation,
 )
-from shared.protocol.sr_locations import SCSI_ID, SHARED_GROUP_PREFIX
-from shared.protocol.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
-from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import SCSI_ID, SHARED_GROUP_PREFIX
+from shared.storage.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.simulator.memory.san import PORTALS, TARGET_NAME, Initiator, MemoryLun
 

@@ -21,9 +21,9 @@ from host_agent.shell.simulated.storage import (
     read_content,
 )
 from shared.protocol.codec import decode, encode
-from shared.protocol.disk_images import RAW, Qcow2Header
-from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import MergeImages
+from shared.storage.disk_images import RAW, Qcow2Header
+from shared.storage.sr_types import QCOW2
 from shared.xenapi.errors import SrBackendFailure, VdiMissing
 from vmpool.simulator.memory.images import IMAGE_KEY, ZEROS, write_content
 from vmpool.simulator.memory.san import (

@@ -9,8 +9,8 @@ from host_agent.core.images.vhd import SECTOR, VHD_BLOCK, VhdDifference, footer_
 from host_agent.shell.ports.images import ReceivedImage
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.transfers.imported_images import parse_difference
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.protocol.storage import ImportDisk
-from shared.protocol.transfer import CHUNK_BYTES_MAX
 from shared.xenapi.errors import VdiIoError
 from vmpool.simulator.memory.images import DISK_BYTES, MemoryImages
 

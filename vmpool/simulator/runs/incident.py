@@ -20,7 +20,7 @@ from typing import Final
 from pool_master.core.apply.record import apply_record
 from pool_master.core.log.codec import events_of, without_ticket
 from pool_master.core.log.json_lines import InvalidExport, parse_export
-from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.state import arguments
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from pool_master.core.ha.planner import RESTART
-from shared.protocol.ha_timeout import timeout_of
+from shared.settings.ha_timeout import timeout_of
 from vmpool.simulator.checks.invariants import Violation
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.schedule import CutOff, DiskFull, FlakyLink, SlowDisk

@@ -2,13 +2,13 @@
 
 from msgspec.structs import replace
 
-from pool_master.core.rules.sr_access import is_current_boot
-from pool_master.core.rules.sr_types import type_of
+from pool_master.core.rules.storage.sr_access import is_current_boot
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
 from pool_master.core.state.storage import Sr
-from shared.protocol.sr_locations import SCSI_ID, SHARED_GROUP_PREFIX
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import SCSI_ID, SHARED_GROUP_PREFIX
 from vmpool.simulator.memory.san import (
     EXTENT_BYTES,
     DeviceMapping,

@@ -26,6 +26,7 @@ from host_agent.shell.simulated.storage import MARKER, SimulatedDisk
 from pool_master.core.log import events as ev
 from pool_master.core.log.codec import event_to_plain
 from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, seal, unseal
+from pool_master.core.migration.hand_over import is_migration_committed
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Pif
 from pool_master.core.state.pool import Pool
@@ -39,15 +40,14 @@ from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import domain_config
-from pool_master.core.vm.migration_steps import is_migration_committed
 from pool_master.shell.archive.records import replica_record
-from pool_master.shell.log.entries import audit_entry
+from pool_master.shell.audit.entries import audit_entry
 from pool_master.shell.log.replica import Savepoint
 from shared.protocol.codec import datetime_from_us, encode
 from shared.protocol.devices import HostNetwork
 from shared.protocol.messages import DomainState
-from shared.protocol.settings import READY_PORT
-from shared.protocol.sr_locations import sr_location
+from shared.settings.definitions import READY_PORT
+from shared.storage.sr_locations import sr_location
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.refs import NULL_TASK, HostRef
 from vmpool.simulator.checks.failover_plan import plan_differences

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 from pool_master.core.api.classes import method_table
 from pool_master.core.ha.planner import is_protected
-from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.schema.datamodel import MethodKind
 from vmpool.simulator.checks.contracts import is_executing
 from vmpool.simulator.checks.coverage import Situation

@@ -6,14 +6,14 @@ Facts that the event log lacks are assumed, and `assumptions_of` lists them.
 from typing import Final, NamedTuple
 
 from pool_master.core.ha.planner import ALIVE
-from pool_master.core.rules.needs_graph import is_guest
-from pool_master.core.rules.sr_types import type_of
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import NATS_SERVERS_KEY
 from pool_master.core.state.storage import Pbd
 from pool_master.core.state.vm import Vm
-from shared.protocol.settings import LOCK_RELEASE, READY_PORT
-from shared.protocol.sr_locations import sr_location
+from shared.settings.definitions import LOCK_RELEASE, READY_PORT
+from shared.storage.sr_locations import sr_location
 from shared.xenapi.refs import HostRef, is_null
 from vmpool.simulator.memory.servers import SERVERS
 

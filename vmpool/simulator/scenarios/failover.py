@@ -15,9 +15,9 @@ from pool_master.core.ha.planner import ALIVE, BEST_EFFORT, is_protected
 from pool_master.core.log.events import FieldSet, RecordedEvent
 from pool_master.core.recovery.downtime_causes import CauseKey, RestartQueue, cause_of
 from pool_master.core.recovery.timeline import FailoverTimeline, failover_timeline
-from pool_master.core.rules.disks import vbds_of_vm
-from pool_master.core.rules.placement import hosts_if_memory_freed, possible_hosts
-from pool_master.core.rules.sr_access import unpreemptible_accesses
+from pool_master.core.rules.capacity.placement import hosts_if_memory_freed, possible_hosts
+from pool_master.core.rules.storage.disks import vbds_of_vm
+from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import datetime_from_us, datetime_to_us

@@ -16,8 +16,8 @@ from typing import Final
 
 from host_agent.shell.simulated.cpu_load import IS_BUSY
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
-from shared.protocol.ha_timeout import TIMEOUT_KEY
-from shared.protocol.settings import VM_BALANCE
+from shared.settings.definitions import VM_BALANCE
+from shared.settings.ha_timeout import TIMEOUT_KEY
 from vmpool.simulator.checks.coverage import POOL
 from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.checks.invariants import Checks, Violation

@@ -7,7 +7,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final, Self
 
-from pool_master.core.rules.needs_graph import is_guest
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from vmpool.simulator.runs.incident import Incident
 
 # The words that a scenario uses for objects other than hosts and VMs.

@@ -33,12 +33,12 @@ from pool_master.core.leases.lease import LeaseTimes
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.shell_calls import ShellCalls
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.hosts.fencing import FINGERPRINT_KEY, Fencing
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.calls import Call, Failure, Success
 from pool_master.shell.http.peers import LocalRoot, Remote
 from pool_master.shell.leader.master import Master, MasterParts
-from pool_master.shell.log.audit import AuditLog
 from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.stream import JetStreamLog
 from pool_master.shell.process.metrics import Metrics
@@ -51,7 +51,7 @@ from shared.messaging.topics import Topics
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.machine import Hardware, MachineIdentity
 from shared.protocol.messages import LeaseRequest, StopMachine
-from shared.protocol.metrics import PortProbeResult, ProbePort
+from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 from shared.xenapi.errors import SrBackendFailure, VmMigrateFailed, XenApiError
 from shared.xenapi.refs import derive
 from vmpool.simulator.memory.broker import LinkFaults

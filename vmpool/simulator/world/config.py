@@ -8,7 +8,7 @@ import shlex
 from dataclasses import dataclass
 from typing import Final
 
-from shared.protocol.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
+from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
 
 FAULT_PHASE_S: Final = 40.0
 S_PER_HOUR: Final = 3_600.0

@@ -11,8 +11,8 @@ from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import ExportStream, ImportStream, Stream
 from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.transfer import Content
-from shared.protocol.quotas import POOL
-from shared.protocol.transfer import CHUNK_BYTES_MAX, IDLE_TIMEOUT_S
+from shared.limits.quotas import POOL
+from shared.protocol.requests.transfer import CHUNK_BYTES_MAX, IDLE_TIMEOUT_S
 from shared.xenapi.errors import VdiIoError
 from vmpool.simulator.world.processes import Process
 

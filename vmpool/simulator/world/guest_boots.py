@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.open_ports import SimulatedPorts
 from shared.protocol.messages import DomainConfig
-from shared.protocol.metrics import PortProbeResult, ProbePort
+from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 
 
 @dataclass(slots=True)

@@ -20,9 +20,9 @@ from host_agent.shell.simulated.storage import (
     read_chain,
     read_content,
 )
-from shared.protocol.disk_images import RAW
 from shared.protocol.messages import DomainConfig, DomainState
 from shared.protocol.storage import DiskConfig
+from shared.storage.disk_images import RAW
 from shared.xenapi.errors import VdiMissing
 from vmpool.simulator.memory.images import uniform_content, write_content
 from vmpool.simulator.memory.lvm import PREVIOUS_CONTENT

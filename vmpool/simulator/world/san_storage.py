@@ -8,8 +8,8 @@ from host_agent.shell.storage.lvm.driver import LvmStorage
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from host_agent.shell.storage.router import StorageRouter
-from shared.protocol.sr_types import SrDriver
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_types import SrDriver
 from vmpool.simulator.memory.luns import MemoryLuns
 from vmpool.simulator.memory.lvm import MemoryLvm, MemoryVolumeImages
 from vmpool.simulator.memory.san import Initiator

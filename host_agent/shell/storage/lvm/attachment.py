@@ -11,10 +11,10 @@ from host_agent.shell.storage.lvm.volume_groups import (
     complete_volumes,
     draft_images,
 )
+from shared.limits.names import is_device, is_image_name, validate
 from shared.protocol.cleanups import Cleanup, CleanupKind
-from shared.protocol.luns import LunContent, check_new_lun
-from shared.protocol.names import is_device, is_image_name, validate
 from shared.protocol.storage import StorageConfig
+from shared.storage.luns import LunContent, check_new_lun
 from shared.xenapi.errors import SrBackendFailure, SrNotEmpty, XenApiError
 
 # LVM rounds this up to one extent.

@@ -31,7 +31,7 @@ from host_agent.shell.ports.storage import CommandControl
 from shared.process.background import start_process, wait_for_exit
 from shared.process.launcher_client import spawn
 from shared.process.threads import PartitionedThreads, in_sr_thread, on_sr_file
-from shared.protocol.disk_images import ImageError, Qcow2Header, read_qcow2_header
+from shared.storage.disk_images import ImageError, Qcow2Header, read_qcow2_header
 from shared.xenapi.errors import SrBackendFailure
 
 # Longer than the failover of a storage controller, which may take 180 s.

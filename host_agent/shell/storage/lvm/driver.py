@@ -45,10 +45,8 @@ from host_agent.shell.storage.lvm.volume_groups import (
     round_up,
 )
 from host_agent.shell.storage.without_files import WithoutFiles
+from shared.limits.names import is_image_name
 from shared.protocol.cleanups import Cleanup, CleanupKind
-from shared.protocol.disk_images import Qcow2Header
-from shared.protocol.names import is_image_name
-from shared.protocol.sr_types import QCOW2, RAW
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
@@ -57,6 +55,8 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
+from shared.storage.disk_images import Qcow2Header
+from shared.storage.sr_types import QCOW2, RAW
 from shared.xenapi.errors import SrBackendFailure, SrOperationNotSupported, XenApiError
 
 # How long a scan tries to remove abandoned drafts. The next scan continues.

@@ -18,8 +18,8 @@ from host_agent.shell.ports.storage import CommandControl, ImageOptions, MergeWr
 from host_agent.shell.storage.bulk_writes import estimate_merge
 from shared.process.files import fsync_path
 from shared.process.threads import in_sr_thread, on_sr_file
-from shared.protocol.sr_types import QCOW2
 from shared.protocol.storage import MergeImages
+from shared.storage.sr_types import QCOW2
 
 # The exit code of `qemu-img check` for an intact image with leaked clusters, which a crash leaves.
 _HAS_LEAKS: Final = 3

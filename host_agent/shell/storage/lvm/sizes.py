@@ -3,8 +3,8 @@
 from typing import Final
 
 from host_agent.shell.ports.lvm import GroupMetadata
-from shared.protocol.sr_types import RAW
 from shared.protocol.storage import DiskSpec
+from shared.storage.sr_types import RAW
 
 # qcow2 has 10 bytes of tables for each cluster of 64 KiB. This divisor allows 16.
 _TABLE_DIVISOR: Final = 4096

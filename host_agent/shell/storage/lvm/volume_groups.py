@@ -29,10 +29,10 @@ from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Lvm, 
 from host_agent.shell.ports.sr_coordinator import SrCoordinator
 from host_agent.shell.ports.storage import CommandControl, sr_full_error, vdi_missing_error
 from host_agent.shell.storage.local_coordinator import LocalCoordinator
-from shared.protocol.names import is_image_name, is_store_name, validate
+from shared.limits.names import is_image_name, is_store_name, validate
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
-from shared.protocol.sr_locations import volume_group
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import volume_group
 from shared.xenapi.errors import DiskLocked, SrBackendFailure, VdiInUse, XenApiError
 
 DRAFT_TAG: Final = "vmpool.draft"

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from host_agent.core.domains.vtpm_slots import VOLUME_SIZE, empty_volume, latest_record, next_write
+from host_agent.core.firmware.vtpm_slots import VOLUME_SIZE, empty_volume, latest_record, next_write
 from host_agent.shell.ports.lvm import Volume
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups, complete_volumes
 from shared.process.files import read_direct, write_direct

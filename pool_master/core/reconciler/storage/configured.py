@@ -11,9 +11,9 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import can_access_sr, pbd_of
-from pool_master.core.rules.sr_types import check_device_config, type_of
-from pool_master.core.rules.storage_operations import sr_operation_error
+from pool_master.core.rules.allowed.storage_operations import sr_operation_error
+from pool_master.core.rules.storage.disks import can_access_sr, pbd_of
+from pool_master.core.rules.storage.sr_types import check_device_config, type_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
@@ -21,9 +21,9 @@ from pool_master.core.storage.isos import record_found_isos
 from pool_master.core.storage.operations import accept_storage
 from pool_master.core.storage.pbd import created_pbd
 from pool_master.core.storage.sr import created_sr
-from shared.protocol.sr_locations import FILE, ISO, LOCATION, NFS, nfs_share_of, share_config
-from shared.protocol.sr_types import type_named
 from shared.protocol.storage import ConfiguredStorage
+from shared.storage.sr_locations import FILE, ISO, LOCATION, NFS, nfs_share_of, share_config
+from shared.storage.sr_types import type_named
 from shared.xenapi.enums import StorageOperation
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import HostRef, PbdRef, derive

@@ -11,10 +11,10 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import pbd_of
-from pool_master.core.rules.luns import attachments, lun_access_error, same_initiators
-from pool_master.core.rules.sr_types import type_of
-from pool_master.core.rules.storage_operations import sr_operation_error
+from pool_master.core.rules.allowed.storage_operations import sr_operation_error
+from pool_master.core.rules.storage.disks import pbd_of
+from pool_master.core.rules.storage.luns import attachments, lun_access_error, same_initiators
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageTask
 from pool_master.core.storage.operations import accept_storage

@@ -10,9 +10,10 @@ from pool_master.core.devices.vtpm import vtpm_copy_action
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.disks import backing_locations
-from pool_master.core.rules.sr_types import new_disk_format, new_disk_location, type_of
-from pool_master.core.rules.unknown_disks import may_have_left_disks
+from pool_master.core.migration.hand_over import complete_offline_move
+from pool_master.core.rules.storage.disks import backing_locations
+from pool_master.core.rules.storage.sr_types import new_disk_format, new_disk_location, type_of
+from pool_master.core.rules.storage.unknown_disks import may_have_left_disks
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, Vdi
@@ -41,11 +42,10 @@ from pool_master.core.storage.operations import (
 from pool_master.core.storage.transfers import content_ids
 from pool_master.core.vm.checkpoints import memory_image_owner
 from pool_master.core.vm.cloning import complete_clone, complete_provision
-from pool_master.core.vm.migration_steps import complete_offline_move
 from pool_master.core.vm.reverting import complete_revert
 from pool_master.core.vm.snapshots import complete_snapshot
+from shared.limits.names import is_image_name
 from shared.protocol.messages import CommandFailed, HostAction
-from shared.protocol.names import is_image_name
 from shared.protocol.storage import (
     CopyLiveDisks,
     DiskObservation,

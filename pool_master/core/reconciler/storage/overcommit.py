@@ -10,7 +10,7 @@ from collections import Counter
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.sr_types import type_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from shared.xenapi.refs import NULL_VM, SrRef

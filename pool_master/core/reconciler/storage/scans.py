@@ -15,9 +15,9 @@ from dataclasses import replace
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAdvanced
-from pool_master.core.rules.disks import hosts_with_access
+from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.responsiveness import unresponsive_hosts
-from pool_master.core.rules.storage_operations import sr_operation_error
+from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.operations import accept_storage

@@ -8,7 +8,7 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.rules.disks import vbds_of_vdi
+from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from shared.protocol.storage import DirectoryUsage

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shared.protocol.settings import BACKUP_EXPECT, READY_PORT
+from shared.settings.definitions import BACKUP_EXPECT, READY_PORT
 from vmpool.backup.restore.verify import (
     CONSOLE_BYTES_MAX,
     DEFAULT_PORTS,

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from shared.protocol.settings import PARALLEL_DISKS
+from shared.settings.definitions import PARALLEL_DISKS
 from vmpool.backup.transfer.parallel import ATTEMPTS_MAX, DiskJob, MonitorFactory, transfer_disks
 from vmpool.client.errors import ApiError, Interrupted, OperationError
 from vmpool.client.pool_client import PoolClient

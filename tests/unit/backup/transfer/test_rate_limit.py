@@ -5,7 +5,7 @@ from typing import Any, cast
 
 import pytest
 
-from shared.protocol.settings import SITE_REPLICATION_RATE
+from shared.settings.definitions import SITE_REPLICATION_RATE
 from vmpool.backup.transfer import rate_limit
 from vmpool.backup.transfer.rate_limit import BURST_S, REFRESH_INTERVAL_S, RateLimit
 from vmpool.client.errors import Unreachable

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from shared.protocol.transfer import partial_content_id
+from shared.protocol.requests.transfer import partial_content_id
 from vmpool.backup.transfer.resume_point import PART_BYTES_MIN, ResumePoint
 
 

@@ -16,8 +16,8 @@ from typing import Any, cast
 
 import pytest
 
-from shared.process.certificates import ensure_certificate
-from shared.process.tls import TlsSettings
+from shared.tls.certificates import ensure_certificate
+from shared.tls.contexts import TlsSettings
 from vmpool.client import pool_client
 from vmpool.client.connections import (
     DEAD_PEER_TIMEOUT_MS,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shared.protocol.disk_images import ImageHeader
+from shared.storage.disk_images import ImageHeader
 from vmpool.cli.disks.contents import open_disk_file
 from vmpool.client.errors import OperationError
 

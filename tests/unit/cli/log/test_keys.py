@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pool_master.shell.log.proofs import TrustedKey
+from pool_master.shell.log.integrity.proofs import TrustedKey
 from shared.messaging.nats_bus import Credentials
 from shared.messaging.nkeys import Nkey
 from vmpool.cli.log.keys import master_keys, parse_keys

@@ -17,7 +17,7 @@ from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.log.events import EVENT_TYPES
 from pool_master.core.schema.datamodel import MANDATORY
 from pool_master.core.vm.creation import CONSTRUCTOR_MEMBERS
-from pool_master.shell.log.sentences import (
+from pool_master.shell.log.event_descriptions import (
     BOOKKEEPING_EVENTS,
     NameResolver,
     actor_name,

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from host_agent.shell.qemu import console_logs
 from host_agent.shell.qemu.console_logs import LOG_BYTES_MAX, UNUSED_AFTER_S, ConsoleLogs
 from shared.process.control_characters import sanitize_text
-from shared.protocol.console_log import TAIL_BYTES_MAX, plain_text
+from shared.protocol.requests.console_log import TAIL_BYTES_MAX, plain_text
 
 VM, ANNA, BEN = "1234", "OpaqueRef:anna", "OpaqueRef:ben"
 

@@ -12,9 +12,9 @@ from host_agent.shell.incoming_migration.foreign import (
     QueryArrivals,
     foreign_ca_additions,
 )
-from shared.process.tls import CRL_NAME, TlsSettings
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import IncomingVmPermit
+from shared.tls.contexts import CRL_NAME, TlsSettings
 from shared.xenapi.errors import InvalidValue
 from tests.support.facts import VM_UUID
 from vmpool.machine.config.certificates import Authority

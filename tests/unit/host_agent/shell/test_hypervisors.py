@@ -8,7 +8,7 @@ import pytest
 from host_agent.__main__ import watchdog_of
 from host_agent.config import AgentConfig
 from host_agent.shell.hypervisors import choose_backends
-from shared.process.settings import ConfigError
+from shared.process.config import ConfigError
 from shared.protocol.messages import MigrateDomain
 from tests.support.agents import SHUTDOWN_IGNORING_DOMAIN, VM
 

@@ -6,7 +6,7 @@ import pytest
 
 from host_agent.shell.machine_requests import RSYSLOG, MachineRequests
 from host_agent.shell.power import SYSTEMCTL
-from shared.protocol.diagnostics import ForwardLog, RequestOutcome
+from shared.protocol.requests.diagnostics import ForwardLog, RequestOutcome
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from host_agent.shell.request_router import RequestRouter
 from shared.protocol.codec import decode, encode
-from shared.protocol.metrics import MetricRows, ReadMetrics
+from shared.protocol.requests.metrics import MetricRows, ReadMetrics
 from shared.protocol.vtpm import ReadVtpm, VtpmRequest, VtpmResponse, WriteVtpm
 from shared.xenapi.errors import OperationNotAllowed
 

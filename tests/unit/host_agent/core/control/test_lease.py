@@ -18,8 +18,8 @@ from host_agent.core.control.lease import (
     PeerResponse,
     Valid,
 )
-from shared.protocol.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from shared.protocol.messages import LeaseGranted
+from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 
 LEASE_S = 6.0
 FENCE_S = 3.0

@@ -7,8 +7,8 @@ import pytest
 
 from host_agent.core.domains.adoption import DiskFile, DomainFacts, describe_domain
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
-from shared.protocol.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
 from shared.protocol.messages import DomainConfig, DomainState, NicConfig
+from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import InvalidValue
 

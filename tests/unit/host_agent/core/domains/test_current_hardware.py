@@ -11,15 +11,15 @@ from msgspec.structs import replace
 from host_agent.core.domains.default_devices import with_nic_queues
 from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.hyperv import read_offered_enlightenments, read_used_enlightenments
-from host_agent.core.domains.moved_xml import xml_for_migration, xml_for_resume
+from host_agent.core.domains.migration_xml import xml_for_migration, xml_for_resume
 from host_agent.core.domains.xml import DomainEmulation, domain_xml, nic_xml
 from host_agent.core.incoming_migration.calls import Procedure, read_call
 from host_agent.core.incoming_migration.definitions import validate_definition, with_local_io_modes
 from host_agent.shell.qemu import io_uring, processes
 from pool_master.core.vm.templates import create_default_templates
-from shared.protocol.found_domains import HARDWARE
 from shared.protocol.messages import DomainConfig, GuestCpu, NicConfig
 from shared.protocol.migration import IncomingVmPermit
+from shared.protocol.requests.found_domains import HARDWARE
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.golden.domains import SAMPLES

@@ -5,7 +5,7 @@ Without it, libvirt would run programs and open files that another host names.
 
 import pytest
 
-from host_agent.core.domains.destinations import is_destination, is_migration_address
+from host_agent.core.domains.migration_destinations import is_destination, is_migration_address
 
 
 @pytest.mark.parametrize(

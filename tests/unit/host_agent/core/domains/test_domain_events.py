@@ -6,8 +6,8 @@ from structlog.testing import capture_logs
 
 from host_agent.core.domains.state import DomainStatus
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
+from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange, DomainObservation, DomainState
-from shared.protocol.unbound import NONE_UNBOUND
 
 VM = "5b6bd8d8-8f0c-4a7c-a9f2-8a1e6dd0c0de"
 RUNNING = DomainObservation(vm_uuid=VM, incarnation=3, state=DomainState.RUNNING, domid=7)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from host_agent.core.domains.moved_xml import has_only_shared_disks
+from host_agent.core.domains.migration_xml import has_only_shared_disks
 from host_agent.core.domains.nic_locks import nic_update_xml
 from host_agent.core.domains.xml import (
     DomainEmulation,
@@ -23,12 +23,12 @@ from host_agent.core.domains.xml import (
     read_metadata,
     read_nics,
 )
+from shared.limits.names import is_directory_path
 from shared.protocol.messages import (
     AttachedDisk,
     DomainConfig,
     NicConfig,
 )
-from shared.protocol.names import is_directory_path
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
 from shared.xenapi.errors import BootloaderFailed, InvalidValue, UnknownBootloader

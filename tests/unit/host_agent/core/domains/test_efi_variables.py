@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from host_agent.core.domains.efi_variables import export_variables, nvram_image
+from host_agent.core.firmware.efi_variables import export_variables, nvram_image
 from shared.xenapi.errors import InvalidValue
 
 GUID: Final = bytes(range(16))

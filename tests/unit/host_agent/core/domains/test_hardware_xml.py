@@ -5,7 +5,7 @@ from xml.etree.ElementTree import Element
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.domains.moved_xml import xml_for_resume
+from host_agent.core.domains.migration_xml import xml_for_resume
 from host_agent.core.domains.xml import (
     DomainEmulation,
     domain_xml,

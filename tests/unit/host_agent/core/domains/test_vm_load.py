@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from host_agent.core.domains.guest_load import (
+from host_agent.core.metrics.guest_load import (
     LoadHistory,
     LoadSample,
     is_worth_reporting,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from host_agent.core.domains.vtpm_slots import (
+from host_agent.core.firmware.vtpm_slots import (
     SLOT_SIZE,
     VOLUME_SIZE,
     empty_volume,

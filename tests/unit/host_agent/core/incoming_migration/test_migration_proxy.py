@@ -15,8 +15,8 @@ from host_agent.core.incoming_migration.definitions import (
     with_local_backing_chains,
 )
 from shared.protocol.messages import DomainConfig, IncomingVmPermit, NicConfig, UefiConfig
-from shared.protocol.sr_locations import RbdAccess
 from shared.protocol.storage import DiskConfig
+from shared.storage.sr_locations import RbdAccess
 from tests.support.lab.libvirt_calls import message, migration_call, open_call
 
 EMPTY: Final[Mapping[str, str]] = {}

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from host_agent.core.domains.moved_xml import without_tap_names
+from host_agent.core.domains.migration_xml import without_tap_names
 from host_agent.core.networks.filter_state import (
     FilterState,
     Tap,
@@ -16,7 +16,12 @@ from host_agent.core.networks.filter_state import (
 from host_agent.core.networks.frame_rules import Ruleset, render_rules
 from host_agent.core.networks.links import Link, Links, guest_only_bridges, parse_links, tap_group
 from host_agent.core.networks.segments import Protected, Segment, find_allowance, find_segments
-from shared.protocol.frame_filter import Attachment, FilterPolicy, GuestNic, SyncFrameFilter
+from shared.protocol.requests.frame_filter import (
+    Attachment,
+    FilterPolicy,
+    GuestNic,
+    SyncFrameFilter,
+)
 from vmpool.machine.doctor.frame_filter import assess_advertisements
 
 NAS = ip_address("10.5.0.9")

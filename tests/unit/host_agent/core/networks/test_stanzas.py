@@ -8,7 +8,7 @@ from host_agent.core.networks import ifupdown
 from host_agent.core.networks.change import Change, Interface, NetworkChangeError
 from host_agent.core.networks.references import check_files, check_firewall, split_lines
 from host_agent.core.networks.stanzas import parse_stanzas
-from shared.protocol.names import InterfaceName
+from shared.limits.names import InterfaceName
 
 BR0 = InterfaceName("br0")
 ETH0 = Interface(name=InterfaceName("eth0"), mac="52:54:00:00:00:01", mtu=9000)

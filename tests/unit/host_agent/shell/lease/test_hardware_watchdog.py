@@ -15,8 +15,8 @@ from host_agent.core.control.lease import LeaseGuard
 from host_agent.shell.lease.watchdog_device import DeviceFeeder
 from host_agent.shell.lease.watchdog_pipe import HardwareWatchdog
 from pool_master.core.leases.lease import LeaseTimes
-from shared.protocol.ha_timeout import TIMEOUT_S_MIN
 from shared.protocol.messages import LeaseGranted
+from shared.settings.ha_timeout import TIMEOUT_S_MIN
 
 TIMEOUT_S: Final = 6
 LAST_S: Final = 1.0

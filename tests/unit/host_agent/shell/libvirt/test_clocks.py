@@ -9,8 +9,8 @@ import anyio
 import libvirt
 import pytest
 
-from host_agent.core.domains.guest_agent import CHANNEL
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
+from host_agent.core.guest_agent.responses import CHANNEL
 from host_agent.shell.libvirt.clocks import ATTEMPT_DELAYS_S, LibvirtClocks, correct_clock
 from tests.contract.hypervisors import config
 from vmpool.simulator.world.virtual_time import virtual

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from host_agent.shell.libvirt import meter
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.settings import LibvirtSettings
-from shared.protocol.metrics import HOST
+from shared.protocol.requests.metrics import HOST
 from tests.contract.hypervisors import opened
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ import pytest
 from defusedxml.ElementTree import fromstring
 
 from host_agent.core.domains.images_xml import with_backing_chains
-from host_agent.core.domains.moved_xml import with_console
+from host_agent.core.domains.migration_xml import with_console
 from host_agent.core.domains.xml import domain_name
 from host_agent.core.incoming_migration.calls import Procedure, read_call
 from host_agent.core.incoming_migration.definitions import assert_expected, with_local_consoles

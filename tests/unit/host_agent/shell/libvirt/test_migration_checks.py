@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.migration_checks import MigrationChecker
 from host_agent.shell.libvirt.settings import LibvirtSettings
-from shared.protocol.migration_checks import CheckArrival
+from shared.protocol.requests.migration_checks import CheckArrival
 from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
     ARRIVAL,
     CONSOLE,

@@ -9,7 +9,7 @@ import pytest
 
 from host_agent.shell.metrics import archive
 from host_agent.shell.metrics.archive import MetricsArchive
-from shared.protocol.metrics import ARCHIVE_ROWS, Column, Consolidation, ReadMetrics, Row
+from shared.protocol.requests.metrics import ARCHIVE_ROWS, Column, Consolidation, ReadMetrics, Row
 
 DAY_S = 86_400
 BEGIN_S = 20_000 * DAY_S

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from host_agent.core.domains.efi_variables import nvram_image
+from host_agent.core.firmware.efi_variables import nvram_image
 from host_agent.shell.qemu import firmware, microsoft_certificates
 from host_agent.shell.qemu.firmware import read_nvram, write_nvram
 from host_agent.shell.qemu.microsoft_certificates import CertificateCache

@@ -3,8 +3,8 @@
 from typing import Any, Final, cast
 
 from host_agent.shell.reports.lun_watch import LunWatch
-from shared.protocol.luns import LunPath
 from shared.protocol.storage import StorageConfig
+from shared.storage.luns import LunPath
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.facts import inventory
 

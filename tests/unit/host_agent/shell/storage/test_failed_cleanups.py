@@ -16,10 +16,10 @@ from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.shares import NfsMounts, unmount
 from host_agent.shell.transfers.disks import DiskTransfers
 from shared.protocol.cleanups import Cleanup, CleanupKind
-from shared.protocol.disk_images import RAW
-from shared.protocol.luns import LunError, LunFault
 from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DetachStorage, DiskSpec, ImportDisk, StorageConfig
+from shared.storage.disk_images import RAW
+from shared.storage.luns import LunError, LunFault
 from shared.xenapi.errors import SrBackendFailure, SrNotEmpty
 from tests.contract.storage.test_memory_san import SCSI_ID, MemoryGroupHost, memory_san
 from tests.integration.agent.test_storage_commands import pending_for

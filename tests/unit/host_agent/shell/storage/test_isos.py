@@ -10,9 +10,9 @@ from host_agent.shell.storage import iso_libraries, isos
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import is_mounted, mount, unmount
-from shared.protocol.names import is_share, validate
-from shared.protocol.sr_locations import mount_point_of, share_config, sr_location
+from shared.limits.names import is_share, validate
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import mount_point_of, share_config, sr_location
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 

@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 
 from host_agent.shell.storage import shares
-from shared.protocol.names import Share
+from shared.limits.names import Share
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.fake_programs import fake_program
 

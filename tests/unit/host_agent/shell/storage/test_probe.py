@@ -7,7 +7,7 @@ import pytest
 
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import unmount
-from shared.protocol.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageFound
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 
 SR = "5f3a4c1e-2a7b-4c7e-9a51-0d6c5f6f0c11"

@@ -7,7 +7,7 @@ import pytest
 
 from host_agent.shell.luns import programs, reservations
 from host_agent.shell.luns.devices import Disk
-from shared.protocol.luns import Reservation
+from shared.storage.luns import Reservation
 from tests.support.fake_programs import fake_program
 
 DISK: Final = Disk(name="sda", address="1:0:0:1", session="", properties={})

@@ -8,8 +8,8 @@ import pytest
 from host_agent.shell.storage import shares as module
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.shares import NfsMounts, is_mounted, unmount
-from shared.protocol.sr_locations import sr_location
 from shared.protocol.storage import StorageConfig
+from shared.storage.sr_locations import sr_location
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 

@@ -1,6 +1,6 @@
 """Access events name the VM of their object, and contain no text of a client."""
 
-from pool_master.core.api.access_audit import access_events, denial_of
+from pool_master.core.api.guards.access_audit import access_events, denial_of
 from pool_master.core.log.access_events import AccessDenied, DataRead
 from pool_master.core.log.backup_events import VmBackupsSeen
 from pool_master.core.schema.datamodel import Audit

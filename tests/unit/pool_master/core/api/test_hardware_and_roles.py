@@ -14,11 +14,11 @@ from pool_master.core.api.event_from import changes_since, parse_subscription, v
 from pool_master.core.apply.host import CPUS_MAX
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.roles import assert_role, is_allowed
+from pool_master.core.rules.access.roles import assert_role, is_allowed
 from pool_master.core.state.pool_record import TlsCertificate
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import HostNetwork
-from shared.protocol.sr_types import SR_TYPES
+from shared.storage.sr_types import SR_TYPES
 from shared.xenapi.enums import EventOperation, Role
 from shared.xenapi.errors import PermissionDenied, UuidInvalid
 from tests.support.facts import (

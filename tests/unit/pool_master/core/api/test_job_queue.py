@@ -2,9 +2,9 @@
 
 import pytest
 
+from pool_master.core.protection.host_replication.configuration import RETRY_DELAY_S_MIN
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.vm.replication import RETRY_DELAY_S_MIN
-from shared.protocol.settings import PARALLEL_COPIES
+from shared.settings.definitions import PARALLEL_COPIES
 from shared.xenapi.jobs import (
     SITE_FAILOVER_FAILED,
     BackupTargetJob,

@@ -5,12 +5,12 @@ from datetime import UTC, datetime, time, timedelta
 
 import pytest
 
-from pool_master.core.api.notifications import Notification, next_notification
+from pool_master.core.api.alerts.notifications import Notification, next_notification
 from pool_master.core.log import events as ev
 from pool_master.core.state.alert import AlertsDismissed, AlertsDue, AlertsSent
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.recurrence import Recurrence
-from shared.protocol.settings import MAINTENANCE
+from shared.schedules.recurrence import Recurrence
+from shared.settings.definitions import MAINTENANCE
 from tests.support.facts import (
     BEGINNING_US,
     HOST,

@@ -7,12 +7,12 @@ from typing import Final
 import msgspec
 import pytest
 
-from pool_master.core.api.subject import CreateToken, decide_create_token
+from pool_master.core.api.accounts.subject import CreateToken, decide_create_token
 from pool_master.core.log import events as ev
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.codec import event_from_bytes, event_to_plain, without_secrets
 from pool_master.core.log.context import Context
-from pool_master.core.rules.roles import ROLE_REFS, highest
+from pool_master.core.rules.access.roles import ROLE_REFS, highest
 from pool_master.core.state.subject import SubjectConfig
 from shared.protocol.codec import datetime_from_us, encode
 from shared.xenapi.enums import Role

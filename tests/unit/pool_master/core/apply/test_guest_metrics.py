@@ -5,12 +5,12 @@ from typing import Final
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.domains.guest_agent import (
+from host_agent.core.domains.xml import DomainEmulation, domain_xml
+from host_agent.core.guest_agent.responses import (
     is_agent_connected,
     parse_agent_version,
     read_guest_info,
 )
-from host_agent.core.domains.xml import DomainEmulation, domain_xml
 from pool_master.core.api.event_from import changes_since, parse_subscription
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev

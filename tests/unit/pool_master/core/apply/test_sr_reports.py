@@ -8,7 +8,7 @@ from pool_master.core.apply.storage_operation import SCAN_RETRY_DELAY
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.storage.scans import decide_scans, has_pending_scans
-from pool_master.core.rules.disks import may_have_unknown_child
+from pool_master.core.rules.storage.disks import may_have_unknown_child
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import CommandSucceeded

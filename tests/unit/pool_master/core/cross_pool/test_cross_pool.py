@@ -18,13 +18,13 @@ from pool_master.core.cross_pool.outgoing import build_request, refusal_response
 from pool_master.core.log.codec import without_secrets
 from pool_master.core.log.events import TaskDestroyed, VmDestroyed, VmHalted
 from pool_master.core.log.vtpm_events import VtpmCreated
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.state.network import VifConfig
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
-from pool_master.core.vm.migration_steps import incoming_permits
 from shared.protocol.certificate import HostCa
 from shared.protocol.messages import VTPM_STATE, MigrateDomain
 from shared.protocol.storage import DiskConfig, MakeDisks

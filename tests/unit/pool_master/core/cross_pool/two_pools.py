@@ -16,11 +16,11 @@ from pool_master.core.cross_pool.migrate_send import (
 from pool_master.core.cross_pool.outgoing import build_request, decide_response, refusal_response
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.recovery.reset import reset
-from pool_master.core.rules.vm_operations import operation_error
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.state.task import Operation
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from shared.protocol.codec import datetime_from_us, decode, encode
 from shared.protocol.messages import CommandSucceeded, CommitMigration
 from shared.protocol.vtpm import VTPM

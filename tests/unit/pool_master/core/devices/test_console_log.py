@@ -1,7 +1,7 @@
 """The leader merges the hosts' console logs without trusting them, and finds obsolete logs."""
 
 from pool_master.core.devices.console_log import format_console_log, obsolete_logs
-from shared.protocol.console_log import TAIL_BYTES_MAX, ConsoleLogTail
+from shared.protocol.requests.console_log import TAIL_BYTES_MAX, ConsoleLogTail
 from tests.support.facts import VM, VM_UUID, a_pool, running
 from tests.support.spec import given
 

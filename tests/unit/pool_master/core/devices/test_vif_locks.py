@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
-from pool_master.core.rules.vifs import nics_on
+from pool_master.core.rules.networks.vifs import nics_on
 from shared.protocol.messages import AttachNic, NicConfig
 from shared.xenapi.refs import VifRef
 from tests.support.facts import HOST, VM, domain_observation, task

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.usb import VUSBS_MAX
+from pool_master.core.rules.hardware.usb import VUSBS_MAX
 from pool_master.core.state.task import DeviceOperation
 from shared.protocol.messages import CommandSucceeded, DetachUsb, DomainObservation, StartDomain
 from shared.protocol.usb import UsbDevice

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.hosts.evacuation_plan import plan_evacuation
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
-from pool_master.core.rules.placement import choose_host
+from pool_master.core.maintenance.evacuation_plan import plan_evacuation
+from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.state.vm_group import VmGroupConfig
 from shared.xenapi.enums import PlacementPolicy
 from shared.xenapi.refs import HostRef, VmGroupRef, derive

@@ -12,10 +12,10 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import GuestsUnbound, HaEnabled, HostDeathConfirmed
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_power_fenced
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.host_operations import UNREACHABLE
+from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from pool_master.core.state.task import Operation
+from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.protocol.messages import DomainChange, DomainState
-from shared.protocol.unbound import ALL_VMS
 from shared.xenapi.enums import PowerState
 from tests.support.facts import (
     HOST,

@@ -11,9 +11,9 @@ from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.ha_events import FailoverForecastFailed, FailoverForecastMade, HostSilent
 from pool_master.core.schema.sizes import VALUE_BYTES_MAX
 from pool_master.core.state.with_changes import with_changes
+from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
+from shared.forecast.summary import summarize
 from shared.protocol.codec import encode
-from shared.protocol.forecast import CaseForecast, CaseKind, Forecast, VmForecast
-from shared.protocol.forecast_summary import summarize
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.jobs import ForecastJob
 from tests.support.controllers import context_of

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.api.reasons import reasons_of
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.inventory import LOCKS_REVOKED
 from pool_master.core.recovery.downtime_causes import cause_of
@@ -16,8 +16,8 @@ from pool_master.core.recovery.locked_disks import (
 )
 from pool_master.core.recovery.restarts import BEST_EFFORT_ATTEMPTS_MAX, STORM_STARTS_MAX
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.disk_locks import lock_error
 from shared.protocol.messages import CommandFailed, DomainChange, DomainChanged, DomainState
+from shared.storage.disk_locks import lock_error
 from shared.xenapi.errors import DiskLocked, FailedToStartEmulator, InternalError, XenApiError
 from shared.xenapi.refs import VmRef
 from tests.support.facts import HOST_2, VM, VM_UUID, a_pool, domain_observation, running

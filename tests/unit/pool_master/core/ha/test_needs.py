@@ -4,14 +4,14 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.hosts.evacuation_steps import decide_evacuations
-from pool_master.core.hosts.returning import decide_returns
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.maintenance.evacuation_steps import decide_evacuations
+from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.vm.readiness import NOT_READY_ALERT, decide_readiness, port_probe_for
-from shared.protocol.metrics import ProbePort
+from shared.protocol.requests.metrics import ProbePort
 from shared.xenapi.refs import derive
 from tests.support.controllers import alerts, context_of, run_until_stable
 from tests.support.facts import HOST, HOST_2, a_pool, inventory, vm_created, vm_started

@@ -15,10 +15,14 @@ from pool_master.core.log import events as ev
 from pool_master.core.recovery import downtime_causes
 from pool_master.core.recovery.downtime_alerts import decide_downtime_alerts
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.needs import dependencies_of, start_order, validate_needs
+from pool_master.core.rules.scheduling.dependencies import (
+    dependencies_of,
+    start_order,
+    validate_needs,
+)
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.settings import NEEDS_MAX
+from shared.settings.definitions import NEEDS_MAX
 from tests.support.controllers import context_of, run_until_stable
 from tests.support.facts import MASTER, a_pool
 from tests.support.spec import given

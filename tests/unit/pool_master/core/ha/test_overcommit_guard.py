@@ -4,12 +4,12 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.hosts.returning import decide_returns
 from pool_master.core.log import events as ev
+from pool_master.core.maintenance.failback import decide_returns
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.recovery.power_schedules import START_REASON
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
-from shared.protocol.settings import ALLOWED_HOSTS
+from shared.settings.definitions import ALLOWED_HOSTS
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import HostRef, derive

@@ -9,7 +9,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HaPaused
 from pool_master.core.recovery.restarts import decide_restarts
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.unbound import ALL_VMS
+from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.xenapi.enums import PowerState
 from tests.support.facts import HOST, HOST_2, MASTER, POOL, VM, a_pool, running
 from tests.support.spec import Example, given

@@ -7,7 +7,7 @@ import pytest
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.ha.planner import Layout, guest_of, layout_of, max_failures, plan_exists
 from pool_master.core.log import events as ev
-from pool_master.core.rules.scheduler import Guest, HostCapacity, place_all
+from pool_master.core.rules.scheduling.scheduler import Guest, HostCapacity, place_all
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import HostRef, SrRef, VmRef, derive, derive_ref
 from tests.support.facts import (

@@ -10,7 +10,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.power_schedules import FAILURE_ALERT, decide_power_schedules
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.state.replication import SiteReplication
+from pool_master.core.state.protection.replication import SiteReplication
 from shared.xenapi.enums import PowerState
 from shared.xenapi.vm_keys import REPLICA_OF
 from tests.support.controllers import alerts, run_until_stable

@@ -4,7 +4,7 @@ import pytest
 
 from pool_master.core.ha.planner import guest_of
 from pool_master.core.log import events as ev
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from shared.xenapi.errors import HaConstraintViolationSrNotShared
 from shared.xenapi.refs import SrRef, derive_ref
 from tests.support.facts import (

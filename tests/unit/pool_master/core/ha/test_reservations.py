@@ -6,13 +6,13 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.api.reasons import reasons_of
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.ha import headroom
 from pool_master.core.ha.headroom import Headroom
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import FenceDeviceVerified, HostUnresponsive, HostWatchdogSeen
 from pool_master.core.log.vm_group_events import VmGrouped
-from pool_master.core.state.restart import HELD_BACK
+from pool_master.core.state.ha.restart import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import NULL_HOST, TaskRef, derive

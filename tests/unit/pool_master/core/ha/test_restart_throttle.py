@@ -9,10 +9,10 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostsAwaited
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_host_dead
-from pool_master.core.rules.host_operations import UNREACHABLE
+from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.settings import HA_STORM_FRACTION
+from shared.settings.definitions import HA_STORM_FRACTION
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import HostRef
 from tests.support.facts import ALICE, MASTER, POOL, a_pool, host_ref, inventory, master_elected

@@ -9,8 +9,8 @@ from pool_master.core.leases.grace_period import configured_grace_s, longest_gra
 from pool_master.core.leases.lease import LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HaTimeoutSet
-from shared.protocol.ha_timeout import PLANNED_RESTART_S
-from shared.protocol.settings import RESTARTS_UNTIL
+from shared.settings.definitions import RESTARTS_UNTIL
+from shared.settings.ha_timeout import PLANNED_RESTART_S
 from tests.support.facts import HOST, POOL, a_pool, running
 from tests.support.spec import Example, given
 

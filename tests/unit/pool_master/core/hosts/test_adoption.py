@@ -10,8 +10,8 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
 from pool_master.core.state.network import NetworkConfig
-from shared.protocol.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
 from shared.protocol.messages import DomainState, StartDomain
+from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import NetworkRef, PifRef, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import (

@@ -6,16 +6,16 @@ import pytest
 from hypothesis import given as given_any
 from hypothesis import strategies as st
 
-from pool_master.core.hosts.affinity_moves import decide_moves
+from pool_master.core.balancing.affinity_moves import decide_moves
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.placement import memory_needed
+from pool_master.core.migration.pool_migration import pool_migrate
+from pool_master.core.rules.capacity.placement import memory_needed
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
-from pool_master.core.vm.pool_migration import pool_migrate
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.settings import FAILBACK_DELAY
+from shared.settings.definitions import FAILBACK_DELAY
 from shared.xenapi.enums import PlacementPolicy
 from shared.xenapi.errors import VmIncompatibleWithThisHost
 from shared.xenapi.refs import NULL, NULL_HOST, HostRef, VmGroupRef, VmRef, derive

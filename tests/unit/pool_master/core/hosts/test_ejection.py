@@ -2,11 +2,11 @@
 
 import pytest
 
-from pool_master.core.api.host_reasons import host_reasons
-from pool_master.core.hosts.ejection import decide_unstarted_ejections
+from pool_master.core.explain.host_reasons import host_reasons
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
-from pool_master.core.rules.host_operations import UNREACHABLE
+from pool_master.core.maintenance.ejection import decide_unstarted_ejections
+from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from shared.xenapi.enums import TaskStatus
 from shared.xenapi.errors import OperationNotAllowed

@@ -4,13 +4,13 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.hosts.evacuation_steps import (
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.maintenance.evacuation_steps import (
     ATTEMPTS_WITHOUT_BACKOFF,
     BACKOFF_MAX_S,
     decide_evacuations,
 )
-from pool_master.core.log import events as ev
-from pool_master.core.log.context import Context
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation

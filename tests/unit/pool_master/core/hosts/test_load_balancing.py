@@ -8,19 +8,19 @@ import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from pool_master.core.api.reasons import reasons_of
+from pool_master.core.balancing.load_balancing import ENDED, OVERLOADED, recommendations
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.ha.planner import layout_of
-from pool_master.core.hosts.load_balancing import ENDED, OVERLOADED, recommendations
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.ha_events import HaPaused, HostResponsive, HostSilent, HostUnresponsive
 from pool_master.core.log.usb_events import VusbCreated
-from pool_master.core.rules.placement import choose_host
+from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
-from pool_master.shell.log.phrases import phrase_of
-from pool_master.shell.log.sentences import describe
+from pool_master.shell.audit.phrases import phrase_of
+from pool_master.shell.log.event_descriptions import describe
 from shared.protocol.messages import GuestLoaded
 from shared.xenapi.enums import PlacementPolicy, VbdType, VmOperation
 from shared.xenapi.refs import (

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pool_master.core.hosts.machines import Machine, assert_updatable, machines_in_update_order
-from shared.protocol.settings import EVACUATED_FOR_UPDATE
+from pool_master.core.hosts.update_order import Machine, assert_updatable, machines_in_update_order
+from shared.settings.definitions import EVACUATED_FOR_UPDATE
 from shared.xenapi.errors import OperationNotAllowed
 
 

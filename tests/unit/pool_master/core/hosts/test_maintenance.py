@@ -4,12 +4,12 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.hosts.evacuation_steps import decide_evacuations
-from pool_master.core.hosts.returning import RETRY_DELAY_S, decide_returns
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.maintenance.evacuation_steps import decide_evacuations
+from pool_master.core.maintenance.failback import RETRY_DELAY_S, decide_returns
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.waits import OPERATION_WAIT_MAX
+from pool_master.core.rules.scheduling.wait_limits import OPERATION_WAIT_MAX
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
@@ -21,7 +21,7 @@ from shared.protocol.messages import (
     MachineStops,
     StopMachine,
 )
-from shared.protocol.settings import GUESTS_AT_HOST_STOP
+from shared.settings.definitions import GUESTS_AT_HOST_STOP
 from shared.xenapi.enums import PowerState, TaskStatus, VmOperation
 from shared.xenapi.refs import NULL, HostRef, derive
 from tests.support.facts import (

@@ -5,14 +5,17 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.hosts.evacuation import BATCH_SIZE_DEFAULT
-from pool_master.core.hosts.evacuation_plan import FORCED_ATTEMPTS_MAX, plan_evacuation
-from pool_master.core.hosts.evacuation_steps import ATTEMPTS_WITHOUT_BACKOFF, decide_evacuations
 from pool_master.core.log import events as ev
+from pool_master.core.maintenance.evacuation import BATCH_SIZE_DEFAULT
+from pool_master.core.maintenance.evacuation_plan import FORCED_ATTEMPTS_MAX, plan_evacuation
+from pool_master.core.maintenance.evacuation_steps import (
+    ATTEMPTS_WITHOUT_BACKOFF,
+    decide_evacuations,
+)
 from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import MachineStops
-from shared.protocol.settings import GUESTS_AT_HOST_STOP
+from shared.settings.definitions import GUESTS_AT_HOST_STOP
 from shared.xenapi.enums import VmOperation
 from tests.support.controllers import context_of
 from tests.support.facts import GIB, HOST, HOST_2, POOL, a_pool, host_ref, task, vm_started

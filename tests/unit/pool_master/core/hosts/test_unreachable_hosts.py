@@ -5,7 +5,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent, HostWatchdogSeen
 from pool_master.core.reconciler.inventory import decide_host_unreachable, decide_watchdog_seen
-from pool_master.core.rules.host_operations import UNREACHABLE
+from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from shared.xenapi.enums import PowerState, VmOperation
 from tests.support.facts import (
     HOST,

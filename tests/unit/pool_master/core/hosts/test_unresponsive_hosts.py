@@ -5,9 +5,8 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.api.reasons import reasons_of
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.ha.planner import layout_of
-from pool_master.core.hosts.evacuation_plan import plan_evacuation
 from pool_master.core.hosts.unresponsive import decide_responsiveness, host_statuses
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
@@ -17,6 +16,7 @@ from pool_master.core.log.ha_events import (
     HostUnresponsive,
     HostWatchdogSeen,
 )
+from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.storage.scans import decide_scans, reassign_scans
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.pool import HostOperationRecord

@@ -12,8 +12,8 @@ from structlog.testing import capture_logs
 from pool_master.config import load_config
 from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import GENERAL_OUTAGE_S, LeaseTable, LeaseTimes
-from shared.process.settings import ConfigError
-from shared.protocol.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from shared.process.config import ConfigError
+from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 
 TIMES: Final = COMPRESSED_TIMES

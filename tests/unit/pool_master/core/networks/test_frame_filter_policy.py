@@ -10,9 +10,9 @@ from pool_master.core.networks.frame_filter import (
     filter_policy,
     truncate_report,
 )
-from pool_master.core.rules.vifs import INTERNAL_NETWORKS
+from pool_master.core.rules.networks.vifs import INTERNAL_NETWORKS
 from pool_master.core.state.storage import Pbd, Sr
-from shared.protocol.frame_filter import FRAME_FILTER, Attachment, FilterReport, GuestNic
+from shared.protocol.requests.frame_filter import FRAME_FILTER, Attachment, FilterReport, GuestNic
 from shared.xenapi.refs import HostRef, PbdRef, SrRef
 from tests.support.facts import HOST
 from tests.unit.pool_master.core.devices.test_vif_plug import MAC, plugged

@@ -1,6 +1,6 @@
 """Networks follow the MTU of their bridges, and no guest gets more than a bridge carries."""
 
-from pool_master.core.rules.vifs import nics_on
+from pool_master.core.rules.networks.vifs import nics_on
 from shared.protocol.messages import HostNetwork
 from tests.support.facts import HOST, VM, a_pool, inventory, vm_created
 from tests.support.spec import Example, given

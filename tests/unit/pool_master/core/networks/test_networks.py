@@ -8,7 +8,7 @@ from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.ha.planner import guest_of
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
-from pool_master.core.rules.mac import generated_mac, is_valid_mac
+from pool_master.core.rules.networks.mac import generated_mac, is_valid_mac
 from shared.protocol.messages import AttachNic, HostNetwork, NicConfig, StartDomain
 from shared.xenapi.errors import (
     BridgeNameExists,

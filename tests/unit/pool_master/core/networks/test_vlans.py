@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pool_master.core.api.classes import RECORD_BUILDERS
-from pool_master.core.api.reasons import reasons_of
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import network_events as nev
 from pool_master.core.reconciler.commands import plan_commands
 from shared.protocol.messages import (

@@ -4,8 +4,8 @@ import pytest
 
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
 from shared.protocol import messages as says
-from shared.protocol.sr_locations import mount_point_of, nfs_share_of, sr_location
 from shared.protocol.storage import ConfiguredStorage
+from shared.storage.sr_locations import mount_point_of, nfs_share_of, sr_location
 from shared.xenapi.refs import NULL, PbdRef, SrRef
 from tests.support.facts import (
     POOL,

@@ -2,11 +2,11 @@
 
 import pytest
 
-from pool_master.core.rules.sr_types import check_device_config
+from pool_master.core.rules.storage.sr_types import check_device_config
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from shared.protocol.messages import HostInventory
-from shared.protocol.sr_locations import sr_location
 from shared.protocol.storage import ConfiguredStorage, DiskObservation
+from shared.storage.sr_locations import sr_location
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import NULL_VDI, PbdRef, VbdRef, VdiRef, derive_ref
 from tests.support.facts import HOST, VM, a_pool, inventory, vm_created

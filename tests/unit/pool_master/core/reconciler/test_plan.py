@@ -7,6 +7,7 @@ from hypothesis import given as given_any
 from hypothesis import strategies as st
 
 from pool_master.core.log import events as ev
+from pool_master.core.migration.hand_over import MIGRATION_OPERATIONS
 from pool_master.core.reconciler.commands import (
     plan_all_commands,
     plan_commands,
@@ -14,7 +15,6 @@ from pool_master.core.reconciler.commands import (
 )
 from pool_master.core.state import arguments as args
 from pool_master.core.vm.boot import domain_config
-from pool_master.core.vm.migration_steps import MIGRATION_OPERATIONS
 from pool_master.core.vm.saga import SAGAS
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.messages import (

@@ -13,14 +13,14 @@ from msgspec import Struct
 from pool_master.core.apply.clock import AGES, SCHEDULE_MARKS, TIMERS
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStatusChanged, ClockStepped
+from pool_master.core.protection.backup.backups import decide_scheduled_backup
+from pool_master.core.protection.host_replication.failover import decide_automatic_failover
+from pool_master.core.protection.site_replication.primary_site import pending_site_replications
 from pool_master.core.recovery import clock
-from pool_master.core.rules.replicas import replicas_of
+from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.pool import TABLE_TYPES
-from pool_master.core.vm.backups import decide_scheduled_backup
-from pool_master.core.vm.replicas import decide_automatic_failover
-from pool_master.core.vm.site_replicas import pending_site_replications
 from shared.protocol.codec import datetime_to_us
-from shared.protocol.settings import SITE_REPLICA_RETENTION
+from shared.settings.definitions import SITE_REPLICA_RETENTION
 from tests.support.controllers import alerts, context_of, run_until_stable
 from tests.support.facts import HOST, VM, a_pool
 from tests.support.spec import Example, given
@@ -37,7 +37,7 @@ MONTH_S: Final = 30 * DAY_S
 # Stored times that a step of the clock leaves unchanged.
 DATES: Final = {
     *("HeldReplica.moment", "HeldReplica.kept_until"),
-    # backup_scrubs.py tolerates dates in the future.
+    # backup/scrubs.py tolerates dates in the future.
     *("BackupScheduleState.scrub_begun", "VmBackup.scrubbed", "VmBackup.scrub_due"),
     "Alert.timestamp",
     "ClockStatus.alerted_at",

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.api.reasons import reasons_of
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
 from pool_master.core.recovery import downtime_alerts

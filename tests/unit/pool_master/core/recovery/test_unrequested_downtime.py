@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.hosts.evacuation_steps import decide_evacuations
-from pool_master.core.hosts.returning import decide_returns
 from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import PbdDetached
+from pool_master.core.maintenance.evacuation_steps import decide_evacuations
+from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.recovery.downtime_alerts import DOWN, ENDED, decide_downtime_alerts
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.evacuation import Evacuation

@@ -6,13 +6,13 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.balancing.affinity_moves import decide_moves
 from pool_master.core.ha import planner
 from pool_master.core.ha.planner import layout_of, plan_exists
-from pool_master.core.hosts import evacuation_steps
-from pool_master.core.hosts.affinity_moves import decide_moves
-from pool_master.core.hosts.evacuation_steps import decide_evacuations
-from pool_master.core.hosts.returning import decide_returns
 from pool_master.core.log import events as ev
+from pool_master.core.maintenance import evacuation_steps
+from pool_master.core.maintenance.evacuation_steps import decide_evacuations
+from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.recovery import power_schedules, restarts
 from pool_master.core.recovery.power_schedules import decide_power_schedules
 from pool_master.core.recovery.restarts import STORM_STARTS_MAX, decide_restarts

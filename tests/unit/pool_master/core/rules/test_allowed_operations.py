@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pool_master.core.api.classes import method_table
 from pool_master.core.log import events as ev
-from pool_master.core.rules.vm_operations import (
+from pool_master.core.rules.allowed.vm_operations import (
     ADVERTISED,
     ALLOWED_POWER_STATES,
     allowed_operations,

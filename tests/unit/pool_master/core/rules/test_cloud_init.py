@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pool_master.core.rules.cloud_init import CloudInit, host_name, seed_files
+from pool_master.core.rules.hardware.cloud_init import CloudInit, host_name, seed_files
 from tests.support.facts import VM, a_pool, vm_created
 from tests.support.spec import given as given_events
 from tests.support.storage import record

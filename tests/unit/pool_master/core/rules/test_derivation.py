@@ -12,7 +12,13 @@ from pool_master.core.log.events import FieldSet, VmDestroyed, VmPendingSizeSet
 from pool_master.core.log.network_events import NetworkCreated, VifCreated
 from pool_master.core.log.schedule_events import VmssCreated
 from pool_master.core.log.vm_group_events import VmGroupCreated
-from pool_master.core.rules.derivation import MAC, TABLE, Derivation, PartPolicy, part_policy
+from pool_master.core.rules.copying.derivation import (
+    MAC,
+    TABLE,
+    Derivation,
+    PartPolicy,
+    part_policy,
+)
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.schedule import VmssConfig
 from pool_master.core.state.size import VmSize

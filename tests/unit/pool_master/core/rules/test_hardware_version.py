@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.placement import eligible_hosts
+from pool_master.core.rules.capacity.placement import eligible_hosts
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.core.state.vm import NO_GENERATION_ID
 from pool_master.core.state.with_changes import with_changes
@@ -13,7 +13,7 @@ from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.templates import create_default_templates
 from pool_master.shell.transfers.ovf import OvfVm, render_ovf
 from pool_master.shell.transfers.ovf_reader import read_ovf
-from shared.protocol.settings import TEMPLATE_SET
+from shared.settings.definitions import TEMPLATE_SET
 from shared.xenapi.refs import VmRef, derive
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY, HARDWARE_VERSION
 from tests.support.facts import (

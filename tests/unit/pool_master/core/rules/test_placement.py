@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.log import events as ev
-from pool_master.core.rules.placement import (
+from pool_master.core.rules.capacity.placement import (
     GUEST_MEMORY_MIN,
     boot_error,
     boot_memory,

@@ -6,7 +6,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.rtc import platform_at_boot
+from pool_master.core.rules.hardware.rtc import platform_at_boot
 from shared.protocol.messages import RtcOffsetSeen, StartDomain
 from shared.xenapi.refs import VmRef
 from tests.support.facts import HOST_2, VM, VM_UUID, a_pool, running

@@ -11,8 +11,8 @@ from host_agent.core.domains.xml import DomainEmulation, disk_xml, read_disks
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
 from pool_master.core.storage.disk_configs import disk_configs
 from pool_master.core.storage.suspend_images import suspend_sr
-from shared.protocol.sr_locations import RbdAccess, host_and_port, nfs_share_of, sr_location
 from shared.protocol.storage import AttachStorage, DiskConfig, MakeDisks, StorageConfig
+from shared.storage.sr_locations import RbdAccess, host_and_port, nfs_share_of, sr_location
 from shared.xenapi.refs import NULL, PbdRef, SrRef, derive_ref
 from tests.support.facts import HOST, VM, a_pool, host_ref, task, vm_created, vm_started
 from tests.support.spec import given

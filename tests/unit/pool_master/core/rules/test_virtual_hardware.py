@@ -11,9 +11,9 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.placement import choose_host, fitting_hosts
-from pool_master.core.rules.vifs import nics_on
-from pool_master.core.rules.virtual_hardware import hardware_value_error, uefi_config
+from pool_master.core.rules.capacity.placement import choose_host, fitting_hosts
+from pool_master.core.rules.hardware.virtual_hardware import hardware_value_error, uefi_config
+from pool_master.core.rules.networks.vifs import nics_on
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.templates import TEMPLATES

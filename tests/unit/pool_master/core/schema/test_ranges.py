@@ -6,13 +6,13 @@ from typing import Any, get_args
 import pytest
 
 from pool_master.core.api.classes import CLASS_BY_NAME, CLASSES, method_table
-from pool_master.core.rules.adjustments import SETTINGS_ADJUSTED
-from pool_master.core.rules.derivation import Derivation, derive_config
+from pool_master.core.rules.copying.adjustments import SETTINGS_ADJUSTED
+from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.schema.datamodel import ApiMethod, Field, Kind, Parameter, Qualifier, WireType
 from pool_master.core.schema.default_records import PLAIN_VM
 from pool_master.core.schema.marshal import constructor_type
-from shared.protocol.ranges import EVENT_TIMEOUT_RANGE, TIME_MIN
-from shared.protocol.settings import HA_STORM_FRACTION, READY_WAIT, SETTINGS
+from shared.limits.ranges import EVENT_TIMEOUT_RANGE, TIME_MIN
+from shared.settings.definitions import HA_STORM_FRACTION, READY_WAIT, SETTINGS
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import NULL
 from tests.support.facts import HOST, POOL, VM, a_pool, config, vm_created

@@ -7,8 +7,8 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.disks import backing_locations
-from pool_master.core.rules.merges import (
+from pool_master.core.rules.storage.disks import backing_locations
+from pool_master.core.rules.storage.merges import (
     CHAIN_TOO_DEEP,
     FAILURES_TOLERATED,
     INTERRUPTIONS_TOLERATED,

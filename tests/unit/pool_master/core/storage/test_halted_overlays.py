@@ -3,11 +3,11 @@
 from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import VdiCreated
 from pool_master.core.reconciler.storage.sagas import decide_storage_host_lost
-from pool_master.core.rules.sr_types import formats_of
+from pool_master.core.rules.storage.sr_types import formats_of
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.sr_types import LVM_OVERLAYS_CAPABILITY
 from shared.protocol.storage import DiskObservation
+from shared.storage.sr_types import LVM_OVERLAYS_CAPABILITY
 from tests.support.facts import HOST, a_pool, task
 from tests.support.spec import Example, given
 from tests.support.storage import SR, VDI, action_of, an_sr, host_succeeded, vdi_created

@@ -6,7 +6,7 @@ import pytest
 from defusedxml.ElementTree import fromstring
 
 from pool_master.core.storage.probes import SrProbe, SrProbeExt, format_lun_result, plan_probe
-from shared.protocol.luns import IscsiTarget, Lun, LunAddress, LunContent, LunsFound, Reservation
+from shared.storage.luns import IscsiTarget, Lun, LunAddress, LunContent, LunsFound, Reservation
 from shared.xenapi.errors import XenApiError
 from tests.support.facts import HOST
 from tests.support.luns import ISCSI, SCSI_ID, TARGET_IQN, a_san_pool

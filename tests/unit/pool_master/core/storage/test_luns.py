@@ -6,15 +6,15 @@ import pytest
 
 from pool_master.core.apply.storage_operation import SCAN_RETRY_DELAY
 from pool_master.core.log import storage_events as sev
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.reconciler.storage.luns import decide_plugs
 from pool_master.core.reconciler.storage.scans import decide_scans, has_pending_scans
-from pool_master.core.rules.luns import attachments
+from pool_master.core.rules.storage.luns import attachments
 from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageTask
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from shared.protocol import messages
-from shared.protocol.luns import LunPath
+from shared.storage.luns import LunPath
 from shared.xenapi.refs import SrRef, derive_ref
 from tests.support.facts import HOST, host_described, host_ref, live_host, vm_created, vm_started
 from tests.support.luns import (

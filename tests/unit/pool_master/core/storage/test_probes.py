@@ -6,7 +6,7 @@ import pytest
 from defusedxml.ElementTree import fromstring
 
 from pool_master.core.storage.probes import SrProbe, SrProbeExt, format_probe_result, plan_probe
-from shared.protocol.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageFound
 from shared.xenapi.errors import XenApiError
 from tests.support.facts import HOST, a_pool
 from tests.support.spec import given

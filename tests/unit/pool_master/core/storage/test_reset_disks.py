@@ -9,7 +9,6 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.commands import plan_all_commands
-from shared.protocol.disk_names import boot_image
 from shared.protocol.messages import (
     DomainChange,
     DomainChanged,
@@ -17,6 +16,7 @@ from shared.protocol.messages import (
     RestartDomain,
     StartDomain,
 )
+from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import OnNormalExit
 from tests.support.facts import GIB, VM, domain_observation, vm_started
 from tests.support.spec import Example

@@ -11,15 +11,15 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.ha_events import HostBootAccepted, HostSilent
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.rules.responsiveness import prefer_responsive
-from pool_master.core.rules.sr_access import access_of
+from pool_master.core.rules.storage.sr_access import access_of
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.deletion import collect_unused_images
 from pool_master.core.storage.sr_access import decide_sr_request
-from shared.protocol.luns import Reservation
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.sr_access import CLEAR_KEYS, HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
+from shared.storage.luns import Reservation
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import VdiRef, derive_ref
 from tests.support.facts import (

@@ -11,7 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.disks import attach_error
+from pool_master.core.rules.storage.disks import attach_error
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.operations import host_for_srs

@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.state.backup import BackupWork
-from pool_master.core.vm.backup_schedules import overdue_backups
-from pool_master.core.vm.backup_scrubs import decide_scrub, overdue_scrubs
+from pool_master.core.protection.backup.schedules import overdue_backups
+from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scrubs
+from pool_master.core.state.protection.backup import BackupWork
 from pool_master.shell.metrics.prometheus import ReplicaCollector
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.errors import InvalidValue

@@ -8,10 +8,10 @@ import pytest
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.protection.backup.backups import decide_scheduled_backup
+from pool_master.core.protection.backup.schedules import backup_that_resolves_alert, overdue_backups
 from pool_master.core.rules.state_keys import set_state
-from pool_master.core.state.backup import BackupAction, BackupWork
-from pool_master.core.vm.backup_schedules import backup_that_resolves_alert, overdue_backups
-from pool_master.core.vm.backups import decide_scheduled_backup
+from pool_master.core.state.protection.backup import BackupAction, BackupWork
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import BackupState, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported

@@ -4,8 +4,8 @@ from typing import Any
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.balloons import balloon_share, balloon_target
-from pool_master.core.rules.placement import MIB, memory_overhead
+from pool_master.core.rules.capacity.balloons import balloon_share, balloon_target
+from pool_master.core.rules.capacity.placement import MIB, memory_overhead
 from pool_master.core.state.task import Operation
 from pool_master.core.vm.ballooning import decide_balloons
 from shared.protocol.messages import SetDomainMemory, StartDomain

@@ -1,7 +1,7 @@
 """One list shows each VM's replicas and backups, and their locations."""
 
 from pool_master.core.log import events as ev
-from pool_master.core.state.replication import SiteReplication
+from pool_master.core.state.protection.replication import SiteReplication
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.refs import derive
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT

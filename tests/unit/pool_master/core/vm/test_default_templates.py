@@ -1,7 +1,7 @@
 """A new pool's default templates, and references that resolve to existing objects."""
 
 from pool_master.core.vm.templates import TEMPLATES, create_default_templates
-from shared.protocol.settings import TEMPLATE_SET
+from shared.settings.definitions import TEMPLATE_SET
 from shared.xenapi.refs import NULL, VmRef, derive, derive_ref
 from tests.support.facts import GIB, HOST, POOL, a_pool, vm_created
 from tests.support.spec import Example, given

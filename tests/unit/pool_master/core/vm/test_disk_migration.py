@@ -8,12 +8,12 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostSilent
 from pool_master.core.log.storage_events import VdiMeasured
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.migration.hand_over import decide_space_exhausted, incoming_permits
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.reconciler.storage.scans import has_pending_scans
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
-from pool_master.core.vm.migration_steps import decide_space_exhausted, incoming_permits
 from shared.protocol.messages import (
     CommitMigration,
     DomainState,

@@ -8,11 +8,11 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.replicas import protecting_replicas, replicas_of
-from pool_master.core.vm import edit_previews
-from pool_master.core.vm.backup_schedules import overdue_backups
-from pool_master.core.vm.backups import decide_scheduled_backup
-from pool_master.core.vm.replicas import decide_automatic_failover
+from pool_master.core.protection import edit_previews
+from pool_master.core.protection.backup.backups import decide_scheduled_backup
+from pool_master.core.protection.backup.schedules import overdue_backups
+from pool_master.core.protection.host_replication.failover import decide_automatic_failover
+from pool_master.core.rules.replica_queries import protecting_replicas, replicas_of
 from pool_master.core.vm.working_snapshots import decide_working_snapshots
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL, VmRef

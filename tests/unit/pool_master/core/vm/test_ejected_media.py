@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from pool_master.core.hosts.evacuation_plan import plan_evacuation
+from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.commands import plan_commands
 from shared.protocol.messages import AttachedDisk, MigrateDomain
 from shared.protocol.storage import DiskConfig

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from host_agent.core.domains.capabilities import read_machine_types
 from pool_master.core.log import events as ev
-from pool_master.core.rules.compatibility import compatibility_error
-from pool_master.core.rules.placement import choose_host
+from pool_master.core.rules.capacity.placement import choose_host
+from pool_master.core.rules.hardware.compatibility import compatibility_error
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.vm import hardware_identity
 from pool_master.core.vm.hardware_identity import record_existing_vms

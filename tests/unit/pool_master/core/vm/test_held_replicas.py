@@ -11,18 +11,21 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.subject_events import SubjectCreated
-from pool_master.core.rules.state_keys import state_keys
-from pool_master.core.state.alert import AlertRaised
-from pool_master.core.state.storage import StorageOperationRecord
-from pool_master.core.state.subject import SubjectConfig
-from pool_master.core.vm.held_replicas import (
+from pool_master.core.protection.host_replication.controller import decide_replication
+from pool_master.core.protection.site_replication.primary_site import (
+    SWITCHOVER_ALERT,
+    SWITCHOVER_REQUEST_TIMEOUT,
+)
+from pool_master.core.protection.site_replication.recovery_site import (
     REPLICAS_REFUSED_ALERT,
     complete_replicas,
     decide_replica_retention,
 )
-from pool_master.core.vm.replication_steps import decide_replication
-from pool_master.core.vm.site_replicas import SWITCHOVER_ALERT, SWITCHOVER_REQUEST_TIMEOUT
-from shared.protocol.settings import SITE_HANDOVER, SITE_REPLICA_RETENTION
+from pool_master.core.rules.state_keys import state_keys
+from pool_master.core.state.alert import AlertRaised
+from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.subject import SubjectConfig
+from shared.settings.definitions import SITE_HANDOVER, SITE_REPLICA_RETENTION
 from shared.xenapi.enums import Role
 from shared.xenapi.jobs import JobStatus, SiteReplicationJob
 from shared.xenapi.refs import SubjectRef, VmRef, derive

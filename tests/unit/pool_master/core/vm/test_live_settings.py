@@ -6,9 +6,13 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.placement import GUEST_MEMORY_MIN, memory_available, memory_overhead
+from pool_master.core.rules.capacity.placement import (
+    GUEST_MEMORY_MIN,
+    memory_available,
+    memory_overhead,
+)
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
-from shared.protocol.key_rules import CPU_LIST
+from shared.hardware.key_rules import CPU_LIST
 from shared.protocol.messages import (
     DestroyDomain,
     DomainState,

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.disks import backing_locations, layers_of
+from pool_master.core.rules.storage.disks import backing_locations, layers_of
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY

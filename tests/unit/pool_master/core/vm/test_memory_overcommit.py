@@ -7,16 +7,20 @@ import pytest
 from pool_master.core.ha.planner import layout_of, max_failures
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.memory_update import (
+from pool_master.core.rules.capacity.memory_update import (
     NUMA_UNCOUNTED,
     OVERCOMMITTED,
     unreserved_memory_alerts,
 )
-from pool_master.core.rules.placement import committed_memory, guaranteed_memory, memory_overhead
+from pool_master.core.rules.capacity.placement import (
+    committed_memory,
+    guaranteed_memory,
+    memory_overhead,
+)
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.found_domains import HARDWARE
-from shared.protocol.ranges import MEMORY_RANGE
+from shared.limits.ranges import MEMORY_RANGE
+from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.enums import Role
 from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import (

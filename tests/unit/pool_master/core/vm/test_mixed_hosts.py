@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
+from pool_master.core.migration.hand_over import migrate_action_to
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.vm.migration_steps import migrate_action_to
 from shared.protocol.messages import GuestCpu, StartDomain
 from tests.support.facts import HOST, HOST_2, VM, a_pool, host_described, running, vm_created
 from tests.support.spec import given, request_for

@@ -5,18 +5,18 @@ from itertools import count
 import pytest
 
 from pool_master.core.log import events as ev
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.disks import disks_of, vdi_in
-from pool_master.core.rules.replicas import replicas_of
+from pool_master.core.rules.replica_queries import replicas_of
+from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.state.storage import Vdi
 from pool_master.core.state.task import Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.storage.transfers import DiskTransfer, decide_export
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.shell.leader.reconcile_loop import CONTROLLERS
-from shared.protocol.disk_images import VHD
 from shared.protocol.messages import MigrateDomain
 from shared.protocol.storage import ExportDisk, MakeDisks
+from shared.storage.disk_images import VHD
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import VdiContentIdMismatch
 from shared.xenapi.refs import NULL, HostRef, VdiRef, VmRef

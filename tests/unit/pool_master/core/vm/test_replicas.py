@@ -11,11 +11,11 @@ from pool_master.core.ha.planner import guest_of, layout_of, max_failures
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.vtpm_events import VtpmCreated
+from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.disks import layers_of
+from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
-from pool_master.core.vm.replicas import decide_automatic_failover
 from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.transfers.access import TransferCaller
 from shared.protocol.codec import EPOCH

@@ -8,17 +8,20 @@ from msgspec.structs import replace
 from pool_master.core.ha.planner import layout_of, max_failures
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.protection.host_replication import controller as replication_steps
+from pool_master.core.protection.host_replication.configuration import RETRY_DELAY_S_MIN
+from pool_master.core.protection.host_replication.controller import (
+    decide_replication,
+    decide_reversals,
+)
+from pool_master.core.protection.host_replication.failover import decide_automatic_failover
+from pool_master.core.protection.status import decide_overdue_replicas
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.replicas import protecting_replicas, replicas_of
+from pool_master.core.rules.replica_queries import protecting_replicas, replicas_of
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
-from pool_master.core.vm import replication_steps
-from pool_master.core.vm.copy_status import decide_overdue_replicas
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
-from pool_master.core.vm.replicas import decide_automatic_failover
-from pool_master.core.vm.replication import RETRY_DELAY_S_MIN
-from pool_master.core.vm.replication_steps import decide_replication, decide_reversals
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.protocol.storage import (
     DeleteDisk,

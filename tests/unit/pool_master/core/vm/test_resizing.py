@@ -9,12 +9,16 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from pool_master.core.api.authorization import decide_authorized
+from pool_master.core.api.guards.authorization import decide_authorized
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.recovery.power_schedules import START_REASON
-from pool_master.core.rules.placement import committed_memory, guaranteed_memory, memory_needed
-from pool_master.core.rules.sizes import memory_limit, vcpus_limit
+from pool_master.core.rules.capacity.placement import (
+    committed_memory,
+    guaranteed_memory,
+    memory_needed,
+)
+from pool_master.core.rules.hardware.sizes import memory_limit, vcpus_limit
 from pool_master.core.state.size import VmSize
 from shared.protocol.hotplug import ADDRESS_BITS, HOTPLUG
 from shared.protocol.messages import GrowDomain, RestartDomain, SetDomainVcpus, StartDomain

@@ -7,7 +7,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.vm_operations import ADVERTISED, ALLOWED_POWER_STATES
+from pool_master.core.rules.allowed.vm_operations import ADVERTISED, ALLOWED_POWER_STATES
 from shared.protocol.messages import StartDomain
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import XenApiError

@@ -6,11 +6,11 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.protection.status import decide_overdue_replicas
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.rules.disks import layers_of
+from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord
-from pool_master.core.vm.copy_status import decide_overdue_replicas
 from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import COALESCING, DeleteDisk, MergeImages
 from shared.xenapi.jobs import FailoverJob, SiteReplicationJob

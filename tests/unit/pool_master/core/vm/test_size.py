@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from host_agent.shell.storage.files import DISKS_MAX as SCANNED_MAX
 from pool_master.core.api.classes import CLASS_BY_NAME
-from pool_master.core.api.limits import assert_within_limits
+from pool_master.core.api.guards.size_limits import assert_within_limits
 from pool_master.core.cross_pool.incoming import decide_request
 from pool_master.core.cross_pool.migrate_send import CROSS_POOL_CAPABILITY, SentVtpm
 from pool_master.core.cross_pool.outgoing import build_request
@@ -17,9 +17,10 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.codec import event_to_plain
 from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, seal
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.disks import DISKS_MAX, LAYERS_MAX
-from pool_master.core.rules.vifs import DEVICES
+from pool_master.core.rules.networks.vifs import DEVICES
+from pool_master.core.rules.storage.disks import DISKS_MAX, LAYERS_MAX
 from pool_master.core.schema.datamodel import Kind, Qualifier
 from pool_master.core.schema.sizes import (
     CLIENT_TASKS_MAX,
@@ -33,7 +34,6 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.vm.checkpoints import CHECKPOINT_CAPABILITY
-from pool_master.core.vm.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.shell.api.disk_calls import VTPM_BYTES_MAX
 from pool_master.shell.log.writer import Proposal, encoded_size
 from pool_master.shell.transfers.incoming import BODY_BYTES_MAX

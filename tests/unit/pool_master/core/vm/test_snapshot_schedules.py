@@ -8,15 +8,15 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.state.schedule import SnapshotRun
-from pool_master.core.state.storage import StorageOperationRecord
-from pool_master.core.state.vm import Vm
-from pool_master.core.vm.snapshot_runs import (
+from pool_master.core.protection.snapshot_schedules.runs import (
     BUSY_TIMEOUT,
     FAILED_ALERT,
     MISSED_ALERT,
     decide_snapshots,
 )
+from pool_master.core.state.schedule import SnapshotRun
+from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.vm import Vm
 from shared.protocol.messages import CommandFailed, CommandSucceeded
 from shared.xenapi.enums import TaskStatus, VmOperation
 from shared.xenapi.refs import NULL, VmRef, VmssRef, derive_ref

@@ -8,7 +8,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.state_keys import state_keys
-from pool_master.core.state.replication import HeldReplica
+from pool_master.core.state.protection.replication import HeldReplica
 from shared.xenapi import vm_keys as keys
 from shared.xenapi.jobs import FailoverJob
 from shared.xenapi.refs import SrRef, VdiRef, VmRef

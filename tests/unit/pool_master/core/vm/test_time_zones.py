@@ -8,14 +8,14 @@ from typing import Final
 
 import pytest
 
-from pool_master.core.api.notifications import summary_day
+from pool_master.core.api.alerts.notifications import summary_day
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.power_schedules import decide_power_schedules
 from pool_master.core.state.savepoint import encode_pool
 from pool_master.core.vm.time_zones import UNKNOWN_ZONE_ALERT, decide_unknown_zones
-from shared.protocol import time_zones
 from shared.protocol.codec import datetime_from_us
-from shared.protocol.settings import SUMMARY_AT
+from shared.schedules import time_zones
+from shared.settings.definitions import SUMMARY_AT
 from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import POOL, VM, a_pool
 from tests.support.spec import Example, given

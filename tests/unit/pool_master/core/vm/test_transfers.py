@@ -2,7 +2,10 @@
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import StorageOperationAccepted, VdiDestroyed
-from pool_master.core.vm.transfers import decide_transfer_cleanup, decide_transfer_started
+from pool_master.core.vm.interrupted_transfers import (
+    decide_transfer_cleanup,
+    decide_transfer_started,
+)
 from pool_master.shell.leader.task_expiry import decide_task_expiry
 from shared.protocol.messages import CommandFailed
 from shared.xenapi.enums import TaskStatus

@@ -2,12 +2,12 @@
 
 from typing import Final
 
+from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.storage.disk_configs import disk_configs
-from pool_master.core.vm.migration_steps import incoming_permits
 from shared.protocol.messages import CommitMigration, DomainState, MigrateDomain
-from shared.protocol.sr_locations import CHAP_SECRET, CHAP_USER, LVM_ISCSI, SCSI_ID
 from shared.protocol.storage import MakeDisks
+from shared.storage.sr_locations import CHAP_SECRET, CHAP_USER, LVM_ISCSI, SCSI_ID
 from shared.xenapi.enums import PowerState, TaskStatus
 from tests.support.facts import (
     HOST,

@@ -11,7 +11,7 @@ from pool_master.shell.api.migration_checks import handle_migration_check
 from pool_master.shell.hosts.queries import HostQueries
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
-from shared.protocol.migration_checks import (
+from shared.protocol.requests.migration_checks import (
     MIGRATION_CHECKS,
     DescribeGuest,
     MigrationCheckRequest,

@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 from msgspec.structs import replace
 
-from pool_master.core.api.session import Session
+from pool_master.core.api.accounts.session import Session
 from pool_master.core.log import events as ev
 from pool_master.shell.api.repeated_calls import (
     RETRY_WINDOW,

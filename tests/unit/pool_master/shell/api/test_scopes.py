@@ -7,9 +7,9 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from pool_master.core.rules.rights import effective_scoped_grants
+from pool_master.core.rules.access.rights import effective_scoped_grants
 from pool_master.core.state.subject import Grant
-from shared.protocol.forecast_summary import (
+from shared.forecast.summary import (
     CaseSummary,
     ForecastReport,
     ForecastSummary,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pool_master.core.api.session import Session
+from pool_master.core.api.accounts.session import Session
 from pool_master.core.cross_pool.migrate_send import MigrateReceive
 from pool_master.core.log.network_events import NetworkCreated
 from pool_master.core.state.network import NetworkConfig

@@ -13,7 +13,7 @@ from pool_master.shell.http.peers import peer_of
 from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.sessions import sessions
 from pool_master.shell.transfers.access import TransferAccess
-from shared.protocol.quotas import EVENT_WAITS, POOL, SESSIONS, TRANSFERS, ServerBusy
+from shared.limits.quotas import EVENT_WAITS, POOL, SESSIONS, TRANSFERS, ServerBusy
 from tests.unit.pool_master.shell.api.test_roles import USERS, Leader
 
 MASTER, ELSEWHERE = "192.0.2.1", "192.0.2.9"

@@ -10,7 +10,7 @@ from pool_master.shell.hosts import host_disk
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken
 from pool_master.shell.transfers.http import write_stream
 from shared.protocol.codec import decode, encode
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     OpenTransfer,
     TransferBytes,

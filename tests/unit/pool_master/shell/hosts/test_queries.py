@@ -7,7 +7,7 @@ import pytest
 from pool_master.shell.hosts.queries import HostQueries
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
-from shared.protocol.metrics import Column, MetricRows, ReadMetrics, Row
+from shared.protocol.requests.metrics import Column, MetricRows, ReadMetrics, Row
 from shared.xenapi.errors import CannotContactHost
 from tests.support.facts import HOST, a_pool, host_uuid
 from tests.support.spec import given

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from pool_master.shell.hosts.unknown_domains import UnknownDomains
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
-from shared.protocol.found_domains import DomainsFound, FindDomains, FoundDomain
 from shared.protocol.messages import DomainState
+from shared.protocol.requests.found_domains import DomainsFound, FindDomains, FoundDomain
 from tests.support.facts import HOST, VM_UUID, a_pool, host_uuid, running
 from tests.support.spec import given
 from vmpool.simulator.memory.broker import MemoryBroker

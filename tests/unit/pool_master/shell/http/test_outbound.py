@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from pool_master.shell.http.outbound import open_download, post_external
-from shared.process.outbound import is_external_address
+from shared.network.outbound import is_external_address
 from shared.xenapi.errors import ImportFailed
 
 # On a loopback address of its own, as a server elsewhere.

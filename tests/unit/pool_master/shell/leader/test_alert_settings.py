@@ -5,13 +5,13 @@ import random
 
 import pytest
 
-from pool_master.core.api.notifications import Notification
+from pool_master.core.api.alerts.notifications import Notification
 from pool_master.core.log import events as ev
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.leader.alert_settings import AlertSettings
 from pool_master.shell.leader.channels import DeliveryFailed, Mail, RestrictedWebhook
-from shared.protocol.settings import RECIPIENTS, SENDER
+from shared.settings.definitions import RECIPIENTS, SENDER
 from shared.xenapi.errors import InvalidValue
 from tests.support.facts import POOL, a_pool
 from tests.support.spec import given

@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.api.notifications import Notification
+from pool_master.core.api.alerts.notifications import Notification
 from pool_master.shell.leader.channels import DeliveryFailed, Mail, Webhook, read_channels
-from shared.process.settings import ConfigError
-from shared.protocol.names import MailAddress, Server
+from shared.limits.names import MailAddress, Server
+from shared.process.config import ConfigError
 
 SENDER, RECEIVER = MailAddress("a@example.org"), MailAddress("b@example.org")
 KEY = b"sixteen bytes or more"

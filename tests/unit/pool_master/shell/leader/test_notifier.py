@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pool_master.core.api.notifications import Notification
+from pool_master.core.api.alerts.notifications import Notification
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.shell.leader import notifier
@@ -18,7 +18,7 @@ from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.writer import Proposal, Writer
-from shared.protocol.settings import MAINTENANCE
+from shared.settings.definitions import MAINTENANCE
 from tests.support.facts import BEGINNING_US, HOST, HOST_2, a_pool
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pool_master.core.hosts.affinity_moves import decide_moves
+from pool_master.core.balancing.affinity_moves import decide_moves
 from pool_master.shell.leader.reconcile_loop import CONTROLLERS
 
 

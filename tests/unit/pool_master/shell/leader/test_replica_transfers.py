@@ -11,7 +11,7 @@ from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.writer import Writer
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
-from shared.protocol.transfer import (
+from shared.protocol.requests.transfer import (
     OPEN_WAIT_S,
     EndTransfer,
     OpenTransfer,

@@ -11,7 +11,7 @@ from pool_master.shell.metrics.rrd import (
     xport_json,
     xport_xml,
 )
-from shared.protocol.metrics import ARCHIVE_ROWS, Column, Consolidation, MetricRows, Row
+from shared.protocol.requests.metrics import ARCHIVE_ROWS, Column, Consolidation, MetricRows, Row
 
 ONE = MetricRows(columns=(Column("h", "loadavg"),), rows=(Row(5, (1.5,)), Row(10, (2.5,))))
 OTHER = MetricRows(columns=(Column("v", "cpu0"),), rows=(Row(10, (0.5,)), Row(15, (None,))))

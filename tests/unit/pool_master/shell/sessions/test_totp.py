@@ -13,8 +13,8 @@ import pyotp
 import pytest
 
 import pool_master
+from pool_master.core.api.accounts.totp import ENROLMENT_CALLS
 from pool_master.core.api.classes import method_table
-from pool_master.core.api.totp import ENROLMENT_CALLS
 from pool_master.core.log import subject_events as sev
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.log.writer import Proposal

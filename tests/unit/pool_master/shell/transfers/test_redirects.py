@@ -11,7 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.shell.transfers.redirects import DirectUpload, can_redirect
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
-from shared.protocol.transfer import USER_AGENT, TransferEnded, UploadHeader
+from shared.protocol.requests.transfer import USER_AGENT, TransferEnded, UploadHeader
 from shared.xenapi.errors import VdiIoError
 from tests.support.facts import HOST, HOST_2, a_pool, host_uuid
 from tests.support.spec import given

@@ -25,7 +25,7 @@ from pool_master.shell.api.shell_calls import ShellCalls
 from pool_master.shell.http import outbound as outside
 from pool_master.shell.transfers import incoming
 from pool_master.shell.transfers.incoming import REVOKED_MESSAGE, IncomingVms
-from shared.process import outbound
+from shared.network import outbound
 from shared.protocol.certificate import HostCa
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.enums import Role, VifLockingMode

@@ -1,0 +1,121 @@
+"""API methods of the class `message`, with which clients create, read and destroy alerts."""
+
+from datetime import datetime
+from typing import Annotated, Any, Final
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.lookup import lookup_record
+from pool_master.core.schema.datamodel import (
+    command,
+    fields_of,
+    map_of,
+    query,
+    record_of,
+    ref_to,
+)
+from pool_master.core.schema.marshal import cached_record_builder
+from pool_master.core.state.alert import Alert, AlertsDismissed, new_alert_event
+from pool_master.core.state.pool import Pool
+from shared.limits.ranges import INT64_RANGE
+from shared.xenapi.enums import MessageClass, Role
+from shared.xenapi.errors import InvalidValue, UuidInvalid
+from shared.xenapi.refs import MessageRef, derive_ref
+
+BODY_CHARACTERS_MAX: Final = 65_536
+# The classes whose objects can have alerts. The pool has no objects of the other `MessageClass`
+# values.
+_CLASSES: Final = {
+    MessageClass.VM: "VM",
+    MessageClass.HOST: "host",
+    MessageClass.SR: "SR",
+    MessageClass.POOL: "pool",
+    MessageClass.VDI: "VDI",
+    MessageClass.VMSS: "VMSS",
+}
+_build = cached_record_builder(fields_of(Alert))
+Records = dict[str, dict[str, Any]]
+
+
+def created_alert(context: Context) -> MessageRef:
+    """Return the reference of the alert that this call creates."""
+    return MessageRef(derive_ref(context.command_id, "message"))
+
+
+@call(command, role=Role.POOL_OPERATOR, result=created_alert)
+def create(
+    pool: Pool,
+    context: Context,
+    name: str,
+    *,
+    priority: Annotated[int, INT64_RANGE],
+    cls: MessageClass,
+    obj_uuid: str,
+    body: str,
+    about: str = "",
+) -> list[ev.Event]:
+    """Create an alert about an object.
+
+    Priority 1 is critical, and 5 or higher is informational. `about` is a vmpool extension: the affected
+    part of the object. XenAPI reference 5.8.
+    """
+    if created_alert(context) in pool.alerts:
+        return []
+    for field, text in (("body", body), ("about", about)):
+        if len(text) > BODY_CHARACTERS_MAX:
+            raise InvalidValue(field, f"longer than {BODY_CHARACTERS_MAX} characters")
+    if (_CLASSES.get(cls, ""), obj_uuid) not in pool.uuids:
+        raise UuidInvalid(cls, obj_uuid)
+    return [
+        new_alert_event(
+            context.command_id,
+            name,
+            body,
+            priority=priority,
+            cls=cls,
+            obj_uuid=obj_uuid,
+            about=about,
+        )
+    ]
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def destroy(self: Alert) -> list[ev.Event]:
+    """Destroy an alert. XenAPI reference 5.8."""
+    return [AlertsDismissed(messages=(self.ref,))]
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def destroy_many(pool: Pool, messages: tuple[MessageRef, ...]) -> list[ev.Event]:
+    """Destroy several alerts. If one of them does not exist, none is destroyed.
+
+    XenAPI reference 5.8.
+    """
+    refs = tuple(lookup_record(pool.alerts, "message", ref).ref for ref in messages)
+    return [AlertsDismissed(messages=refs)] if refs else []
+
+
+_RECORDS: Final = map_of(ref_to("message"), record_of("message"))
+
+
+@call(query, returns=_RECORDS)
+def get(pool: Pool, cls: MessageClass, obj_uuid: str, since: datetime) -> Records:
+    """Get the alerts about an object that were created after the given time.
+
+    XenAPI reference 5.8.
+    """
+    about = (cls, obj_uuid)
+    return {
+        alert.ref: _build(pool, alert)
+        for alert in pool.alerts.values()
+        if (alert.cls, alert.obj_uuid) == about and alert.timestamp > since
+    }
+
+
+@call(query, returns=_RECORDS)
+def get_since(pool: Pool, since: datetime) -> Records:
+    """Get the alerts that were created after the given time. XenAPI reference 5.8."""
+    return {
+        alert.ref: _build(pool, alert) for alert in pool.alerts.values() if alert.timestamp > since
+    }

@@ -1,0 +1,63 @@
+"""The limits that all automatic migrations share, whether they are for affinity or for load."""
+
+from dataclasses import replace
+from typing import Final
+
+from pool_master.core.log.context import Context
+from pool_master.core.migration.hand_over import MIGRATION_OPERATIONS
+from pool_master.core.rules.scheduling.wait_limits import TOTAL_WAIT_MAX
+from pool_master.core.state.evacuation import Evacuation
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.task import Operation
+from pool_master.core.state.vm import Vm
+from shared.xenapi.refs import HostRef
+
+# No move starts while this many migrations of any origin are in flight.
+MIGRATIONS_MAX: Final = 2
+
+
+def free_migration_slots(pool: Pool) -> int:
+    """Return how many more moves may start now. The result can be negative."""
+    return MIGRATIONS_MAX - len(running_migrations(pool))
+
+
+def running_migrations(pool: Pool) -> list[Operation]:
+    """Return all migrations of VMs that are in flight, with or without disks."""
+    return [x for x in pool.in_flight(Operation).values() if x.kind in MIGRATION_OPERATIONS]
+
+
+def migrating_hosts(pool: Pool) -> set[HostRef]:
+    """Return the sources and destinations of all migrations that are in flight."""
+    migrations = running_migrations(pool)
+    # `Operation.host` is not the source in every phase.
+    sources = {pool.vms[x.vm].resident_on for x in migrations if x.vm in pool.vms}
+    return sources | {x.destination for x in migrations}
+
+
+def is_recovering(pool: Pool, context: Context) -> bool:
+    """Return whether restarts or evacuations are active, so that moves must wait.
+
+    A restart or evacuation that is older than TOTAL_WAIT_MAX no longer counts, unless the
+    evacuation is moving a VM.
+    """
+    since = context.now - TOTAL_WAIT_MAX
+    return any(restart.due_at > since for restart in pool.restarts.values()) or any(
+        evacuation.moves or pool.tasks[task].created > since
+        for task, evacuation in pool.in_flight(Evacuation).items()
+    )
+
+
+def healthy_hosts(pool: Pool, since_us: int) -> list[HostRef]:
+    """Return the responsive hosts that have been enabled and live since this UTC time."""
+    return [
+        host.ref
+        for host in pool.hosts.values()
+        if host.enabled and pool.is_reachable(host.ref) and host.well_since_us <= since_us
+        if not host.is_unresponsive
+    ]
+
+
+def move_context(context: Context, vm: Vm, purpose: str) -> Context:
+    """Return the context for an automatic move of the VM, which gives the move its own task."""
+    label = f"move of {vm.config.name_label} to {purpose}"
+    return replace(context, command_id=f"{context.command_id}/{vm.uuid}", label=label)

@@ -1,0 +1,139 @@
+"""Lists the machines of a pool in the order of a rolling update.
+
+A host and a master with the same address are one machine. The leader is updated last, because a
+newer master takes the leadership only when no older master is running.
+"""
+
+import re
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from shared.settings.definitions import EVACUATED_FOR_UPDATE
+from shared.xenapi.errors import OperationNotAllowed
+
+LEADER_STATE: Final = "leads"
+UNREACHABLE: Final = "unreachable"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Machine:
+    """A machine of the pool, as seen by a rolling update.
+
+    Attributes:
+        versions: the vmpool versions of its agent and its master.
+        system: the release and architecture of its package, such as debian12_amd64. Empty if the
+            machine does not install packages itself.
+        host: the reference of its host, or "" if it runs no guests.
+        is_enabled: whether its host is enabled.
+        state: the state of its master in pool.get_masters, or "" if it has no reachable master.
+        is_evacuated: whether an update has migrated its VMs away.
+    """
+
+    name: str
+    address: str
+    versions: frozenset[str]
+    system: str
+    host: str = ""
+    is_enabled: bool = False
+    state: str = ""
+    is_evacuated: bool = False
+
+    def is_at_version(self, version: str) -> bool:
+        """Return whether all vmpool services of the machine have this version."""
+        return self.versions == {version}
+
+
+def machines_in_update_order(
+    hosts: Mapping[str, Mapping[str, Any]], masters: Mapping[str, Mapping[str, str]]
+) -> list[Machine]:
+    """Return the pool's machines: first plain hosts, then standby masters, then the leader.
+
+    `hosts` is the result of host.get_all_records, and `masters` that of pool.get_masters.
+    Unreachable masters are ignored.
+    """
+    masters_by_address = {
+        master["address"]: (name, master)
+        for name, master in masters.items()
+        if master["state"] != UNREACHABLE  # it may have been removed long ago
+    }
+    machines = []
+    for ref, host in hosts.items():
+        _, master = masters_by_address.pop(host["address"], ("", {}))
+        software = host["software_version"]
+        version = software.get("vmpool", "")
+        machines.append(
+            Machine(
+                name=host["name_label"],
+                address=host["address"],
+                versions=frozenset({version, master.get("version", version)}),
+                system=software.get("system", ""),
+                host=ref,
+                is_enabled=host["enabled"],
+                state=master.get("state", ""),
+                is_evacuated=EVACUATED_FOR_UPDATE.key in host["other_config"],
+            )
+        )
+    machines += [
+        Machine(
+            name=name,
+            address=address,
+            versions=frozenset({master["version"]}),
+            system=master["system"],
+            state=master["state"],
+        )
+        for address, (name, master) in masters_by_address.items()
+    ]
+    return sorted(
+        machines, key=lambda each: (each.state == LEADER_STATE, each.state != "", each.name)
+    )
+
+
+def assert_updatable(machines: Sequence[Machine], version: str, systems: Container[str]) -> None:
+    """Check that the packages of `version`, built for `systems`, can update all machines.
+
+    Raises:
+        OperationNotAllowed: a machine that needs the update has no matching package, or all
+            machines have a newer version.
+    """
+    # A version that is older than that of only some machines rolls back a partial update.
+    oldest = oldest_version(machines)
+    if version_key(oldest) > version_key(version):
+        raise OperationNotAllowed(
+            f"cannot downgrade to {version}: all machines have {oldest} or newer"
+        )
+    for each in machines:
+        if not each.is_at_version(version) and each.system not in systems:
+            raise OperationNotAllowed(
+                f"{each.name}: {missing_package_advice(version, each.system)}"
+            )
+
+
+def oldest_version(machines: Sequence[Machine]) -> str:
+    """Return the oldest version of any vmpool service on these machines."""
+    return min((version for each in machines for version in each.versions), key=version_key)
+
+
+def missing_package_advice(version: str, system: str) -> str:
+    """Return the error text for a machine that the packages of `version` cannot update.
+
+    `system` is the machine's platform, such as debian12_amd64, or "" if it does not install
+    packages.
+    """
+    if system:
+        return (
+            f"there is no package for {system.replace('_', ' on ')}; add "
+            f"vmpool_{version}+{system}.deb"
+        )
+    return (
+        "the machine does not install packages itself (it may be a container or a clone, or has "
+        f"never responded); update it to {version} manually first"
+    )
+
+
+def version_key(version: str) -> list[int]:
+    """Return the numeric components of a version, for comparisons.
+
+    Suffixes are ignored, so a release candidate compares equal to its release.
+    """
+    return [int(number) for number in re.split(r"[^0-9.]", version)[0].split(".") if number]

@@ -1,0 +1,293 @@
+"""The job queue for backups, cross-pool replication, failovers, updates, removals and forecasts.
+
+The machine service on the leader's machine runs these jobs. The queue is derived from the pool
+state, so a new leader's machine finds the jobs that the previous one left unfinished.
+
+Each job belongs to a lane. The first jobs of each lane run, up to its concurrency limit, and the
+limits of the lanes are independent. A job stays in the queue until task.end_work reports its
+result.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, assert_never
+
+from pool_master.core.apply.backup import settings_of, target_of
+from pool_master.core.ha.daily_forecast import end_forecast, forecast_jobs
+from pool_master.core.jobs.failover_queue import failover_entries
+from pool_master.core.log import events as ev
+from pool_master.core.log.backup_events import BackupsScanned
+from pool_master.core.log.context import Context
+from pool_master.core.maintenance.ejection import fail_ejection
+from pool_master.core.maintenance.rolling_update import end_update
+from pool_master.core.protection.host_replication.configuration import format_timestamp
+from pool_master.core.protection.site_replication.primary_site import (
+    end_failover_request,
+    pending_site_replications,
+    record_site_replica_failure,
+)
+from pool_master.core.rules.calls import call
+from pool_master.core.schema.datamodel import STRING, command, map_of, set_of, shell_call
+from pool_master.core.state.ejection import Ejection
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.backup import BackupAction, BackupWork
+from pool_master.core.state.with_changes import with_changes
+from shared.limits.quotas import owner_of
+from shared.protocol.codec import EPOCH
+from shared.settings.definitions import PARALLEL_COPIES
+from shared.xenapi.enums import PowerState, Role
+from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.jobs import (
+    SCAN,
+    AnyJob,
+    BackupTargetJob,
+    FailoverJob,
+    ForecastJob,
+    JobStatus,
+    RemovalJob,
+    SiteReplicationJob,
+    UpdateJob,
+)
+from shared.xenapi.refs import NULL_TASK, TaskRef, VmRef, derive
+from shared.xenapi.vm_keys import backup_schedule_label
+
+# These derive the IDs of jobs. A running worker keeps its ID when a newer master becomes leader.
+# Stored format: do not reword.
+_UPDATE_PURPOSE: Final = "update to {}"
+# Stored format: do not reword.
+_REPLICA_PURPOSE: Final = "replica in {}"
+# Stored format: do not reword.
+_SCAN_PURPOSE: Final = "scan {}"
+
+# The error code of a failed backup task.
+BACKUP_FAILED: Final = "BACKUP_FAILED"
+# The maximum number of concurrent read-only jobs of one action and schedule. A job that adds or
+# verifies backups locks its target, and so runs alone.
+READERS_MAX: Final = 4
+# The share of READERS_MAX that one user may occupy. A restore whose client reads slowly must not
+# block all other users.
+READERS_PER_USER_MAX: Final = 3
+_READ_ONLY_ACTIONS: Final = (BackupAction.RESTORE, BackupAction.LIST, BackupAction.TAKE)
+
+# Jobs, each with the concurrency limit of its lane.
+QueueEntries = Iterator[tuple[AnyJob, int]]
+
+
+@call(shell_call, name="get_work", role=Role.READ_ONLY, returns=set_of(map_of(STRING, STRING)))
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetWork:
+    """vmpool extension: return the running and pending jobs of the leader's machine.
+
+    Each job has an id, kind, name, status and further keys that depend on its kind.
+    """
+
+
+def current_jobs(pool: Pool, now: datetime) -> list[AnyJob]:
+    """Return all jobs with their status at `now`, in execution order within each lane.
+
+    A runnable job beyond the concurrency limit of its lane has the status WAITING.
+    """
+    queue: list[AnyJob] = []
+    runnable = Counter[str]()
+    kinds = (
+        _removal_jobs(pool),
+        _update_jobs(pool),
+        failover_entries(pool, now),
+        _site_replication_jobs(pool, now),
+        _backup_jobs(pool),
+        forecast_jobs(pool, now),
+    )
+    for job, running_max in (each for kind in kinds for each in kind):
+        runnable[job.lane] += job.status is JobStatus.RUNNING
+        waits = job.status is JobStatus.RUNNING and runnable[job.lane] > running_max
+        queue.append(with_changes(job, status=JobStatus.WAITING) if waits else job)
+    return queue
+
+
+@call(command, role=Role.POOL_ADMIN)
+def end_work(  # noqa: PLR0911 - one return per kind of job
+    pool: Pool,
+    context: Context,
+    work: str,
+    *,
+    problem: str = "",
+    error_info: tuple[str, ...] = (),
+    result: str = "",
+) -> list[ev.Event]:
+    """vmpool extension: report that the job with this id has ended.
+
+    `problem` describes the error if the job has failed. The job's task, if it has one, receives
+    `result`, or fails with `error_info` or else `problem`. After a failure, a replication is
+    retried after a delay, a failover is abandoned with an alert, and an update waits until it is
+    requested again. A job that is no longer in the queue is ignored. XenAPI reference 4.5.
+    """
+    problem = problem or " ".join(error_info)
+    ended = next((each for each in current_jobs(pool, context.now) if each.id == work), None)
+    match ended:
+        case None:
+            return []
+        case BackupTargetJob(task=""):
+            return [BackupsScanned(name=ended.schedule)]
+        case BackupTargetJob() | RemovalJob() if not problem:
+            return [ev.TaskSucceeded(task=TaskRef(ended.task), result=result)]
+        case BackupTargetJob():
+            error = error_info or (BACKUP_FAILED, problem)
+            return [ev.TaskFailed(task=TaskRef(ended.task), error_info=error)]
+        case RemovalJob():
+            error = error_info or (OperationNotAllowed.code, problem)
+            return fail_ejection(pool, TaskRef(ended.task), error)
+        case UpdateJob():
+            return [end_update(pool.record, problem)]
+        case ForecastJob():
+            return end_forecast(pool, context, problem=problem, result=result)
+        case FailoverJob():
+            return end_failover_request(context, pool.vms[VmRef(ended.vm)], ended.action, problem)
+        case SiteReplicationJob():
+            return (
+                record_site_replica_failure(context, pool.vms[VmRef(ended.vm)], problem)
+                if problem
+                else []
+            )
+    assert_never(ended)
+
+
+def _failover_task(pool: Pool, context: Context, work: str) -> TaskRef:
+    """Return the task reference for the failover job with the ID `work`, or NULL_TASK."""
+    found = (each for each, _ in failover_entries(pool, context.now) if each.id == work)
+    return TaskRef(next((each.task for each in found), NULL_TASK))
+
+
+@call(command, role=Role.POOL_ADMIN, result=_failover_task, errors=(OperationNotAllowed.code,))
+def begin_work(pool: Pool, context: Context, work: str, label: str) -> list[ev.Event]:
+    """vmpool extension: return the task of the failover job whose id is `work`.
+
+    The first call creates the task, with the name `label`. No user can create a task in its place.
+    The call fails if the failover is no longer requested. XenAPI reference 4.5.
+    """
+    task = _failover_task(pool, context, work)
+    if task == NULL_TASK:
+        raise OperationNotAllowed("the failover is no longer requested")
+    if task in pool.tasks:
+        return []
+    return [ev.TaskCreated(task=task, uuid=derive(task, "uuid"), name_label=label)]
+
+
+def _removal_jobs(pool: Pool) -> QueueEntries:
+    for ref, ejection in pool.in_flight(Ejection).items():
+        job = RemovalJob(
+            id=pool.tasks[ref].uuid,
+            name=f"Removal of {ejection.name}",
+            lane="machines",
+            note=pool.tasks[ref].name_description,
+            task=ref,
+            machine=ejection.machine,
+            machine_name=ejection.name,
+            is_cancelling=ejection.is_cancelling,
+        )
+        yield job, 1
+
+
+def _update_jobs(pool: Pool) -> QueueEntries:
+    if pool.record.is_updating:
+        update = pool.record.software_update
+        job = UpdateJob(
+            id=derive(update["packages"], _UPDATE_PURPOSE.format(update["version"])),
+            name=f"Update to {update['version']}",
+            lane="machines",
+            note=update.get("doing", ""),
+            version=update["version"],
+            packages=update["packages"],
+            in_place=update.get("in_place") == "true",
+            allow_overcommit=update.get("allow_overcommit") == "true",
+        )
+        yield job, 1
+
+
+def _site_replication_jobs(pool: Pool, now: datetime) -> QueueEntries:
+    """Yield (job, concurrency limit) for replications to other pools, earliest due first.
+
+    Jobs that are not due yet have the status SCHEDULED. All jobs share one queue lane, except that
+    a VM for whose switchover another pool is waiting gets a separate lane. Such a job runs
+    immediately, even if it is not due.
+    """
+    concurrency = PARALLEL_COPIES.value_in(pool.record.other_config)
+    for due, vm, replication in sorted(pending_site_replications(pool), key=lambda each: each[0]):
+        is_awaited = replication.handover_until > now
+        is_due = is_awaited or EPOCH < due <= now
+        until = "" if is_due or due == EPOCH else f"at {format_timestamp(due)}"
+        name = f"{'Switchover' if is_awaited else 'Replication'} of {vm.config.name_label}"
+        job = SiteReplicationJob(
+            id=derive(vm.uuid, _REPLICA_PURPOSE.format(replication.pool)),
+            name=f"{name} to {replication.pool}",
+            lane=f"handover of {vm.uuid}" if is_awaited else "replicas",
+            status=JobStatus.RUNNING if is_due else JobStatus.SCHEDULED,
+            note="; ".join(filter(None, (until, replication.problem or replication.progress))),
+            vm=vm.ref,
+            pool=replication.pool,
+            takes_over=replication.takes_over,
+            is_awaited=is_awaited,
+            runs_there=replication.runs_there,
+            has_failed=bool(replication.problem),
+            progress=replication.progress,
+            at_rest=vm.last_incarnation if vm.power_state is PowerState.HALTED else -1,
+        )
+        yield job, concurrency
+
+
+def _backup_jobs(pool: Pool) -> QueueEntries:
+    """Yield (job, concurrency limit) for scans of backup targets, then for backup tasks.
+
+    Each schedule's target is scanned once per term. A schedule's tasks have the limit 0 until then,
+    because the scan also initializes the target, which two jobs must not do concurrently.
+    Afterwards the limit is READERS_MAX for read-only actions and 1 for others. A user's read-only
+    jobs beyond READERS_PER_USER_MAX per lane have the status WAITING.
+    """
+    schedules = pool.record.schedules
+    unscanned = [name for name, each in schedules.items() if each.scanned_in != pool.term]
+    for name in unscanned:
+        target = schedules[name].settings.target
+        scan = BackupTargetJob(
+            id=derive(target, _SCAN_PURPOSE.format(name)),
+            name=f"{backup_schedule_label(name)}: {SCAN}",
+            lane=f"{SCAN} {name}",
+            action=SCAN,
+            schedule=name,
+            target=target,
+        )
+        yield scan, 1
+    readers = Counter[tuple[str, str]]()
+    for ref, request in pool.in_flight(BackupWork).items():
+        task, name = pool.tasks.get(ref), request.schedule
+        if task is None:
+            continue
+        job = BackupTargetJob(
+            id=task.uuid,
+            name=f"{backup_schedule_label(name)}: {request.action}",
+            lane=f"{request.action} {name}",
+            status=JobStatus.CANCELLING if request.is_cancelling else JobStatus.RUNNING,
+            note=f"{task.progress:.0%}" if task.progress else "",
+            action=request.action.value,
+            schedule=name,
+            target=target_of(settings_of(pool.record, name)),
+            task=ref,
+            vms=",".join(request.vms),
+            at_once=PARALLEL_COPIES.value_in(pool.record.other_config),
+            made=request.made,
+            new_name=request.new_name,
+            force=request.force,
+            is_disconnected=request.is_disconnected,
+            sr=request.sr,
+            network=request.network,
+            path=request.path,
+            is_scheduled=request.is_scheduled,
+            time_zone=(settings_of(pool.record, name) or pool.record).time_zone,
+        )
+        is_exclusive = request.action not in _READ_ONLY_ACTIONS
+        if not is_exclusive and job.status is JobStatus.RUNNING:
+            key = job.lane, owner_of(task.owner.name)
+            readers[key] += 1
+            if readers[key] > READERS_PER_USER_MAX:
+                job = with_changes(job, status=JobStatus.WAITING)
+        yield job, 0 if name in unscanned else 1 if is_exclusive else READERS_MAX

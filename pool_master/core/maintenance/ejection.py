@@ -1,0 +1,157 @@
+"""API methods that permanently remove a machine from the pool.
+
+The machine service on the leader's machine performs the removal
+(`vmpool/machine/jobs/ejection.py`), because it knows the keys of all machines and which of them are
+masters. It reports which machines can be removed, and the progress of each removal. It takes
+removals from the job queue (`jobs/job_queue.py`) and completes them there.
+
+Only one machine is removed at a time, and none during an update, because each of these jobs needs
+all replicas of the event log.
+"""
+
+from typing import Annotated, Final
+
+from pool_master.core.hosts.membership import host_not_dead_error
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.maintenance.evacuation import assert_all_can_migrate
+from pool_master.core.rules.allowed.host_operations import evacuation_error
+from pool_master.core.rules.calls import call
+from pool_master.core.schema.datamodel import command, operation
+from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS, Ejection
+from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.pool_record import PoolRecord
+from pool_master.core.state.task import Task
+from shared.limits.ranges import PROGRESS_RANGE
+from shared.xenapi.enums import Role
+from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
+from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef
+
+# A removal fails if it has not started within this time. The leader's machine polls the job queue
+# every few seconds.
+START_TIMEOUT_US: Final = 300_000_000
+
+
+@call(operation, role=Role.POOL_OPERATOR, of="pool")
+def eject(pool: Pool, context: Context, host: Host) -> list[ev.Event]:
+    """Permanently remove a host from the pool, even if its machine is a master.
+
+    The host's VMs are migrated away, and its keys are revoked. If another machine can replace it as
+    a master, the task ends when that machine has a complete log store. If the host is
+    unreachable and may still be running, first confirm with host.declare_dead that it is off. The
+    task can be cancelled until the keys are revoked. XenAPI reference 6.5.
+    """
+    if pool.is_reachable(host.ref):
+        assert_all_can_migrate(pool, host, context)
+    elif error := host_not_dead_error(pool, host.ref):
+        raise error
+    return _accept_ejection(pool, context, host.uuid, host.ref)
+
+
+@call(operation, role=Role.POOL_OPERATOR, of="pool")
+def eject_machine(pool: Pool, context: Context, uuid: str) -> list[ev.Event]:
+    """vmpool extension: permanently remove a machine that is not a host from the pool.
+
+    This is pool.eject for a machine that runs no guests. `uuid` is a key of the pool's field
+    `machines`.
+    """
+    if host := pool.host_of_uuid(uuid):
+        raise OperationNotAllowed(f"{host.name_label} is a host; use pool.eject to remove it")
+    return _accept_ejection(pool, context, uuid, NULL_HOST)
+
+
+def _accept_ejection(pool: Pool, context: Context, machine: str, host: HostRef) -> list[ev.Event]:
+    """Validate and accept the removal of the machine with this UUID.
+
+    `host` is null if the machine is not a host. The result is empty if the call's task is already
+    in flight.
+
+    Raises:
+        OperationNotAllowed: the machine did not join with a token or is still needed, or the pool
+            is being updated.
+        OtherOperationInProgress: a removal is already in progress.
+    """
+    if context.task in pool.operations:
+        return []
+    record = pool.record.machines.get(machine)
+    if record is None:
+        raise OperationNotAllowed(
+            "the machine did not join with a token; shut it down, then call host.destroy"
+        )
+    if in_progress := dict.fromkeys(pool.in_flight(Ejection), "eject"):
+        raise OtherOperationInProgress("pool", pool.record.ref, in_progress)
+    if obstacle := record.get("needed"):
+        raise OperationNotAllowed(obstacle)
+    if pool.record.is_updating:
+        raise OperationNotAllowed("the pool is being updated; remove the machine after the update")
+    accepted = ev.EjectionAccepted(
+        task=context.task,
+        task_uuid=context.task_uuid,
+        name_label=context.label,
+        machine=machine,
+        name=record["name"],
+        host=host,
+    )
+    return [accepted]
+
+
+def has_revoked_keys(pool: Pool, host: Host) -> bool:
+    """Return whether the host is being removed, and the revocation of its keys has begun.
+
+    Such a host gets no lease, although the process that renews its lease during an agent restart
+    may still request one.
+    """
+    task = pool.ejection_of(host.uuid)
+    return task is not None and pool.tasks[task].progress >= KEY_REVOCATION_PROGRESS
+
+
+def decide_unstarted_ejections(pool: Pool) -> list[ev.Event]:
+    """Return the events that fail removals which no machine service has started in time."""
+    error = OperationNotAllowed(
+        "the removal was never started; vmpool-machine must be running on the leader's machine, "
+        "so run `vmpool doctor` there"
+    )
+    return [
+        ev.TaskFailed(task=ref, error_info=tuple(error.description))
+        for ref, ejection in pool.in_flight(Ejection).items()
+        if pool.time_us - ejection.accepted_us > START_TIMEOUT_US
+        and not pool.tasks[ref].name_description
+    ]
+
+
+def fail_ejection(pool: Pool, task: TaskRef, error_info: tuple[str, ...]) -> list[ev.Event]:
+    """Return the events that fail a removal and, if possible, enable the host again.
+
+    The host is enabled only if it was enabled before and still has its keys. Its evacuated VMs then
+    migrate back. The host stays disabled while it is being evacuated, rebooted or shut down.
+    """
+    ejection = pool.in_flight(Ejection)[task]
+    events: list[ev.Event] = [ev.TaskFailed(task=task, error_info=error_info)]
+    host = pool.host_of_uuid(ejection.machine)
+    if host is None or host.enabled or has_revoked_keys(pool, host) or evacuation_error(pool, host):
+        return events
+    return [*events, ev.HostEnabled(host=host.ref)] if ejection.was_enabled else events
+
+
+@call(command, role=Role.POOL_ADMIN, of="pool")
+def report_ejection(
+    pool: Pool, task: Task, progress: Annotated[float, PROGRESS_RANGE], doing: str
+) -> list[ev.Event]:
+    """vmpool extension: report the progress and the current step of a machine's removal."""
+    if not isinstance(pool.operations.get(task.ref), Ejection):
+        raise OperationNotAllowed("the task is not the removal of a machine")
+    if (task.progress, task.name_description) == (progress, doing):
+        return []
+    return [ev.OperationProgressed(task=task.ref, progress=progress, remark=doing)]
+
+
+@call(command, role=Role.POOL_ADMIN, of="pool")
+def set_machines(self: PoolRecord, value: dict[str, dict[str, str]]) -> list[ev.Event]:
+    """vmpool extension: record the machines that can be removed from the pool, by UUID.
+
+    Each entry has the machine's `name`. The key `needed` gives the reason why the machine cannot be
+    removed now, if there is one. The key `nats_servers` is 1 for a master, 2 for a master that also
+    runs the arbiter, and otherwise 0.
+    """
+    return [ev.FieldSet(object_class="pool", ref=self.ref, field="machines", value=value)]

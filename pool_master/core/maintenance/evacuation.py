@@ -1,0 +1,201 @@
+"""host.evacuate, and the API methods that check whether a host can be evacuated."""
+
+from typing import Annotated, Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.overcommit import guard_failover_plan
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.maintenance.evacuation_plan import (
+    EvacuationPlan,
+    guests_to_evacuate,
+    plan_evacuation,
+)
+from pool_master.core.maintenance.evacuation_steps import advance_evacuation, stop_guest
+from pool_master.core.rules.allowed.host_operations import host_operation_error
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.lookup import network_of
+from pool_master.core.schema.datamodel import (
+    STRING,
+    command,
+    map_of,
+    operation,
+    query,
+    ref_to,
+    set_of,
+)
+from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
+from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
+from shared.limits.ranges import EVACUATION_BATCH_RANGE
+from shared.xenapi.enums import HostOperation, Role
+from shared.xenapi.errors import CannotEvacuateHost, HostOffline, ValueNotSupported
+from shared.xenapi.refs import NULL, NetworkRef, VmRef, is_null
+
+# The default number of concurrent migrations, as in XenServer.
+BATCH_SIZE_DEFAULT: Final = 10
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def evacuate(
+    pool: Pool,
+    context: Context,
+    host: Host,
+    network: NetworkRef = NetworkRef(NULL),
+    *,
+    evacuate_batch_size: Annotated[int, EVACUATION_BATCH_RANGE] = 0,
+    allow_overcommit: bool = False,
+) -> list[ev.Event]:
+    """Disable the host, and migrate all its VMs to other hosts.
+
+    No VM starts on the host until it is enabled again. The call fails with the first obstacle
+    unless every VM can migrate and the other hosts have enough memory for all of them. If an
+    obstacle appears later, the task waits until it is gone.
+
+    evacuate_batch_size is the number of concurrent migrations; 0 means the default, 10. If the task
+    is cancelled, running migrations complete and no new ones start. XenAPI reference 6.7.
+
+    `allow_overcommit` is a vmpool extension: evacuate even if the pool then tolerates fewer host
+    failures than configured.
+    """
+    if not is_null(network):
+        network_of(pool, network)
+        reason = "migrations always use the addresses that the hosts report"
+        raise ValueNotSupported("network", network, reason)
+    batch_size = evacuate_batch_size or BATCH_SIZE_DEFAULT
+    accepted = accept_evacuation(pool, host, context, batch_size=batch_size)
+    return begin_evacuation(pool, host, accepted, context, allow_overcommit=allow_overcommit)
+
+
+def begin_evacuation(
+    pool: Pool,
+    host: Host,
+    accepted: ev.EvacuationAccepted,
+    context: Context,
+    *,
+    allow_overcommit: bool,
+) -> list[ev.Event]:
+    """Return the events that disable the host and start the evacuation `accepted`.
+
+    They include the first migrations, suspends or shutdowns. `allow_overcommit` skips the check of
+    the failover plan. A host that is still enabled is disabled only until its next boot.
+
+    Raises:
+        XenApiError: a guest cannot leave the host, or the failover plan would break.
+    """
+    if error := host_operation_error(pool, host, HostOperation.EVACUATE):
+        raise error
+    if accepted.by is EvacuationMethod.MIGRATE:
+        assert_all_can_migrate(pool, host, context, allow_overcommit=allow_overcommit)
+    draft = Draft(pool, context)
+    draft.add(*disable_until_boot(host), accepted)
+    if accepted.by is not EvacuationMethod.MIGRATE:
+        evacuation = draft.pool.in_flight(Evacuation)[accepted.task]
+        for vm in guests_to_evacuate(pool, host.ref):
+            if not vm.current_operations:
+                stop_guest(draft.pool, evacuation, vm, context)
+    advance_evacuation(draft, context.task)
+    if accepted.by is EvacuationMethod.MIGRATE or allow_overcommit:
+        return draft.events
+    return guard_failover_plan(pool, draft.events, context)
+
+
+def assert_all_can_migrate(
+    pool: Pool, host: Host, context: Context, *, allow_overcommit: bool = False
+) -> None:
+    """Check that all guests can migrate off the host without breaking the failover plan.
+
+    `allow_overcommit` skips the check of the failover plan.
+
+    Raises:
+        XenApiError: the first obstacle.
+    """
+    disabled = Draft(pool, context)
+    disabled.add(*disable_until_boot(host))
+    plan = plan_evacuation(disabled.pool, host.ref)
+    for error in plan.errors.values():
+        raise error
+    if not allow_overcommit:
+        _check_failover_plan(pool, host, plan, context)
+
+
+def disable_until_boot(host: Host) -> list[ev.Event]:
+    """Return the event that disables the host until its next boot, if it is enabled."""
+    return [ev.HostDisabled(host=host.ref, until_boot=True)] if host.enabled else []
+
+
+def _check_failover_plan(pool: Pool, host: Host, plan: EvacuationPlan, context: Context) -> None:
+    """Raise if the completed evacuation would break the failover plan.
+
+    Intermediate states are not checked.
+    """
+    moved = [
+        ev.VmMigrated(vm=vm, host=destination, domid=0)
+        for vm, destination in plan.destinations.items()
+    ]
+    guard_failover_plan(pool, [*disable_until_boot(host), *moved], context)
+
+
+def accept_evacuation(
+    pool: Pool, host: Host, context: Context, *, batch_size: int = BATCH_SIZE_DEFAULT
+) -> ev.EvacuationAccepted:
+    """Return the event that accepts the evacuation of the host's current guests by migration.
+
+    `batch_size` is the maximum number of concurrent migrations. The function checks nothing; see
+    `begin_evacuation`.
+    """
+    return ev.EvacuationAccepted(
+        task=context.task,
+        task_uuid=context.task_uuid,
+        name_label=context.label,
+        host=host.ref,
+        batch_size=batch_size,
+        boot_id=host.boot_id,
+        guests=tuple(vm.ref for vm in guests_to_evacuate(pool, host.ref)),
+    )
+
+
+@call(query, queries_hosts=True, returns=map_of(ref_to("VM"), set_of(STRING)))
+def get_vms_which_prevent_evacuation(pool: Pool, self: Host) -> dict[VmRef, tuple[str, ...]]:
+    """Return the VMs that cannot migrate off the host now, each with its error.
+
+    The destination hosts are queried as they are for a migration. XenAPI reference 6.7.
+    """
+    errors = plan_evacuation(pool, self.ref).errors
+    return {vm: tuple(error.description) for vm, error in errors.items()}
+
+
+@call(query, returns=map_of(ref_to("VM"), set_of(STRING)))
+def retrieve_wlb_evacuate_recommendations(pool: Pool, self: Host) -> dict[VmRef, tuple[str, ...]]:
+    """Return the destination that each VM would get if the host were evacuated now.
+
+    Each value is either "WLB", the destination's UUID and the reason for the choice, or the error
+    that prevents the migration. XenAPI reference 6.7: XenServer queries its Workload Balancing
+    (WLB) service here, hence the first element.
+    """
+    plan = plan_evacuation(pool, self.ref)
+    moves = {
+        vm: ("WLB", pool.hosts[host].uuid, plan.explain_destination(vm))
+        for vm, host in plan.destinations.items()
+    }
+    return moves | {vm: tuple(error.description) for vm, error in plan.errors.items()}
+
+
+@call(command, queries_hosts=True, role=Role.POOL_OPERATOR)
+def assert_can_evacuate(
+    pool: Pool, context: Context, host: Host, *, allow_overcommit: bool = False
+) -> list[ev.Event]:
+    """Check that the host can be evacuated, without changing anything.
+
+    The call also checks that the destination hosts accept the VMs, and that the failover plan
+    allows the evacuation. XenAPI reference 6.7. `allow_overcommit` is a vmpool extension, as in
+    host.evacuate.
+    """
+    if not pool.is_reachable(host.ref):
+        raise HostOffline(host.ref)
+    plan = plan_evacuation(pool, host.ref)
+    if plan.errors:
+        raise CannotEvacuateHost(plan.errors.values())
+    if not allow_overcommit:
+        _check_failover_plan(pool, host, plan, context)
+    return []

@@ -1,0 +1,205 @@
+"""Plans an evacuation: a destination for each guest, or the reason why it has none.
+
+The plan uses the same checks as VM.pool_migrate (memory_needed, destination_error), so that no
+planned migration is rejected later. It includes guests with an operation in flight, because they
+migrate after that operation.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from pool_master.core.ha.desired_state import STOPPING
+from pool_master.core.ha.planner import BEST_EFFORT, RESTART
+from pool_master.core.migration.acceptance import destination_error
+from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.capacity.placement import (
+    capacity_of,
+    guest_to_place,
+    memory_needed,
+    requirements_of,
+)
+from pool_master.core.rules.responsiveness import prefer_responsive
+from pool_master.core.rules.scheduling.scheduler import (
+    Guest,
+    HostAssignments,
+    HostCapacity,
+    place_all,
+    place_all_or_most,
+)
+from pool_master.core.state.evacuation import MigrationFailures
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.errors import (
+    HostNotEnoughFreeMemory,
+    NoHostsAvailable,
+    OtherOperationInProgress,
+    ReportedError,
+    XenApiError,
+)
+from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
+
+NO_FAILURES: Mapping[VmRef, MigrationFailures] = {}
+# A forced evacuation shuts a guest down after this many failed migrations or suspends.
+FORCED_ATTEMPTS_MAX: Final = 3
+_RANK_BY_PRIORITY: Final = {RESTART: 0, BEST_EFFORT: 1}
+
+
+@dataclass(frozen=True, slots=True)
+class EvacuationPlan:
+    """The planned destinations of a host's guests.
+
+    Attributes:
+        destinations: the destination of each guest that has one, in the order of migration.
+        errors: the reason why each remaining guest cannot migrate.
+        guests: the scheduler's input for each guest that it was asked to place.
+        capacity: the capacity of the other hosts.
+    """
+
+    destinations: HostAssignments
+    errors: dict[VmRef, XenApiError]
+    guests: dict[VmRef, Guest]
+    capacity: HostCapacity
+
+    def explain_destination(self, vm: VmRef) -> str:
+        """Return the scheduler's reason for choosing the VM's destination."""
+        return self.capacity.explain_choice(self.guests[vm], self.destinations[vm])
+
+
+def guests_to_evacuate(pool: Pool, host: HostRef) -> list[Vm]:
+    """Return the host's guests, including incoming but not outgoing migrations.
+
+    The control domain is omitted.
+    """
+    vms = [pool.vms[ref] for ref in pool.residents_of(host)]
+    return [vm for vm in vms if not vm.is_control_domain and not is_leaving(pool, vm, host)]
+
+
+def is_occupied(pool: Pool, host: HostRef) -> bool:
+    """Return whether the host has any guest, counting incoming and outgoing migrations."""
+    return any(not pool.vms[ref].is_control_domain for ref in pool.residents_of(host))
+
+
+def is_leaving(pool: Pool, vm: Vm, host: HostRef) -> bool:
+    """Return whether the VM is migrating from this host to another."""
+    return vm.resident_on == host and any(
+        operation.destination not in {NULL_HOST, host} for operation in pool.operations_of(vm)
+    )
+
+
+def plan_evacuation(
+    pool: Pool,
+    host: HostRef,
+    failures: Mapping[VmRef, MigrationFailures] = NO_FAILURES,
+    *,
+    is_forced: bool = False,
+) -> EvacuationPlan:
+    """Assign destinations to as many of the host's guests as possible.
+
+    `failures` has the failed migrations of each guest. A destination that has already failed for a
+    guest is chosen again only if no other is left.
+
+    With `is_forced`, each guest in `errors` will be shut down. A busy disk is then no error, no
+    memory is planned for a guest that will not migrate, and protected guests are placed first.
+    """
+    others = [
+        x.ref
+        for x in pool.hosts.values()
+        if x.ref != host and x.enabled and pool.is_reachable(x.ref)
+    ]
+    errors: dict[VmRef, XenApiError] = {}
+    guests: list[Guest] = []
+    for vm in guests_to_evacuate(pool, host):
+        refusals = _destination_errors(pool, vm, others)
+        eligible = [
+            other
+            for other, refusal in refusals.items()
+            if refusal is None or (is_forced and isinstance(refusal, OtherOperationInProgress))
+        ]
+        if error := _forced_error(pool, vm, failures) if is_forced else _migration_error(pool, vm):
+            errors[vm.ref] = error
+        elif not others:
+            errors[vm.ref] = ReportedError(NoHostsAvailable.code, vm.ref)
+        elif not eligible:
+            errors[vm.ref] = refusals[others[0]] or NoHostsAvailable()
+        else:
+            tried = failures[vm.ref].destinations if vm.ref in failures else ()
+            untried = frozenset(eligible).difference(tried)
+            is_any_left = not untried.isdisjoint(prefer_responsive(pool, eligible))
+            candidates = untried if is_any_left else frozenset(eligible)
+            guests.append(guest_to_place(pool, vm, memory_needed(vm), candidates))
+    capacity = capacity_of(pool, others, pool.vm_groups).without([host])
+    destinations = (
+        _place_by_priority(pool, guests, capacity)
+        if is_forced
+        else place_all_or_most(guests, capacity)
+    )
+    for guest in guests:
+        if guest.vm not in destinations:
+            errors[guest.vm] = ReportedError(HostNotEnoughFreeMemory.code, guest.vm)
+    return EvacuationPlan(destinations, errors, {guest.vm: guest for guest in guests}, capacity)
+
+
+def has_exhausted_attempts(vm: Vm, failures: Mapping[VmRef, MigrationFailures]) -> bool:
+    """Return whether a forced evacuation shuts the VM down because of its failures."""
+    has_failed = vm.ref in failures and failures[vm.ref].tries >= FORCED_ATTEMPTS_MAX
+    return has_failed and VmOperation.SHUTDOWN not in vm.config.blocked_operations
+
+
+def _place_by_priority(pool: Pool, guests: list[Guest], capacity: HostCapacity) -> HostAssignments:
+    """Return destinations in the order of restart priority, which also decides if not all fit."""
+
+    def rank(vm: VmRef) -> int:
+        priority = pool.vms[vm].config.ha_restart_priority
+        return _RANK_BY_PRIORITY.get(priority, len(_RANK_BY_PRIORITY))
+
+    if complete := place_all(guests, capacity):
+        return {vm: complete[vm] for vm in sorted(complete, key=rank)}
+    remaining, destinations = capacity.without(), HostAssignments()
+    for current in range(len(_RANK_BY_PRIORITY) + 1):
+        peers = {guest.vm: guest for guest in guests if rank(guest.vm) == current}
+        for vm, host in place_all_or_most(peers.values(), remaining).items():
+            remaining.assign(peers[vm], host)
+            destinations[vm] = host
+    return destinations
+
+
+def _forced_error(
+    pool: Pool, vm: Vm, failures: Mapping[VmRef, MigrationFailures]
+) -> XenApiError | None:
+    """Return why a forced evacuation will not migrate the VM, even after its current operation."""
+    if has_exhausted_attempts(vm, failures):
+        return ReportedError(*failures[vm.ref].error_info)
+    if any(kind in STOPPING for kind in vm.current_operations.values()):
+        return OtherOperationInProgress("VM", vm.ref, vm.current_operations)
+    if vm.current_operations:
+        vm = with_changes(vm, current_operations={}, power_state=PowerState.RUNNING)
+    return _migration_error(pool, vm)
+
+
+def _destination_errors(
+    pool: Pool, vm: Vm, others: list[HostRef]
+) -> dict[HostRef, XenApiError | None]:
+    """Return for each other host why it cannot receive the VM, or None. Ignores memory."""
+    needs = requirements_of(pool, vm)
+    return {
+        other: destination_error(pool, vm, other, is_memory_counted=False, needs=needs)
+        for other in others
+    }
+
+
+def _migration_error(pool: Pool, vm: Vm) -> XenApiError | None:
+    """Return the error that prevents any migration of the VM, or None.
+
+    An operation in flight is not an error, because the evacuation waits for it.
+    """
+    if vm.current_operations:
+        return None
+    return operation_error(
+        vm,
+        VmOperation.POOL_MIGRATE,
+        is_host_offline=pool.is_host_offline(vm),
+        cannot_migrate=pool.cannot_migrate(vm),
+    )

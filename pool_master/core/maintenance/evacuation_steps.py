@@ -1,0 +1,396 @@
+"""Drives evacuations: starts the next migrations or shutdowns, and ends the task.
+
+An evacuation consists of many operations, can take hours, and must survive a leader change. The
+leader therefore calls `decide_evacuations` repeatedly, and each call derives the next steps from
+the pool state.
+
+Rules:
+- At most `batch_size` migrations run concurrently.
+- The evacuation continues until the host is empty or declared dead, or the task is cancelled. A
+  guest that cannot migrate does not block the others. The evacuation waits for it, and the task's
+  description names the guest and the reason.
+- A failed migration is retried with other destinations, first immediately and then with exponential
+  backoff.
+- After a cancellation no new migration starts, and those in flight complete.
+- Before a host reboots or shuts down, its guests may be suspended or shut down instead of migrated.
+  They stop in reverse start order across all such hosts, with `shutdown_delay` before the next
+  `order`. These waits are limited (rules/scheduling/wait_limits.py). The host gets its command after the last guest
+  has stopped.
+- An evacuation is forced if the host's operating system is shutting down. It then shuts down each
+  guest that cannot migrate or be suspended, or has repeatedly failed to, instead of waiting for it.
+- An internal error in the migration or shutdown of one guest does not affect the others.
+
+Safety: all progress is in the event log, as the evacuation's record and the subtasks of its task. A
+new leader therefore continues exactly where its predecessor stopped.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from itertools import groupby
+from typing import Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.maintenance.evacuation_plan import (
+    FORCED_ATTEMPTS_MAX,
+    EvacuationPlan,
+    guests_to_evacuate,
+    has_exhausted_attempts,
+    is_occupied,
+    plan_evacuation,
+)
+from pool_master.core.maintenance.power_operation import accept_stop_after_evacuation
+from pool_master.core.migration.acceptance import accept_migration
+from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.internal_errors import (
+    contain_errors,
+    fail_with_internal_error,
+    isolate,
+    step_of_vm,
+)
+from pool_master.core.rules.scheduling.dependencies import StartOrder, start_order
+from pool_master.core.rules.scheduling.wait_limits import (
+    TOTAL_WAIT_MAX,
+    has_recent_operation,
+    shutdown_delay,
+)
+from pool_master.core.rules.storage.disks import attach_error
+from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.task import Operation
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.vm.shutdown import shutdown
+from pool_master.core.vm.suspend import suspend
+from shared.process.backoff import backoff_delay_s
+from shared.xenapi.enums import VmOperation
+from shared.xenapi.errors import (
+    HostOffline,
+    OperationNotAllowed,
+    OtherOperationInProgress,
+    TaskCancelled,
+    XenApiError,
+)
+from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
+
+# After this many failed attempts for a guest, the delay starts at BACKOFF_INITIAL_S and doubles up
+# to BACKOFF_MAX_S.
+ATTEMPTS_WITHOUT_BACKOFF: Final = 3
+BACKOFF_INITIAL_S: Final = 15.0
+BACKOFF_MAX_S: Final = 120.0
+# Half of the agent's default `leave_s_max`, so that the last guests still have time to shut down.
+FORCED_WAIT_MAX: Final = timedelta(minutes=5)
+# The maximum number of VMs that the task's description lists.
+VMS_LISTED_MAX: Final = 5
+
+
+class _Plans:
+    """The evacuation plans for a draft's pool. Each is cached until the draft gets another event.
+
+    Every evacuation that stops guests needs the plans of all forced evacuations.
+    """
+
+    def __init__(self, draft: Draft) -> None:
+        self._draft, self._event_count = draft, len(draft.recorded)
+        self._plans: dict[TaskRef, EvacuationPlan] = {}
+
+    def of(self, evacuation: Evacuation) -> EvacuationPlan:
+        """Return the evacuation's current plan."""
+        if self._event_count != len(self._draft.recorded):
+            self._event_count, self._plans = len(self._draft.recorded), {}
+        if evacuation.task not in self._plans:
+            self._plans[evacuation.task] = plan_evacuation(
+                self._draft.pool,
+                evacuation.host,
+                evacuation.setbacks,
+                is_forced=evacuation.is_forced,
+            )
+        return self._plans[evacuation.task]
+
+
+def decide_evacuations(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events that advance all evacuations in flight.
+
+    An internal error fails only the task of the affected evacuation.
+    """
+    evacuations = pool.in_flight(Evacuation)
+    if not evacuations:
+        return []
+    draft = Draft(pool, context)
+    plans = _Plans(draft)
+    for task, evacuation in evacuations.items():
+        host = pool.hosts.get(evacuation.host)
+        subject = f"evacuation of {host.name_label if host else evacuation.host}"
+        failed = partial(fail_with_internal_error, task, subject)
+        advance = partial(advance_evacuation, draft, task, plans=plans)
+        draft.add(*contain_errors(draft.pool, subject, advance, failed))
+    return draft.events
+
+
+def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = None) -> None:
+    """Add the evacuation's next steps, its progress and, if due, its end to the draft.
+
+    The task succeeds when the host is empty, unless the host must still reboot or shut down. It
+    fails if the host is declared dead or reboots early, or after a cancellation. It never ends
+    while a subtask is in flight.
+    """
+    evacuation, plans = draft.pool.in_flight(Evacuation)[task], plans or _Plans(draft)
+    is_live = not draft.pool.is_lost(evacuation.host)
+    has_booted = evacuation.then is not None and _has_booted(draft.pool, evacuation)
+    if is_live and not (evacuation.is_cancelling or has_booted):
+        if evacuation.by is EvacuationMethod.MIGRATE:
+            _begin_migrations(draft, evacuation, plans)
+        if evacuation.by is not EvacuationMethod.MIGRATE or evacuation.is_forced:
+            _begin_stops(draft, evacuation, plans)
+    evacuation = draft.pool.in_flight(Evacuation)[task]
+    _record_progress(draft, evacuation, plans)
+    if evacuation.moves:
+        return
+    if not is_live:
+        _fail(draft, task, HostOffline(evacuation.host))
+    elif has_booted:
+        _fail(
+            draft, task, OperationNotAllowed("the host rebooted before its evacuation was complete")
+        )
+    elif not is_occupied(draft.pool, evacuation.host):
+        _finish(draft, evacuation)
+    elif evacuation.is_cancelling:
+        _fail(draft, task, TaskCancelled(task))
+
+
+def _has_booted(pool: Pool, evacuation: Evacuation) -> bool:
+    host = pool.hosts.get(evacuation.host)
+    return host is not None and host.boot_id != evacuation.boot_id
+
+
+def _finish(draft: Draft, evacuation: Evacuation) -> None:
+    """End the evacuation of an empty host, or start the host's reboot or shutdown.
+
+    In the second case, the host's response ends both tasks. Nothing is added in that case while the
+    host has an operation in flight.
+    """
+    if evacuation.then is None:
+        draft.add(ev.TaskSucceeded(task=evacuation.task))
+    elif not draft.pool.operations_on(evacuation.host):
+        host = draft.pool.hosts[evacuation.host]
+        draft.add(accept_stop_after_evacuation(host, evacuation.then, draft.context))
+
+
+def _guests_to_stop(pool: Pool, evacuation: Evacuation, plans: _Plans) -> list[Vm]:
+    """Return the guests that the evacuation suspends or shuts down instead of migrating them."""
+    if evacuation.by is not EvacuationMethod.MIGRATE:
+        return guests_to_evacuate(pool, evacuation.host)
+    return [pool.vms[ref] for ref in plans.of(evacuation).errors] if evacuation.is_forced else []
+
+
+def _begin_stops(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
+    """Suspend or shut down the guests that are next in reverse start order.
+
+    A guest that cannot be stopped now is retried later. Neither such a guest nor one whose
+    operation takes too long delays the following guests. The order spans all evacuations that stop
+    guests, but only this evacuation's events are added to the draft. After TOTAL_WAIT_MAX, the
+    order no longer delays any guest. The limit of a forced evacuation is FORCED_WAIT_MAX.
+    """
+    pool, context = draft.pool, draft.context
+    if all(_is_busy(pool, vm) for vm in _guests_to_stop(pool, evacuation, plans)):
+        return
+    evacuations = pool.in_flight(Evacuation).values()
+    guests = [(vm, each) for each in evacuations for vm in _guests_to_stop(pool, each, plans)]
+    last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
+    wait_max = FORCED_WAIT_MAX if evacuation.is_forced else TOTAL_WAIT_MAX
+    is_overdue = context.now >= pool.tasks[evacuation.task].created + wait_max
+    delaying = None if is_overdue else _last_delaying_order(pool, context)
+    for order, group in groupby(last_first, key=lambda guest: start_order(pool, guest[0])):
+        is_blocked = delaying is not None and delaying > order
+        for vm, owner in () if is_blocked else group:
+            if _is_busy(pool, vm):
+                is_blocked |= has_recent_operation(pool, vm, context.now)
+            elif not _is_backing_off(owner, vm.ref, context):
+                stop = partial(_stop_if_possible, pool, owner, vm, context)
+                events = isolate(draft, step_of_vm("shutdown", vm), stop, list[ev.Event]())
+                is_blocked |= bool(events)
+                draft.add(*(events if owner.task == evacuation.task else ()))
+        if is_blocked and not is_overdue:
+            return
+
+
+def _stop_if_possible(
+    pool: Pool, evacuation: Evacuation, vm: Vm, context: Context
+) -> list[ev.Event]:
+    try:
+        return stop_guest(pool, evacuation, vm, context)
+    except XenApiError:
+        return []
+
+
+def _last_delaying_order(pool: Pool, context: Context) -> StartOrder | None:
+    """Return the latest start order of an evacuated VM whose `shutdown_delay` has not passed.
+
+    Only VMs that were shut down or suspended count. The result is None if there is no such VM.
+    """
+    orders = (
+        start_order(pool, pool.vms[ref])
+        for host in pool.hosts.values()
+        for ref, away in host.away.items()
+        if away.place == NULL_HOST and ref in pool.vms
+        if context.now < away.left_at + shutdown_delay(pool.vms[ref])
+    )
+    return max(orders, default=None)
+
+
+def stop_guest(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> list[ev.Event]:
+    """Return the events that suspend or shut down a guest, as a subtask of the evacuation.
+
+    Raises:
+        XenApiError: the VM does not allow the operation now.
+    """
+    stop = suspend if _should_suspend(pool, evacuation, vm, context) else shutdown
+    subtask_context = replace(
+        context, command_id=f"{context.command_id}/{vm.uuid}", label=f"VM.{stop.__name__}"
+    )
+    return [
+        with_changes(event, subtask_of=evacuation.task)
+        if isinstance(event, ev.OperationAccepted)
+        else event
+        for event in stop(pool, subtask_context, vm)
+    ]
+
+
+def _should_suspend(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context) -> bool:
+    """Return whether a guest that must stop is suspended instead of shut down."""
+    if evacuation.by is not EvacuationMethod.SUSPEND:
+        return False
+    if not evacuation.is_forced:
+        return True
+    try:
+        suspend(pool, context, vm)
+    except XenApiError as error:
+        return isinstance(error, OtherOperationInProgress)
+    return not has_exhausted_attempts(vm, evacuation.setbacks)
+
+
+def _begin_migrations(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
+    """Add the next migrations to the draft, up to the evacuation's batch size.
+
+    Guests that are busy, in backoff or without a destination are skipped.
+    """
+    operations = draft.pool.in_flight(Operation)
+    migrating = sum(operations[task].kind is VmOperation.POOL_MIGRATE for task in evacuation.moves)
+    failures, free_slots = evacuation.setbacks, evacuation.batch_size - migrating
+    plan = plans.of(evacuation)
+    # Retry failed migrations last, because their cause may be gone by then.
+    for ref in sorted(plan.destinations, key=lambda ref: ref in failures):
+        if free_slots <= 0:
+            return
+        vm, destination = draft.pool.vms[ref], plan.destinations[ref]
+        is_busy = _is_busy(draft.pool, vm) or attach_error(draft.pool, vm) is not None
+        if is_busy or _is_backing_off(evacuation, ref, draft.context):
+            continue
+        move = partial(_accept_migration_subtask, draft, vm, destination, evacuation.task)
+        if accepted := isolate(draft, step_of_vm("migration", vm), move, None):
+            draft.add(accepted)
+            free_slots -= 1
+
+
+def _accept_migration_subtask(
+    draft: Draft, vm: Vm, destination: HostRef, task: TaskRef
+) -> ev.OperationAccepted:
+    context = draft.context
+    subtask_context = replace(
+        context, command_id=f"{context.command_id}/{vm.uuid}", label="VM.pool_migrate"
+    )
+    accepted = accept_migration(draft.pool, vm, destination, subtask_context)
+    return with_changes(accepted, subtask_of=task)
+
+
+def _is_busy(pool: Pool, vm: Vm) -> bool:
+    """Return whether the VM has an operation in flight or a stale domain to be removed.
+
+    Stale domains on hosts that were declared dead do not count.
+    """
+    stale = [each for each in pool.stale_domains.values() if each.vm_uuid == vm.uuid]
+    return bool(vm.current_operations) or any(not pool.is_lost(each.host) for each in stale)
+
+
+def _is_backing_off(evacuation: Evacuation, ref: VmRef, context: Context) -> bool:
+    failures = evacuation.setbacks.get(ref)
+    # The shutdown that follows the last attempt of a forced evacuation must not be delayed.
+    immediate = ATTEMPTS_WITHOUT_BACKOFF + (FORCED_ATTEMPTS_MAX if evacuation.is_forced else 0)
+    if failures is None or failures.tries < immediate:
+        return False
+    delay_s = backoff_delay_s(
+        failures.tries - immediate, initial_s=BACKOFF_INITIAL_S, max_s=BACKOFF_MAX_S
+    )
+    return context.now < failures.failed_at + timedelta(seconds=delay_s)
+
+
+def _record_progress(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
+    """Update the task's progress and its description of the blocked guests.
+
+    The progress is the fraction of the original guests that have left the host.
+    """
+    pool = draft.pool
+    remaining = {
+        ref
+        for ref in pool.residents_of(evacuation.host)
+        if _is_still_on_host(pool, ref, evacuation)
+    }
+    evacuated_count = sum(ref not in remaining for ref in evacuation.guests)
+    progress = evacuated_count / len(evacuation.guests) if evacuation.guests else 0.0
+    task, remark = pool.tasks[evacuation.task], _describe_blocked_guests(pool, evacuation, plans)
+    if (task.progress, task.name_description) != (progress, remark):
+        new_remark = None if task.name_description == remark else remark
+        draft.add(ev.OperationProgressed(task=task.ref, progress=progress, remark=new_remark))
+
+
+def _is_still_on_host(pool: Pool, ref: VmRef, evacuation: Evacuation) -> bool:
+    """Return whether the VM resides on the evacuated host, or on no host yet.
+
+    `ref` is a VM that runs on that host or has a reservation there.
+    """
+    return pool.vms[ref].resident_on in {evacuation.host, NULL_HOST}
+
+
+def _describe_blocked_guests(pool: Pool, evacuation: Evacuation, plans: _Plans) -> str:
+    """Return a text that lists the guests that cannot leave now and why, or "".
+
+    At most VMS_LISTED_MAX are named. The text is "" while the evacuation is being cancelled.
+    """
+    guests = [] if evacuation.is_cancelling else guests_to_evacuate(pool, evacuation.host)
+    errors = _obstacles(pool, evacuation, plans) if guests else {}
+    blocked = []
+    for vm in guests:
+        failures = evacuation.setbacks.get(vm.ref)
+        if vm.current_operations and not set(vm.current_operations) <= set(evacuation.moves):
+            reason = f"its {next(iter(vm.current_operations.values()))} is in progress"
+        elif error := errors.get(vm.ref):
+            reason = _summarize_error(error.description)
+        elif failures is not None and failures.tries >= ATTEMPTS_WITHOUT_BACKOFF:
+            is_stopping = VmOperation.SHUTDOWN in vm.current_operations.values()
+            next_step = "shutting down" if is_stopping else "retrying"
+            reason = f"{_summarize_error(failures.error_info)}; {next_step}"
+        else:
+            continue
+        blocked.append(f"{vm.config.name_label} ({reason})")
+    return f"waiting for {join_truncated(blocked, VMS_LISTED_MAX)}" if blocked else ""
+
+
+def _obstacles(pool: Pool, evacuation: Evacuation, plans: _Plans) -> dict[VmRef, XenApiError]:
+    """Return why guests cannot migrate or, in a forced evacuation, cannot even be shut down."""
+    if not evacuation.is_forced:
+        return plans.of(evacuation).errors if evacuation.by is EvacuationMethod.MIGRATE else {}
+    idle = (vm for vm in _guests_to_stop(pool, evacuation, plans) if not vm.current_operations)
+    return {vm.ref: error for vm in idle if (error := operation_error(vm, VmOperation.SHUTDOWN))}
+
+
+def _summarize_error(error_info: Sequence[str]) -> str:
+    """Return the error code, followed by the last parameter if that contains a space."""
+    return ": ".join((error_info[0], *(x for x in error_info[-1:] if " " in x)))
+
+
+def _fail(draft: Draft, task: TaskRef, error: XenApiError) -> None:
+    draft.add(ev.TaskFailed(task=task, error_info=tuple(error.description)))

@@ -1,0 +1,294 @@
+"""API methods of the VM_backup class, which queue backup jobs and record existing backups.
+
+The leader only decides which jobs run. Its machine executes them as an API client
+(`vmpool/backup/jobs/backup.py`). That client takes jobs from the queue (`jobs/job_queue.py`), and
+reports the existing backups with VM_backup.introduce.
+"""
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+
+from pool_master.core.apply.backup import settings_of, vm_backup_ref
+from pool_master.core.log import backup_events as bev
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.protection.backup.schedules import last_due
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.lookup import network_of, sr_of, vm_of
+from pool_master.core.schema.datamodel import EMPTY_MAP, command, operation, query
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.backup import BackupAction, VmBackup
+from pool_master.core.vm.creation import vm_of_task
+from pool_master.core.vm.working_snapshots import is_backing_up, is_in_backup_schedule
+from shared.backup.restore_points import parse_restore_points
+from shared.limits.names import is_uuid, validate
+from shared.xenapi.enums import BackupState, Role
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed
+from shared.xenapi.refs import NULL_NETWORK, NULL_SR, NetworkRef, SrRef, VmRef, is_null
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
+
+# PATH_MAX on Linux.
+PATH_CHARACTERS_MAX: Final = 4_096
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def run(pool: Pool, context: Context, VMs: tuple[VmRef, ...], schedule: str = "") -> list[ev.Event]:
+    """Back up these VMs to the schedule's target now, or all its VMs if the list is empty.
+
+    The default schedule is the unnamed one, or else the first. If a VM cannot be backed up, the
+    other VMs are still processed, and the task fails at the end. XenAPI reference 5.11.
+    """
+    vms = (vm_of(pool, ref).uuid for ref in VMs)
+    return _accept_job(pool, context, BackupAction.RUN, schedule or _default_schedule(pool), vms)
+
+
+def _default_schedule(pool: Pool) -> str:
+    return next(iter(pool.record.schedules), "")
+
+
+@call(operation, role=Role.POOL_OPERATOR, result=vm_of_task)
+def restore(
+    pool: Pool,
+    context: Context,
+    self: VmBackup,
+    *,
+    made: str = "",
+    new_name: str = "",
+    sr: SrRef = NULL_SR,
+    network: NetworkRef = NULL_NETWORK,
+    force: bool = False,
+    disconnected: bool = False,
+) -> list[ev.Event]:
+    """Restore a backup as a halted VM, and return the VM.
+
+    `made` is the timestamp of the backup, by default the latest. If the original VM no longer
+    exists, the restored VM takes over its identity. Otherwise it gets a new identity. By default,
+    the VM has the original's name and networks, and its disks are in the pool's default SR.
+    `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay disconnected
+    until VIF.set_disconnected connects them.
+
+    The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the
+    VM is created from the readable data, and the error lists the bad byte ranges.
+    """
+    if made and made not in self.backups:
+        raise InvalidValue("made", made)
+    target_sr = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
+    target_network = NULL_NETWORK if is_null(network) else network_of(pool, network).ref
+    options = {
+        "made": made,
+        "new_name": new_name,
+        "sr": target_sr,
+        "network": target_network,
+        "force": force,
+        "is_disconnected": disconnected,
+    }
+    return _accept_job(
+        pool, context, BackupAction.RESTORE, self.schedule, (self.VM_uuid,), **options
+    )
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def verify(pool: Pool, context: Context, self: VmBackup) -> list[ev.Event]:
+    """Test the latest backup: restore it, boot it in an isolated network, and delete the VM."""
+    return _accept_job(pool, context, BackupAction.VERIFY, self.schedule, (self.VM_uuid,))
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def read_files(
+    pool: Pool, context: Context, self: VmBackup, *, made: str, path: str, takes: bool
+) -> list[ev.Event]:
+    """Start a job that lists the files at `path` in a backup or, with `takes`, downloads them.
+
+    `made` is the backup's timestamp, a key of `backups`. This method is used by GET /backup_files,
+    which passes the result to its client.
+    """
+    if made not in self.backups:
+        raise InvalidValue("made", made)
+    if len(path) > PATH_CHARACTERS_MAX:
+        raise InvalidValue("path", path[:PATH_CHARACTERS_MAX])
+    action = BackupAction.TAKE if takes else BackupAction.LIST
+    vms = (self.VM_uuid,)
+    return _accept_job(pool, context, action, self.schedule, vms, made=made, path=path)
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def pin(pool: Pool, context: Context, self: VmBackup, made: str) -> list[ev.Event]:
+    """Start a job that pins a backup, which protects it from retention and from deletion.
+
+    `made` is the backup's timestamp, a key of `backups` such as 2026-12-24T02-00-00Z. Any other
+    value is refused with INVALID_VALUE. The job stores the pin with the backup on the target, and
+    the task ends with the job.
+    """
+    return _accept_backup_change(pool, context, self, action=BackupAction.PIN, names=(made,))
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def unpin(pool: Pool, context: Context, self: VmBackup, made: str) -> list[ev.Event]:
+    """Start a job that unpins a backup, so that retention may delete it.
+
+    `made` is the backup's timestamp, a key of `backups`.
+    """
+    return _accept_backup_change(pool, context, self, action=BackupAction.UNPIN, names=(made,))
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def delete(pool: Pool, context: Context, self: VmBackup, made: tuple[str, ...]) -> list[ev.Event]:
+    """Start a job that deletes backups, including damaged ones.
+
+    `made` lists the timestamps of the backups, which are keys of `backups`. The task fails if a
+    backup is pinned, or if a damaged backup depends on it.
+    """
+    return _accept_backup_change(pool, context, self, action=BackupAction.DELETE, names=made)
+
+
+def _accept_backup_change(
+    pool: Pool, context: Context, self: VmBackup, *, action: BackupAction, names: tuple[str, ...]
+) -> list[ev.Event]:
+    """Return the event that queues a job to pin, unpin or delete the backups in `names`.
+
+    Raises:
+        InvalidValue: `names` is empty, or contains a name that is not a backup of this VM.
+    """
+    for made in names or ("",):
+        if made not in self.backups:
+            raise InvalidValue("made", made)
+    joined = ",".join(dict.fromkeys(names))
+    return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), made=joined)
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def scrub(
+    pool: Pool, context: Context, schedule: str = "", VM_uuids: tuple[str, ...] = ()
+) -> list[ev.Event]:
+    """Verify the checksums of all backups in a schedule, or only those of the given VMs.
+
+    The task fails if a backup is damaged. The pool also does this automatically every three weeks.
+    """
+    name = schedule or _default_schedule(pool)
+    all_uuids = [record.VM_uuid for record in pool.vm_backups.values() if record.schedule == name]
+    for uuid in VM_uuids:
+        if vm_backup_ref(uuid, name) not in pool.vm_backups:
+            raise InvalidValue("VM_uuids", uuid)
+    return _accept_job(pool, context, BackupAction.SCRUB, name, VM_uuids or all_uuids)
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def report_scrub(pool: Pool, uuid: str, schedule: str = "") -> list[ev.Event]:
+    """Record that the backups of a VM were scrubbed. The leader's machine calls this."""
+    is_known = vm_backup_ref(uuid, schedule) in pool.vm_backups
+    return [bev.VmBackupsScrubbed(uuid=uuid, schedule=schedule)] if is_known else []
+
+
+def _accept_job(
+    pool: Pool,
+    context: Context,
+    action: BackupAction,
+    schedule: str,
+    vms: Iterable[str],
+    **options: Any,
+) -> list[ev.Event]:
+    """Return the event that queues a backup job, or no event if its task is already queued.
+
+    `vms` are UUIDs, and `options` are further fields of the event.
+
+    Raises:
+        OperationNotAllowed: the schedule does not exist.
+    """
+    if schedule not in pool.record.schedules:
+        raise OperationNotAllowed(
+            "the pool has no such backup schedule; set a backup schedule first"
+        )
+    if context.task in pool.operations:
+        return []
+    accepted = bev.BackupWorkAccepted(
+        task=context.task,
+        task_uuid=context.task_uuid,
+        name_label=context.label,
+        action=action,
+        schedule=schedule,
+        vms=tuple(dict.fromkeys(vms)),
+        **options,
+    )
+    return [accepted]
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def introduce(
+    pool: Pool,
+    uuid: str,
+    name_label: str,
+    backups: dict[str, BackupState],
+    schedule: str = "",
+    *,
+    details: dict[str, dict[str, str]] = EMPTY_MAP,
+) -> list[ev.Event]:
+    """Report which backups of a VM exist on a schedule's target.
+
+    The keys of `backups` are timestamps such as 2026-12-24T02-00-00Z. The call changes nothing on
+    the target. With an empty map, the pool removes its record of the VM's backups. `details` is the
+    value of the field with that name.
+    """
+    validate(uuid, is_uuid, "uuid")
+    for made in backups:
+        try:
+            datetime.strptime(made, RESTORE_POINT_FORMAT)  # noqa: DTZ007 - checks only the format
+        except ValueError as error:
+            raise InvalidValue("backups", made) from error
+    try:
+        details = {
+            x.made: x.details for x in parse_restore_points(backups, details) if x.made in details
+        }
+    except msgspec.ValidationError as error:
+        raise InvalidValue("details", str(error)) from error
+    record = pool.vm_backups.get(vm_backup_ref(uuid, schedule))
+    reported = (name_label, backups, details)
+    is_unchanged = record and (record.name_label, record.backups, record.details) == reported
+    if is_unchanged or not (record or backups) or schedule not in pool.record.schedules:
+        return []
+    return [
+        bev.VmBackupsSeen(
+            uuid=uuid, schedule=schedule, name_label=name_label, backups=backups, details=details
+        )
+    ]
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def set_store(pool: Pool, schedule: str, store: str) -> list[ev.Event]:
+    """Record the identity (a UUID) of the store at a schedule's target.
+
+    The pool deletes the snapshots that are named after this store when the schedule no longer needs
+    them.
+    """
+    validate(store, is_uuid, "store")
+    scheduled = pool.record.schedules.get(schedule)
+    if scheduled is None or scheduled.store == store:
+        return []
+    return [bev.BackupStoreIdentified(name=schedule, store=store)]
+
+
+@call(query)
+def get_scheduled_VMs(pool: Pool, schedule: str = "") -> tuple[VmRef, ...]:
+    """Return the VMs that this schedule backs up."""
+    settings = settings_of(pool.record, schedule)
+    if settings is None:
+        return ()
+    return tuple(vm.ref for vm in pool.vms.values() if is_in_backup_schedule(settings, vm))
+
+
+def decide_scheduled_backup(pool: Pool, context: Context, name: str) -> list[ev.Event]:
+    """Return the event that starts the schedule's backup job, once for each due time.
+
+    The job is postponed while another backup of the same schedule is running.
+    """
+    scheduled = pool.record.schedules.get(name)
+    is_busy = is_backing_up(pool, name)
+    if (
+        scheduled is None
+        or is_busy
+        or (due := last_due(scheduled.settings, context.now)) <= scheduled.due
+    ):
+        return []
+    return _accept_job(pool, context, BackupAction.RUN, name, (), due=due)

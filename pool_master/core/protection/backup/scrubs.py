@@ -1,0 +1,78 @@
+"""Schedules backup scrubs, which read all backups of a VM and verify their checksums.
+
+The pool records the next due time for each VM and schedule, so a new leader continues with the
+remaining VMs. A scrub is due after three weeks, which leaves a grace period of ten days to finish
+it within a month.
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from pool_master.core.log import backup_events as bev
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.backup import (
+    SCRUB_INTERVAL,
+    BackupAction,
+    BackupWork,
+    VmBackup,
+)
+from shared.backup.restore_points import CLOCK_TOLERANCE
+from shared.protocol.codec import EPOCH
+
+GRACE_PERIOD: Final = timedelta(days=10)
+# The minimum time between the starts of two scrubs of a schedule.
+RETRY_DELAY: Final = timedelta(hours=6)
+
+
+def decide_scrub(pool: Pool, context: Context, name: str) -> list[ev.Event]:
+    """Return the event that starts a scrub of the due VMs of schedule `name`, oldest first.
+
+    The list is empty if no VM is due, or if a scrub of this schedule is running or was started less
+    than RETRY_DELAY ago.
+    """
+    scheduled, now = pool.record.schedules.get(name), context.now
+    if scheduled is None or abs(now - scheduled.scrub_begun) < RETRY_DELAY:
+        return []
+    jobs = pool.in_flight(BackupWork).values()
+    if any((job.schedule, job.action) == (name, BackupAction.SCRUB) for job in jobs):
+        return []
+    due = sorted(
+        (x for x in _scrubbable_records(pool, name) if _is_due(x, now)), key=lambda x: x.scrub_due
+    )
+    if not due:
+        return []
+    accepted = bev.BackupWorkAccepted(
+        task=context.task,
+        task_uuid=context.task_uuid,
+        name_label=context.label,
+        action=BackupAction.SCRUB,
+        schedule=name,
+        vms=tuple(record.VM_uuid for record in due),
+    )
+    return [accepted]
+
+
+def overdue_scrubs(pool: Pool, name: str, now: datetime) -> list[str]:
+    """Return the names of the VMs whose backups have not been scrubbed for a month.
+
+    The list is empty while retention is suspended because the clock is unreliable.
+    """
+    if pool.record.retention_hold:
+        return []
+    overdue = (x for x in _scrubbable_records(pool, name) if now - x.scrub_due > GRACE_PERIOD)
+    return [record.name_label or record.VM_uuid for record in overdue]
+
+
+def _scrubbable_records(pool: Pool, name: str) -> list[VmBackup]:
+    """Return the backup records of schedule `name` that have a scrub due date."""
+    return [x for x in pool.vm_backups.values() if x.schedule == name and x.scrub_due != EPOCH]
+
+
+def _is_due(record: VmBackup, now: datetime) -> bool:
+    """Return whether the VM's scrub is due, or its due date is implausibly far ahead.
+
+    A date more than SCRUB_INTERVAL plus CLOCK_TOLERANCE away was set by a clock that was ahead.
+    """
+    return not now < record.scrub_due <= now + SCRUB_INTERVAL + CLOCK_TOLERANCE

@@ -1,0 +1,248 @@
+"""VM.replicate: configures the replication of a VM's disks to another host.
+
+This module also presents the state of both kinds of replication to clients. host_replication/controller.py
+creates the replicas, and replicas.py fails a VM over to a replica. Both explain why this is safe.
+For replication to another pool, see site_replication/primary_site.py.
+"""
+
+from datetime import datetime, timedelta
+from typing import Annotated, Final, TypeVar
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.replica_queries import choose_replica_sr, is_replica, replica_error
+from pool_master.core.rules.storage.disks import disks_of, vdi_in
+from pool_master.core.rules.storage.sr_types import formats_of
+from pool_master.core.schema.datamodel import command
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.replication import (
+    AnyReplication,
+    Replication,
+    SiteReplication,
+)
+from pool_master.core.state.storage import Sr
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from shared.limits.ranges import MAX_LOSS_RANGE, REPLICATION_INTERVAL_RANGE, UNCHANGED
+from shared.process.backoff import backoff_delay_s
+from shared.protocol.codec import EPOCH
+from shared.storage.sr_types import QCOW2
+from shared.xenapi.enums import Role
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed
+from shared.xenapi.refs import NULL_SR, NULL_VM, HostRef, PbdRef, SrRef, is_null
+
+INTERVAL_S_MIN: Final = int(REPLICATION_INTERVAL_RANGE.minimum)
+INTERVAL_S_MAX: Final = REPLICATION_INTERVAL_RANGE.maximum
+# The backoff after a failed step. It doubles with each failure.
+RETRY_DELAY_S_MIN: Final = 5
+RETRY_DELAY_S_MAX: Final = 300
+
+ReplicationT = TypeVar("ReplicationT", Replication, SiteReplication)
+
+
+@call(command, role=Role.VM_ADMIN)
+def replicate(
+    pool: Pool,
+    context: Context,
+    self: Vm,
+    *,
+    host: HostRef,
+    sr: SrRef = NULL_SR,
+    every: Annotated[int, REPLICATION_INTERVAL_RANGE] = UNCHANGED,
+    max_loss: Annotated[int, MAX_LOSS_RANGE] = UNCHANGED,
+) -> list[ev.Event]:
+    """vmpool extension: replicate all disks of the VM to an SR of another host.
+
+    If `host` or `sr` is null, the pool chooses it. A new replica is started every `every` seconds,
+    which determines the recovery point objective (RPO). With 0, only one replica is created.
+
+    If the VM's host is declared dead, the pool fails over automatically only to a replica that is
+    at most `max_loss` seconds old. 0 means no limit. An omitted `every` or `max_loss` keeps its
+    value. Both are initially 0. XenAPI reference 6.9.
+    """
+    current = self.replication or Replication(sr=NULL_SR)
+    every = current.every_s if every == UNCHANGED else every
+    max_loss = current.loss_s_max if max_loss == UNCHANGED else max_loss
+    validate_interval(every)
+    is_anywhere = is_null(host) and is_null(sr)
+    current_sr = pool.srs.get(self.replication.sr) if self.replication and is_anywhere else None
+    if current_sr is not None and replica_error(pool, self, current_sr) is None:
+        target: Sr | None = current_sr  # Keep the SR, so that only changes are sent.
+    else:
+        target = choose_replica_sr(pool, self, host) if is_null(sr) else sr_of(pool, sr)
+    if target is None:
+        raise OperationNotAllowed("no suitable host has a local SR and can run the VM")
+    if error := replica_error(pool, self, target):
+        raise error
+    replication = self.replication or Replication(sr=target.ref)
+    if replication.sr != target.ref or replication.is_ending:
+        replication = replication.with_target_sr(target.ref)
+    configured = with_changes(
+        replication,
+        every_s=every,
+        is_anywhere=is_anywhere,
+        loss_s_max=max_loss,
+        ordered_at=context.now,
+        begun_at=replication.begun_at
+        if replication.is_copying
+        else EPOCH,  # EPOCH: start immediately.
+        problem="",
+        tries=0,
+        not_before=EPOCH,
+    )
+    return [ev.VmReplicationOrdered(vm=self.ref, replication=configured)]
+
+
+def validate_interval(every: int) -> None:
+    """Raise InvalidValue unless `every` is 0 or a valid replication interval in seconds."""
+    if every and not INTERVAL_S_MIN <= every <= INTERVAL_S_MAX:
+        raise InvalidValue("every", every)
+
+
+@call(command, role=Role.VM_ADMIN)
+def stop_replication(pool: Pool, self: Vm, *, delete_replica: bool = False) -> list[ev.Event]:
+    """vmpool extension: stop replicating the VM, and delete the working snapshots.
+
+    The last replica is kept unless `delete_replica` is true. The pool does not fail over to it
+    automatically, but VM.fail_over can. XenAPI reference 6.9.
+    """
+    replication = self.replication
+    if replication is None:
+        return []
+    last = pool.vms.get(replication.replica)
+    # After a failover, `replica` is the former base, which is only a working snapshot.
+    keeps_replica = not delete_replica and last is not None and is_replica(pool, last)
+    obsolete = (replication.base,) if keeps_replica else (replication.replica, replication.base)
+    unused = (*replication.leftover_refs, *(ref for ref in obsolete if ref != NULL_VM))
+    # Keep `task`, so that objects created by a running step are deleted only after it has ended.
+    stopped = Replication(sr=replication.sr, unused=unused, task=replication.task, is_ending=True)
+    if keeps_replica:
+        last_replica = {
+            "replica": replication.replica,
+            "moment": replication.moment,
+            "size": replication.size,
+        }
+        settings = {"every_s": replication.every_s, "loss_s_max": replication.loss_s_max}
+        stopped = with_changes(
+            stopped, **last_replica, **settings, is_anywhere=replication.is_anywhere
+        )
+    is_finished = not (stopped.unused or keeps_replica)
+    return [ev.VmReplicationOrdered(vm=self.ref, replication=None if is_finished else stopped)]
+
+
+def replication_status(pool: Pool, vm: Vm) -> dict[str, str]:
+    """Return the status of the VM's replication to another host, as a map for clients.
+
+    The map is empty if the VM is not replicated. Times are in UTC, durations in seconds, and sizes
+    in bytes. Some keys need explanation:
+
+    - `state`: "first" until a replica exists, "ok", "late", "ending" while the working snapshots
+      are deleted, or "off".
+    - `is_as_ordered`: whether the last replica was started after the last call of VM.replicate.
+    - `whole`: the side on which raw disks force a full copy for each replica.
+    - `kept_replica`: the time of the replica that remains after the replication was stopped.
+    """
+    replication = vm.replication
+    if replication is None:
+        return {}
+    sr = pool.srs.get(replication.sr)
+    status = {
+        **_common_status(replication),
+        "host": replica_host_names(pool, replication),
+        "sr": "" if sr is None else sr.uuid,
+        "is_anywhere": str(replication.is_anywhere).lower(),
+        "max_loss": str(replication.loss_s_max),
+        "is_copying": str(replication.is_copying).lower(),
+        "task": replication.task,
+        "whole": _full_copy_side(pool, vm, sr),
+    }
+    if replication.is_ending:
+        status |= {
+            "state": "ending" if replication.unused else "off",
+            "ends": format_timestamp(replication.not_before),
+            "next": "",
+            "kept_replica": format_timestamp(replication.moment)
+            if replication.replica in pool.vms
+            else "",
+        }
+    return {key: value for key, value in status.items() if not is_null(value)}
+
+
+def site_replication_status(_pool: Pool, vm: Vm) -> dict[str, str]:
+    """Return the status of the VM's replication to another pool, as a map for clients.
+
+    Keys with empty values are omitted. The map is empty if the VM has no such replication.
+    """
+    replication = vm.site_replication
+    if replication is None:
+        return {}
+    status = {
+        **_common_status(replication),
+        "pool": replication.pool,
+        "keep": ",".join(map(str, replication.keep)),
+        "progress": replication.progress,
+        "handover_until": format_timestamp(replication.handover_until),
+    }
+    return {key: value for key, value in status.items() if value}
+
+
+def with_failure(replication: ReplicationT, context: Context, problem: str) -> ReplicationT:
+    """Return the replication with the error text `problem`, and its retry delayed by backoff.
+
+    The failure count `tries` is incremented.
+    """
+    delay = timedelta(
+        seconds=backoff_delay_s(
+            replication.tries, initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX
+        )
+    )
+    return with_changes(
+        replication, problem=problem, tries=replication.tries + 1, not_before=context.now + delay
+    )
+
+
+def replica_host_names(pool: Pool, replication: Replication) -> str:
+    """Return the comma-separated names of the hosts that have the replica's SR."""
+    pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", replication.sr)]
+    return ", ".join(pool.hosts[pbd.host].name_label for pbd in pbds)
+
+
+def next_replica_due(replication: AnyReplication) -> datetime:
+    """Return when the next replica is due, or EPOCH if there is no interval or no first replica.
+
+    For replication within the pool, the interval counts from the start of the last replica.
+    """
+    begun_at = replication.begun_at if isinstance(replication, Replication) else replication.moment
+    is_next = replication.every_s and begun_at != EPOCH
+    return begun_at + timedelta(seconds=replication.every_s) if is_next else EPOCH
+
+
+def _common_status(replication: AnyReplication) -> dict[str, str]:
+    """Return the status keys that both kinds of replication have."""
+    state = "ok" if replication.moment != EPOCH else "first"
+    return {
+        "state": "late" if replication.is_late else state,
+        "every": str(replication.every_s),
+        "moment": format_timestamp(replication.moment),
+        "next": format_timestamp(next_replica_due(replication)),
+        "size": str(replication.size),
+        "is_as_ordered": str(EPOCH < replication.moment >= replication.ordered_at).lower(),
+        "problem": replication.problem,
+    }
+
+
+def format_timestamp(moment: datetime) -> str:
+    """Return a UTC time in ISO 8601 format for clients, or "" for EPOCH."""
+    return "" if moment == EPOCH else f"{moment:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _full_copy_side(pool: Pool, vm: Vm, sr: Sr | None) -> str:
+    """Return the side on which raw disks force a full copy for each replica, or "".
+
+    "own" stands for the VM's SRs, and "copies" for the replica's SR.
+    """
+    if any(vdi_in(pool, vbd).format != QCOW2 for vbd in disks_of(pool, vm)):
+        return "own"
+    return "" if QCOW2 in formats_of(pool, sr) else "copies"

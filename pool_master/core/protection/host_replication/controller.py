@@ -1,0 +1,470 @@
+"""The replication controller: creates the periodic replicas that VM.replicate configures.
+
+A VM on local storage needs a recent, consistent copy of its disks on another host, and creating
+that copy must survive leader changes. For each replica, the controller takes a snapshot of all
+disks at one instant, sends it (host_replication/replica_builder.py), and deletes the objects that are no longer
+needed. Each step is an ordinary operation, and the steps run one at a time. The VM's `replication`
+field records the progress, so any leader can continue.
+
+At most one replica per VM, and CONCURRENT_REPLICAS_MAX replicas in the pool, are in progress at a
+time.
+
+Safety:
+
+- A replica counts only after all its disks are complete. Until then, the previous replica and its
+  base snapshot are kept (I25).
+- A replica's timestamp is taken before its snapshot, so the reported data loss is an upper bound
+  (I26).
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.protection.host_replication.configuration import INTERVAL_S_MIN, with_failure
+from pool_master.core.protection.host_replication.replica_builder import (
+    next_replica_step,
+    replication_advanced,
+)
+from pool_master.core.rules.clock import may_expire
+from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
+from pool_master.core.rules.replica_queries import (
+    choose_replica_sr,
+    disks_to_preclone,
+    is_unchanged,
+    replica_error,
+    replica_space_error,
+)
+from pool_master.core.rules.state_keys import set_state
+from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vdi, vdi_in
+from pool_master.core.rules.storage.merges import cancel_blocking_merges
+from pool_master.core.rules.storage.own_disks import own_disks
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.selection import vms_where
+from pool_master.core.state.storage import Sr, StorageTask, Vdi
+from pool_master.core.state.task import Task
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.operations import accept_storage, choose_storage_host
+from pool_master.core.storage.vdi import cloned_disk, guard_vdi
+from pool_master.core.storage.vdi import destroy as destroy_vdi
+from pool_master.core.vm.creation import created_vm
+from pool_master.core.vm.creation import destroy as destroy_vm
+from pool_master.core.vm.snapshots import snapshot as snapshot_vm
+from shared.protocol.codec import EPOCH
+from shared.settings.definitions import REPLICATION_INTERVAL
+from shared.xenapi.enums import PowerState, TaskStatus, VdiOperation
+from shared.xenapi.errors import (
+    OtherOperationInProgress,
+    ReportedError,
+    SrFull,
+    SrHasNoPbds,
+    VdiInUse,
+    XenApiError,
+)
+from shared.xenapi.refs import (
+    NULL_HOST,
+    NULL_TASK,
+    NULL_VM,
+    PbdRef,
+    VdiRef,
+    VmRef,
+)
+
+# The name of all replication tasks. Successful ones are removed early.
+LABEL: Final = "VM.replicate"
+CONCURRENT_REPLICAS_MAX: Final = 2
+# How long the pool waits for the replica's host to return before it replicates to another host.
+HOST_GRACE_PERIOD_S: Final = 600
+
+
+def replicated_vms(pool: Pool) -> list[Vm]:
+    """Return the VMs with a `replication` record, ordered by the start of their last replica."""
+    vms = vms_where(pool, _is_replicated)
+    found = [(vm.replication.begun_at, vm) for vm in vms if vm.replication]
+    return [vm for _, vm in sorted(found, key=lambda each: each[0])]
+
+
+def _is_replicated(vm: Vm) -> bool:
+    return vm.replication is not None
+
+
+def decide_replication(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events for the next step of each replication, including due replicas.
+
+    If the pool replicates all VMs, the events may also enable replication for one more VM. At most
+    CONCURRENT_REPLICAS_MAX replicas are in progress at a time.
+    """
+    vms, enabled = replicated_vms(pool), _enable_pool_wide_replication(pool, context)
+    if not (vms or enabled):
+        return []
+    draft = Draft(pool, context)
+    draft.add(*enabled)
+    free_slots = CONCURRENT_REPLICAS_MAX - sum(_holds_slot(pool, vm) for vm in vms)
+    for vm in vms:
+        had_slot = _holds_slot(draft.pool, vm)
+        step = partial(_advance, draft.pool, vm, context, has_slot=had_slot or free_slots > 0)
+        events = contain_errors(draft.pool, step_of_vm("replication", vm), step)
+        draft.add(*events)
+        after = draft.pool.vms.get(vm.ref)  # None if it was a replica that has just been deleted.
+        free_slots -= after is not None and _holds_slot(draft.pool, after) and not had_slot
+    return draft.events
+
+
+def decide_reversals(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events that reverse the replication of VMs that moved to their replica's SR.
+
+    This runs before restarts are decided, because restarts and the failover plan depend on
+    replicas. New replicas are started later, so a VM that must restart does not wait for its
+    snapshot.
+    """
+    if not (vms := replicated_vms(pool)):
+        return []
+    draft = Draft(pool, context)
+    for vm in vms:
+        reverse = partial(_reverse_if_moved, draft.pool, vm, context.now)
+        draft.add(*contain_errors(draft.pool, step_of_vm("replication", vm), reverse))
+    return draft.events
+
+
+def _enable_pool_wide_replication(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the event that replicates one more running VM, if the pool replicates all VMs.
+
+    Only one randomly chosen VM is examined per call, so VMs that cannot be replicated cost little.
+    """
+    every_s = REPLICATION_INTERVAL.value_in(pool.record.other_config) if pool.pools else 0
+    if every_s < INTERVAL_S_MIN:
+        return []
+    vms = [vm for vm in pool.vms.values() if vm.power_state is PowerState.RUNNING]
+    unreplicated = [vm for vm in vms if vm.replication is None and not vm.is_control_domain]
+    if not unreplicated:
+        return []
+    vm = unreplicated[int(len(unreplicated) * context.chance)]
+    if (target := choose_replica_sr(pool, vm, NULL_HOST)) is None:
+        return []
+    replication = Replication(
+        sr=target.ref, every_s=every_s, ordered_at=context.now, is_anywhere=True
+    )
+    return [ev.VmReplicationOrdered(vm=vm.ref, replication=replication)]
+
+
+def is_successful_replication_task(task: Task) -> bool:
+    """Return whether the task is a successful replication step, which need not be kept."""
+    return task.name_label == LABEL and task.status is TaskStatus.SUCCESS
+
+
+def _holds_slot(pool: Pool, vm: Vm) -> bool:
+    """Return whether the VM's replica counts against CONCURRENT_REPLICAS_MAX.
+
+    A replica that is waiting after a failure releases its slot.
+    """
+    replication = vm.replication
+    if replication is None or not replication.is_copying:
+        return False
+    return not replication.problem or replication.task in pool.operations
+
+
+def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev.Event]:
+    """Return the events for the VM's next replication step, or those that record its failure.
+
+    The result is empty while a step is in flight or a retry is delayed. `has_slot` is whether
+    CONCURRENT_REPLICAS_MAX permits this VM to start or continue a replica.
+
+    If another operation blocks the step, the events cancel any merges that cause this, and no
+    failure is recorded. Other errors delay the retry by backoff, except for an inaccessible SR.
+    """
+    replication = vm.replication
+    assert replication is not None, "the caller passes only replicated VMs"
+    vm_context = replace(context, command_id=f"{context.command_id}/{vm.ref}", label=LABEL)
+    if replication.task in pool.operations or context.now < replication.not_before:
+        return []
+    if replication.is_ending and replication.not_before != EPOCH and not may_expire(pool, context):
+        return []
+    try:
+        if replication.task != NULL_TASK:
+            _raise_if_task_failed(pool, replication)
+            replication = with_changes(replication, task=NULL_TASK)
+        return list(_next_step_events(pool, vm, replication, vm_context, has_slot=has_slot))
+    except OtherOperationInProgress as error:
+        return cancel_blocking_merges(pool, error)  # The step is retried shortly.
+    except SrHasNoPbds:
+        # No backoff applies, so the replication continues as soon as the replica's host is back.
+        pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", replication.sr)]
+        names = ", ".join(pool.hosts[pbd.host].name_label for pbd in pbds) or "its host"
+        waiting = with_changes(replication, task=NULL_TASK, problem=f"{names} does not respond")
+        return [replication_advanced(vm, waiting)] if waiting != vm.replication else []
+    except XenApiError as error:
+        replication = with_changes(replication, task=NULL_TASK)
+        return [
+            replication_advanced(
+                vm, with_failure(replication, context, " ".join(error.description))
+            )
+        ]
+
+
+def _raise_if_task_failed(pool: Pool, replication: Replication) -> None:
+    """Raise the error of the last step's task, if it failed and the task still exists."""
+    task = pool.tasks.get(replication.task)
+    if task is not None and task.error_info:
+        raise ReportedError(*task.error_info)
+
+
+def _next_step_events(
+    pool: Pool, vm: Vm, replication: Replication, context: Context, *, has_slot: bool
+) -> Iterator[ev.Event]:
+    """Yield the events of the VM's next replication step, if there is one.
+
+    Unused objects are deleted first. A replica is started or continued only if `has_slot` is true,
+    which enforces CONCURRENT_REPLICAS_MAX.
+
+    Other steps end a stopped replication, choose a new SR, clone the last replica's disks in
+    advance, or restart a replica whose snapshot is incomplete.
+    """
+    if ref := _next_unused(pool, replication):
+        yield from _delete_unused(pool, vm, replication, ref, context)
+    elif replication.is_ending:
+        # Inaccessible objects are deleted later. If the pool replicates all VMs, the record stays,
+        # to remember that a user has excluded this VM.
+        if not (replication.unused or replication.replica in pool.vms) and (
+            not REPLICATION_INTERVAL.value_in(pool.record.other_config) or vm.is_a_snapshot
+        ):
+            yield replication_advanced(vm, None)
+        else:
+            yield from _clear_problem(vm, replication)
+    elif (target := _replacement_sr(pool, vm, replication, context.now)) is not None:
+        yield replication_advanced(vm, replication.with_target_sr(target.ref))
+    elif not replication.is_copying:
+        is_due = _is_due(pool, vm, replication, context.now)
+        if (uncloned := disks_to_preclone(pool, replication)) and not (
+            is_due and replication.problem
+        ):
+            yield from _preclone_disk(pool, vm, replication, uncloned[0], context)
+        elif is_due and has_slot:
+            yield from _start_replica(pool, vm, replication, context)
+        elif not is_due:
+            yield from _clear_problem(vm, replication)
+    elif not has_slot:
+        pass
+    elif (snapshot := _intact_snapshot(pool, replication)) is not None:
+        yield from next_replica_step(pool, vm, replication, snapshot, context)
+    else:
+        # The snapshot failed, or a user has deleted part of it. Start the replica again.
+        leftovers = replication.leftover_refs
+        restarted = with_changes(
+            replication, snapshot=NULL_VM, copies={}, ahead={}, unused=leftovers, begun_at=EPOCH
+        )
+        yield replication_advanced(vm, restarted)
+
+
+def _clear_problem(vm: Vm, replication: Replication) -> Iterator[ev.Event]:
+    """Yield the event that clears the error of a failed deletion or clone, if there is one.
+
+    Nothing is yielded while unused objects remain to be deleted.
+    """
+    if replication.problem and not replication.unused:
+        yield replication_advanced(vm, with_changes(replication, problem="", tries=0))
+
+
+def _replacement_sr(pool: Pool, vm: Vm, replication: Replication, now: datetime) -> Sr | None:
+    """Return a new SR for the replicas if the automatically chosen SR is no longer usable.
+
+    The result is None if the current SR should be kept, or if no other SR is suitable.
+
+    The SR is replaced only after a failure, if it no longer exists, is full, or is unsuitable. An
+    inaccessible SR is kept for HOST_GRACE_PERIOD_S.
+    """
+    if not (replication.is_anywhere and replication.problem):
+        return None
+    sr = pool.srs.get(replication.sr)
+    is_full = (
+        replication.error_code == SrFull.code and _intact_snapshot(pool, replication) is not None
+    )
+    if sr is None or is_full:
+        pass
+    elif _is_in_grace_period(pool, sr, now) or replica_error(pool, vm, sr) is None:
+        return None
+    target = choose_replica_sr(pool, vm, NULL_HOST)
+    if target is None or target.ref == replication.sr:
+        return None
+    size = sum(disk.physical_utilisation for disk in _disks_in(pool, vm.ref))
+    return None if replica_space_error(target, size) else target
+
+
+def _is_in_grace_period(pool: Pool, sr: Sr, now: datetime) -> bool:
+    """Return whether the SR has been inaccessible for less than HOST_GRACE_PERIOD_S.
+
+    Its host may only be rebooting, and a full replica elsewhere costs more than waiting.
+    """
+    hosts = [pool.hosts[pool.pbds[PbdRef(ref)].host] for ref in pool.linked_refs("SR.PBDs", sr.ref)]
+    since = [pool.host_metrics[host.metrics].last_updated for host in hosts]
+    is_inaccessible = not hosts_with_access(pool, [sr.ref])
+    return (
+        is_inaccessible and max(since, default=EPOCH) + timedelta(seconds=HOST_GRACE_PERIOD_S) > now
+    )
+
+
+def _intact_snapshot(pool: Pool, replication: Replication) -> Vm | None:
+    """Return the snapshot that is being replicated, or None if it is missing or lacks a disk."""
+    snapshot = pool.vms.get(replication.snapshot)
+    is_intact = snapshot is not None and len(disks_of(pool, snapshot)) == replication.disks
+    return snapshot if is_intact else None
+
+
+def _is_due(pool: Pool, vm: Vm, replication: Replication, now: datetime) -> bool:
+    """Return whether a new replica is due after a reconfiguration or after the interval.
+
+    The interval does not apply to a halted VM whose disks have not changed.
+    """
+    if replication.begun_at < replication.ordered_at:  # Also if reconfigured during a replica.
+        return True
+    is_next = (
+        replication.every_s and replication.begun_at + timedelta(seconds=replication.every_s) <= now
+    )
+    return bool(is_next) and not is_unchanged(pool, vm, replication)
+
+
+def _reverse_if_moved(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
+    """Return the events that reverse the replication if the VM has moved to its replica's SR.
+
+    The last replica and its base snapshot have the same content, so they swap roles, and only later
+    changes have to be sent.
+
+    The result is empty while the replication is busy or stopped, or if either snapshot no longer
+    exists.
+    """
+    replication = vm.replication
+    if (
+        replication is None
+        or replication.is_ending
+        or replication.is_copying
+        or replication.task in pool.operations
+    ):
+        return []
+    last, base = pool.vms.get(replication.replica), pool.vms.get(replication.base)
+    vm_srs = [disk.config.SR for disk in _disks_in(pool, vm.ref)]
+    # The VM may also have disks in a shared SR, which have not moved.
+    former_srs = [
+        x.config.SR for x in _disks_in(pool, replication.base) if x.config.SR not in vm_srs
+    ]
+    if replication.sr not in vm_srs or last is None or base is None or not former_srs:
+        return []
+    reverse = with_changes(
+        replication.with_target_sr(former_srs[0]),
+        replica=replication.base,
+        base=replication.replica,
+        equal={copy: disk for disk, copy in replication.equal.items()},
+        ordered_at=now,
+    )
+    return [
+        set_state(last.ref, "replicates", ""),
+        # Until a newer replica exists, the VM fails over to this snapshot if its new host dies.
+        set_state(base.ref, "replicates", base.uuid),
+        ev.FieldSet(
+            object_class="VM", ref=base.ref, field="snapshot_time", value=replication.moment
+        ),
+        replication_advanced(vm, reverse),
+    ]
+
+
+def _preclone_disk(
+    pool: Pool, vm: Vm, replication: Replication, copy: Vdi, context: Context
+) -> Iterator[ev.Event]:
+    """Yield the events that clone a disk of the last replica in advance, for the next replica.
+
+    The disk and its clone then share a base image. If the VM migrates there, its disk shares it
+    too.
+    """
+    clone = cloned_disk(pool, context, guard_vdi(pool, copy, VdiOperation.CLONE))
+    host = choose_storage_host(pool, replication.sr, context)
+    yield accept_storage(
+        context, StorageTask.CLONE, host=host, sr=replication.sr, vdi=copy.ref, new_disks=(clone,)
+    )
+    yield replication_advanced(
+        vm,
+        with_changes(
+            replication, ahead={**replication.ahead, copy.ref: clone.vdi}, task=context.task
+        ),
+    )
+
+
+def _start_replica(
+    pool: Pool, vm: Vm, replication: Replication, context: Context
+) -> Iterator[ev.Event]:
+    """Yield the events that take the snapshot for a new replica.
+
+    If the VM has moved to the replica's SR, the events select another SR instead.
+
+    Raises:
+        XenApiError: the VM cannot be replicated to its SR, or the snapshot is refused.
+    """
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
+    has_moved = any(replication.sr == disk.config.SR for disk in disks)
+    if has_moved and (target := choose_replica_sr(pool, vm, NULL_HOST)) is not None:
+        # The VM is now in its replicas' SR, so they must go to another host.
+        yield replication_advanced(
+            vm,
+            with_changes(
+                replication.with_target_sr(target.ref), ordered_at=context.now, moment=EPOCH
+            ),
+        )
+        return
+    if error := replica_error(pool, vm, pool.srs.get(replication.sr)):
+        raise error
+    yield from snapshot_vm(pool, context, vm, f"{vm.config.name_label}, for its replica")
+    # The snapshot is taken after this time, so the reported data loss is an upper bound (I26).
+    started = with_changes(
+        replication, snapshot=created_vm(context), disks=len(disks), begun_at=context.now
+    )
+    yield replication_advanced(vm, with_changes(started, task=context.task))
+
+
+def _next_unused(pool: Pool, replication: Replication) -> str:
+    """Return the reference of the next unused snapshot or disk to delete, or "".
+
+    Inaccessible objects, such as those on a dead host, are skipped until they are accessible again.
+    """
+    for ref in replication.unused:
+        srs = [disk.config.SR for disk in _deletable_disks(pool, ref)]
+        if not srs or hosts_with_access(pool, srs):
+            return ref
+    return ""
+
+
+def _disks_in(pool: Pool, ref: str) -> list[Vdi]:
+    """Return the disks of the VM or snapshot `ref`, or the disk `ref` if no VM has it."""
+    if (snapshot := pool.vms.get(VmRef(ref))) is not None:
+        return [vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot)]
+    is_free = ref in pool.vdis and not vbds_of_vdi(pool, VdiRef(ref))
+    return [pool.vdis[VdiRef(ref)]] if is_free else []
+
+
+def _deletable_disks(pool: Pool, ref: str) -> list[Vdi]:
+    """Return the disks that the snapshot `ref` owns, or the disk `ref` if no VM has it."""
+    snapshot = pool.vms.get(VmRef(ref))
+    return _disks_in(pool, ref) if snapshot is None else own_disks(pool, snapshot)
+
+
+def _delete_unused(
+    pool: Pool, vm: Vm, replication: Replication, ref: str, context: Context
+) -> Iterator[ev.Event]:
+    """Yield the events that delete an unused snapshot or disk, one disk per step.
+
+    A disk that is in use is left to its user.
+    """
+    without_ref = with_changes(replication, unused=tuple(x for x in replication.unused if x != ref))
+    try:
+        if disks := _deletable_disks(pool, ref):
+            yield from destroy_vdi(pool, context, disks[0])
+            yield replication_advanced(vm, with_changes(replication, task=context.task))
+            return
+        if (snapshot := pool.vms.get(VmRef(ref))) is not None:
+            yield from destroy_vm(pool, context, snapshot)
+    except VdiInUse:
+        pass
+    yield replication_advanced(vm, without_ref)

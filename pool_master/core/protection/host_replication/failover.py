@@ -1,0 +1,456 @@
+"""Failover to a replica on another host: VM.add_replica, VM.fail_over and automatic failover.
+
+A VM on local storage cannot restart elsewhere when its host fails, unless another host has a
+replica of its disks. A replica is a snapshot of the VM whose disks are in another host's SR.
+
+A failover exchanges the contents of the VM's disks with those of the replica's disks. The VM keeps
+its UUID, VDIs and VIFs. The replica becomes a snapshot that holds the VM's previous, newer data.
+Replication then reverses its direction, which prepares the failback.
+
+Safety:
+
+- A replica is recorded only after all its disks are complete. Automatic failover requires that all
+  hosts with the VM's disks have been declared dead (I25).
+- A replica has the time of the snapshot from which it was copied, so the reported data loss is an
+  upper bound (I26).
+- The VM's previous data is deleted only by a user or after a configured retention period (I27).
+"""
+
+import math
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
+from pool_master.core.log.context import SLOWED_CLOCK_RATE, Context
+from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.copying.derivation import renew_generation_id
+from pool_master.core.rules.lookup import vdi_of
+from pool_master.core.rules.replica_queries import (
+    hosts_for_replica,
+    is_replica,
+    is_stopped_replica,
+    is_unchanged,
+    replicas_of,
+    vtpm_failover_error,
+)
+from pool_master.core.rules.state_keys import set_state
+from pool_master.core.rules.storage.disks import (
+    disks_of,
+    hosts_with_access,
+    inaccessible_media,
+    vbds_of_vdi,
+    vbds_of_vm,
+    vdi_in,
+)
+from pool_master.core.schema.datamodel import command
+from pool_master.core.state.alert import AlertRaised, new_alert_event
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.storage import Vbd, Vdi
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.vdi import created_vdi, guard_vdi
+from pool_master.core.vm.cloning import copy_vbds, new_vbd
+from pool_master.core.vm.creation import created_vm, new_vm
+from pool_master.core.vm.snapshots import copy_vifs_with_macs
+from pool_master.core.vm.snapshots import snapshot as snapshot_vm
+from shared.limits.ranges import MAX_LOSS_RANGE
+from shared.protocol.codec import EPOCH, datetime_to_us
+from shared.schedules.time_zones import format_time
+from shared.settings.definitions import LOST_DISK_RETENTION
+from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation
+from shared.xenapi.errors import (
+    NoHostsAvailable,
+    OperationNotAllowed,
+    OtherOperationInProgress,
+    VdiInUse,
+    VmBadPowerState,
+    XenApiError,
+)
+from shared.xenapi.refs import (
+    NULL_VDI,
+    NULL_VM,
+    PbdRef,
+    SrRef,
+    VdiRef,
+)
+from shared.xenapi.vm_keys import REPLICATES
+
+# The alert that a VM needs a manual failover, because its replica is too old or its replication is
+# stopped.
+FAILOVER_WAITS_ALERT: Final = "VM_FAILOVER_WAITS"
+
+
+@call(command, role=Role.VM_ADMIN, result=created_vm)
+def add_replica(
+    pool: Pool, context: Context, snapshot: Vm, new_name: str, disks: dict[VdiRef, VdiRef]
+) -> list[ev.Event]:
+    """vmpool extension: register copies of a snapshot's disks as a replica of its VM.
+
+    `disks` maps each disk of the snapshot to its copy. The replica is a snapshot of the same VM,
+    with the same time. VM.fail_over switches the VM to it. XenAPI reference 6.9.
+    """
+    if created_vm(context) in pool.vms:
+        return []
+    if snapshot.snapshot_of not in pool.vms:
+        raise OperationNotAllowed("only a snapshot of an existing VM can be replicated")
+    if error := vtpm_failover_error(pool, pool.vms[snapshot.snapshot_of]):
+        raise error
+    # A date in the future would make this replica outrank all later ones.
+    moment = min(snapshot.snapshot_time, context.now)
+    return create_replica(pool, context, snapshot, disks, new_name=new_name, moment=moment)
+
+
+def create_replica(
+    pool: Pool,
+    context: Context,
+    snapshot: Vm,
+    disks: dict[VdiRef, VdiRef],
+    *,
+    new_name: str,
+    moment: datetime,
+) -> list[ev.Event]:
+    """Return the events that record a complete replica of `snapshot`, dated `moment`.
+
+    `disks` maps each disk of the snapshot to its copy.
+
+    The replica is a new snapshot of the same VM. CDs to which its hosts have no access are left
+    out.
+
+    Raises:
+        OperationNotAllowed: a copy is missing or has the wrong size.
+        VdiInUse: a copy is attached to a VM.
+    """
+    new = created_vm(context)
+    copied: list[ev.Event] = []
+    for vbd in disks_of(pool, snapshot):
+        if vbd.config.VDI not in disks:
+            raise OperationNotAllowed(f"disk {vbd.config.VDI} has no replica")
+        copied.append(_record_content(pool, vdi_in(pool, vbd), vdi_of(pool, disks[vbd.config.VDI])))
+    other_config = {**snapshot.config.other_config, REPLICATES: snapshot.uuid}
+    config = with_changes(snapshot.config, name_label=new_name, other_config=other_config)
+    created = with_changes(
+        new_vm(context.command_id, config, snapshot_of=snapshot.snapshot_of),
+        snapshot_time_us=datetime_to_us(moment),
+        quiescence=snapshot.snapshot_quiescence,
+    )
+    vifs = copy_vifs_with_macs(pool, snapshot.ref, new, context.command_id)
+    vbds = copy_vbds(pool, snapshot.ref, new, disks, context.command_id)
+    return [*copied, created, *vifs, *_eject_inaccessible_media(pool, snapshot, vbds, disks)]
+
+
+def _eject_inaccessible_media(
+    pool: Pool, snapshot: Vm, vbds: list[sev.VbdCreated], disks: dict[VdiRef, VdiRef]
+) -> list[sev.VbdCreated]:
+    """Return the replica's VBDs without the CDs to which the replica's hosts have no access.
+
+    Such a CD would tie the replica to other hosts.
+    """
+    srs = [pool.vdis[copy].config.SR for copy in disks.values()]
+    to_eject = {
+        vbd.config.userdevice
+        for vbd in inaccessible_media(pool, snapshot.ref, hosts_with_access(pool, srs))
+    }
+    return [
+        with_changes(vbd, config=with_changes(vbd.config, VDI=NULL_VDI, empty=True))
+        if vbd.config.userdevice in to_eject
+        else vbd
+        for vbd in vbds
+    ]
+
+
+def _record_content(pool: Pool, vdi: Vdi, copy: Vdi) -> sev.VdiMeasured:
+    """Validate `copy`, and return the event that records it as equal to `vdi`.
+
+    Later incremental transfers rely on this record.
+
+    Raises:
+        XenApiError: `copy` is busy, is attached to a VM, or has a different size.
+    """
+    guard_vdi(pool, copy, VdiOperation.SNAPSHOT)
+    if vbds_of_vdi(pool, copy.ref):
+        raise VdiInUse(copy.ref, VdiOperation.SNAPSHOT)
+    if copy.config.virtual_size != vdi.config.virtual_size:
+        raise OperationNotAllowed(f"disk {copy.ref} does not have the same size as {vdi.ref}")
+    size, used = copy.config.virtual_size, copy.physical_utilisation
+    return sev.VdiMeasured(
+        vdi=copy.ref, virtual_size=size, physical_utilisation=used, content=vdi.uuid
+    )
+
+
+@call(command, role=Role.VM_ADMIN, waits=True)
+def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
+    """vmpool extension: fail a halted VM over to this replica.
+
+    The VM keeps its UUID, VDIs and VIFs, and its disks get the replica's contents. The replica
+    becomes a snapshot with the previous contents of the VM's disks, which may be inaccessible.
+    XenAPI reference 6.9.
+    """
+    vm = pool.vms.get(self.snapshot_of)
+    if vm is None or not is_replica(pool, self):
+        raise OperationNotAllowed("the object is not a replica of a VM")
+    if vm.power_state is not PowerState.HALTED:
+        raise VmBadPowerState(vm.ref, expected=(PowerState.HALTED,), actual=vm.power_state)
+    if vm.current_operations:
+        raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
+    if error := vtpm_failover_error(pool, vm):
+        raise error
+    vm_disks = {vbd.config.userdevice: vbd for vbd in disks_of(pool, vm)}
+    copies = {vbd.config.userdevice: vbd for vbd in disks_of(pool, self)}
+    for vbd in copies.values():
+        if operations := vdi_in(pool, vbd).current_operations:
+            raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
+    if not hosts_with_access(pool, [vdi_in(pool, vbd).config.SR for vbd in copies.values()]):
+        raise NoHostsAvailable
+    exchanged: list[ev.Event] = [
+        sev.VdisExchanged(vdi=vm_disks[device].config.VDI, other=vbd.config.VDI)
+        for device, vbd in copies.items()
+        if device in vm_disks
+    ]
+    added = [vbd for device, vbd in vm_disks.items() if device not in copies]
+    srs = [vdi_in(pool, vbd).config.SR for vbd in copies.values()]
+    media = inaccessible_media(pool, vm.ref, hosts_with_access(pool, srs))
+    draft = Draft(pool, context)
+    draft.add(
+        *(sev.VbdEjected(vbd=vbd.ref) for vbd in media),
+        *exchanged,
+        *_move_disks_to_snapshot(pool, self, added, context),
+        _set(self, "name_label", _lost_data_snapshot_name(pool, vm, context)),
+        # The snapshot now holds newer data than the replica did.
+        _set(self, "snapshot_time", _last_write_time(pool, vm, context)),
+        set_state(self.ref, "replicates", ""),
+        *renew_generation_id(vm, context.command_id),
+        _failover_alert(pool, vm, self, context),
+    )
+    if days := LOST_DISK_RETENTION.value_in(pool.record.other_config):
+        end = context.now + timedelta(days=days)
+        former_sr = vdi_in(draft.pool, disks_of(draft.pool, self)[0]).config.SR
+        retention = Replication(sr=former_sr, unused=(self.ref,), not_before=end, is_ending=True)
+        draft.add(ev.VmReplicationAdvanced(vm=self.ref, replication=retention))
+    if vm.replication is not None and not vm.replication.is_ending:
+        draft.add(*_reverse_replication(draft.pool, vm, self, context))
+    elif vm.replication is not None and is_stopped_replica(vm, self):
+        # The snapshot now holds the VM's former disks, which no later replica may replace (I27).
+        without_replica = with_changes(vm.replication, replica=NULL_VM, moment=EPOCH)
+        draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=without_replica))
+    return draft.events
+
+
+def _reverse_replication(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev.Event]:
+    """Return the events that reverse the replication after a failover, to prepare failback.
+
+    Replicas go to the VM's former host once that host is back. A snapshot preserves the state that
+    both hosts have before the VM writes again, so only later changes have to be sent.
+
+    If that snapshot is refused, the replication is reversed without it, and the next replica is a
+    full copy.
+    """
+    replication, snapshot_context = (
+        vm.replication,
+        replace(context, command_id=f"{context.command_id}/base"),
+    )
+    assert replication is not None, "the caller has checked that the VM is replicated"
+    disks, former_disks = disks_of(pool, vm), disks_of(pool, replica)
+    reverse = Replication(
+        sr=vdi_in(pool, former_disks[0]).config.SR,
+        every_s=replication.every_s,
+        loss_s_max=replication.loss_s_max,
+        is_anywhere=replication.is_anywhere,
+        ordered_at=context.now,
+        unused=replication.leftover_refs,
+        task=replication.task,
+    )
+    snapshotted: list[ev.Event] = []
+    with suppress(XenApiError):
+        snapshotted = snapshot_vm(
+            pool, snapshot_context, pool.vms[vm.ref], f"{vm.config.name_label}, for its replica"
+        )
+        # After the exchange, the replica's disks hold the VM's former data.
+        source_of_copy = {copy: disk for disk, copy in replication.equal.items()}
+        copies = {vbd.config.userdevice: vbd.config.VDI for vbd in former_disks}
+        equal = {
+            created_vdi(snapshot_context, number): source_of_copy[copies[vbd.config.userdevice]]
+            for number, vbd in enumerate(disks)
+            if copies.get(vbd.config.userdevice) in source_of_copy
+        }
+        reverse = with_changes(
+            reverse, base=created_vm(snapshot_context), replica=replication.base, equal=equal
+        )
+    return [*snapshotted, ev.VmReplicationAdvanced(vm=vm.ref, replication=reverse)]
+
+
+def decide_automatic_failover(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
+    """Return the events that fail a halted VM over to its newest usable replica, if needed.
+
+    This happens only if all hosts with access to the VM's inaccessible disks have been declared
+    dead (I25). If the data loss would exceed `max_loss`, or the replication is stopped, the result
+    is an alert instead.
+
+    If only a CD was lost with its host, the CD is ejected, because it would prevent the VM from
+    starting elsewhere.
+
+    The result is empty if no replica is usable, or if the newest usable replica is busy. An older
+    replica would lose more data.
+    """
+    failover_context = replace(context, command_id=f"{context.command_id}/failover/{vm.ref}")
+    srs = list(dict.fromkeys(vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)))
+    inaccessible = [sr for sr in srs if not hosts_with_access(pool, [sr])]
+    if not inaccessible:
+        drives = inaccessible_media(pool, vm.ref, hosts_with_access(pool, srs))
+        lost = [vbd for vbd in drives if _are_all_hosts_dead(pool, [vdi_in(pool, vbd).config.SR])]
+        return [sev.VbdEjected(vbd=vbd.ref) for vbd in lost]
+    if not _are_all_hosts_dead(pool, inaccessible):
+        return []
+    for replica in replicas_of(pool, vm):
+        if not hosts_for_replica(pool, vm, replica):
+            continue
+        if is_stopped_replica(vm, replica) or _data_loss(
+            pool, vm, replica, context
+        ) > _max_data_loss(vm):
+            return _manual_failover_alert(pool, vm, replica, failover_context)
+        try:
+            return fail_over(pool, failover_context, replica)
+        except NoHostsAvailable:
+            continue
+        except XenApiError:
+            # The replica is reachable, and probably only busy: an older one would lose more data.
+            return []
+    return []
+
+
+def _are_all_hosts_dead(pool: Pool, srs: list[SrRef]) -> bool:
+    """Return whether these SRs have hosts, and all of them have been declared dead.
+
+    A host does not count as dead if it was shut down deliberately, or if the restart storm
+    protection is waiting for it to return (`ha_awaited_hosts`).
+    """
+    hosts = [pool.pbds[PbdRef(ref)].host for sr in srs for ref in pool.linked_refs("SR.PBDs", sr)]
+    awaited = pool.record.ha_awaited_hosts
+    return bool(hosts) and all(
+        pool.is_lost(host) and host not in awaited and not pool.hosts[host].has_planned_stop
+        for host in hosts
+    )
+
+
+def _set(vm: Vm, field: str, value: Any) -> ev.FieldSet:
+    return ev.FieldSet(object_class="VM", ref=vm.ref, field=field, value=value)
+
+
+def _data_loss(pool: Pool, vm: Vm, replica: Vm, context: Context) -> timedelta:
+    """Return an upper bound for the period of writes that a failover to `replica` loses.
+
+    The bound allows for masters' clocks that run slow.
+
+    It is zero if `replica` is the latest replica, and the VM is halted and unchanged since then.
+    """
+    replication = vm.replication
+    if (
+        replication is not None
+        and replication.replica == replica.ref
+        and is_unchanged(pool, vm, replication)
+    ):
+        return timedelta()
+    return (_last_write_time(pool, vm, context) - replica.snapshot_time) / SLOWED_CLOCK_RATE
+
+
+def _last_write_time(pool: Pool, vm: Vm, context: Context) -> datetime:
+    """Return the latest time at which the VM may have written to its disks.
+
+    This is the time at which its hosts were declared dead, or now if any of them is not dead.
+    """
+    srs = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)]
+    hosts = [pool.pbds[PbdRef(ref)].host for sr in srs for ref in pool.linked_refs("SR.PBDs", sr)]
+    ends = [
+        pool.host_metrics[pool.hosts[host].metrics].last_updated
+        if pool.is_lost(host)
+        else context.now
+        for host in hosts
+    ]
+    return max(ends, default=context.now)
+
+
+def _max_data_loss(vm: Vm) -> timedelta:
+    """Return the VM's `max_loss` for automatic failover, or timedelta.max if it has no limit."""
+    limit_s = MAX_LOSS_RANGE.clamp(vm.replication.loss_s_max) if vm.replication else 0
+    return timedelta(seconds=limit_s) if limit_s else timedelta.max
+
+
+def _manual_failover_alert(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev.Event]:
+    """Return the alert that an operator must decide on the failover, once for each replica."""
+    if last_alert(pool, FAILOVER_WAITS_ALERT, vm.uuid, replica.uuid):
+        return []
+    name, loss = vm.config.name_label, _data_loss(pool, vm, replica, context)
+    is_stopped = is_stopped_replica(vm, replica)
+    reason = (
+        "its replication is stopped"
+        if is_stopped
+        else f"this exceeds its max_loss of {_format_seconds(_max_data_loss(vm))}"
+    )
+    body = (
+        f"The newest replica of {name} may lack the last {_format_seconds(loss)} of writes. The VM was not "
+        f"failed over automatically, because {reason}. Run `vmpool vm failover {name}` to fail over "
+        "anyway. If its host returns first, the VM starts there without data loss"
+    )
+    return [_alert(vm, FAILOVER_WAITS_ALERT, body, context, about=replica.uuid)]
+
+
+def _failover_alert(pool: Pool, vm: Vm, replica: Vm, context: Context) -> AlertRaised:
+    """Return the alert that reports a failover, with the replica's time and the data loss."""
+    srs = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, replica)]
+    hosts = ", ".join(pool.hosts[host].name_label for host in hosts_with_access(pool, srs))
+    loss, moment = (
+        _format_seconds(_data_loss(pool, vm, replica, context)),
+        format_time(replica.snapshot_time, seconds=True),
+    )
+    body = (
+        f"{vm.config.name_label} restarts on {hosts} from the replica of {moment}; at most the "
+        f"last {loss} of writes are lost. If its former host returns, that data is in the "
+        f"snapshot {_lost_data_snapshot_name(pool, vm, context)}"
+    )
+    if (newest := replicas_of(pool, vm)[0]).ref != replica.ref:
+        body += f". The newer replica {newest.config.name_label} was not used"
+    return _alert(vm, "VM_FAILED_OVER", body, context)
+
+
+def _format_seconds(time: timedelta) -> str:
+    return f"{math.ceil(time.total_seconds())} s"
+
+
+def _alert(vm: Vm, name: str, body: str, context: Context, about: str = "") -> AlertRaised:
+    return new_alert_event(
+        context.command_id,
+        name,
+        body,
+        priority=3,
+        cls=MessageClass.VM,
+        obj_uuid=vm.uuid,
+        about=about,
+    )
+
+
+def _lost_data_snapshot_name(pool: Pool, vm: Vm, context: Context) -> str:
+    """Return the name of the snapshot that holds the VM's data from before the failover."""
+    return f"{vm.config.name_label} until {format_time(_last_write_time(pool, vm, context), seconds=True)}"
+
+
+def _move_disks_to_snapshot(
+    pool: Pool, snapshot: Vm, vbds: list[Vbd], context: Context
+) -> list[ev.Event]:
+    """Return the events that move the VBDs which the replica lacks from the VM to `snapshot`.
+
+    These disks were added after the replica was taken, and may be inaccessible too.
+    """
+    number = len(vbds_of_vm(pool, snapshot.ref))
+    return [
+        event
+        for index, vbd in enumerate(vbds, number)
+        for event in (
+            sev.VbdDestroyed(vbd=vbd.ref),
+            new_vbd(context.command_id, index, with_changes(vbd.config, VM=snapshot.ref)),
+        )
+    ]

@@ -1,0 +1,206 @@
+"""Builds one replica of a VM from a snapshot, disk by disk.
+
+Sending whole disks for every replica would be too slow, so a disk is sent incrementally if
+possible. The disk of the previous replica is cloned, and only the blocks that changed since the
+previous snapshot are sent to the clone. Otherwise the disk is sent in full to an empty disk.
+host_replication/controller.py takes the snapshot and calls this module for each step.
+
+Safety:
+
+- Changes are applied only to an unmodified clone of the previous replica's disk, whose content is
+  known to equal the previous snapshot.
+- A partially imported disk is discarded.
+- The new replica replaces the previous one only after all its disks are complete (I25).
+"""
+
+from collections.abc import Iterator
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.protection.host_replication.failover import create_replica
+from pool_master.core.rules.replica_queries import replica_space_error
+from pool_master.core.rules.storage.disks import (
+    disks_of,
+    hosts_with_access,
+    is_related,
+    vbds_of_vdi,
+    vdi_in,
+)
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.storage import StorageTask, Vdi, VdiConfig
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.operations import accept_storage, host_for_srs
+from pool_master.core.storage.transfers import decide_disk_send
+from pool_master.core.storage.vdi import cloned_disk, created_vdi, guard_vdi, new_disk
+from pool_master.core.vm.creation import created_vm
+from shared.xenapi.enums import VdiOperation
+from shared.xenapi.errors import SrHasNoPbds
+from shared.xenapi.refs import NULL_VM, VdiRef
+
+
+def next_replica_step(
+    pool: Pool, vm: Vm, replication: Replication, snapshot: Vm, context: Context
+) -> Iterator[ev.Event]:
+    """Yield the events of the next step for the first incomplete disk of the new replica.
+
+    If all disks are complete, the events create the replica. `snapshot` is the snapshot of `vm`
+    that is being replicated.
+    """
+    for vbd in disks_of(pool, snapshot):
+        disk = vdi_in(pool, vbd)
+        copy = pool.vdis.get(replication.copies.get(disk.ref, VdiRef("")))
+        if copy is None:
+            yield from _create_replica_disk(pool, vm, replication, disk, context)
+            return
+        if copy.missing:  # The import was interrupted.
+            copies = {key: value for key, value in replication.copies.items() if value != copy.ref}
+            yield replication_advanced(
+                vm, with_changes(replication, copies=copies, unused=(*replication.unused, copy.ref))
+            )
+            return
+        if copy.content != disk.uuid:
+            yield from _send_disk(pool, vm, replication, (disk, copy), context)
+            return
+    yield from _complete_replica(pool, vm, replication, snapshot, context)
+
+
+def _create_replica_disk(
+    pool: Pool, vm: Vm, replication: Replication, disk: Vdi, context: Context
+) -> Iterator[ev.Event]:
+    """Yield the events that provide the destination disk to which `disk` will be sent.
+
+    It is a clone of the previous replica's disk if an incremental transfer is possible, and
+    otherwise an empty disk.
+
+    A clone that was prepared in advance is used if it is still unmodified.
+
+    Raises:
+        XenApiError: no host has access to the replica's SR, the SR lacks free space, or the
+            previous disk cannot be cloned now.
+    """
+    if (host := host_for_srs(pool, [replication.sr], context)) is None:
+        raise SrHasNoPbds(replication.sr)  # It became inaccessible after the replica was started.
+    _, previous_disk = _incremental_base(pool, replication, disk) or (None, None)
+    _check_free_space(pool, replication, 0 if previous_disk else disk.physical_utilisation)
+    precloned = (
+        pool.vdis.get(replication.ahead[previous_disk.ref])
+        if previous_disk and previous_disk.ref in replication.ahead
+        else None
+    )
+    if precloned is not None and precloned.is_pristine and not vbds_of_vdi(pool, precloned.ref):
+        remaining = {
+            key: value for key, value in replication.ahead.items() if value != precloned.ref
+        }
+        yield replication_advanced(
+            vm,
+            with_changes(
+                replication, copies={**replication.copies, disk.ref: precloned.ref}, ahead=remaining
+            ),
+        )
+        return
+    name = f"{disk.config.name_label or disk.uuid}, copied"
+    if previous_disk is None:
+        size = disk.config.virtual_size
+        planned = new_disk(
+            context, VdiConfig(SR=replication.sr, virtual_size=size, name_label=name)
+        )
+    else:
+        planned = cloned_disk(pool, context, guard_vdi(pool, previous_disk, VdiOperation.CLONE))
+        planned = with_changes(planned, config=with_changes(planned.config, name_label=name))
+    yield accept_storage(
+        context,
+        StorageTask.CREATE if previous_disk is None else StorageTask.CLONE,
+        host=host,
+        sr=replication.sr,
+        vdi=planned.source,
+        new_disks=(planned,),
+    )
+    copies = {**replication.copies, disk.ref: created_vdi(context)}
+    yield replication_advanced(vm, with_changes(replication, copies=copies, task=context.task))
+
+
+def _incremental_base(pool: Pool, replication: Replication, disk: Vdi) -> tuple[Vdi, Vdi] | None:
+    """Return the previous snapshot's disk and its replica, as the base for sending `disk`.
+
+    The result is None if an incremental transfer is not possible.
+    """
+    for ref, equal in replication.equal.items():
+        old, copy = pool.vdis.get(ref), pool.vdis.get(equal)
+        if old is None or copy is None:
+            continue
+        # If the VM has moved to the replica's SR, it is the replica that is a snapshot of the VM's
+        # disk.
+        if disk.snapshot_of not in {old.snapshot_of, copy.snapshot_of}:
+            continue
+        is_compatible = (copy.config.SR, copy.config.virtual_size) == (
+            replication.sr,
+            disk.config.virtual_size,
+        )
+        srs = [old.config.SR, disk.config.SR]
+        if is_compatible and is_related(pool, disk, old) and hosts_with_access(pool, srs):
+            return old, copy
+    return None
+
+
+def _check_free_space(pool: Pool, replication: Replication, needed: int) -> None:
+    """Raise an error unless the SR can store `needed` bytes and keep a reserve for its VMs."""
+    if error := replica_space_error(pool.srs[replication.sr], needed):
+        raise error
+
+
+def _send_disk(
+    pool: Pool, vm: Vm, replication: Replication, disks: tuple[Vdi, Vdi], context: Context
+) -> Iterator[ev.Event]:
+    """Yield the events that send a disk, or its changes, to the replica's host.
+
+    `disks` is the pair of the source disk and the destination disk.
+    """
+    disk, copy = disks
+    old, previous_disk = _incremental_base(pool, replication, disk) or (None, None)
+    # An incremental transfer requires an unmodified clone of the previous replica's disk.
+    is_unmodified_clone = (
+        previous_disk is not None and copy.is_pristine and copy.parent == previous_disk.parent
+    )
+    base = old if is_unmodified_clone else None
+    yield from decide_disk_send(pool, disk, copy, base, context, holds=base.uuid if base else "")
+    yield replication_advanced(vm, with_changes(replication, task=context.task))
+
+
+def _complete_replica(
+    pool: Pool, vm: Vm, replication: Replication, snapshot: Vm, context: Context
+) -> Iterator[ev.Event]:
+    """Yield the events that create the replica, and mark the previous one as unused.
+
+    The previous snapshot and any leftover clones also become unused, and the replication's problem
+    and overdue state are cleared.
+    """
+    host = next((pool.hosts[x].name_label for x in hosts_with_access(pool, [replication.sr])), "")
+    name = f"{vm.config.name_label} on {host or pool.srs[replication.sr].name_label}"
+    yield from create_replica(
+        pool, context, snapshot, replication.copies, new_name=name, moment=replication.begun_at
+    )
+    old = tuple(ref for ref in (replication.replica, replication.base) if ref != NULL_VM)
+    size = sum(pool.vdis[copy].physical_utilisation for copy in replication.copies.values())
+    completed = with_changes(
+        replication,
+        replica=created_vm(context),
+        base=snapshot.ref,
+        moment=replication.begun_at,
+        size=size,
+        snapshot=NULL_VM,
+        equal=replication.copies,
+        copies={},
+        ahead={},
+        unused=(*replication.unused, *old, *replication.ahead.values()),
+        problem="",
+        tries=0,
+        is_late=False,
+    )
+    yield replication_advanced(vm, completed)
+
+
+def replication_advanced(vm: Vm, replication: Replication | None) -> ev.VmReplicationAdvanced:
+    """Return the event that stores a VM's replication state. None ends the replication."""
+    return ev.VmReplicationAdvanced(vm=vm.ref, replication=replication)

@@ -1,0 +1,228 @@
+"""The location and age of each VM's replicas and backups, and alerts for RPO violations.
+
+VM.get_all_copies returns one list for the web UI, the CLI and the metrics. Only this module decides
+that a replica is overdue, and the decision is recorded in the event log.
+"""
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Final, NamedTuple
+
+from pool_master.core.apply.backup import vm_backup_ref
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.protection.backup.schedules import is_backup_overdue, next_due
+from pool_master.core.protection.host_replication.configuration import (
+    format_timestamp,
+    next_replica_due,
+    replica_host_names,
+)
+from pool_master.core.rules.access.replicator import source_of
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
+from pool_master.core.rules.replica_queries import is_unchanged
+from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
+from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.replication import AnyReplication, Replication
+from pool_master.core.state.selection import vms_where
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.vm.working_snapshots import is_in_backup_schedule
+from shared.backup.restore_points import RestorePoint, last_usable
+from shared.protocol.codec import EPOCH, datetime_from_us
+from shared.xenapi.enums import MessageClass, Quiescence
+from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
+
+REPLICATION_LATE_ALERT: Final = "VM_REPLICATION_LATE"
+
+
+class CopyStatus(NamedTuple):
+    """The status of a VM's replicas or backups in one location.
+
+    Attributes:
+        place: a description of the location, such as "on host2" or "in pool b".
+        moment: the time of the newest usable copy, or EPOCH if there is none.
+        next_at: the time at which the next copy is due, or EPOCH if none is scheduled.
+        size: the size in bytes, or 0 if unknown.
+        quiescence: whether the newest usable copy was quiesced. For a replica in another pool, only
+            that pool knows.
+    """
+
+    place: str
+    moment: datetime
+    next_at: datetime
+    is_late: bool
+    size: int = 0
+    problem: str = ""
+    quiescence: Quiescence = Quiescence.UNKNOWN
+
+
+@call(query, returns=set_of(map_of(STRING, STRING)))
+def get_all_copies(pool: Pool) -> list[dict[str, str]]:
+    """vmpool extension: return the location, time and status of all replicas and backups.
+
+    A VM without replicas or backups has one entry without a `place`. XenAPI reference 6.9.
+    """
+    return [
+        {"name_label": vm.config.name_label, "uuid": vm.uuid, **copy}
+        for vm in pool.vms.values()
+        if not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
+        for copy in [_as_map(each) for each in copy_statuses(pool, vm)] or [{}]
+    ]
+
+
+def _as_map(copy: CopyStatus) -> dict[str, str]:
+    fields = {
+        "place": copy.place,
+        "moment": format_timestamp(copy.moment),
+        "next": format_timestamp(copy.next_at),
+        "is_late": str(copy.is_late).lower(),
+        "size": str(copy.size or ""),
+        "problem": copy.problem,
+        "quiescence": "" if copy.quiescence is Quiescence.UNKNOWN else copy.quiescence.value,
+    }
+    return {key: value for key, value in fields.items() if value}
+
+
+def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
+    """Yield the status of the VM's replication to a host and a pool, and of its backups.
+
+    There is one entry for each replication in `active_replications`, which excludes stopped ones,
+    and one for each backup schedule that selects the VM or has backups of it.
+    """
+    for replication in active_replications(vm):
+        place = describe_location(pool, replication)
+        replica = (
+            pool.vms.get(replication.replica) if isinstance(replication, Replication) else None
+        )
+        is_deleted = isinstance(replication, Replication) and replica is None
+        moment = EPOCH if is_deleted else replication.moment
+        yield CopyStatus(
+            place,
+            moment,
+            next_replica_due(replication),
+            replication.is_late,
+            replication.size,
+            replication.problem,
+            replica.snapshot_quiescence if replica else Quiescence.UNKNOWN,
+        )
+    now = datetime_from_us(pool.time_us)
+    for name, scheduled in pool.record.schedules.items() if pool.pools else ():
+        record = pool.vm_backups.get(vm_backup_ref(vm.uuid, name))
+        if record or is_in_backup_schedule(scheduled.settings, vm):
+            usable, problem = _backup_status(record.points if record else [], now)
+            due, late = next_due(scheduled.settings, now), is_backup_overdue(pool, name, vm, now)
+            yield CopyStatus(
+                backup_schedule_label(name),
+                usable.moment.astimezone(UTC) if usable else EPOCH,
+                due,
+                late,
+                problem=problem,
+                quiescence=usable.quiescence if usable else Quiescence.UNKNOWN,
+            )
+
+
+def _backup_status(points: list[RestorePoint], now: datetime) -> tuple[RestorePoint | None, str]:
+    """Return the newest usable restore point (or None), and a problem text.
+
+    The text is empty unless the newest backup is damaged or dated in the future.
+    """
+    usable, problem = last_usable(points, now), ""
+    if points and points[-1] is not usable:
+        state = "is damaged" if points[-1].damage else "is dated in the future"
+        problem = f"The newest backup, {points[-1].made}, {state}"
+    return usable, problem
+
+
+def active_replications(vm: Vm) -> list[AnyReplication]:
+    """Return the VM's replications to another host and to another pool.
+
+    A stopped replication is excluded. The list is empty for a replica of another pool's VM.
+    """
+    if source_of(vm):
+        return []
+    local = vm.replication if vm.replication and not vm.replication.is_ending else None
+    return [replication for replication in (local, vm.site_replication) if replication is not None]
+
+
+def describe_location(pool: Pool, replication: AnyReplication) -> str:
+    """Return a phrase for the location of the replicas, such as "on host2" or "in pool b"."""
+    if isinstance(replication, Replication):
+        return f"on {replica_host_names(pool, replication) or 'another host'}"
+    return f"in pool {replication.pool}"
+
+
+def destination_pool(replication: AnyReplication) -> str:
+    """Return the name of the pool that holds the replicas, or "" if it is this pool."""
+    return "" if isinstance(replication, Replication) else replication.pool
+
+
+def decide_overdue_replicas(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events that mark replications as overdue, with one alert for each.
+
+    A replication is skipped if it is already marked, or if its VM is halted and unchanged since the
+    last replica. An internal error is contained to the affected VM.
+    """
+    return [
+        event
+        for vm in vms_where(pool, active_replications)
+        for event in contain_errors(
+            pool,
+            step_of_vm("replica age check", vm),
+            partial(_mark_overdue, pool, vm, context),
+        )
+    ]
+
+
+def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
+    """Return the events that mark the VM's newly overdue replications, with an alert for each.
+
+    A replication is skipped if the VM is halted and unchanged since its last replica.
+    """
+    events: list[ev.Event] = []
+    for replication in active_replications(vm):
+        if not _is_newly_overdue(replication, context.now) or is_unchanged(pool, vm, replication):
+            continue
+        late = with_changes(replication, is_late=True)
+        if isinstance(late, Replication):
+            events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=late))
+        else:
+            events.append(ev.VmSiteReplicationAdvanced(vm=vm.ref, replication=late))
+        place = describe_location(pool, replication)
+        when = (
+            f"is from {format_timestamp(replication.moment)}"
+            if replication.moment != EPOCH
+            else "does not exist"
+        )
+        text = (
+            f"Replication of {vm.config.name_label} is overdue: the latest replica {place} {when}"
+        )
+        reason = replication.problem or getattr(replication, "progress", "")
+        events.append(
+            new_alert_event(
+                f"{context.command_id}/{vm.ref}/late {place}",
+                REPLICATION_LATE_ALERT,
+                f"{text}. Reason: {reason}" if reason else text,
+                priority=3,
+                cls=MessageClass.VM,
+                obj_uuid=vm.uuid,
+                about=destination_pool(replication),
+            )
+        )
+    return events
+
+
+def _is_newly_overdue(replication: AnyReplication, now: datetime) -> bool:
+    """Return whether the last replica is too old and has not been marked as overdue yet.
+
+    The limit is three intervals plus one minute, counted from the last replica or reconfiguration.
+    A completed one-time replica is never overdue, nor is a first replica without a problem.
+    """
+    is_first = replication.moment == EPOCH and not replication.problem
+    is_one_time = not replication.every_s and replication.moment != EPOCH
+    if replication.is_late or is_first or is_one_time:
+        return False
+    limit = timedelta(seconds=overdue_after_s(replication.every_s))
+    return now - max(replication.moment, replication.ordered_at) > limit

@@ -1,0 +1,41 @@
+"""Describes for operators why hosts cannot run a VM."""
+
+from typing import Final
+
+from pool_master.core.rules.capacity.placement import boot_error
+from pool_master.core.rules.storage.disks import vbds_of_vm
+from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from shared.xenapi.errors import VmRequiresSr, XenApiError
+from shared.xenapi.refs import SrRef
+
+# The maximum number of hosts that one sentence lists.
+LISTED_HOSTS_MAX: Final = 8
+# Why a host cannot run a VM.
+_OBSTACLES: Final = {
+    "HOST_DISABLED": "is disabled",
+    "HOST_NOT_ENOUGH_FREE_MEMORY": "has too little free memory",
+    "HOST_NOT_LIVE": "is not available",
+    "HOST_OFFLINE": "is not available",
+    "VM_REQUIRES_NETWORK": "lacks one of the VM's networks",
+}
+
+
+def boot_obstacles(pool: Pool, vm: Vm, hosts: list[Host]) -> list[str]:
+    """Return a phrase, such as "host1 is disabled", for each host on which the VM cannot boot."""
+    errors = [(host.name_label, boot_error(pool, vm, host.ref)) for host in hosts]
+    return [f"{name} {_describe_obstacle(pool, vm, error)}" for name, error in errors if error]
+
+
+def _describe_obstacle(pool: Pool, vm: Vm, error: XenApiError) -> str:
+    if isinstance(error, VmRequiresSr):
+        sr = pool.srs[SrRef(error.parameters[1])]
+        images = (pool.vdis.get(vbd.config.VDI) for vbd in vbds_of_vm(pool, vm.ref))
+        disk_names = [
+            x.config.name_label or x.location for x in images if x and sr.ref == x.config.SR
+        ]
+        return f"cannot access {sr.name_label}" + (
+            f" with {' and '.join(disk_names)}" if disk_names else ""
+        )
+    return _OBSTACLES.get(error.code, f"refuses the VM ({error.code})")

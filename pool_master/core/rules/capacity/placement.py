@@ -1,0 +1,558 @@
+"""VM placement: which hosts can boot a VM, which host is chosen, and resource accounting.
+
+Placement never uses measured free memory (XenAPI reference 1.6), only the memory committed
+(promised) to VMs. A VM counts on every host on which it resides or holds a reservation. A migrating
+VM therefore counts twice, and a starting VM counts from the acceptance of its operation (I8).
+Memory that is reserved for the restart of a protected VM is not available to other VMs
+(reservations.py).
+
+A VM's CPU usage is its last measured load, or all its VCPUs if there is no measurement. CPU usage
+ranks the hosts, but never excludes one.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from pool_master.core.rules.hardware.compatibility import hosts_without_machine_type
+from pool_master.core.rules.hardware.hardware_version import hardware_version_error
+from pool_master.core.rules.hardware.usb import usb_error
+from pool_master.core.rules.hardware.video_memory import extra_video_memory
+from pool_master.core.rules.hardware.virtual_hardware import (
+    firmware_error,
+    hardware_value_error,
+    has_uefi,
+)
+from pool_master.core.rules.hardware.vtpms import vtpm_error
+from pool_master.core.rules.networks.vifs import vif_network_error
+from pool_master.core.rules.responsiveness import avoided_hosts
+from pool_master.core.rules.scheduling.affinity import (
+    allowed_hosts,
+    group_rules_of,
+    migration_sources,
+    preferred_hosts,
+)
+from pool_master.core.rules.scheduling.reservations import members_with_reservations, reserved_host
+from pool_master.core.rules.scheduling.scheduler import (
+    COARSE_BANDS,
+    FINE_BANDS,
+    GroupRule,
+    Guest,
+    HostCapacity,
+    MemberCounts,
+    violates_strict_group,
+)
+from pool_master.core.rules.storage.disks import (
+    attach_error,
+    can_access_sr,
+    persistent_disk_error,
+    srs_of_vm,
+)
+from pool_master.core.state.host import HARDWARE_VERSIONS
+from pool_master.core.state.network import Vif
+from pool_master.core.state.pool import UNKNOWN_USAGE, HostUsage, Pool
+from pool_master.core.state.vm import Vm, VmConfig, platform_has
+from pool_master.core.state.with_changes import with_changes
+from shared.settings.definitions import ALLOWED_HOSTS
+from shared.xenapi.enums import OnCrashBehaviour
+from shared.xenapi.errors import (
+    HaConstraintViolationNetworkNotShared,
+    HaConstraintViolationSrNotShared,
+    HandleInvalid,
+    HostDisabled,
+    HostEvacuateInProgress,
+    HostNotEnoughFreeMemory,
+    HostNotEnoughPcpus,
+    HostNotLive,
+    InvalidValue,
+    MemoryConstraintViolation,
+    NoHostsAvailable,
+    ValueNotSupported,
+    VmHasVusbs,
+    VmHostIncompatibleVirtualHardwarePlatformVersion,
+    VmIncompatibleWithThisHost,
+    VmRequiresSr,
+    VmRequiresVusb,
+    XenApiError,
+)
+from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VifRef, VmGroupRef
+
+MIB: Final = 1024 * 1024
+# QEMU's own memory: a fixed minimum, plus a fraction of the guest's maximum for page tables.
+OVERHEAD_FLOOR: Final = 16 * MIB
+OVERHEAD_SHARE: Final = 128
+# With less memory, QEMU's firmware cannot fit its tables, and no guest reaches its boot loader.
+GUEST_MEMORY_MIN: Final = 2 * MIB
+
+
+def memory_overhead(vm: Vm) -> int:
+    """Return the host memory that the VM needs in addition to the guest's own, in bytes."""
+    config = vm.config
+    video = extra_video_memory(config.platform) if config.platform else 0
+    memory = max(config.memory_static_max, vm.memory_promised)
+    return OVERHEAD_FLOOR + memory // OVERHEAD_SHARE + video
+
+
+def memory_needed(vm: Vm) -> int:
+    """Return the host memory that the pool reserves for the VM, including overhead (bytes)."""
+    return guaranteed_memory(vm) + memory_overhead(vm)
+
+
+def guaranteed_memory(vm: Vm) -> int:
+    """Return the guest memory that the pool reserves for the VM (bytes).
+
+    QEMU does not enforce a balloon target, so a guest can always use its static maximum (ADR 75).
+    An operator's `memory_overcommit` lowers the reservation, but not below the dynamic minimum.
+    While that minimum or the VM's size is being changed, the higher value counts.
+    """
+    config = vm.config
+    limit = config.memory_static_max - vm.memory_overcommit
+    return max(vm.memory_promised, boot_memory(config, max(limit, config.memory_dynamic_min)))
+
+
+def boot_memory(config: VmConfig, memory: int) -> int:
+    """Clamp `memory` (bytes) to the VM's static memory range, as a start does."""
+    return max(config.memory_static_min, min(config.memory_static_max, memory))
+
+
+def is_memory_too_small(config: VmConfig) -> bool:
+    """Return whether these settings give a VM too little memory for any guest."""
+    return boot_memory(config, config.memory_dynamic_max) < GUEST_MEMORY_MIN
+
+
+def cpu_used(pool: Pool, vm: Vm) -> int:
+    """Return the VM's CPU usage in percent of one CPU; 100 per VCPU if it was not measured."""
+    metrics = pool.vm_metrics.get(vm.metrics)
+    load = () if metrics is None else metrics.load
+    return round(100 * sum(load)) if load else 100 * vm.config.VCPUs_max
+
+
+def committed_resources(pool: Pool, host: HostRef) -> HostUsage:
+    """Return the total memory and CPU usage of the VMs that reside on, or are scheduled to, a host.
+
+    The result is cached in the pool until a change invalidates it.
+    """
+    totals = pool.host_usage.get(host, UNKNOWN_USAGE)
+    if totals is UNKNOWN_USAGE:
+        vms = [pool.vms[ref] for ref in pool.residents_of(host)]
+        totals = HostUsage(sum(map(memory_needed, vms)), sum(cpu_used(pool, vm) for vm in vms))
+        pool.host_usage[host] = totals
+    return totals
+
+
+def committed_memory(pool: Pool, host: HostRef) -> int:
+    """Return the memory committed to the VMs on a host, including their overhead, in bytes."""
+    return committed_resources(pool, host).memory
+
+
+def invalidate_committed(pool: Pool, vm: Vm) -> None:
+    """Invalidate the cached `committed_resources` of the VM's current and scheduled hosts."""
+    for host in (vm.resident_on, vm.scheduled_to_be_resident_on):
+        if host != NULL_HOST:
+            pool.host_usage[host] = UNKNOWN_USAGE
+
+
+def adjust_committed_cpu(pool: Pool, vm: Vm, delta: int) -> None:
+    """Add `delta` (percent of one CPU) to the cached CPU usage of the VM's hosts."""
+    for host in dict.fromkeys((vm.resident_on, vm.scheduled_to_be_resident_on)):
+        if host != NULL_HOST:
+            _adjust_cache(pool, host, 0, delta)
+
+
+def adjust_committed_for_vm(pool: Pool, host: HostRef, vm: Vm, sign: int) -> None:
+    """Update a host's cached `committed_resources` for a VM that arrives (`sign` 1) or leaves (-1)."""
+    if pool.host_usage.get(host, UNKNOWN_USAGE) is UNKNOWN_USAGE:
+        pool.host_usage[host] = UNKNOWN_USAGE  # See `_adjust_cache`.
+    else:
+        _adjust_cache(pool, host, sign * memory_needed(vm), sign * cpu_used(pool, vm))
+
+
+def _adjust_cache(pool: Pool, host: HostRef, memory: int, cpu: int) -> None:
+    """Add to a host's cached memory and CPU totals, unless they are unknown."""
+    totals = pool.host_usage.get(host, UNKNOWN_USAGE)
+    if totals is not UNKNOWN_USAGE:
+        totals = HostUsage(totals.memory + memory, totals.cpu + cpu)
+    # Store UNKNOWN too: `pool` may be a fork, and any total that its base has cached in the
+    # meantime is then outdated.
+    pool.host_usage[host] = totals
+
+
+def memory_reserved(pool: Pool, host: HostRef, *, without: Vm | None = None) -> int:
+    """Return the bytes reserved on a host for pending restarts of VMs other than `without`.
+
+    The totals are cached in the pool until the next event.
+    """
+    if pool.restart_reservations is None or pool.restart_reservations[0] != pool.sequence:
+        totals: dict[HostRef, int] = {}
+        for restart in pool.restarts.values():
+            vm = None if restart.host == NULL_HOST else pool.vms.get(restart.vm)
+            if vm is not None and reserved_host(pool, vm) != NULL_HOST:
+                totals[restart.host] = totals.get(restart.host, 0) + memory_needed(vm)
+        pool.restart_reservations = pool.sequence, totals
+    total = pool.restart_reservations[1].get(host, 0)
+    own = pool.vms.get(without.ref) if total and without is not None else None
+    return total - memory_needed(own) if own and reserved_host(pool, own) == host else total
+
+
+def memory_available(pool: Pool, host: HostRef, *, without: Vm | None = None) -> int:
+    """Return the bytes of a host's memory that are neither committed nor reserved; at least 0.
+
+    The VM `without` is not counted.
+    """
+    available = (
+        pool.host_metrics[pool.hosts[host].metrics].memory_total
+        - committed_resources(pool, host).memory
+    )
+    hosts = () if without is None else (without.resident_on, without.scheduled_to_be_resident_on)
+    if without is not None and host in hosts and without.ref in pool.residents_of(host):
+        available += memory_needed(pool.vms[without.ref])
+    available -= memory_reserved(pool, host, without=without)
+    return max(0, available)
+
+
+@dataclass(frozen=True, slots=True)
+class HostRequirements:
+    """A VM's requirements for a host, computed once and then checked against every host.
+
+    `config_error` prevents a boot on any host. `memory` is in bytes and includes overhead. `ties`
+    are the VM's group rules, and `members` counts the other VMs of those groups per host. With
+    `is_alone`, other VMs are ignored in the checks of groups and internal networks.
+    """
+
+    vm: Vm
+    config_error: XenApiError | None
+    vifs: tuple[Vif, ...]
+    memory: int
+    pcpus: int  # The number of physical CPUs required; 0 for any.
+    srs: tuple[SrRef, ...]
+    hosts: tuple[str, ...] | None  # The UUIDs of the allowed hosts; None for any.
+    ties: tuple[GroupRule, ...]
+    members: MemberCounts
+    is_plain: bool  # No group rules, host list or special hardware.
+    is_alone: bool = False
+
+
+def requirements_of(pool: Pool, vm: Vm) -> HostRequirements:
+    """Return the requirements that a host must meet to run the VM.
+
+    For a VM that already resides on a host, its affinity groups and the SRs of its CDs are left
+    out.
+    """
+    config, hosts = vm.config, allowed_hosts(vm)
+    is_running = vm.resident_on != NULL_HOST
+    # A running VM may leave its affinity group's host, because the other members follow it.
+    ties = tuple(x for x in group_rules_of(pool, vm) if x.is_apart or not is_running)
+    is_common = config.hardware_platform_version in HARDWARE_VERSIONS and not has_uefi(config)
+    return HostRequirements(
+        vm=vm,
+        config_error=config_error(vm),
+        vifs=tuple(pool.vifs[VifRef(ref)] for ref in pool.linked_refs("VM.VIFs", vm.ref)),
+        memory=memory_needed(vm),
+        pcpus=0 if platform_has(config, "vcpu-unrestricted") else config.VCPUs_max,
+        srs=tuple(srs_of_vm(pool, vm.ref, with_media=not is_running)),
+        hosts=hosts,
+        ties=ties,
+        members=_other_members(pool, vm, ties),
+        is_plain=is_common and not (vm.VTPMs or vm.VUSBs or ties or hosts is not None),
+    )
+
+
+def _other_members(pool: Pool, vm: Vm, ties: tuple[GroupRule, ...]) -> MemberCounts:
+    """Return the number of other VMs per host in each of the VM's groups.
+
+    A migrating member of a strict anti-affinity group also counts on its source, where it stays if
+    the migration fails. The VM's own host is exempt, so that the VM does not have to leave too.
+    Restarts of protected VMs and evacuations cannot wait, and assume that the migration succeeds.
+    """
+    members = members_with_reservations(pool, (tie.group for tie in ties), without=(vm.ref,))
+    groups = [tie.group for tie in ties if tie.is_apart and tie.is_strict]
+    for group in groups if groups and not _must_be_placed_now(pool, vm) else ():
+        for source in migration_sources(pool, group):
+            if source != vm.resident_on:
+                members[group][source] = members[group].get(source, 0) + 1
+    return members
+
+
+def _must_be_placed_now(pool: Pool, vm: Vm) -> bool:
+    if (host := pool.hosts.get(vm.resident_on)) is not None:
+        return not host.enabled
+    return vm.ref in pool.restarts and vm.config.ha_always_run
+
+
+def boot_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
+    """Return why the VM could not boot on the host, or None if it could.
+
+    The checks run in the order of XenAPI reference 1.6, followed by whether the disks can be
+    attached. Merges in flight do not count, and the VM's power state is not checked.
+    """
+    return host_error(pool, requirements_of(pool, vm), host) or attach_error(
+        pool, vm, ignores_merges=True
+    )
+
+
+def host_error(
+    pool: Pool, needs: HostRequirements, host: HostRef, *, is_memory_counted: bool = True
+) -> XenApiError | None:
+    """Return why the host does not meet a VM's requirements, or None if it does.
+
+    The host must also exist, be reachable, and be enabled unless the VM already resides on it.
+    Whether the disks are in use is not checked. Free memory is checked only if `is_memory_counted`.
+    """
+    if host not in pool.hosts:
+        return HandleInvalid("host", host)
+    vm = needs.vm
+    return (
+        needs.config_error
+        or _host_error(pool, vm, host)
+        or (None if needs.is_plain else constraint_error(pool, needs, host))
+        or hardware_version_error(vm, pool.hosts[host])
+        or _storage_error(pool, needs, host)
+        or _network_error(pool, needs, host)
+        or (None if needs.is_plain else vtpm_error(pool, vm, host, needs.srs))
+        or (None if needs.is_plain else usb_error(pool, vm, host))
+        or (None if needs.is_plain else firmware_error(vm, pool.hosts[host]))
+        or (_memory_error(pool, needs, host) if is_memory_counted else None)
+        or _pcpu_error(pool, needs, host)
+    )
+
+
+def size_error(pool: Pool, vm: Vm, config: VmConfig) -> XenApiError | None:
+    """Return an error if the VM's host lacks the additional memory or CPUs that `config` needs."""
+    needs, host = requirements_of(pool, with_changes(vm, config=config)), vm.resident_on
+    return (_memory_error(pool, needs, host) if needs.memory > memory_needed(vm) else None) or (
+        _pcpu_error(pool, needs, host) if config.VCPUs_max > vm.config.VCPUs_max else None
+    )
+
+
+def agile_error(pool: Pool, vm: Vm) -> XenApiError | None:
+    """Return why the VM is not agile, or None if every host has its SRs and networks.
+
+    A VM with USB devices is never agile. A suspend image does not count, because a resume deletes
+    it.
+    """
+    if vm.VUSBs:
+        return VmHasVusbs(vm.ref)
+    srs = srs_of_vm(pool, vm.ref, with_media=vm.resident_on == NULL_HOST, with_memory=False)
+    needs = replace(requirements_of(pool, vm), srs=tuple(srs))
+    for host in pool.hosts:
+        if lacking := _storage_error(pool, needs, host):
+            return HaConstraintViolationSrNotShared(lacking.parameters[1])
+        if lacking := _network_error(pool, needs, host):
+            return HaConstraintViolationNetworkNotShared(lacking.parameters[1])
+    return None
+
+
+def config_error(vm: Vm) -> XenApiError | None:
+    """Return why the VM's own settings prevent a boot on any host, or None if they do not."""
+    config = vm.config
+    if config.VCPUs_max < 1:
+        return InvalidValue("VCPUs-max", config.VCPUs_max)
+    if config.VCPUs_at_startup < 1:
+        return InvalidValue("VCPUs-at-startup", config.VCPUs_at_startup)
+    if config.VCPUs_at_startup > config.VCPUs_max:
+        return ValueNotSupported("VCPUs-at-startup", config.VCPUs_at_startup, "more than VCPUs-max")
+    is_coercible = (
+        config.memory_static_max >= config.memory_static_min
+        and config.memory_dynamic_max >= config.memory_dynamic_min
+    )
+    if not is_coercible or is_memory_too_small(vm.config):
+        return MemoryConstraintViolation()
+    if config.actions_after_crash is OnCrashBehaviour.RENAME_RESTART:
+        return ValueNotSupported(
+            "actions-after-crash", config.actions_after_crash, "vmpool cannot rename a domain"
+        )
+    return hardware_value_error(config)
+
+
+def _host_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
+    if not pool.is_reachable(host):
+        return HostNotLive()
+    if not pool.hosts[host].enabled and vm.resident_on != host:
+        is_evacuating = pool.evacuation_of(host) is not None
+        return HostEvacuateInProgress(host) if is_evacuating else HostDisabled(host)
+    return None
+
+
+def constraint_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
+    """Return an error if hardware version, allowed hosts or a strict group exclude the host.
+
+    Groups are not checked if `needs.is_alone`.
+    """
+    vm, version = needs.vm, needs.vm.config.hardware_platform_version
+    if version not in HARDWARE_VERSIONS:
+        return VmHostIncompatibleVirtualHardwarePlatformVersion(
+            host, HARDWARE_VERSIONS, vm.ref, version
+        )
+    if needs.hosts is not None and pool.hosts[host].uuid not in needs.hosts:
+        return VmIncompatibleWithThisHost(
+            vm.ref, host, f"the host is not in the VM's {ALLOWED_HOSTS.key}"
+        )
+    if not needs.is_alone and violates_strict_group(needs.ties, needs.members, host):
+        reason = "a strict VM group excludes this host"
+        return VmIncompatibleWithThisHost(vm.ref, host, reason)
+    return None
+
+
+def _network_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
+    for vif in needs.vifs:
+        if error := vif_network_error(pool, needs.vm, vif, host, is_alone=needs.is_alone):
+            return error
+    return None
+
+
+def _memory_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
+    available = memory_available(pool, host, without=needs.vm)
+    if needs.memory > available:
+        return HostNotEnoughFreeMemory(needed=needs.memory, available=available)
+    return None
+
+
+def _pcpu_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
+    pcpus = pool.host_metrics[pool.hosts[host].metrics].cpu_count
+    if needs.pcpus > pcpus:
+        return HostNotEnoughPcpus(vcpus=needs.pcpus, pcpus=pcpus)
+    return None
+
+
+def _storage_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
+    for sr in needs.srs:
+        if not can_access_sr(pool, host, sr):
+            return VmRequiresSr(needs.vm.ref, sr)
+    return None
+
+
+def possible_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
+    """Return the hosts on which the VM could boot now.
+
+    If the VM has a scheduled host, only that host is returned, without any check.
+    """
+    if vm.scheduled_to_be_resident_on != NULL_HOST:
+        return [vm.scheduled_to_be_resident_on]
+    return fitting_hosts(pool, vm)
+
+
+def fitting_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
+    """Return the hosts on which the VM could boot now, ignoring its scheduled host.
+
+    The result is empty if its disks cannot be attached. Merges in flight do not count.
+    """
+    if attach_error(pool, vm, ignores_merges=True):
+        return []
+    needs = requirements_of(pool, vm)
+    return [host for host in pool.hosts if host_error(pool, needs, host) is None]
+
+
+def hosts_if_memory_freed(pool: Pool, vm: Vm) -> list[HostRef]:
+    """Return the hosts on which the VM could boot now if other VMs freed their memory there."""
+    if attach_error(pool, vm, ignores_merges=True):
+        return []
+    needs = requirements_of(pool, vm)
+    return [
+        host.ref
+        for host in pool.hosts.values()
+        if needs.memory <= pool.host_metrics[host.metrics].memory_total
+        and host_error(pool, needs, host.ref, is_memory_counted=False) is None
+    ]
+
+
+def eligible_hosts(pool: Pool, vm: Vm, *, srs: Sequence[SrRef]) -> list[HostRef]:
+    """Return the hosts on which the VM could boot, ignoring free memory and other VMs' placement.
+
+    Operations in progress on its disks are ignored too. The VM is assumed to need exactly the SRs
+    in `srs`.
+    """
+    if persistent_disk_error(pool, vm):
+        return []
+    needs = replace(requirements_of(pool, vm), is_alone=True, srs=tuple(srs))
+    return [
+        host
+        for host in pool.hosts
+        if host_error(pool, needs, host, is_memory_counted=False) is None
+    ]
+
+
+# If no host fits, a start reports the first of these errors that occurred. The error that is most
+# likely to be temporary comes first.
+_ERROR_PRIORITY: Final = (
+    HostNotEnoughFreeMemory,
+    HostNotEnoughPcpus,
+    VmRequiresSr,
+    VmRequiresVusb,
+    VmIncompatibleWithThisHost,
+    VmHostIncompatibleVirtualHardwarePlatformVersion,
+)
+
+
+def capacity_of(
+    pool: Pool,
+    hosts: Iterable[HostRef],
+    groups: Iterable[VmGroupRef],
+    *,
+    placed: Vm | None = None,
+    bands: int = COARSE_BANDS,
+) -> HostCapacity:
+    """Return the free capacity of these hosts, with the member counts of these groups per host.
+
+    `placed` is the VM that is being placed. Its own restart reservation does not count. `bands` is
+    the resolution with which CPU load ranks the hosts.
+    """
+    own = (placed.ref,) if placed and reserved_host(pool, placed) != NULL_HOST else ()
+    members = members_with_reservations(pool, groups, without=own)
+    capacity = HostCapacity({}, members=members, avoided=avoided_hosts(pool), bands=bands)
+    for host in hosts:
+        metrics, taken = (
+            pool.host_metrics[pool.hosts[host].metrics],
+            committed_resources(pool, host),
+        )
+        free = metrics.memory_total - taken.memory - memory_reserved(pool, host, without=placed)
+        capacity.add(host, free, metrics.cpu_count, taken.cpu)
+    return capacity
+
+
+def guest_to_place(pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef]) -> Guest:
+    """Return the scheduler's view of a VM that needs `need` bytes of memory on one of `hosts`."""
+    affinity = preferred_hosts(pool, vm), group_rules_of(pool, vm)
+    avoided = hosts_without_machine_type(vm.config, pool.hosts.values())
+    return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided)
+
+
+def choose_among(
+    pool: Pool, vm: Vm, hosts: Sequence[HostRef], chance: float = 0.0, *, bands: int = FINE_BANDS
+) -> HostRef:
+    """Return the best host for the VM from `hosts`, all of which must be able to boot it.
+
+    `chance` is a random number in [0, 1) that spreads the choice; 0 selects the top-ranked host. If
+    the scheduler accepts none of the hosts, the first is returned.
+    """
+    guest = guest_to_place(pool, vm, 0, hosts)
+    capacity = capacity_of(pool, hosts, vm.groups, placed=vm, bands=bands)
+    return capacity.choose(guest, chance) or hosts[0]
+
+
+def choose_host(
+    pool: Pool, vm: Vm, chance: float, *, without: tuple[HostRef, ...] = (), bands: int = FINE_BANDS
+) -> HostRef:
+    """Choose the host on which to start a VM, by the rules of scheduler.py (XenAPI reference 1.7).
+
+    Args:
+        chance: a random number in [0, 1) that selects among the best hosts, so that simultaneous
+            starts are spread out.
+        without: hosts to exclude.
+        bands: the resolution with which CPU load ranks the hosts.
+
+    Raises:
+        XenApiError: the VM's settings are invalid, or no host fits. In the second case it is the
+            most useful error of any host, such as HostNotEnoughFreeMemory, or else
+            NoHostsAvailable.
+    """
+    if error := config_error(vm):
+        raise error
+    if fitting := [host for host in possible_hosts(pool, vm) if host not in without]:
+        return choose_among(pool, vm, fitting, chance, bands=bands)
+    needs = requirements_of(pool, vm)
+    errors = [host_error(pool, needs, host) for host in pool.hosts]
+    for kind in _ERROR_PRIORITY:
+        for error in errors:
+            if isinstance(error, kind):
+                raise error
+    raise NoHostsAvailable()

@@ -1,0 +1,204 @@
+"""A VM's VIFs: free device numbers, NIC configuration, and which hosts have their networks."""
+
+from typing import Final
+
+from pool_master.core.log import network_events as nev
+from pool_master.core.rules.hardware.virtual_hardware import nic_model
+from pool_master.core.rules.networks.mac import generated_mac
+from pool_master.core.rules.networks.pifs import bridge_mtus
+from pool_master.core.rules.scheduling.reservations import reserved_host
+from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif, VifConfig
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from shared.limits.ranges import MTU_RANGE
+from shared.protocol.messages import NicConfig
+from shared.xenapi.enums import NetworkDefaultLockingMode, Role, VifLockingMode
+from shared.xenapi.errors import VmRequiresNetwork
+from shared.xenapi.refs import NULL_HOST, HostRef, PifRef, VifRef, VmRef, derive, derive_ref
+
+# The capability of hosts that can create bridges for internal networks, which connect only VMs.
+INTERNAL_NETWORKS: Final = "internal-networks"
+DEVICES: Final = tuple(str(number) for number in range(16))
+# The least role that may add, remove or move the VIFs of a VM that has a locked VIF.
+VIF_LOCK_ROLE: Final = Role.POOL_OPERATOR
+
+
+def vifs_of(pool: Pool, vm: VmRef) -> list[Vif]:
+    """Return the VM's VIFs, in device order."""
+    found = [pool.vifs[VifRef(ref)] for ref in pool.linked_refs("VM.VIFs", vm)]
+    return sorted(found, key=lambda vif: int(vif.config.device))
+
+
+def is_locked(vif: VifConfig) -> bool:
+    """Return whether the VIF's own locking mode restricts its traffic."""
+    return vif.locking_mode in {VifLockingMode.LOCKED, VifLockingMode.DISABLED}
+
+
+def has_locked_vif(pool: Pool, vm: VmRef) -> bool:
+    """Return whether any VIF of the VM is locked or disabled."""
+    return any(is_locked(vif.config) for vif in vifs_of(pool, vm))
+
+
+def free_devices(pool: Pool, vm: VmRef) -> tuple[str, ...]:
+    """Return the device numbers that a new VIF may have."""
+    used = [vif.config.device for vif in vifs_of(pool, vm)]
+    return tuple(device for device in DEVICES if device not in used)
+
+
+def copies_of_vifs(
+    vifs: list[VifConfig], new_vm: VmRef, seed: str, identity: str
+) -> list[nev.VifCreated]:
+    """Return the events that create copies of these VIFs for the clone or copy `new_vm`.
+
+    As in xapi, the MAC addresses are generated from the new VM's `seed`. References and UUIDs are
+    derived from the command's `identity`.
+    """
+    copies = []
+    for vif in vifs:
+        mac = generated_mac(seed, int(vif.device))
+        config = with_changes(vif, VM=new_vm, MAC=mac)
+        copies.append(new_vif(identity, config, is_mac_generated=True))
+    return copies
+
+
+def new_vif(identity: str, config: VifConfig, *, is_mac_generated: bool = False) -> nev.VifCreated:
+    """Return the event that creates a VIF, with IDs derived from the command's `identity`."""
+    purpose = f"VIF/{config.device}"
+    return nev.VifCreated(
+        vif=VifRef(derive_ref(identity, purpose)),
+        uuid=derive(identity, purpose),
+        config=config,
+        is_mac_generated=is_mac_generated,
+    )
+
+
+def network_error(pool: Pool, vm: Vm, host: HostRef) -> VmRequiresNetwork | None:
+    """Return an error naming a network of the VM that the host lacks; None if it has all."""
+    lacking = (vif_network_error(pool, vm, vif, host) for vif in vifs_of(pool, vm.ref))
+    return next((error for error in lacking if error is not None), None)
+
+
+def vif_network_error(
+    pool: Pool, vm: Vm, vif: Vif, host: HostRef, *, is_alone: bool = False
+) -> VmRequiresNetwork | None:
+    """Return an error if the host cannot provide this VIF's network, or else None.
+
+    The host needs an attached PIF, unless the network has `assume_network_is_shared` or is
+    internal. An internal network needs a host that can create it, and no other host may use it or
+    be reserved for the restart of another of its VMs. With `is_alone`, such use is ignored.
+    """
+    network = pool.networks[vif.config.network]
+    if _is_assumed_shared(network) or _attached_pif_for(pool, host, vif) is not None:
+        return None
+    can_create = INTERNAL_NETWORKS in pool.hosts[host].capabilities and is_internal(pool, network)
+    if can_create and (is_alone or _hosts_bound_to(pool, network, vm) <= {host}):
+        return None
+    return VmRequiresNetwork(vm.ref, network.ref)
+
+
+def is_internal(pool: Pool, network: Network) -> bool:
+    """Return whether the network is internal: managed, without PIFs, and not assumed to be shared.
+
+    The host that runs its VMs creates the bridge on demand (XenAPI reference 1.6).
+    """
+    has_pifs = bool(pool.linked_refs("network.PIFs", network.ref))
+    return network.config.managed and not has_pifs and not _is_assumed_shared(network)
+
+
+def _is_assumed_shared(network: Network) -> bool:
+    """Return whether a user has declared that all hosts have the network, whatever they report."""
+    return network.config.other_config.get("assume_network_is_shared") == "true"
+
+
+def hosts_using(pool: Pool, network: Network) -> list[HostRef]:
+    """Return the hosts on which VMs use an internal network, except dead hosts.
+
+    A VM counts on its current and its scheduled host if its VIF is attached or it has an operation
+    in flight. Further VMs can use the network only on these hosts, because the internal bridges of
+    different hosts are not connected.
+    """
+    hosts: list[HostRef] = []
+    for ref in pool.linked_refs("network.VIFs", network.ref):
+        vif = pool.vifs[VifRef(ref)]
+        vm = pool.vms[vif.config.VM]
+        # The VIFs of a starting or rebooting VM are marked as attached only afterwards.
+        if vif.currently_attached or pool.operations_of(vm):
+            hosts += [vm.resident_on, vm.scheduled_to_be_resident_on]
+    return [host for host in dict.fromkeys(hosts) if not pool.is_lost(host)]
+
+
+def _hosts_bound_to(pool: Pool, network: Network, vm: Vm) -> set[HostRef]:
+    """Return the hosts on which VMs use an internal network, or will after a restart.
+
+    A host that is reserved for the restart of `vm` itself does not count, because that reservation
+    moves with the VM.
+    """
+    refs = pool.linked_refs("network.VIFs", network.ref) if pool.restarts else ()
+    others = {pool.vifs[VifRef(ref)].config.VM for ref in refs} - {vm.ref}
+    reserved = {reserved_host(pool, pool.vms[ref]) for ref in others} - {NULL_HOST}
+    return reserved.union(hosts_using(pool, network))
+
+
+def _attached_pif_for(pool: Pool, host: HostRef, vif: Vif) -> Pif | None:
+    for ref in pool.linked_refs("host.PIFs", host):
+        pif = pool.pifs[PifRef(ref)]
+        if pif.network == vif.config.network and pif.currently_attached:
+            return pif
+    return None
+
+
+def nics_on(pool: Pool, vm: Vm, host: HostRef) -> tuple[NicConfig, ...]:
+    """Return the NIC configurations for the VM's domain on this host, in device order."""
+    return tuple(nic_on(pool, vif, host) for vif in vifs_of(pool, vm.ref))
+
+
+def nic_on(pool: Pool, vif: Vif, host: HostRef) -> NicConfig:
+    """Return the NIC configuration for a VIF on this host.
+
+    The MTU is limited to the smallest bridge of the network, because the guest may migrate there.
+    """
+    pif = _attached_pif_for(pool, host, vif)
+    network = pool.networks[vif.config.network].config
+    is_cut, addresses, vlans = traffic_filter(network, vif.config)
+    mtu = min([network.MTU or MTU_DEFAULT, *bridge_mtus(pool, vif.config.network).values()])
+    return NicConfig(
+        device=vif.config.device,
+        mac=vif.config.MAC.lower(),
+        bridge=network.bridge,
+        mtu=MTU_RANGE.clamp(mtu) or MTU_DEFAULT,
+        network="" if pif is None else pif.libvirt_network,
+        is_internal=is_internal(pool, pool.networks[vif.config.network]),
+        model=nic_model(pool.vms[vif.config.VM].config),
+        is_cut=is_cut,
+        addresses=addresses,
+        vlans=vlans,
+    )
+
+
+def traffic_filter(
+    network: NetworkConfig, vif: VifConfig
+) -> tuple[bool, tuple[str, ...], tuple[int, ...]]:
+    """Return the traffic restrictions that follow from a VIF's locking mode and link state.
+
+    The result holds whether all traffic is blocked, the IP addresses that the guest may use, and
+    the VLANs that it may use. An empty tuple means no restriction, except that a VIF with a list of
+    addresses passes no VLAN-tagged frames at all.
+    """
+    is_cut, addresses, vlans = _lock_filter(network, vif)
+    return is_cut or vif.disconnected, addresses, vlans
+
+
+def _lock_filter(
+    network: NetworkConfig, vif: VifConfig
+) -> tuple[bool, tuple[str, ...], tuple[int, ...]]:
+    match vif.locking_mode:
+        case VifLockingMode.NETWORK_DEFAULT:
+            is_cut = network.default_locking_mode is NetworkDefaultLockingMode.DISABLED
+            return is_cut, (), vif.trunks
+        case VifLockingMode.LOCKED:
+            # Without an address libvirt would let the guest choose its own.
+            allowed = (*vif.ipv4_allowed, *vif.ipv6_allowed)
+            return not allowed, allowed, ()
+        case _:
+            return vif.locking_mode is VifLockingMode.DISABLED, (), vif.trunks

@@ -1,0 +1,325 @@
+"""Queries about VM replicas: which snapshots are replicas, their SRs, and failover targets.
+
+A replica is a snapshot of a VM whose disks are stored on another host.
+"""
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+from pool_master.core.log.live_events import VmReplicationAdvanced
+from pool_master.core.rules.access.replicator import source_of
+from pool_master.core.rules.capacity.placement import eligible_hosts, host_error, requirements_of
+from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
+from pool_master.core.rules.storage.disks import (
+    LAYERS_MAX,
+    can_access_sr,
+    disks_of,
+    hosts_with_access,
+    layers_of,
+    srs_of_vm,
+    vbds_of_vdi,
+    vdi_in,
+)
+from pool_master.core.rules.storage.sr_types import type_of
+from pool_master.core.schema.units import format_size
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.replication import (
+    AnyReplication,
+    Replication,
+    SiteReplication,
+)
+from pool_master.core.state.storage import Sr, Vdi
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from shared.settings.definitions import REPLICA_RETENTION
+from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, timeout_of
+from shared.storage.space_reserve import reserve_bytes
+from shared.storage.sr_types import QCOW2
+from shared.xenapi.enums import PowerState
+from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
+from shared.xenapi.refs import HostRef, SrRef, VdiRef, VmRef, is_null
+from shared.xenapi.vm_keys import FREE_FRACTION_MIN
+
+# The maximum size of a VHD, the format in which hosts send disks to each other.
+REPLICA_DISK_BYTES_MAX: Final = 2040 * 1024**3
+# A host is declared dead about this long after its grace period. The margin covers the last lease
+# and the time to stop the guests.
+_LEASE_MARGIN_S: Final = 3
+
+
+def is_replica(pool: Pool, vm: Vm) -> bool:
+    """Return whether the VM is a replica that was not used for a failover and is not being deleted.
+
+    A replica's disks are not VDI snapshots. The exception is the snapshot that stayed on the former
+    host when the VM moved to its replica. That snapshot names itself in `replicates`.
+    """
+    replicated = vm.replicates
+    if not vm.is_a_snapshot or not replicated:
+        return False
+    source = pool.vms.get(vm.snapshot_of)
+    if source is not None and source.replication and vm.ref in source.replication.unused:
+        return False  # Some of its disks may be gone.
+    return replicated == vm.uuid or not any(
+        vdi_in(pool, x).is_a_snapshot for x in disks_of(pool, vm)
+    )
+
+
+def replicas_of(pool: Pool, vm: Vm) -> list[Vm]:
+    """Return the VM's replicas, newest first. A clock step preserves their order (apply/clock.py)."""
+    snapshots = [pool.vms[VmRef(ref)] for ref in pool.linked_refs("VM.snapshots", vm.ref)]
+    replicas = [each for each in snapshots if is_replica(pool, each)]
+    return sorted(replicas, key=lambda each: each.snapshot_time, reverse=True)
+
+
+def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
+    """Return the VM's replicas that the failover plan may use, newest first.
+
+    There are none if the replication is late or may exceed its RPO (`max_loss`). The replica of a
+    stopped replication is excluded.
+    """
+    replication = vm.replication
+    if replication is not None and (replication.is_late or _may_exceed_max_loss(pool, replication)):
+        return []
+    return [each for each in replicas_of(pool, vm) if not is_stopped_replica(vm, each)]
+
+
+def is_stopped_replica(vm: Vm, replica: Vm) -> bool:
+    """Return whether a replica remains from a stopped replication.
+
+    Only an operator can fail over to such a replica.
+    """
+    replication = vm.replication
+    return replication is not None and replication.is_ending and replication.replica == replica.ref
+
+
+def _may_exceed_max_loss(pool: Pool, replication: Replication) -> bool:
+    """Return whether a failover may exceed the RPO (`max_loss`), and so need an operator.
+
+    The data loss is counted until the host is declared dead.
+    """
+    timeout_s = timeout_of(pool.record.ha_configuration)
+    detection_s = (timeout_s + RECONNECT_MARGIN_S) * (1 + CLOCK_DRIFT) + _LEASE_MARGIN_S
+    return (
+        bool(replication.loss_s_max)
+        and not 0 < replication.every_s <= replication.loss_s_max - detection_s
+    )
+
+
+def failover_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
+    """Return the hosts on which the pool would restart the VM from a replica if its host failed.
+
+    As in the failover itself (vm/replicas.py), the newest usable replica is chosen. The result is
+    empty if there is none, or if several live hosts can access the VM's own disks. A host with such
+    access is never included, and free memory is ignored.
+    """
+    if not (replicas := protecting_replicas(pool, vm)):
+        return []
+    own = hosts_with_access(pool, [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)])
+    if len(own) > 1:
+        return []
+    found = ([x for x in hosts_for_replica(pool, vm, each) if x not in own] for each in replicas)
+    return next(filter(None, found), [])
+
+
+def hosts_for_replica(pool: Pool, vm: Vm, replica: Vm) -> list[HostRef]:
+    """Return the hosts on which the VM could start from this replica, ignoring free memory."""
+    return eligible_hosts(pool, vm, srs=srs_of_vm(pool, replica.ref))
+
+
+def vtpm_failover_error(pool: Pool, vm: Vm) -> XenApiError | None:
+    """Return an error if the VM has a VTPM whose state other hosts cannot access, or else None."""
+    if not vm.VTPMs or has_shared_vtpm_state(pool, vm):
+        return None
+    return OperationNotAllowed(
+        "the VM's TPM state is stored only on its host; configure a shared vtpm_folder on the hosts"
+    )
+
+
+def replica_error(  # noqa: PLR0911 - one return per case
+    pool: Pool, vm: Vm, sr: Sr | None
+) -> XenApiError | None:
+    """Return why the VM cannot be replicated to this SR and fail over to it, or None if it can.
+
+    The SR must not be None, an ISO library, or the SR of one of the VM's disks. Some live host with
+    access to it must be able to run the VM. Neither free memory nor free space is checked.
+    """
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
+    if vm.config.is_a_template or vm.is_a_snapshot or not disks:
+        return OperationNotAllowed("only VMs with disks can be replicated")
+    if error := vtpm_failover_error(pool, vm):
+        return error
+    if any(disk.config.virtual_size > REPLICA_DISK_BYTES_MAX for disk in disks):
+        return OperationNotAllowed(
+            f"only disks of up to {REPLICA_DISK_BYTES_MAX} bytes can be replicated"
+        )
+    if sr is None or type_of(sr).has_isos or sr.content_type == "iso":
+        return OperationNotAllowed("replicas need an SR that can store VM disks")
+    if any(sr.ref == disk.config.SR for disk in disks):
+        return OperationNotAllowed(
+            f"{sr.name_label} already holds disks of this VM; choose another SR"
+        )
+    if not (hosts := hosts_with_access(pool, [sr.ref])):
+        return SrHasNoPbds(sr.ref)
+    needs = replace(requirements_of(pool, vm), srs=(sr.ref,), is_alone=True)
+    errors = [host_error(pool, needs, host, is_memory_counted=False) for host in hosts]
+    return None if None in errors else errors[0]
+
+
+def choose_replica_sr(pool: Pool, vm: Vm, host: HostRef) -> Sr | None:
+    """Return the suitable SR with the most free space for the VM's replica, or None.
+
+    No host that can access the VM's own disks may have access to the SR. Unless `host` is null,
+    that host must have access.
+    """
+    own = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)]
+    source_hosts = [host for host in pool.hosts if any(can_access_sr(pool, host, sr) for sr in own)]
+    candidates = [
+        sr
+        for sr in pool.srs.values()
+        if not any(can_access_sr(pool, other, sr.ref) for other in source_hosts)
+        and (is_null(host) or can_access_sr(pool, host, sr.ref))
+        and replica_error(pool, vm, sr) is None
+    ]
+    return max(candidates, key=lambda sr: sr.physical_size - sr.physical_utilisation, default=None)
+
+
+def _replica_reserve(sr: Sr) -> int:
+    """Return the bytes that replicas leave free: the SR's reserve (ADR 66), and at least a tenth.
+
+    Replicas arrive unattended and stay, so they must also leave space for merges and restores.
+    """
+    reserve = reserve_bytes(sr.physical_size, sr.space_reserve)
+    return max(reserve, int(FREE_FRACTION_MIN * sr.physical_size))
+
+
+def replica_space_error(sr: Sr, needed: int) -> SrFull | None:
+    """Return SR_FULL unless the SR can receive `needed` bytes of replica data, or else None.
+
+    The SR must have twice that amount free, plus a reserve for the VMs that run on it. An SR of
+    unknown size always passes.
+    """
+    free = sr.physical_size - sr.physical_utilisation - _replica_reserve(sr)
+    # Incoming data is verified before it is written to the disk, so it needs twice its size.
+    if sr.physical_size and 2 * needed > free:
+        return SrFull(str(2 * needed), str(max(0, free)))
+    return None
+
+
+def is_disk_of_replica(pool: Pool, vdi: Vdi) -> bool:
+    """Return whether the disk belongs to a replica of another pool's VM, not counting snapshots."""
+    vms = [pool.vms.get(vbd.config.VM) for vbd in vbds_of_vdi(pool, vdi.ref)]
+    return any(vm is not None and not vm.is_a_snapshot and source_of(vm) for vm in vms)
+
+
+def replica_reserve_error(pool: Pool, ref: SrRef) -> OperationNotAllowed | None:
+    """Return an error if the SR is too full to accept more replica data from other pools, or None."""
+    sr = pool.srs.get(ref)
+    if sr is None or replica_space_error(sr, 0) is None:
+        return None
+    free, reserve = max(0, sr.physical_size - sr.physical_utilisation), _replica_reserve(sr)
+    limit = "its reserve" if reserve == sr.space_reserve else "a tenth of its capacity"
+    amounts = f"{format_size(free)} free, {format_size(reserve)} reserved"
+    return OperationNotAllowed(f"{sr.name_label} has less than {limit} left ({amounts})")
+
+
+def disks_to_preclone(pool: Pool, replication: Replication) -> list[Vdi]:
+    """Return the disks of the last replica that still need a clone to start the next replica from.
+
+    After the cloning, the disk and its clone share a base image. Only qcow2 disks in the
+    replication's SR count, and only if they are not pristine and their chain is shorter than
+    LAYERS_MAX.
+    """
+    copies = [pool.vdis[copy] for copy in replication.equal.values() if copy in pool.vdis]
+    return [
+        copy
+        for copy in copies
+        if not copy.is_pristine
+        and (copy.config.SR, copy.format) == (replication.sr, QCOW2)
+        and replication.ahead.get(copy.ref) not in pool.vdis
+        and len(layers_of(pool, copy)) < LAYERS_MAX
+    ]
+
+
+def is_replication_busy(pool: Pool, replication: Replication) -> bool:
+    """Return whether a replica is in progress or due immediately, or `disks_to_preclone` remain.
+
+    Until those disks are cloned, the last replica is not ready for the VM to move to it. The result
+    is false while the replication has a `problem`.
+    """
+    is_due_now = replication.begun_at < replication.ordered_at
+    is_in_progress = replication.is_copying or replication.task in pool.operations or is_due_now
+    return not replication.problem and (
+        is_in_progress or bool(disks_to_preclone(pool, replication))
+    )
+
+
+class MatchingBases(NamedTuple):
+    """Two images with equal content: the base of a VM's disk, and the base of its last replica."""
+
+    source: VdiRef
+    replica: VdiRef
+
+
+def matching_bases(pool: Pool, vm: Vm, disk: Vdi) -> MatchingBases | None:
+    """Return the equal base images of a disk and of its last replica, or None.
+
+    They exist if the disk differs from that replica only by the guest's writes to the top image.
+    The result is None while an operation runs on the replica's disk.
+    """
+    replication = vm.replication
+    for ref, equal in replication.equal.items() if replication else ():
+        old, copy = pool.vdis.get(ref), pool.vdis.get(equal)
+        if old is None or copy is None or old.parent != disk.parent:
+            continue
+        is_same_size = copy.config.virtual_size == disk.config.virtual_size
+        is_built = all(x.is_pristine and x.parent in pool.vdis for x in (old, copy))
+        if is_same_size and is_built and not copy.current_operations:
+            return MatchingBases(old.parent, copy.parent)
+    return None
+
+
+def replica_cleanup_events(pool: Pool, vm: Vm, now: datetime) -> list[VmReplicationAdvanced]:
+    """Return the events that schedule the clean-up of a destroyed VM's replication.
+
+    The last replica is retained for the number of days that the pool's setting gives. The base
+    snapshot and any unfinished replica are deleted immediately. There are no events for a snapshot,
+    a VM without replication, or if neither the base nor the last replica exists.
+    """
+    replication = vm.replication
+    if replication is None or vm.is_a_snapshot:
+        return []
+    days = REPLICA_RETENTION.value_in(pool.record.other_config)
+    events: list[VmReplicationAdvanced] = []
+    for ref, end in ((replication.base, now), (replication.replica, now + timedelta(days=days))):
+        if ref in pool.vms:
+            ending = Replication(sr=replication.sr, unused=(ref,), not_before=end, is_ending=True)
+            if not events:
+                ending = with_changes(
+                    ending, unused=(*replication.leftover_refs, ref), task=replication.task
+                )
+            events.append(VmReplicationAdvanced(vm=ref, replication=ending))
+    return events
+
+
+def is_unchanged(pool: Pool, vm: Vm, replication: AnyReplication) -> bool:
+    """Return whether the VM is halted and its disks have not changed since the last replica.
+
+    For a replication to another pool, the last replica must have been made while the VM was halted,
+    after its last run and after the replication was last ordered.
+    """
+    if vm.power_state is not PowerState.HALTED:
+        return False
+    if isinstance(replication, SiteReplication):
+        return (
+            replication.at_rest == vm.last_incarnation
+            and replication.moment >= replication.ordered_at
+        )
+    if replication.base not in pool.vms:
+        return False
+    copied = {
+        disk.parent
+        for disk in (vdi_in(pool, x) for x in disks_of(pool, pool.vms[replication.base]))
+    }
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
+    return all(disk.is_pristine and disk.parent in copied for disk in disks)

@@ -1,0 +1,96 @@
+"""The graph of the `needs` settings of all VMs, evaluated in time linear in its size.
+
+Any VM administrator can build a graph with thousands of VMs, and one decision asks about each of
+them. A VM is therefore evaluated once, after the VMs that it needs, and the result is cached in
+`Pool.needs`. The pool discards that cache when a setting changes. Nothing here is recursive.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from pool_master.core.state.pool import NeedsNode, Pool
+from pool_master.core.state.vm import Vm
+from shared.settings.definitions import NEEDS, NEEDS_MAX, READY_WAIT
+from shared.xenapi.refs import VmRef
+
+# This limit only keeps the sum in range. A restart stops waiting much earlier (scheduling/wait_limits.py).
+CHAIN_WAIT_MAX_S: Final = 86_400
+
+
+def node_of(pool: Pool, ref: VmRef) -> NeedsNode:
+    """Return the VM's node in the dependency graph, evaluating and caching it if necessary."""
+    if ref not in pool.needs:
+        _evaluate_from(pool, ref)
+    return pool.needs[ref]
+
+
+def is_guest(vm: Vm) -> bool:
+    """Return whether the VM can run, that is, it is not a template, snapshot or control domain."""
+    return not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
+
+
+def depends_on(pool: Pool, start: VmRef, target: VmRef, visited: set[VmRef]) -> bool:
+    """Return whether `start` is `target`, or needs it directly or through other VMs.
+
+    `visited` holds the VMs from which earlier calls did not reach `target`. This call adds to it.
+    """
+    pending = [start]
+    while pending:
+        if (ref := pending.pop()) == target:
+            return True
+        if ref not in visited:
+            visited.add(ref)
+            pending += _parse_needs(pool, ref)
+    return False
+
+
+def _parse_needs(pool: Pool, ref: VmRef) -> tuple[VmRef, ...]:
+    uuids = dict.fromkeys(NEEDS.value_in(pool.vms[ref].config.other_config)[:NEEDS_MAX])
+    return tuple(vm.ref for vm in map(pool.vm_of_uuid, uuids) if vm is not None and is_guest(vm))
+
+
+def _evaluate_from(pool: Pool, root: VmRef) -> None:
+    """Cache the nodes of all VMs that `root` reaches.
+
+    This is Gabow's path-based search for strongly connected components. `unfinished` holds the
+    visited VMs without a node, and `starts` the positions in it at which a component may begin.
+    """
+    edges: dict[VmRef, tuple[VmRef, ...]] = {}
+    position: dict[VmRef, int] = {}
+    unfinished: list[VmRef] = []
+    starts: list[int] = []
+    path: list[tuple[VmRef, Iterator[VmRef]]] = []
+
+    def visit(ref: VmRef) -> None:
+        edges[ref], position[ref] = _parse_needs(pool, ref), len(unfinished)
+        unfinished.append(ref)
+        starts.append(position[ref])
+        path.append((ref, (each for each in edges[ref] if each not in pool.needs)))
+
+    visit(root)
+    while path:
+        ref, remaining = path[-1]
+        needed = next(remaining, None)
+        if needed is None:
+            path.pop()
+            if starts[-1] == position[ref]:
+                component = unfinished[starts.pop() :]
+                del unfinished[position[ref] :]
+                is_cycle = len(component) > 1 or ref in edges[ref]
+                for member in component:
+                    pool.needs[member] = _build_node(pool, member, () if is_cycle else edges[ref])
+        elif needed in position:
+            while starts[-1] > position[needed]:
+                starts.pop()
+        else:
+            visit(needed)
+
+
+def _build_node(pool: Pool, ref: VmRef, needed: tuple[VmRef, ...]) -> NeedsNode:
+    config = pool.vms[ref].config
+    order, wait_s = (config.order < 0, config.order, 0), READY_WAIT.value_in(config.other_config)
+    if nodes := [pool.needs[each] for each in needed]:
+        is_negative, number, depth = max(node.order for node in nodes)
+        order = max(order, (is_negative, number, depth + 1))
+        wait_s += sum(node.chain_wait_s for node in nodes)
+    return NeedsNode(needed, order, min(wait_s, CHAIN_WAIT_MAX_S))

@@ -1,0 +1,206 @@
+"""The rule of storage fencing: which other hosts keep a host from using a volume now (ADR 92).
+
+Problem: the end of a guest or of a lease does not end a host's writes. A write that the kernel has
+queued reaches the LUN whenever a path returns, and a stale mapping writes into whichever volume has
+its extents by then.
+
+Mechanism: the event log records the volumes that each host may have mapped, and the holder of each
+SR's metadata lock. The functions here list the records that conflict with a request. Starts,
+restarts, imports, merges and deletions all depend on them, because a host maps, resizes or removes
+a volume only with the leader's grant.
+
+Safety: a conflict ends only when its holder reports that it has let go, or has been fenced. No
+function here reads a clock.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from pool_master.core.rules.storage.disks import held_vdis_of, layers_of, vbds_of_vm
+from pool_master.core.state import arguments as args
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.sr_access import KeyState, SrAccess
+from pool_master.core.state.storage import StorageOperationRecord, Vdi
+from pool_master.core.state.task import Operation
+from pool_master.core.state.vm import Vm
+from shared.protocol.sr_access import HEARTBEAT_VOLUME
+from shared.storage.disk_names import boot_image
+from shared.xenapi.refs import NULL_HOST, HostRef, VdiRef
+
+
+class Conflict(NamedTuple):
+    """Another host's use of a volume, or its metadata lock if `volume` is "".
+
+    With `is_needed`, a guest or an operation on that host depends on the volume, so fencing the
+    host would not free the volume.
+    """
+
+    holder: SrAccess
+    volume: str = ""
+    is_needed: bool = False
+
+
+def claim_conflicts(pool: Pool, own: SrAccess, volumes: Mapping[str, bool]) -> list[Conflict]:
+    """Return the conflicts that keep a host from mapping these volumes (I38).
+
+    The values of `volumes` say whether the host will write. A writer conflicts with another writer,
+    except in a live migration and on a sharable disk. A reader conflicts with a writer that no
+    longer needs the volume, because that writer's last writes may still be in flight.
+    """
+    conflicts = []
+    for holder in _others(pool, own):
+        if any(name in holder.frees for name in volumes):
+            conflicts.append(Conflict(holder))
+        for name, writes in volumes.items():
+            if not holder.volumes.get(name) or name == HEARTBEAT_VOLUME:
+                continue
+            is_needed = _is_needed(pool, holder, name)
+            if not is_needed or (writes and not _may_write_together(pool, own, holder, name)):
+                conflicts.append(Conflict(holder, name, is_needed))
+    return conflicts
+
+
+def lock_conflicts(pool: Pool, own: SrAccess, frees: Collection[str]) -> list[Conflict]:
+    """Return the conflicts that keep a host from changing the SR's metadata (I39, I40).
+
+    `frees` are the volumes that the change removes or resizes. Even a reader conflicts with that.
+    """
+    conflicts = []
+    for holder in _others(pool, own):
+        if holder.holds_lock:
+            conflicts.append(Conflict(holder))
+        mapped = (name for name in frees if name in holder.volumes)
+        conflicts += [Conflict(holder, name, _is_needed(pool, holder, name)) for name in mapped]
+    return conflicts
+
+
+def is_dead(pool: Pool, access: SrAccess) -> bool:
+    """Return whether the record's host was declared dead or removed, or has booted again (I42)."""
+    return pool.is_lost(access.host) or not is_current_boot(pool, access)
+
+
+def is_mapped_by_dead_host(pool: Pool, vdi: Vdi) -> bool:
+    """Return whether the removal of a disk's volume would have to fence a dead host."""
+    return any(
+        vdi.location in each.volumes and each.state is not KeyState.FENCED and is_dead(pool, each)
+        for each in pool.sr_access.get(pool.srs[vdi.config.SR].uuid, ())
+    )
+
+
+def is_current_boot(pool: Pool, access: SrAccess) -> bool:
+    """Return whether the record belongs to the boot that acts as its host now."""
+    host = pool.hosts.get(access.host)
+    return host is not None and host.machine.is_same_boot(access.boot_id)
+
+
+def access_of(pool: Pool, sr_uuid: str, host: HostRef) -> SrAccess | None:
+    """Return the record of the host's current boot in the SR, or None."""
+    records = pool.sr_access.get(sr_uuid, ())
+    return next((x for x in records if x.host == host and is_current_boot(pool, x)), None)
+
+
+def lacks_reservations(pool: Pool, sr_uuid: str) -> bool:
+    """Return whether a host has found that the SR's LUN has no persistent reservations."""
+    return any(not access.key for access in pool.sr_access.get(sr_uuid, ()))
+
+
+def unpreemptible_accesses(pool: Pool, host: HostRef) -> list[SrAccess]:
+    """Return the host's unfenced records whose fencing needs a fence agent or an operator.
+
+    The LUN of such a record has no reservations, or the host is still registering its key.
+    """
+    records = (x for each in pool.sr_access.values() for x in each if x.host == host)
+    return [x for x in records if not x.is_preemptible and x.state is not KeyState.FENCED]
+
+
+def stale_volumes(
+    pool: Pool, host: HostRef, access: SrAccess | None, active: Iterable[str]
+) -> tuple[str, ...]:
+    """Return the volumes of `active` that a host must unmap before it gets a new key (I43).
+
+    The host retains the volumes of its own guests, unless the log has taken them from its record.
+    Without a record, as after a restore of the log, only the volumes that are known to belong to
+    those guests count.
+    """
+    guests = _guests_of(pool, host)
+    own = frozenset(name for vm in guests for name in _volumes_of(pool, vm))
+    disks = frozenset(vdi.location for vdi in pool.vdis.values())
+
+    def is_retained(name: str) -> bool:
+        is_own = name in own or any(vm.uuid in name for vm in guests)
+        if access is None:
+            return is_own
+        # An operation in flight may have switched a guest to a volume that is not yet a disk.
+        return name in access.volumes and (is_own or (bool(guests) and name not in disks))
+
+    return tuple(x for x in active if x != HEARTBEAT_VOLUME and not is_retained(x))
+
+
+def _others(pool: Pool, own: SrAccess) -> Iterator[SrAccess]:
+    records = pool.sr_access.get(own.sr_uuid, ())
+    return (x for x in records if (x.host, x.boot_id) != (own.host, own.boot_id))
+
+
+def _is_needed(pool: Pool, holder: SrAccess, name: str) -> bool:
+    """Return whether a guest that may run on the holder, or an operation there, uses the volume."""
+    if not is_current_boot(pool, holder):
+        return False
+    if any(_has_volume(pool, vm, name) for vm in _guests_of(pool, holder.host)):
+        return True
+    if pool.is_lost(holder.host):
+        return False
+    in_flight = pool.in_flight(StorageOperationRecord).values()
+    operations = [x for x in in_flight if x.host == holder.host]
+    is_new = any(disk.uuid in name for x in operations for disk in x.new_disks)
+    return is_new or name in _chains(pool, (ref for x in operations for ref in _disks_of(x)))
+
+
+def _may_write_together(pool: Pool, own: SrAccess, holder: SrAccess, name: str) -> bool:
+    """Return whether both hosts may map a volume for writing that a guest of the holder uses.
+
+    During a live migration, QEMU lets only one of the two hosts write (ADR 22).
+    """
+    for vm in _guests_of(pool, holder.host):
+        disks = (pool.vdis.get(vbd.config.VDI) for vbd in vbds_of_vm(pool, vm.ref))
+        if any(x is not None and x.config.sharable and x.location == name for x in disks):
+            return True
+        for operation in pool.operations_of(vm):
+            ends = (vm.resident_on, operation.host, operation.destination)
+            is_between = (
+                operation.destination != NULL_HOST and own.host in ends and holder.host in ends
+            )
+            if is_between and not pool.is_lost(holder.host) and _has_volume(pool, vm, name):
+                return True
+    return False
+
+
+def _guests_of(pool: Pool, host: HostRef) -> list[Vm]:
+    """Return the VMs that the host may be running, starting, sending or receiving."""
+    operations = pool.in_flight(Operation).values()
+    operated = (x.vm for x in operations if host in {x.host, x.destination})
+    refs = dict.fromkeys((*pool.residents_of(host), *operated))
+    found = (pool.vms.get(ref) for ref in refs if pool.may_run(ref, host))
+    return [vm for vm in found if vm is not None and not vm.is_control_domain]
+
+
+def _has_volume(pool: Pool, vm: Vm, name: str) -> bool:
+    """Return whether the VM uses the volume. A TPM's volume has the VM's UUID in its name."""
+    return vm.uuid in name or name in _volumes_of(pool, vm)
+
+
+def _volumes_of(pool: Pool, vm: Vm) -> list[str]:
+    """Return the names of the images in the chains of a VM's disks, and of their boot overlays."""
+    refs = [*(vbd.config.VDI for vbd in vbds_of_vm(pool, vm.ref)), *held_vdis_of(pool, vm)]
+    overlays = (boot_image(pool.vdis[ref].location) for ref in refs if ref in pool.vdis)
+    return [*_chains(pool, refs), *overlays]
+
+
+def _disks_of(operation: StorageOperationRecord) -> tuple[VdiRef, ...]:
+    arguments = operation.arguments
+    locked = arguments.locked if isinstance(arguments, args.Merge) else ()
+    return (operation.vdi, *(new_disk.source for new_disk in operation.new_disks), *locked)
+
+
+def _chains(pool: Pool, disks: Iterable[VdiRef]) -> list[str]:
+    vdis = (pool.vdis[ref] for ref in disks if ref in pool.vdis)
+    return [layer.location for vdi in vdis for layer in layers_of(pool, vdi)]

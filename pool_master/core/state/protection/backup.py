@@ -1,0 +1,152 @@
+"""The pool's records of VM backups: schedules, running jobs and known restore points.
+
+The backups themselves are outside the pool, in a separate target for each schedule. Only the target
+is authoritative for what can be restored.
+"""
+
+from datetime import datetime, timedelta
+from enum import StrEnum
+from typing import Annotated, ClassVar, Final
+
+from msgspec import Struct
+
+from pool_master.core.schema.datamodel import NO_ENTRIES, runtime
+from shared.backup.restore_points import RestorePoint, parse_restore_points
+from shared.protocol.codec import EPOCH
+from shared.schedules.time_zones import UTC_NAME
+from shared.xenapi.enums import BackupState
+from shared.xenapi.refs import (
+    NULL_HOST,
+    NULL_NETWORK,
+    NULL_SR,
+    HostRef,
+    NetworkRef,
+    SrRef,
+    TaskRef,
+    VmBackupRef,
+)
+
+SCRUB_INTERVAL: Final = timedelta(days=21)
+
+
+class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The user's settings of a backup schedule.
+
+    Attributes:
+        target: the location of the backups. No other schedule has the same target.
+        time: the time of the first run (HH:MM in `time_zone`); empty for backups on demand only.
+        every_hours: the interval between runs.
+        tags: selects VMs by tag.
+        VMs: selects VMs by UUID. If `tags` and `VMs` are empty, all VMs are backed up.
+        keep_hourly: for how many hours the last backup of the hour is retained. The other `keep_`
+            fields do the same for days, weeks and months.
+        verify: how many VMs are booted from their backups as a test in each run.
+    """
+
+    target: str
+    time: str = ""
+    every_hours: int = 24
+    tags: str = ""
+    VMs: str = ""
+    keep_hourly: int = 0
+    keep_daily: int = 7
+    keep_weekly: int = 4
+    keep_monthly: int = 0
+    verify: int = 1
+    time_zone: str = UTC_NAME
+
+
+class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """A backup schedule with the pool's state for it.
+
+    Attributes:
+        since: when the schedule was set.
+        due: when its backups were last due; initially when it was set.
+        scanned_in: the term of the last leader whose machine has scanned the target for backups.
+        store: the ID of the backup store at the target, which names the working snapshots; empty
+            until the first scan.
+        scrub_begun: when its last scrub began.
+    """
+
+    settings: BackupSchedule
+    since: datetime
+    due: datetime
+    scanned_in: int = -1
+    store: str = ""
+    scrub_begun: datetime = EPOCH
+
+
+class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """VM_backup: the backups that one schedule has of one VM, which may no longer exist."""
+
+    ref: VmBackupRef
+    uuid: Annotated[str, runtime("unique identifier; for the unnamed schedule, the UUID of the VM")]
+    VM_uuid: Annotated[str, runtime("the UUID of the VM that was backed up")] = ""
+    schedule: Annotated[
+        str, runtime("the name of the schedule; empty for the unnamed schedule")
+    ] = ""
+    name_label: Annotated[str, runtime("the last known name of the VM")] = ""
+    backups: Annotated[
+        dict[str, BackupState],
+        runtime("the creation time of each backup (UTC), with the result of its boot check"),
+    ] = NO_ENTRIES
+    details: Annotated[
+        dict[str, dict[str, str]],
+        runtime(
+            "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
+            " damage, unreadable, stored (bytes) and quiescence; a missing key means 0, false, empty"
+            " or unknown"
+        ),
+    ] = NO_ENTRIES
+    scrubbed: Annotated[datetime, runtime("when the last scrub ended; 1970 for never")] = EPOCH
+    scrub_due: Annotated[datetime, runtime("when the next scrub is due")] = EPOCH
+
+    @property
+    def points(self) -> list[RestorePoint]:
+        """The restore points, oldest first."""
+        return parse_restore_points(self.backups, self.details)
+
+
+class BackupAction(StrEnum):
+    """The kinds of backup job. LIST browses the files in a backup, and TAKE extracts them."""
+
+    RUN = "run"
+    RESTORE = "restore"
+    VERIFY = "verify"
+    LIST = "list"
+    TAKE = "take"
+    PIN = "pin"
+    UNPIN = "unpin"
+    DELETE = "delete"
+    SCRUB = "scrub"
+
+
+class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
+    """A backup job in progress, which the leader's machine runs.
+
+    Attributes:
+        schedule: the name of the schedule whose target the job uses.
+        vms: the UUIDs of the VMs. For a scrub, these are the VMs that remain.
+        made: the name of the backup. A deletion has several names, separated by commas.
+        new_name: the name of a restored VM.
+        sr: the SR for the disks of a restored VM.
+        path: the path at which files are listed or extracted.
+        force: restore the readable data of a damaged backup.
+        is_disconnected: the VIFs of a restored VM are disconnected.
+        is_scheduled: the job deletes old backups first, and runs the boot checks at the end.
+    """
+
+    host: ClassVar[HostRef] = NULL_HOST
+    task: TaskRef
+    action: BackupAction
+    schedule: str = ""
+    vms: tuple[str, ...] = ()
+    made: str = ""
+    new_name: str = ""
+    sr: SrRef = NULL_SR
+    network: NetworkRef = NULL_NETWORK
+    path: str = ""
+    force: bool = False
+    is_disconnected: bool = False
+    is_scheduled: bool = False
+    is_cancelling: bool = False

@@ -1,0 +1,205 @@
+"""Builds the entries of the audit log: events as string maps that can be understood on their own.
+
+`audit_entry` has what the event itself contains. An `Annotation` adds what only earlier events can
+tell: the names that objects had at that time, the old value of a setting, and who asked for it.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from pool_master.core.apply.operation_task import AcceptanceEvent
+from pool_master.core.log import events as ev
+from pool_master.core.log.codec import refs_of, without_secrets
+from pool_master.shell.audit.actions import Classification, task_entry
+from pool_master.shell.audit.catalog import Catalog, KnownObject, SettingEvent, shortened
+from pool_master.shell.audit.categories import Part, category_of, outcome_of
+from pool_master.shell.log.event_descriptions import NameResolver, actor_name, describe, truncate
+from shared.protocol.codec import datetime_from_us
+from shared.xenapi.refs import NULL
+
+MESSAGE_CHARACTERS_MAX: Final = 1_000
+ERROR_CHARACTERS_MAX: Final = 200
+# Names contain the references of other objects to this depth: a task's disk's snapshot's VM.
+NAME_DEPTH_MAX: Final = 4
+HIDDEN_NAME: Final = "a hidden or deleted object"
+_REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]{1,36}")
+
+
+class Annotation(NamedTuple):
+    """The classification of one event, with the names and old values from the catalog.
+
+    Attributes:
+        objects: the objects that the entry names, by reference; the actor's host by its UUID.
+        facts: fields that the sentence needs in addition to the event's own.
+    """
+
+    classification: Classification
+    objects: dict[str, KnownObject]
+    facts: dict[str, Any]
+
+
+def audit_entry(recorded: ev.RecordedEvent) -> dict[str, str]:
+    """Return an event as a string map, with secrets removed and without names."""
+    actor = recorded.actor
+    detail = msgspec.json.encode(without_secrets(recorded.event))
+    return {
+        "sequence": str(recorded.sequence),
+        "id": recorded.event_id,
+        "term": str(recorded.term),
+        "time": datetime_from_us(recorded.time_us).isoformat(timespec="milliseconds"),
+        "type": type(recorded.event).__name__,
+        "actor": actor.label,
+        "session": actor.session,
+        "role": actor.role,
+        "address": actor.address,
+        "cause": recorded.cause,
+        "command_id": recorded.command_id,
+        "refs": " ".join(refs_of(recorded.event)),
+        "detail": detail.decode(),
+        "text": describe(type(recorded.event).__name__, msgspec.json.decode(detail), str),
+    }
+
+
+def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog) -> Annotation:
+    """Look up everything that the entry of a classified event shows."""
+    event, sequence = recorded.event, recorded.sequence
+    objects: dict[str, KnownObject] = {}
+
+    def collect(ref: str, depth: int = 0) -> str:
+        if (
+            ref not in objects
+            and depth < NAME_DEPTH_MAX
+            and (known := _find(catalog, ref, sequence))
+        ):
+            objects[ref] = known
+            for other in (*_REFERENCE.findall(known.name), *known.vms[:1]):
+                collect(other, depth + 1)
+        return ref
+
+    facts: dict[str, Any] = {}
+    if isinstance(event, SettingEvent):
+        facts["old"] = catalog.setting(event, found.previous)
+        if event.field == "name_label" and (old := catalog.find(event.ref, found.previous)):
+            objects[f"{event.ref}/old"] = old
+    if recorded.actor.kind is ev.ActorKind.HOST and (
+        host := catalog.find(catalog.ref_of(recorded.actor.name, sequence), sequence)
+    ):
+        objects[recorded.actor.name] = host
+    for ref in (*found.refs[:1], *found.vms[:1]):
+        collect(ref)
+    annotation = Annotation(found, objects, facts)
+    _sentence(event, annotation, collect)
+    return annotation
+
+
+def _find(catalog: Catalog, ref: str, sequence: int) -> KnownObject | None:
+    """Return an object of the catalog, or a task with its phrase as its name."""
+    if known := catalog.find(ref, sequence):
+        return known
+    task = task_entry(catalog, ref, sequence)
+    if task is None:
+        return None
+    return KnownObject("task", "", f"the task to {task.phrase.verb} {task.phrase.rest}")
+
+
+def full_entry(
+    recorded: ev.RecordedEvent,
+    annotation: Annotation | None,
+    is_visible: Callable[[str], bool] = lambda _ref: True,
+) -> dict[str, str]:
+    """Return an event as the string map that `event.get_log` and exports deliver.
+
+    Args:
+        annotation: None if the event is not indexed yet. The entry then has no names.
+        is_visible: tells whether the reader may learn the name and UUID of an object.
+    """
+    entry = audit_entry(recorded)
+    objects = annotation.objects if annotation else {}
+    name_of = partial(_display_name, objects, is_visible)
+    entry |= {
+        "category": category_of(entry["type"]),
+        "outcome": outcome_of(entry["type"]),
+        "message": entry["text"],
+        "actor_name": actor_name(entry["actor"], lambda x: objects[x].name if x in objects else x),
+        "initiator": entry["actor"],
+        "initiator_address": entry["address"],
+        "action": entry["sequence"],
+        "part": Part.START,
+        **dict.fromkeys(("object_class", "object_uuid", "object_name", "vm_uuid", "vm_name"), ""),
+    }
+    if annotation is not None:
+        found = annotation.classification
+        entry |= {
+            "category": found.category,
+            "message": _sentence(recorded.event, annotation, name_of),
+            "initiator": found.action.initiator,
+            "initiator_address": found.action.address,
+            "action": str(found.action.start),
+            "part": found.part,
+        }
+        for key, ref in (("object", _first(found.refs)), ("vm", _owner(found.vms, objects))):
+            if ref in objects and is_visible(ref):
+                entry |= {f"{key}_uuid": objects[ref].uuid, f"{key}_name": name_of(ref)}
+                entry |= {"object_class": objects[ref].object_class} if key == "object" else {}
+    entry["message"] = truncate(entry["message"], MESSAGE_CHARACTERS_MAX)
+    return {key: str(value) for key, value in entry.items()}
+
+
+def _first(refs: Sequence[str]) -> str:
+    return refs[0] if refs else NULL
+
+
+def _owner(vms: Sequence[str], objects: dict[str, KnownObject]) -> str:
+    """Return the first of the VMs, or its origin if it is a snapshot."""
+    known = objects.get(_first(vms))
+    return known.vms[0] if known and known.vms else _first(vms)
+
+
+def _display_name(
+    objects: dict[str, KnownObject], is_visible: Callable[[str], bool], ref: str, depth: int = 0
+) -> str:
+    """Return an object's name, or its reference if the name is unknown. The null one is "none"."""
+    if ref == NULL:
+        return "none"
+    if not is_visible(ref.removesuffix("/old")):  # Also if it never existed (I32).
+        return HIDDEN_NAME
+    if ref not in objects or depth >= NAME_DEPTH_MAX:
+        return ref
+    known = objects[ref]
+    if known.object_class == "VM" and known.vms:
+        origin = _display_name(objects, is_visible, known.vms[0], depth + 1)
+        return f"{truncate(known.name)} (snapshot of {origin})"
+    # A name that a user has chosen is shown as it is. A control domain has no UUID in the catalog,
+    # and its name contains the reference of its host.
+    if known.object_class in {"VM", "VDI"} and known.uuid:
+        return truncate(known.name)
+    return _REFERENCE.sub(lambda x: _display_name(objects, is_visible, x[0], depth + 1), known.name)
+
+
+def _sentence(event: ev.Event, annotation: Annotation, name_of: NameResolver) -> str:
+    """Return the sentence for an event, with the names that `name_of` returns for references."""
+
+    def with_names(text: str) -> str:
+        return " ".join(_REFERENCE.sub(lambda found: name_of(found[0]), text).split())
+
+    found = annotation.classification
+    phrase = found.task.phrase if found.task else None
+    if phrase and isinstance(event, AcceptanceEvent):
+        return with_names(f"asked to {phrase.verb} {phrase.rest}")
+    if phrase and isinstance(event, ev.TaskSucceeded):
+        return with_names(f"{phrase.past} {phrase.rest}")
+    if phrase and isinstance(event, ev.TaskFailed):
+        error = truncate(" ".join(event.error_info), ERROR_CHARACTERS_MAX)
+        return with_names(f"failed to {phrase.verb} {phrase.rest}: {error}")
+    detail = msgspec.to_builtins(without_secrets(event))
+    if isinstance(event, SettingEvent):
+        detail = shortened(detail) | annotation.facts
+        if f"{event.ref}/old" in annotation.objects:
+            detail["ref"] = f"{event.ref}/old"
+    text = describe(type(event).__name__, msgspec.json.decode(msgspec.json.encode(detail)), name_of)
+    is_of_disk = type(event).__name__ in {"VdiDestroyed", "VdiForgotten", "VbdDestroyed"}
+    return f"{text} (VM {name_of(found.vms[0])})" if is_of_disk and found.vms else text

@@ -1,0 +1,161 @@
+"""Describes requested operations as verb phrases, such as "restore web1 from the backup of ...".
+
+A task's phrase is stored when its operation is accepted. The audit log uses it for the request
+("asked to restore ..."), the success ("restored ...") and the failure ("failed to restore ...").
+A phrase contains references, which are replaced with names when it is shown.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.schedule_events import SnapshotRunAccepted
+from pool_master.core.log.storage_events import StorageOperationAccepted
+from pool_master.core.state import arguments as args
+from pool_master.core.state.protection.backup import BackupAction
+from pool_master.shell.log.event_descriptions import describe_load_move, truncate
+from shared.xenapi.refs import NULL
+
+# A phrase lists at most this many VMs by name.
+VMS_LISTED_MAX: Final = 3
+PATH_CHARACTERS_MAX: Final = 300
+
+# The infinitive and the past tense, for VM operations, storage methods and kinds of storage task.
+_VERBS: Final = {
+    "start": ("start", "started"),
+    "start_on": ("start", "started"),
+    "clean_shutdown": ("shut down", "shut down"),
+    "shutdown": ("shut down", "shut down"),
+    "hard_shutdown": ("power off", "powered off"),
+    "clean_reboot": ("reboot", "rebooted"),
+    "hard_reboot": ("reset", "reset"),
+    "pause": ("pause", "paused"),
+    "unpause": ("unpause", "unpaused"),
+    "suspend": ("suspend", "suspended"),
+    "resume": ("resume", "resumed"),
+    "resume_on": ("resume", "resumed"),
+    "pool_migrate": ("migrate", "migrated"),
+    "migrate_send": ("migrate", "migrated"),
+    "snapshot": ("take a snapshot of", "took a snapshot of"),
+    "checkpoint": ("take a checkpoint of", "took a checkpoint of"),
+    "clone": ("clone", "cloned"),
+    "copy": ("copy", "copied"),
+    "revert": ("revert", "reverted"),
+    "provision": ("create the disks of", "created the disks of"),
+    "create": ("create", "created"),
+    "introduce": ("introduce", "introduced"),
+    "destroy": ("delete", "deleted"),
+    "forget": ("remove", "removed"),
+    "resize": ("resize", "resized"),
+    "move": ("move", "moved"),
+    "merge": ("merge", "merged"),
+    "merge_at_rest": ("merge", "merged"),
+    "export": ("export", "exported"),
+    "import": ("import data into", "imported data into"),
+    "attach": ("attach", "attached"),
+    "detach": ("detach", "detached"),
+    "scan": ("rescan", "rescanned"),
+    "plug": ("connect", "connected"),
+    "unplug": ("disconnect", "disconnected"),
+    "insert": ("insert a medium into", "inserted a medium into"),
+    "eject": ("eject the medium from", "ejected the medium from"),
+}
+_BACKUP_PHRASES: Final = {
+    BackupAction.RUN: ("back up", "backed up", "{vms}"),
+    BackupAction.RESTORE: ("restore", "restored", "{vms} from {backup}{name}"),
+    BackupAction.VERIFY: ("boot-test", "boot-tested", "{vms} from {backup}"),
+    BackupAction.LIST: ("list", "listed", "{path} of {vms} in {backup}"),
+    BackupAction.TAKE: ("download", "downloaded", "{path} of {vms} from {backup}"),
+    BackupAction.PIN: ("pin", "pinned", "{backup} of {vms}"),
+    BackupAction.UNPIN: ("unpin", "unpinned", "{backup} of {vms}"),
+    BackupAction.DELETE: ("delete", "deleted", "{backup} of {vms}"),
+    BackupAction.SCRUB: ("scrub", "scrubbed", "the backups of {vms}"),
+}
+
+
+class Phrase(Struct, frozen=True, array_like=True, gc=False):
+    """An operation in words: a verb in the infinitive and in the past tense, and its object."""
+
+    verb: str
+    past: str
+    rest: str
+
+
+def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str]) -> Phrase:  # noqa: PLR0911 - one return per case
+    """Return the phrase for an event that creates a task or accepts an operation.
+
+    `refs` are the objects that the event concerns, and `vms` the VMs to which they belong.
+    """
+    event = recorded.event
+    match event:
+        case ev.OperationAccepted():
+            return _phrase(event.operation, f"{event.vm}{_place(event)}")
+        case ev.DeviceOperationAccepted():
+            owner = "" if event.vm == NULL else f" of {event.vm}"
+            return _phrase(event.operation, f"{event.device}{owner}")
+        case StorageOperationAccepted():
+            return _storage_phrase(event, recorded.cause.removeprefix("Async."), vms)
+        case ev.BackupWorkAccepted():
+            return _backup_phrase(event, refs)
+        case ev.EvacuationAccepted():
+            return Phrase("evacuate", "evacuated", event.host)
+        case ev.EjectionAccepted():
+            return Phrase("remove", "removed", f"the machine {event.name} from the pool")
+        case SnapshotRunAccepted():
+            return Phrase("run", "ran", f"the snapshot schedule {event.vmss}")
+        case _:
+            label = truncate(getattr(event, "name_label", "").removeprefix("Async."))
+            return Phrase("run", "ran", f"{label} on {refs[0]}" if refs else label)
+
+
+def _phrase(operation: str, rest: str) -> Phrase:
+    return Phrase(*_VERBS.get(operation, (f"run {operation} on", f"ran {operation} on")), rest)
+
+
+def _place(event: ev.OperationAccepted) -> str:
+    if isinstance(event.arguments, args.Outgoing):
+        return f" to the pool at {truncate(event.arguments.masters)}"
+    if isinstance(event.arguments, args.Migration) and event.arguments.overload:
+        return describe_load_move(asdict(event.arguments.overload), event.destination, str)
+    if event.destination == event.host != NULL:  # The first step prepares the destination.
+        return f" to {event.destination}"
+    if event.destination != NULL:
+        return f" from {event.host} to {event.destination}"
+    return "" if event.host == NULL else f" on {event.host}"
+
+
+def _storage_phrase(event: StorageOperationAccepted, cause: str, vms: Sequence[str]) -> Phrase:
+    """Return the phrase for a storage operation that the method or route `cause` has requested."""
+    arguments = event.arguments
+    if isinstance(arguments, args.Clone):
+        return _phrase(arguments.vm_operation, f"{event.vm} as {truncate(arguments.new_name)}")
+    if isinstance(arguments, args.Revert):
+        return _phrase("revert", f"{event.vm} to {arguments.snapshot}")
+    if isinstance(arguments, args.NewSr):
+        return _phrase("create", f"the SR {truncate(arguments.name_label)}")
+    kind = event.kind.removesuffix("_live")
+    if isinstance(arguments, args.Provision):
+        return _phrase("provision", event.vm)
+    disks = [event.vdi, *(ref for disk in event.new_disks for ref in (disk.source, disk.vdi))]
+    if disk := next((ref for ref in disks if ref != NULL), ""):
+        owner = f" of {vms[0]}" if vms else ""
+        is_whole_vm = bool(vms) and cause == "http/get_export"
+        return _phrase(
+            kind, f"{vms[0]} (disk {disk})" if is_whole_vm else f"the disk {disk}{owner}"
+        )
+    return _phrase(kind, f"the SR {event.sr} on {event.host}")
+
+
+def _backup_phrase(event: ev.BackupWorkAccepted, vms: Sequence[str]) -> Phrase:
+    verb, past, template = _BACKUP_PHRASES[event.action]
+    is_listed = 0 < len(vms) == len(event.vms) <= VMS_LISTED_MAX
+    rest = template.format(
+        vms=", ".join(vms) if is_listed else f"{len(event.vms) or 'all'} VMs",
+        backup=f"the backup of {truncate(event.made)}" if event.made else "the latest backup",
+        name=f" as {truncate(event.new_name)}" if event.new_name else "",
+        path=truncate(event.path, PATH_CHARACTERS_MAX) or "the file systems",
+    )
+    return Phrase(verb, past, rest)

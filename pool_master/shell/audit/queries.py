@@ -1,0 +1,512 @@
+"""The audit log: finds events through the log replica's index, and returns them as string maps.
+
+The events themselves are read from the log records, never from an index. Filters by VM, category,
+outcome and action, and the names in an entry, come from the audit index. A response contains a
+limited number of events. To get more, a client continues after the sequence number of the last one.
+"""
+
+import asyncio
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from difflib import get_close_matches
+from functools import partial
+from itertools import groupby, zip_longest
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from pool_master.core.explain.reason_types import EventSelector, Reason, causal_chain
+from pool_master.core.log.codec import event_from_bytes, events_of, without_secrets
+from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
+from pool_master.core.log.hash_chain import unseal
+from pool_master.core.log.merkle import split_leaf
+from pool_master.shell.audit.categories import Category, Outcome
+from pool_master.shell.audit.entries import Annotation, full_entry
+from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
+from pool_master.shell.audit.index_feed import IndexFeed
+from pool_master.shell.audit.past_state import PoolHistory
+from pool_master.shell.log.changes import ANY, ChangeNotifier
+from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, split_actor, truncate
+from pool_master.shell.log.integrity.merkle_tree import LogTree
+from pool_master.shell.log.replica import AuditQuery, LogReplica, LogReplicaError
+from pool_master.shell.log.writer import Writer
+from shared.protocol.codec import datetime_to_us
+from shared.xenapi.errors import (
+    HostStillBooting,
+    InvalidValue,
+    OperationNotAllowed,
+    ValueNotSupported,
+)
+
+LIMIT_MAX: Final = 1_000
+# The limit on the event details in one response. Further events are returned without details; a
+# client gets those by requesting fewer events.
+DETAILS_BYTES_MAX: Final = 16 * 1024 * 1024
+# The number of values in a filter that is a list.
+LIST_VALUES_MAX: Final = 200
+WAIT_S_MAX: Final = 60.0
+# How many of the latest clock steps a search by time considers.
+CLOCK_STEPS_MAX: Final = 500
+POLL_INTERVAL_S: Final = 0.05
+REPLICA_TIMEOUT_S: Final = 5.0
+# How many earlier events are searched for the causes of an event, and for the change of a setting.
+CAUSES_READ_MAX: Final = 50
+SETTINGS_READ_MAX: Final = 100
+FILTER_KEYS: Final = (
+    "ref",
+    "actor",
+    "address",
+    "since",
+    "until",
+    "type",
+    "vm",
+    "category",
+    "outcome",
+    "action",
+    "initiator",
+    "steps",
+    "bookkeeping",
+    "command_id",
+    "after",
+    "before",
+    "limit",
+    "wait",
+)
+
+# How many events are read at most for one response that is restricted to a scope.
+SCOPED_READ_MAX: Final = 10_000
+
+Entry = Mapping[str, str]
+# Groups of keys for `AuditIndex.search`.
+Keys = Sequence[Sequence[str]]
+
+
+class AuditScope(NamedTuple):
+    """Restricts the audit log to the events that a caller may see.
+
+    Attributes:
+        refs: only events that are indexed under one of these objects are read.
+        filter_visible: takes those events, and returns the visible ones.
+        is_visible: tells whether the caller may learn the name of an object, given its reference.
+    """
+
+    refs: tuple[str, ...]
+    filter_visible: Callable[[list[dict[str, str]]], list[dict[str, str]]]
+    is_visible: Callable[[str], bool]
+
+
+class AuditLog:
+    """Queries the audit log, for `event.get_log` and for explanations of an object's state.
+
+    `index_path` is the file of the audit index. Without one, a temporary index is built on demand.
+    """
+
+    def __init__(
+        self, replica: LogReplica, tree: LogTree | None = None, index_path: Path | None = None
+    ) -> None:
+        self._replica = replica
+        self.feed = IndexFeed(replica, AuditIndex(index_path))
+        self._tree = tree  # A simulated master has none.
+        self.past = PoolHistory(replica)
+
+    async def find(
+        self,
+        filters: Mapping[str, str],
+        changes: ChangeNotifier,
+        writer: Writer,
+        scope: AuditScope | None = None,
+    ) -> list[dict[str, str]]:
+        """Return the events that match `filters`, oldest first.
+
+        All events that are in the log at the time of the call are considered, so a client finds its
+        own latest changes. At most `limit` events are returned (a filter, 100 by default). Details
+        beyond a total of DETAILS_BYTES_MAX are replaced with "{}".
+
+        Args:
+            filters: values for FILTER_KEYS. With `wait`, the call waits up to that many seconds for
+                a match.
+            changes: notifies of new commits during the wait.
+            writer: the leader's writer.
+            scope: restricts the result to the events that the caller may see. Only SCOPED_READ_MAX
+                events are then examined, so the result may be incomplete.
+
+        Raises:
+            InvalidValue: a key is unknown, or a value is invalid.
+            OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete.
+            HostStillBooting: this master stopped leading during the wait.
+        """
+        query, wait_s = _parse_filters(filters)
+        keys = _parse_keys(filters)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + wait_s
+        while True:
+            position = writer.tail.position
+            await self.wait_for_replica(position)
+            search = await self._prepare_search(filters.get("vm", ""), keys)
+            try:
+                found = await (
+                    self._find(query, search)
+                    if scope is None
+                    else self._find_in_scope(scope, query, search)
+                )
+            except AuditIndexError as error:
+                raise _index_unavailable(error) from error
+            left_s = deadline - loop.time()
+            if found or left_s <= 0:
+                return found
+            if not writer.is_open:
+                raise HostStillBooting()
+            if writer.tail.position == position:
+                await changes.wait(ANY, left_s)
+
+    async def _prepare_search(self, vm: str, keys: Keys) -> Keys:
+        """Update the audit index if the search needs it, and return `keys` with the key of `vm`.
+
+        Raises:
+            OperationNotAllowed: the index is incomplete or unavailable.
+        """
+        if not (vm or keys):
+            return ()
+        try:
+            if remaining := await self.feed.catch_up():
+                raise OperationNotAllowed(
+                    f"the audit index is being built, and {remaining} log records remain: "
+                    "try again later"
+                )
+            vm_keys = [await self.feed.read(partial(self.feed.index.vm_key, vm))] if vm else []
+        except OSError as error:
+            raise _index_unavailable(error) from error
+        # Only the actions are more selective than the VM.
+        return sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
+
+    async def _find_in_scope(
+        self, scope: AuditScope, query: AuditQuery, keys: Keys
+    ) -> list[dict[str, str]]:
+        """Return the matching events that are visible in `scope`.
+
+        At most SCOPED_READ_MAX events are examined, so the result may be incomplete.
+        """
+        found: list[dict[str, str]] = []
+        page = replace(query, among=scope.refs, limit=max(query.limit, SETTINGS_READ_MAX))
+        for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
+            read = await self._find(page, keys, scope.is_visible)
+            found = (
+                scope.filter_visible(read) + found
+                if query.before_sequence
+                else found + scope.filter_visible(read)
+            )
+            if len(found) >= query.limit or len(read) < page.limit:
+                break
+            if query.before_sequence:
+                page = replace(page, before_sequence=_sequence(read[0]))
+            else:
+                page = replace(page, after_sequence=_sequence(read[-1]))
+        return found[-query.limit :] if query.before_sequence else found[: query.limit]
+
+    async def prove(self, sequence: int, writer: Writer) -> str:
+        """Return the inclusion proof of an event, as the text of a c2sp.org/tlog-proof file.
+
+        Raises:
+            InvalidValue: the log has no such event.
+            ValueNotSupported: the event contains a secret, which its proof would disclose.
+            OperationNotAllowed: the Merkle tree is still being built, or the replica is damaged.
+        """
+        if not 0 < sequence < writer.tail.next_sequence:
+            raise InvalidValue("sequence", f"{sequence} (the event log has no such event)")
+        if self._tree is None:
+            raise OperationNotAllowed("this master has no Merkle tree")
+        await self.wait_for_replica(writer.tail.position)
+        try:
+            proof = await self._tree.prove(sequence)
+        except LogReplicaError as error:
+            raise OperationNotAllowed(f"event {sequence} cannot be proved now: {error}") from error
+        event = event_from_bytes(split_leaf(proof.leaf)[1], sequence=sequence, term=0).event
+        if without_secrets(event) != event:
+            reason = "the event contains a secret, which its proof would disclose"
+            raise ValueNotSupported("sequence", str(sequence), reason)
+        return proof.text
+
+    async def explain(self, reasons: Sequence[Reason], sequence: int) -> list[dict[str, str]]:
+        """Return the events up to `sequence` that led to each reason, newest first per reason.
+
+        Each entry also has the reason's `state`, `advice` and any `topic` and `stable_state`. A
+        reason without events yields one entry with only those keys.
+        """
+        found = []
+        for reason in reasons:
+            reason_fields = {"state": reason.state, "advice": reason.advice}
+            if reason.topic:
+                reason_fields["topic"] = str(reason.topic)
+            if reason.stable_state:
+                reason_fields["stable_state"] = reason.stable_state
+            causes = await self._causes_of(reason, sequence + 1)
+            found += [{**reason_fields, **event} for event in causes] or [reason_fields]
+        return found
+
+    async def _causes_of(self, reason: Reason, before: int) -> list[Entry]:
+        """Return the events before sequence `before` that explain a reason, newest first."""
+        candidates = [
+            event for clue in reason.caused_by for event in await self._last_match(clue, before)
+        ]
+        last = max(candidates, key=_sequence, default=None)
+        found = [last] if last else []
+        if last and reason.has_history:
+            found = await self._vm_history(reason.caused_by[0].ref, _sequence(last), before)
+        if last and reason.preceded_by:
+            found += await self._last_of_types(_sequence(last), reason.preceded_by)
+        found += [
+            event for clue in reason.related for event in await self._last_match(clue, before)
+        ]
+        return sorted({_sequence(x): x for x in found}.values(), key=_sequence, reverse=True)
+
+    async def _last_match(self, selector: EventSelector, before: int) -> Sequence[Entry]:
+        """Return the last event before sequence `before` that `selector` matches, in a list.
+
+        The list is empty if there is none. `selector.contains` is searched for in the cause and the
+        details, and only in the last SETTINGS_READ_MAX events of that object and type.
+        """
+        query = AuditQuery(
+            object_ref=selector.ref,
+            event_type=selector.kind,
+            before_sequence=before,
+            limit=SETTINGS_READ_MAX if selector.contains else 1,
+        )
+        found = await self._find(query)
+        return [x for x in found if selector.contains in f"{x['cause']} {x['detail']}"][-1:]
+
+    async def _vm_history(self, vm: str, last: int, before: int) -> list[Entry]:
+        """Return the events that led to a VM's last change of state or host, which is event `last`.
+
+        If the VM's latest operation began after that change and failed, its events are included.
+        """
+        query = AuditQuery(
+            object_ref=vm,
+            without_types=tuple(sorted(BOOKKEEPING_EVENTS)),
+            before_sequence=last + 1,
+            limit=CAUSES_READ_MAX,
+        )
+        # The creation of a snapshot refers to the VM, but does not change it.
+        snapshot_marker = f'"snapshot_of":"{vm}"'
+        found = causal_chain(
+            [x for x in await self._find(query) if snapshot_marker not in x["detail"]]
+        )
+        # The migration may be part of a host's evacuation.
+        parent_task = json.loads(found[-1]["detail"]).get("subtask_of")
+        found += (
+            await self._last_match(EventSelector("EvacuationAccepted", parent_task), before)
+            if parent_task
+            else []
+        )
+        for attempt in await self._last_match(EventSelector("OperationAccepted", vm), before):
+            if _sequence(attempt) > last:
+                task = json.loads(attempt["detail"])["task"]
+                failed = await self._last_match(EventSelector("TaskFailed", task), before)
+                found += [*failed, attempt] if failed else []
+        return found
+
+    async def _last_of_types(self, sequence: int, kinds: tuple[str, ...]) -> Sequence[Entry]:
+        """Return the last event of these types before `sequence`, in a list of length 0 or 1.
+
+        Only the last CAUSES_READ_MAX events are searched, not counting bookkeeping events.
+        """
+        query = AuditQuery(
+            without_types=tuple(sorted(BOOKKEEPING_EVENTS)),
+            before_sequence=sequence,
+            limit=CAUSES_READ_MAX,
+        )
+        return [event for event in await self._find(query) if event["type"] in kinds][-1:]
+
+    async def position_of(self, moment: str, writer: Writer) -> int:
+        """Return the log position at `moment`: an ISO 8601 time, or an event's sequence number.
+
+        Raises:
+            InvalidValue: `moment` is neither, or precedes the pool's first event.
+        """
+        await self.wait_for_replica(writer.tail.position)
+        if moment.isdecimal():
+            query = AuditQuery(before_sequence=int(moment[:18]) + 1, limit=1)
+        else:
+            # Event times are shown in whole milliseconds, and an event's own time must find that
+            # event.
+            until_us = _parse_time_us({"moment": moment}, "moment") + 1_000
+            end = await self._end_of_period(until_us, writer.now_us())
+            query = AuditQuery(before_sequence=end, until_us=until_us, limit=1)
+        found = await self._replica.find_events(query)
+        if not found:
+            raise InvalidValue("moment", f"{moment} (before the pool was created)")
+        return found[0].position
+
+    async def _end_of_period(self, moment_us: int, now_us: int) -> int:
+        """Return the sequence number that ends the last period in which the clock showed this time.
+
+        Periods are separated by clock steps. The result is SEQUENCE_MAX for the current period, and
+        also if no period contains the time.
+        """
+        query = AuditQuery(
+            event_type="ClockStepped", before_sequence=SEQUENCE_MAX, limit=CLOCK_STEPS_MAX
+        )
+        end, end_us = SEQUENCE_MAX, now_us + 1_000
+        for step in reversed(await self._find(query)):
+            start_us = _parse_time_us(step, "time")
+            if start_us < moment_us <= end_us:
+                return end
+            by_us = msgspec.json.decode(step["detail"])["by_us"]
+            end, end_us = int(step["sequence"]), start_us - by_us + 2_000
+        return end if moment_us <= end_us else SEQUENCE_MAX
+
+    async def wait_for_replica(self, position: int) -> None:
+        """Wait until the log replica has the record at `position`.
+
+        After REPLICA_TIMEOUT_S, the call returns without an error.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + REPLICA_TIMEOUT_S
+        while loop.time() < deadline:
+            tail = await self._replica.tail()
+            if tail is not None and tail.position >= position:
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _find(
+        self,
+        query: AuditQuery,
+        keys: Keys = (),
+        is_visible: Callable[[str], bool] = lambda _ref: True,
+    ) -> list[dict[str, str]]:
+        """Return the matching events as string maps.
+
+        Details beyond a total of DETAILS_BYTES_MAX are replaced with "{}", except for the first
+        event.
+        """
+        bytes_left = DETAILS_BYTES_MAX
+        entries: list[dict[str, str]] = []
+        rows = await (self.feed.search(query, keys) if keys else self._replica.find_events(query))
+        if rows:
+            with suppress(OSError):  # The periodic job reports the error.
+                await self.feed.catch_up()
+        for position, group in groupby(rows, key=attrgetter("position")):
+            records = await self._replica.records(after=position - 1, limit=1)
+            events, wanted = events_of(unseal(records[0].data)), [row.sequence for row in group]
+            annotations = await self._annotations(position, events, wanted)
+            for sequence, annotation in zip_longest(wanted, annotations):
+                entry = full_entry(events[sequence - events[0].sequence], annotation, is_visible)
+                bytes_left -= len(entry["detail"])
+                entries.append(entry if bytes_left > 0 or not entries else entry | {"detail": "{}"})
+        return entries
+
+    async def _annotations(
+        self, position: int, events: Sequence[RecordedEvent], wanted: Sequence[int]
+    ) -> list[Annotation]:
+        """Return the annotations of some events of a record; none if the index lacks the record."""
+        try:
+            annotate = partial(self.feed.index.annotations, events, wanted)
+            return await self.feed.read(annotate, position)
+        except OSError:
+            return []
+
+
+def _index_unavailable(error: OSError) -> OperationNotAllowed:
+    return OperationNotAllowed(
+        f"{error}: try again; if the error persists, check the leader's disk and run "
+        "`vmpool log verify`"
+    )
+
+
+def _parse_keys(filters: Mapping[str, str]) -> Keys:
+    """Return the groups of audit index keys for the filters that need the index, except `vm`.
+
+    Raises:
+        InvalidValue: a value is unknown, or a list is too long.
+    """
+    keys = []
+    for key, choices in (("action", None), ("outcome", Outcome), ("category", Category)):
+        values = list(filter(None, filters.get(key, "").split(",")))
+        if len(values) > LIST_VALUES_MAX:
+            raise InvalidValue(key, f"{len(values)} values (at most {LIST_VALUES_MAX} are allowed)")
+        for value in values:
+            if choices is None:
+                _parse_number({key: value}, key, 0, SEQUENCE_MAX)
+            elif value not in list(choices):
+                raise InvalidValue(key, f"{truncate(value)} (must be one of {', '.join(choices)})")
+        keys += [[f"{key}/{value}" for value in values]] if values else []
+    if user := filters.get("initiator", "").removeprefix("user:"):
+        keys.append([f"initiator/user:{user}"])
+    return [*keys, [MAIN_KEY]] if filters.get("steps") == "false" else keys
+
+
+def _parse_type(name: str) -> str:
+    """Return `name` if it is empty or an event type; else raise InvalidValue with similar types."""
+    if not name or name in EVENT_TYPES:
+        return name
+    # The sentences say "deleted" where XenAPI and the event types say "destroy".
+    wanted = truncate(name).lower().replace("deleted", "destroyed")
+    types = {each.lower(): each for each in EVENT_TYPES}
+    similar = [types[each] for each in get_close_matches(wanted, types, n=3)]
+    hint = f"; did you mean {' or '.join(similar)}?" if similar else ""
+    raise InvalidValue("type", f"{truncate(name)} (no such event type{hint})")
+
+
+def _parse_filters(filters: Mapping[str, str]) -> tuple[AuditQuery, float]:
+    """Return the query for the filters of `event.get_log`, and the seconds to wait.
+
+    Raises:
+        InvalidValue: a key is unknown, or a time or number is invalid.
+    """
+    for key in filters:
+        if key not in FILTER_KEYS:
+            raise InvalidValue(key, f"unknown key; valid keys: {', '.join(FILTER_KEYS)}")
+    query = AuditQuery(
+        object_ref=filters.get("ref", ""),
+        actor=split_actor(filters.get("actor", ""))[1],
+        address=filters.get("address", ""),
+        event_type=_parse_type(filters.get("type", "")),
+        without_types=tuple(sorted(BOOKKEEPING_EVENTS))
+        if filters.get("bookkeeping") == "false"
+        else (),
+        command_id=filters.get("command_id", ""),
+        since_us=_parse_time_us(filters, "since"),
+        until_us=_parse_time_us(filters, "until"),
+        after_sequence=_parse_number(filters, "after", 0, SEQUENCE_MAX),
+        before_sequence=_parse_number(filters, "before", 0, SEQUENCE_MAX),
+        limit=_parse_number(filters, "limit", 100, LIMIT_MAX),
+    )
+    return query, float(_parse_number(filters, "wait", 0, int(WAIT_S_MAX)))
+
+
+def _parse_time_us(values: Mapping[str, str], key: str) -> int:
+    """Return the ISO 8601 time under `key` in microseconds since 1970; 0 if absent or empty.
+
+    A time without a zone is taken as UTC.
+
+    Raises:
+        InvalidValue: the text is not such a time.
+    """
+    text = values.get(key, "")
+    if not text:
+        return 0
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        raise InvalidValue(key, text) from None
+    return datetime_to_us(moment if moment.tzinfo else moment.replace(tzinfo=UTC))
+
+
+def _parse_number(values: Mapping[str, str], key: str, default: int, maximum: int) -> int:
+    """Return the integer under `key`, or `default`; raise InvalidValue outside 0 to `maximum`."""
+    text: Any = values.get(key, default)
+    try:
+        number = int(text)
+    except ValueError:
+        raise InvalidValue(key, text) from None
+    if not 0 <= number <= maximum:
+        raise InvalidValue(key, f"{text} (must be between 0 and {maximum})")
+    return number
+
+
+def _sequence(event: Entry) -> int:
+    return int(event["sequence"])

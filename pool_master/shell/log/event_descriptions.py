@@ -1,0 +1,645 @@
+"""Describes events for the audit log, with one sentence per event.
+
+Every event type has a sentence template. An unknown event, for example from a newer server, is
+shown with its type and fields. References are shown through a `NameResolver` (see entries.py).
+"""
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+from pool_master.core.schema.units import describe_offset, format_size
+from shared.protocol.codec import datetime_from_us
+from shared.schedules.time_zones import UTC_NAME, format_clock
+
+NameResolver = Callable[[str], str]
+# Event types that are shown only on request.
+BOOKKEEPING_EVENTS: Final = frozenset(
+    {
+        "HostReportsSeen",
+        "VmDowntimeChanged",
+        "VmGuestAlertsChanged",
+        "HostMemorySeen",
+        "GuestsUnbound",
+        "VolumesActivated",
+        "VolumesDeactivated",
+        "SrMetadataLocked",
+        "SrMetadataUnlocked",
+        "HostAgentStarted",
+        "ClockStatusChanged",
+        "AlertsDue",
+        "AlertsSent",
+        "VmLoadSeen",
+        "VmReplicationAdvanced",
+        "VmSiteReplicationAdvanced",
+        "SnapshotTurnAdvanced",
+        "SnapshotTurnEnded",
+        "PowerOrderAdvanced",
+        "OperationAdvanced",
+        "OperationProgressed",
+        "ObjectTouched",
+        "TaskCreated",
+        "TaskDestroyed",
+    }
+)
+# Their sentences are built by `_describe_setting`.
+_SETTING_EVENTS: Final = frozenset({"FieldSet", "MapKeySet", "MapKeyRemoved"})
+_ACCESS_EVENTS: Final = frozenset(
+    {"DataRead", "SecretRead", "HostLogsRead", "ActionRequested", "AccessDenied"}
+)
+_DENIAL_REASONS: Final = {
+    "RBAC_PERMISSION_DENIED": "the role does not allow it",
+    "OPERATION_BLOCKED": "the operation is blocked",
+    "HANDLE_INVALID": "outside the user's scope",
+    "UUID_INVALID": "outside the user's scope",
+}
+# A sentence lists at most this many changed keys of a map.
+KEYS_LISTED_MAX: Final = 5
+NULL: Final = "OpaqueRef:NULL"
+VALUE_CHARACTERS_MAX: Final = 80
+# Created once, because json.dumps would create an encoder for each value.
+_as_json: Final = json.JSONEncoder(ensure_ascii=False).encode
+
+_SENTENCES: Final[dict[str, str]] = {
+    "PoolCreated": "the pool {name_label} was created",
+    "PoolRestored": "the pool was restored from a backup; awaiting reports from: {hosts}",
+    "CertificateRenewed": "the API certificate was renewed",
+    "ClockStepped": "the leader's clock jumped, and is now {offset}",
+    "ClockStatusChanged": "the status of the leader's clock changed",
+    "RecordsArchived": "the event log was archived up to record {record}",
+    "MasterElected": "{master} was elected as the leader, at {address} (term {term})",
+    "HostJoined": "{host} joined the pool",
+    "HostForgotten": "{host} was removed from the pool",
+    "HostDescribed": "{host} reported its hardware: {cpu_count} CPUs, {memory_total:size} of memory, {hypervisor}",
+    "HostAgentStarted": "the agent on {host} started (epoch {epoch})",
+    "HostCameAlive": "{host} is live",
+    "HostConfirmed": "{host} reported its guests after the pool was restored",
+    "AlertsDue": "{channel} began sending the alerts up to event {sequence}",
+    "AlertsSent": "{channel} sent the alerts up to event {sequence}",
+    "HostLost": "{host} is {state}: {evidence}",
+    "HostUnresponsive": "{host} is unresponsive: new work goes to other hosts",
+    "HostLoadChanged": "the guests of {host} use {percent} % of its CPUs (busy: {is_busy})",
+    "HostResponsive": "{host} is responsive again",
+    "HostSilent": "{host} is unreachable: {evidence}",
+    "HostDeathConfirmed": "{host} is confirmed to be off: {evidence}",
+    "HostsAwaited": "restarts are on hold because too many hosts failed together; waiting for: {hosts}",
+    "HostAdmitted": "{host} was admitted and can get leases (provisional: {is_provisional})",
+    "HostWatchdogSeen": "the watchdog status of {host} changed (active: {has_watchdog})",
+    "FenceDeviceVerified": "the fence device of {host} was verified",
+    "FenceDeviceFailed": "the fence device of {host} failed its checks, and is no longer trusted",
+    "GuestsUnbound": "guests exempt from self-fencing on {host}: added {added}; removed {removed}",
+    "EvacuationForced": "{host} is shutting down, with the VMs that cannot leave it ({task})",
+    "ReturnsEnded": "failback to {host} ended for {vms}",
+    "HostEnabled": "{host} was enabled, and accepts new VMs",
+    "HostDisabled": "{host} was disabled, and accepts no new VMs",
+    "HostMemorySeen": "{host} has {memory_free} bytes of free memory",
+    "HostReportsSeen": "the reports of {host} up to number {sequence} were processed",
+    "StaleDomainFound": "{host} has a stale domain of {vm_uuid} (incarnation {incarnation}), which must be removed",
+    "StaleDomainDropped": "{host} removed the stale domain of {vm_uuid} (incarnation {incarnation})",
+    "StaleDomainKept": "{host} failed to remove the stale domain of {vm_uuid} (incarnation {incarnation}): {error_info}",
+    "VmCreated": "{kind} {vm} was created",
+    "VmDestroyed": "{vm} was deleted",
+    "VmStarted": "{vm} is {power_state} on {host} (incarnation {incarnation})",
+    "VmHalted": "{vm} is Halted: {reason}",
+    "VmPaused": "{vm} is Paused",
+    "VmUnpaused": "{vm} is Running again",
+    "VmRebooted": "the guest in {vm} rebooted itself",
+    "VmSuspended": "{vm} was suspended to disk",
+    "VmMemorySet": "{vm} is suspended with the memory of a checkpoint",
+    "VmResumed": "{vm} was resumed on {host}",
+    "VmReplicationOrdered": "{vm} is {replicated}",
+    "VmReplicationAdvanced": "the replication of {vm} to another host advanced",
+    "VmSiteReplicationOrdered": "{vm} is {replicated}",
+    "VmSiteReplicationAdvanced": "the replication of {vm} to another pool advanced",
+    "CrashdumpFailed": "{vm} crashed, and the crash dump failed: {error_info}",
+    "VmLoadSeen": "the VCPU utilization of {vm} is {vcpus}",
+    "VmGuestSeen": "the guest in {vm} reported its state",
+    "VmWatchdogExpired": "the guest in {vm} hung, and its watchdog reset it",
+    "VmGuestAgentSilent": "the guest agent in {vm} has not responded for several minutes",
+    "VmGuestAgentResponded": "the guest agent in {vm} responds again",
+    "VmAnswered": "{vm} accepts connections, so VMs that depend on it can start",
+    "VmPendingSizeSet": "the pending changes of {vm} were updated",
+    "VmTuned": "{vm} now has {vcpus} VCPUs and {memory_actual:size} of memory",
+    "VmMigrated": "{vm} now runs on {host}",
+    "ConsoleLogRead": "the console log of {vm} was read",
+    "ConsoleOpened": "the {console} of {vm} was opened",
+    "VmReset": "{vm} was reset to Halted: {evidence}",
+    "HaEnabled": "high availability was enabled: protected VMs restart automatically",
+    "HaDisabled": "high availability was disabled: VMs do not restart automatically",
+    "HostBootAccepted": "{host} booted",
+    "HaTimeoutSet": "the HA timeout was set to {timeout_s} s",
+    "HaPaused": "high availability {pause}",
+    "HaRestartsHeld": "automatic restarts are temporarily suspended",
+    "FailoverPlanned": "the failover plan covers {failures}{shortage}",
+    "FailoverForecastRequested": "a failover forecast was requested",
+    "FailoverForecastMade": "the failover forecast found {at_risk} at risk",
+    "FailoverForecastFailed": "the failover forecast failed: {problem}",
+    "VmDowntimeChanged": "the downtime of the protected VM {vm} was updated",
+    "VmGuestAlertsChanged": "the active alerts about the guest of {vm} were updated",
+    "VmRestartDue": "a restart of {vm} was scheduled: {reason}",
+    "VmRestartPlanned": "the memory reservation for the restart of {vm} changed",
+    "VmRestartTried": "{vm} is being restarted on {host}",
+    "VmRestartWaitLimited": "the restart of {vm} got a deadline after a long wait for other VMs",
+    "VmRestartPostponed": "the restart of {vm} on {host} is waiting for a disk lock: {image}",
+    "VmRestartEnded": "{vm} no longer needs a restart: {reason}",
+    "VmRestartGivenUp": "the restart of {vm} failed, and will not be retried: {error_info}",
+    "ObjectTouched": "a client injected an event on {ref}",
+    "TaskCreated": "{name_label} was requested",
+    "TaskUpdated": "{task} was updated",
+    "TaskDestroyed": "the task {task} was removed",
+    "OperationAccepted": "{what} of {vm} was requested{place}",
+    "OperationAdvanced": "{task} advanced to step {step} on {host}",
+    "OperationProgressed": "{task} is at {progress:share}",
+    "CancelRequested": "cancellation of {task} was requested",
+    "TaskSucceeded": "{task} succeeded",
+    "TaskFailed": "{task} failed: {error_info}",
+    "EvacuationAccepted": "{host} is being evacuated, {batch_size} VMs at a time ({task})",
+    "DeviceOperationAccepted": "{operation} of {device} was requested{place}",
+    "VifMoved": "{vif} was moved to {network}",
+    "VifPlugged": "{vif} was connected",
+    "VifUnplugged": "{vif} was disconnected",
+    "NetworkCreated": "the network {network} was created",
+    "NetworkDestroyed": "the network {network} was deleted",
+    "PifIntroduced": "{host} has the network {network} on {device}",
+    "PifUnplugged": "the bridge of the PIF {pif} was removed",
+    "PifForgotten": "the PIF {pif} was removed",
+    "NetworkUplinkSet": "the uplink of the network {network} was changed",
+    "BondCreated": "the bond {pif} was created from {members}",
+    "VlanCreated": "VLAN {tag} was created on {tagged_PIF} as {untagged_PIF}",
+    "AlertRaised": "alert: {body}",
+    "AlertsDismissed": "alerts were dismissed",
+    "VmGroupCreated": "the VM group {group} was created",
+    "VmGroupDestroyed": "the VM group {group} was deleted",
+    "VmssCreated": "the snapshot schedule {vmss} was created",
+    "VmssRescheduled": "the snapshot schedule {vmss} was rescheduled",
+    "VmssDestroyed": "the snapshot schedule {vmss} was deleted",
+    "SnapshotRunAccepted": "a run of the snapshot schedule {vmss} was requested",
+    "SnapshotTurnAdvanced": "{task} advanced",
+    "SnapshotTurnEnded": "{task} finished processing {vm}",
+    "ScheduledSnapshotTaken": "{snapshot} was taken by the snapshot schedule {vmss}",
+    "PowerOrderAdvanced": "the state of the scheduled starts and stops of {vm} changed",
+    "BackupsScheduled": "a backup schedule was {schedule}",
+    "BackupsScanned": "the leader's machine scanned a backup store",
+    "BackupStoreIdentified": "the target of a backup schedule was identified as the store {store}",
+    "BackupWorkAccepted": "{what} was requested",
+    "EjectionAccepted": "the machine {name} is being removed from the pool",
+    "VmBackupsScrubbed": "the backups of a VM were scrubbed",
+    "VmBackupsSeen": "the backups of {name_label} are now: {backups}",
+    "SubjectCreated": "the {kind} {name} was created",
+    "SubjectDestroyed": "{subject} was deleted, and can no longer log in",
+    "SubjectRolesSet": "the roles of {subject} are now: {roles}",
+    "SubjectScopeSet": "the roles of {subject} now apply to {scope}",
+    "SubjectPasswordSet": "the password of {subject} was set",
+    "SubjectTotpEnrolled": "{subject} enrolled a second factor",
+    "SubjectTotpReset": "the second factor of {subject} was removed",
+    "SubjectRecoveryCodeUsed": "{subject} used a recovery code; {remaining} remain",
+    "SubjectProgramSet": "{subject} is now the account of a {owner}",
+    "TotpPolicySet": "a second factor is now {policy}",
+    "DirectoryConfigured": "the pool's LDAP directory was set to {urls}",
+    "DirectoryRemoved": "the pool's LDAP directory was removed",
+    "SignedIn": "logged in{times}",
+    "SignInRefused": "failed to log in{times}",
+    "SignedOut": "logged out{times}",
+    "DataRead": "read data{of} with {method}",
+    "SecretRead": "read a secret{of} with {method}",
+    "HostLogsRead": "downloaded the logs{of}",
+    "AuditLogRead": "read the audit log with {method}{times}",
+    "ActionRequested": "requested {method}{on}",
+    "AccessDenied": "was denied {method}{on}{why}{times}",
+    "VtpmCreated": "a TPM was added to {vm}, effective from its next start",
+    "VusbCreated": "the USB device of {usb_group} was added to {vm}, effective from its next start",
+    "VusbDestroyed": "the USB device {vusb} was removed from its VM",
+    "VusbUnplugged": "the USB device {vusb} was unplugged from its guest",
+    "VtpmDestroyed": "the TPM {vtpm} was deleted; {host} removes its state",
+    "VmGrouped": "the VM groups of {vm} are now: {groups}",
+    "VifCreated": "{vif} was added to {vm}",
+    "VifDestroyed": "{vif} was removed from its VM",
+    "SrCreated": "the SR {name_label} of type {type} was created",
+    "SrForgotten": "the SR {sr} was removed from the pool",
+    "SrPromised": "the disks of {sr} may grow to {growth:size}",
+    "VdiChainMeasured": "the chain of {vdi} has {depth} images",
+    "SrMeasured": "{sr} has {physical_size:size}, of which {physical_utilisation:size} are used",
+    "SrKeyIssued": "{host} may write to the SR {sr_uuid}",
+    "SrRegistrationEnded": "{host} no longer registers a reservation key of the SR {sr_uuid}",
+    "SrKeyRevoked": "{host} must be fenced from the SR {sr_uuid}: {reason}",
+    "SrHostFenced": "{host} was fenced from the SR {sr_uuid}: {evidence}",
+    "SrHostLeft": "{host} gave up a reservation key of the SR {sr_uuid}",
+    "VolumesActivated": "{host} may activate volumes of the SR {sr_uuid}: {volumes}",
+    "VolumesDeactivated": "{host} no longer uses volumes of the SR {sr_uuid}: {volumes}",
+    "SrMetadataLocked": "{host} began to change the metadata of the SR {sr_uuid}",
+    "SrMetadataUnlocked": "{host} no longer changes the metadata of the SR {sr_uuid}",
+    "PbdCreated": "{host} was configured to use the SR {sr}",
+    "PbdDestroyed": "the connection to {pbd} was removed",
+    "PbdAttached": "{pbd} was connected",
+    "PbdDetached": "{pbd} was disconnected",
+    "PbdPlugScheduled": "{pbd} will be connected automatically",
+    "PbdPathsChanged": "the paths of {pbd} changed",
+    "VdiCreated": "the disk {vdi} was created",
+    "VdiRebased": "the disk {vdi} is now based on {parent}",
+    "VmReverted": "{vm} was reverted to {snapshot}",
+    "VdiReplaced": "the disk {vdi} was replaced by {by}",
+    "VdiMoved": "the disk {vdi} was moved, and is now {to}",
+    "VdisExchanged": "the disks {vdi} and {other} swapped their contents",
+    "VdiMeasured": "the size of the disk {vdi} is {virtual_size:size}",
+    "VdiDestroyed": "the disk {vdi} was deleted",
+    "VdiForgotten": "the disk {vdi} was removed from the pool, but its data was not deleted",
+    "CrashdumpCreated": "the memory of {vm} was dumped to the disk {vdi} after a crash",
+    "VbdCreated": "{vbd} was added to {vm}",
+    "VbdDestroyed": "{vbd} was removed from its VM",
+    "VbdPlugged": "{vbd} was connected as {device}",
+    "VbdUnplugged": "{vbd} was disconnected",
+    "VbdInserted": "the medium {vdi} was inserted into the drive {vbd}",
+    "VbdEjected": "the medium was ejected from the drive {vbd}",
+    "StorageOperationAccepted": "{what} was requested, on {host}",
+    "StorageOperationAdvanced": "{task} advanced to step {step}",
+}
+# Texts for fields that the log omits when they have their default value.
+_DEFAULTS: Final[dict[str, dict[str, str]]] = {
+    "VmStarted": {"power_state": "Running"},
+    "VmRestartGivenUp": {"error_info": ""},
+    "AccessDenied": {"method": "a request"},
+    "SrKeyRevoked": {"reason": "no reason was recorded"},
+    "SrHostFenced": {"evidence": "no evidence was recorded"},
+    "HostLoadChanged": {"is_busy": "false"},
+    "VmGrouped": {"groups": "none"},
+    "VmBackupsSeen": {"name_label": "a VM", "backups": "none"},
+    "HostsAwaited": {"hosts": "none"},
+    "GuestsUnbound": {"added": "none", "removed": "none"},
+    "PoolRestored": {"hosts": "none"},
+    "SubjectRolesSet": {"roles": "none"},
+    "SubjectScopeSet": {"scope": "the whole pool"},
+}
+_LOGIN_WORDS: Final[dict[str, Callable[[dict[str, Any]], dict[str, str]]]] = {
+    "SubjectProgramSet": lambda x: {"owner": "program" if x.get("is_program") else "person"},
+    "TotpPolicySet": lambda x: {"policy": "required" if x.get("is_required") else "optional"},
+    "DirectoryConfigured": lambda x: {"urls": ", ".join(x["config"]["urls"])},
+}
+# The names shown for VM operations, where they differ from XenAPI's.
+_OPERATIONS: Final = {
+    "start_on": "start",
+    "clean_shutdown": "shutdown",
+    "hard_shutdown": "power-off",
+    "clean_reboot": "reboot",
+    "hard_reboot": "reset",
+    "resume_on": "resume",
+    "pool_migrate": "migration",
+}
+# The descriptions shown for storage and backup API methods.
+_METHOD_DESCRIPTIONS: Final = {
+    "SR.create": "creation of an SR",
+    "SR.scan": "a rescan of an SR",
+    "PBD.plug": "attachment of an SR",
+    "PBD.unplug": "detachment of an SR",
+    "VDI.create": "a new disk",
+    "VDI.clone": "a clone of a disk",
+    "VDI.copy": "a copy of a disk",
+    "VDI.snapshot": "a snapshot of a disk",
+    "VDI.resize": "resizing of a disk",
+    "VDI.pool_migrate": "migration of a disk",
+    "VDI.destroy": "deletion of a disk",
+    "VM_backup.restore": "a restore from a backup",
+    "VM_backup.run": "a backup",
+    "VM_backup.pin": "pinning of a backup",
+    "VM_backup.unpin": "unpinning of a backup",
+    "VM_backup.delete": "deletion of backups",
+    "VM_backup.scrub": "a scrub of backups",
+    "VM_backup.verify": "a boot test of a backup",
+    "VM.snapshot": "a snapshot",
+    "VM.checkpoint": "a checkpoint",
+    "VM.clone": "a clone",
+    "VM.copy": "a full copy",
+    "VM.revert": "a revert to a snapshot",
+    "VM.provision": "provisioning of a new VM's disks",
+}
+# The descriptions of causes: host reports, and controllers whose stored names are unclear. The
+# cause of a user's change is shown as the API method's name.
+_CAUSE_DESCRIPTIONS: Final = {
+    "CommandSucceeded": "the host completed a command",
+    "CommandFailed": "a command failed on the host",
+    "CommandProgressed": "the host reported progress",
+    "DomainChanged": "the host observed a change",
+    "GuestChanged": "the host observed a change in the guest",
+    "HostInventory": "the host reported its inventory",
+    "SrRequest": "the host reported its use of an SR",
+    "copies of VMs": "replication",
+    "copies of VMs that have moved": "reversal of replication",
+    "late copies of VMs": "overdue replicas",
+    "return of guests": "failback",
+    "places of VMs": "placement rules and load balancing",
+    "room on storage": "storage overcommitment",
+    "memory of guests": "memory ballooning",
+    "broken transfer": "cleanup of interrupted transfers",
+    "merges of images": "disk chain merges",
+    "depth of chains": "disk chain depth",
+    "defect": "internal error",
+}
+_STYLES: Final = {
+    "HostLost": "bold red",
+    "HostSilent": "bold red",
+    "HostUnresponsive": "yellow",
+    "VmRestartDue": "yellow",
+    "VmRestartGivenUp": "bold red",
+    "TaskFailed": "red",
+    "VmReset": "red",
+    "StaleDomainFound": "red",
+    "VmDestroyed": "yellow",
+    "HostForgotten": "yellow",
+    "HostDisabled": "yellow",
+    "CancelRequested": "yellow",
+    "VmStarted": "green",
+    "VmMigrated": "green",
+    "VmUnpaused": "green",
+    "HostCameAlive": "green",
+    "MasterElected": "bold cyan",
+    "SignInRefused": "yellow",
+    "AccessDenied": "yellow",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventSentence:
+    """One event as the audit log shows it.
+
+    Attributes:
+        sequence: the event's sequence number.
+        moment: its time.
+        actor: the name of the user, master or host that caused it.
+        address: the actor's network address, or "".
+        text: the sentence that describes it.
+        cause: the API method or report that led to it.
+        style: the Rich style for terminals, or "".
+    """
+
+    sequence: int
+    moment: datetime
+    actor: str
+    address: str
+    text: str
+    cause: str
+    style: str
+
+
+def sentence_of(event: Mapping[str, str]) -> EventSentence:
+    """Return the display form of one entry from `event.get_log`.
+
+    The entries of an older master have no names, and are shown with references.
+    """
+    return EventSentence(
+        sequence=int(event["sequence"]),
+        moment=datetime.fromisoformat(event["time"]),
+        actor=event.get("actor_name") or actor_name(event["actor"], str),
+        address=event.get("address", ""),
+        text=event.get("message") or event["text"],
+        cause=describe_cause(event["cause"]),
+        style=_STYLES.get(event["type"], ""),
+    )
+
+
+def split_actor(actor: str) -> tuple[str, str]:
+    """Split KIND:NAME or NAME into the kind or "", and the name. A name may contain colons."""
+    kind, colon, name = actor.partition(":")
+    return (kind, name) if colon and kind in {"user", "machine", "host", "master"} else ("", actor)
+
+
+def actor_name(actor: str, name_of: NameResolver) -> str:
+    """Return the display name for an actor of the form KIND:NAME.
+
+    `name_of` returns the name for a host's UUID.
+    """
+    kind, _, name = actor.partition(":")
+    match kind:
+        case "user" | "machine":
+            return name
+        case "master":
+            return f"master {name}" if name not in {"", "master"} else "the master"
+        case _:
+            return name_of(name)
+
+
+def describe_cause(cause: str) -> str:
+    """Return the display text for a stored cause: a report type, a controller or an API method."""
+    return _CAUSE_DESCRIPTIONS.get(cause, cause.removeprefix("Async."))
+
+
+def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> str:
+    """Return the sentence for an event with the fields `detail`, without a final period.
+
+    `name_of` returns the name for a reference. If the type has no template, or a field is missing,
+    the result lists the type and the fields instead.
+    """
+    if event_type in _SETTING_EVENTS and {"ref", "field"} <= detail.keys():
+        return " ".join(_describe_setting(detail, name_of).split())
+    fields = {**_DEFAULTS.get(event_type, {}), **detail}
+    words = {key: _Word(_as_text(value, name_of)) for key, value in fields.items()}
+    if event_type in {"OperationAccepted", "DeviceOperationAccepted"}:
+        words["place"] = _Word(_host_phrase(detail, name_of))
+    if event_type in {"VbdCreated", "VifCreated"}:
+        words["vm"] = _Word(name_of(detail["config"]["VM"]))
+    if event_type in _ACCESS_EVENTS:
+        words |= {key: _Word(text) for key, text in _access_words(detail, name_of).items()}
+    words |= {key: _Word(text) for key, text in _computed_words(event_type, detail).items()}
+    template = _SENTENCES.get(event_type)
+    if template is not None:
+        try:
+            return " ".join(template.format(**words).split())
+        except KeyError:
+            pass  # an event of another version: show its fields
+    shown = ", ".join(f"{key} {word}" for key, word in words.items() if word)
+    return " ".join(f"{event_type}: {shown}".split())
+
+
+def _failover_words(detail: dict[str, Any]) -> dict[str, str]:
+    """Return the phrases for the sentences about the failover plan and the failover forecast."""
+    at_risk = sum(len(case[1]) for case in detail.get("summary", {}).get("risks", ()))
+    failures = detail.get("plan_exists_for", 0)
+    return {
+        "shortage": ", fewer than configured" if "is_overcommitted" in detail else "",
+        "failures": f"{failures} host failure{'' if failures == 1 else 's'}",
+        "at_risk": f"{at_risk} protected VM{'' if at_risk == 1 else 's'}",
+    }
+
+
+def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
+    """Return the values of the template placeholders that are computed from an event's fields."""
+    words: dict[str, str] = {}
+    match event_type:
+        case "FailoverPlanned" | "FailoverForecastMade":
+            words = _failover_words(detail)
+        case "HaPaused":
+            until = datetime_from_us(detail.get("until_us", 0))
+            is_on = "until_us" in detail
+            words = {
+                "pause": f"is paused until {format_clock(until)}"
+                if is_on
+                else "is no longer paused"
+            }
+        case "ClockStepped":
+            by_us = detail.get("by_us")
+            offset = describe_offset(by_us / 1_000_000) if isinstance(by_us, int) else "different"
+            words = {"offset": offset}
+        case "HostLost":
+            words = {"state": "unreachable" if detail.get("survivors") else "not available"}
+        case "VmReplicationOrdered" | "VmSiteReplicationOrdered":
+            replication = detail.get("replication") or {"is_ending": True}
+            target = f"pool {replication['pool']}" if "pool" in replication else "another host"
+            every = f"every {replication['every_s']} s" if "every_s" in replication else "once"
+            is_ending = "is_ending" in replication
+            words = {
+                "replicated": "no longer replicated"
+                if is_ending
+                else f"replicated to {target} {every}"
+            }
+        case "VmCreated":
+            words = {"kind": "the snapshot" if "snapshot_of" in detail else ""}
+        case "OperationAccepted":
+            words = {"what": _OPERATIONS.get(detail["operation"], detail["operation"])}
+        case "StorageOperationAccepted" | "BackupWorkAccepted":
+            method = detail["name_label"].removeprefix("Async.")
+            words = {"what": _METHOD_DESCRIPTIONS.get(method, method)}
+        case "TaskCreated":
+            words = {"name_label": detail["name_label"].removeprefix("Async.")}
+        case "VdiMoved" if detail["vdi"] == NULL:
+            words = {"vdi": "of another pool"}
+        case "ConsoleOpened":
+            words = {
+                "console": "graphical console" if detail["protocol"] == "rfb" else "text console"
+            }
+        case _:
+            words = _computed_admin_words(event_type, detail)
+    return words
+
+
+def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
+    """Return the computed placeholder values for events about users, alerts and backup schedules."""
+    if wording := _LOGIN_WORDS.get(event_type):
+        return wording(detail)
+    match event_type:
+        case "SubjectCreated":
+            kind = "API token" if detail.get("is_token") else "user or group"
+            return {"kind": kind, "name": detail["config"]["subject_identifier"]}
+        case "SignedIn" | "SignInRefused" | "SignedOut" | "AuditLogRead" | "AccessDenied":
+            times = f", {detail['count']} times within an hour" if "count" in detail else ""
+            return {"times": times}
+        case "AlertRaised":
+            return {"body": detail.get("body") or detail["name"]}
+        case "BackupsScheduled":
+            schedule = detail.get("schedule") or {}
+            zone = schedule.get("time_zone", UTC_NAME)
+            when = f"at {schedule['time']} {zone}" if schedule.get("time") else "on demand"
+            return {
+                "schedule": f"set: to {schedule.get('target', '')}, {when}"
+                if schedule
+                else "deleted"
+            }
+        case _:
+            return {}
+
+
+def _access_words(detail: dict[str, Any], name_of: NameResolver) -> dict[str, str]:
+    """Return the phrases that name the object of a disclosure or denial, and a denial's reason."""
+    refs = dict.fromkeys(detail.get(key, NULL) for key in ("ref", "vm"))
+    names = [name_of(ref) for ref in refs if ref != NULL] or [truncate(detail.get("name", ""))]
+    is_repeated = len(names) > 1 and names[0].endswith((f" of {names[1]}", f" of {names[1]})"))
+    subject = names[0] if is_repeated else " of ".join(names)
+    error = detail.get("error", "")
+    return {
+        "of": subject and f" of {subject}",
+        "on": subject and f" on {subject}",
+        "why": error and f": {_DENIAL_REASONS.get(error, error)}",
+    }
+
+
+def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
+    """Return the sentence for a changed field, or for the changed keys of a map field.
+
+    `detail` has the event's fields, and under "old" the field's previous value if that is known.
+    """
+    field, owner, old = detail["field"], name_of(detail["ref"]), detail.get("old")
+    new = detail.get("value")
+    if "key" in detail:
+        key, old_map = detail["key"], old if isinstance(old, dict) else {}
+        return _describe_change(
+            f"{field}:{truncate(key)} of {owner}", old_map.get(key), new, name_of
+        )
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return _describe_change(f"{field} of {owner}", old, new, name_of)
+    changed = [key for key in old | new if old.get(key) != new.get(key)]
+    changes = [
+        _describe_change(f"{field}:{truncate(key)} of {owner}", old.get(key), new.get(key), name_of)
+        for key in changed[:KEYS_LISTED_MAX]
+    ]
+    if len(changed) > KEYS_LISTED_MAX:
+        changes.append(f"{len(changed) - KEYS_LISTED_MAX} more keys were changed")
+    return "; ".join(changes) or f"{field} of {owner} was set, without a change"
+
+
+def _describe_change(setting: str, old: Any, new: Any, name_of: NameResolver) -> str:
+    """Describe one change. `old` is None if it is absent or unknown, and `new` if it was removed."""
+    old_text, new_text = (_as_text(value, name_of) or '""' for value in (old, new))
+    if new is None:
+        return f"{setting} was removed" + ("" if old is None else f" (it was {old_text})")
+    if old is None or old == new:
+        return f"{setting} was set to {new_text}"
+    return f"{setting} was changed from {old_text} to {new_text}"
+
+
+def _host_phrase(detail: dict[str, Any], name_of: NameResolver) -> str:
+    """Return ", on HOST" or ", from HOST to HOST" for an operation.
+
+    The reason for a migration for load follows. The result is "" if the operation has no host, or
+    if the host is itself the operation's device.
+    """
+    host, destination = detail.get("host", NULL), detail.get("destination", NULL)
+    if host == detail.get("device"):
+        return ""
+    if overload := (detail.get("arguments") or {}).get("overload"):
+        return f",{describe_load_move(overload, destination, name_of)}"
+    if destination == host != NULL:  # The first step prepares the destination.
+        return f", to {name_of(destination)}"
+    if destination != NULL:
+        return f", from {name_of(host)} to {name_of(destination)}"
+    return f", on {name_of(host)}" if host != NULL else ""
+
+
+def describe_load_move(overload: Mapping[str, Any], destination: str, name_of: NameResolver) -> str:
+    """Return " from HOST to HOST" for a migration for load, followed by its reason.
+
+    `overload` has the fields of `Overload`. That class would take too long for the CLI to import.
+    """
+    source, target = name_of(overload["source"]), name_of(destination)
+    return (
+        f" from {source} to {target} ({source} was {overload['source_percent']} % busy for "
+        f"{overload['minutes']} minutes; {target} was at {overload['destination_percent']} %)"
+    )
+
+
+def _as_text(value: Any, name_of: NameResolver) -> str:
+    """Format a field's value, with names for references, and truncate it to VALUE_CHARACTERS_MAX."""
+    if isinstance(value, str):
+        is_ref = value.startswith("OpaqueRef:") and len(value) <= VALUE_CHARACTERS_MAX
+        return name_of(value) if is_ref else truncate(value)
+    if isinstance(value, list):
+        return truncate(" ".join(_as_text(x, name_of) for x in value[:VALUE_CHARACTERS_MAX]))
+    return truncate(_as_json(value))
+
+
+def truncate(text: str, characters_max: int = VALUE_CHARACTERS_MAX) -> str:
+    """Return the text, shortened to `characters_max` with an ellipsis if it is longer."""
+    return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
+
+
+class _Word(str):
+    """A field's text, which supports the formats `size` (bytes) and `share` (percent)."""
+
+    __slots__ = ()
+
+    def __format__(self, spec: str) -> str:
+        match spec:
+            case "size":
+                return format_size(int(self)) if self.isdecimal() else str(self)
+            case "share":
+                return f"{float(self):.0%}" if self.replace(".", "", 1).isdecimal() else str(self)
+            case _:
+                return str(self)

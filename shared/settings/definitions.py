@@ -1,0 +1,484 @@
+"""The definitions of all settings, which are the `other_config` keys that vmpool interprets.
+
+All code that reads or writes a setting uses its definition here. `vmpool pool set`, the web UI's
+form, the API's validation and docs/reference/settings.md are derived from this table.
+
+A key consists of lower-case words joined by hyphens, and ends in its unit. Settings that XenServer
+also has use its names. The keys for replication to other pools are defined separately, in
+shared/xenapi/vm_keys.py.
+"""
+
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from typing import Final
+
+from shared.limits.names import is_guest_address, is_mail_address, is_server, is_uuid
+from shared.limits.ranges import (
+    LOCK_RELEASE_RANGE,
+    PORT_RANGE,
+    POSTPONEMENT_RANGE,
+    READY_WAIT_RANGE,
+    REPLICATION_INTERVAL_RANGE,
+    RETENTION_DAYS_RANGE,
+    RTO_RANGE,
+    Range,
+)
+from shared.settings.values import (
+    RECURRENCE,
+    TIME,
+    WINDOW,
+    Setting,
+    ValueType,
+    count_of,
+    fraction_from,
+    integer_within,
+    one_of,
+    text_matching,
+)
+from shared.xenapi.vm_keys import BACKUP_CHECK, BACKUP_RESTORE, REPLICATES, STANDS_FOR
+
+NEEDS_MAX: Final = 16
+SHARED_ADDRESSES_MAX: Final = 32
+PARALLEL_DISKS_MAX: Final = 255
+# Each concurrent job is a process on the leader's machine.
+PARALLEL_COPIES_MAX: Final = 16
+
+
+def _split_list(text: str) -> tuple[str, ...]:
+    return tuple(each.strip() for each in text.split(",") if each.strip())
+
+
+def _parse_mail_addresses(text: str) -> tuple[str, ...]:
+    found = _split_list(text)
+    if not all(map(is_mail_address, found)):
+        raise ValueError(text)
+    return found
+
+
+def _parse_subnets(text: str) -> tuple[IPv4Network | IPv6Network, ...]:
+    found = _split_list(text)
+    if len(found) > SHARED_ADDRESSES_MAX:
+        raise ValueError(text)
+    return tuple(ip_network(each, strict=False) for each in found)
+
+
+def _parse_port(text: str) -> int:
+    if int(text) not in PORT_RANGE:
+        raise ValueError(text)
+    return int(text)
+
+
+def _parse_parallel_copies(text: str) -> int:
+    if not 0 < int(text) <= PARALLEL_COPIES_MAX:
+        raise ValueError(text)
+    return int(text)
+
+
+# A stored list with an invalid entry still applies. Otherwise a typo in `allowed-hosts` of a new VM
+# would let it run anywhere.
+_HOSTS: Final = ValueType(
+    "comma-separated host UUIDs",
+    _split_list,
+    is_settable=lambda text: all(map(is_uuid, _split_list(text))),
+)
+_TEXT: Final = text_matching(str.isprintable, "text")
+
+# --- where VMs run
+
+FAILBACK_DELAY: Final = Setting(
+    key="return-after-s",
+    values=integer_within(POSTPONEMENT_RANGE),
+    default=600,
+    doc="the time for which a host must be healthy, and a VM must not have moved, before the VM "
+    "migrates back to its preferred host; 0 disables failback",
+)
+BALANCE: Final = Setting(
+    key="balance",
+    values=one_of("off", "recommend", "auto"),
+    default="recommend",
+    doc="the response to a host whose CPUs stay overloaded: none, a recommended migration, or an "
+    "automatic migration",
+)
+BALANCE_ABOVE: Final = Setting(
+    key="balance-above",
+    values=fraction_from(0.5, example=0.85),
+    default=0.85,
+    doc="a host is overloaded once its guests have used more than this share of its CPUs for "
+    "15 minutes",
+)
+VM_BALANCE: Final = Setting(
+    key=BALANCE.key,
+    classes=("VM",),
+    values=one_of("on", "off"),
+    default="on",
+    doc="whether load balancing may migrate the VM; setting `on` also releases it from a host "
+    "that a user chose",
+)
+GUESTS_AT_HOST_STOP: Final = Setting(
+    key="guests-at-host-stop",
+    values=one_of("migrate", "suspend", "shutdown"),
+    default="migrate",
+    doc="the default action for VMs when their host reboots or shuts down",
+)
+HA_STORM_FRACTION: Final = Setting(
+    key="ha-storm-share",
+    values=fraction_from(0, example=0.5),
+    default=0.5,
+    doc="if more than this share of the hosts become unreachable together, HA restarts "
+    "wait for them to return; 1 disables the wait",
+)
+PREFERRED_HOSTS: Final = Setting(
+    key="preferred-hosts",
+    classes=("VM",),
+    values=_HOSTS,
+    default=(),
+    doc="the hosts on which the VM runs if possible, in order of preference after `affinity`",
+)
+ALLOWED_HOSTS: Final = Setting(
+    key="allowed-hosts",
+    classes=("VM",),
+    values=_HOSTS,
+    default=(),
+    doc="the only hosts on which the VM may run; by default, all hosts",
+)
+
+# --- when VMs start and stop
+
+START_AT: Final = Setting(
+    key="start-at",
+    classes=("VM",),
+    values=RECURRENCE,
+    default=None,
+    doc="when the pool starts the VM, if it is halted",
+)
+STOP_AT: Final = Setting(
+    key="stop-at",
+    classes=("VM",),
+    values=RECURRENCE,
+    default=None,
+    doc="when the pool shuts the VM down, if it is running",
+)
+NEEDS: Final = Setting(
+    key="needs",
+    classes=("VM",),
+    values=ValueType(
+        f"up to {NEEDS_MAX} comma-separated VM UUIDs",
+        _split_list,
+        is_settable=lambda text: (
+            len(_split_list(text)) <= NEEDS_MAX and all(map(is_uuid, _split_list(text)))
+        ),
+    ),
+    default=(),
+    doc="the VMs that this VM depends on; the pool starts it once they are ready, and stops "
+    "it before them",
+)
+READY_PORT: Final[Setting[int | None]] = Setting(
+    key="ready-port",
+    classes=("VM",),
+    values=ValueType(f"a port number from {PORT_RANGE}", _parse_port, range=PORT_RANGE),
+    default=None,
+    doc="the TCP port that is open once the VM has booted; by default, `needs` waits for the "
+    "guest agent and backup checks try 22 and 3389",
+)
+READY_ADDRESS: Final = Setting(
+    key="ready-address",
+    classes=("VM",),
+    values=text_matching(is_guest_address, "an IP address"),
+    default="",
+    doc="the address at which the host probes `ready-port` for dependent VMs; by default, "
+    "the addresses that the guest agent reports",
+)
+READY_WAIT: Final = Setting(
+    key="ready-wait-s",
+    classes=("VM",),
+    values=integer_within(READY_WAIT_RANGE),
+    default=300,
+    doc="how long after the VM's start its dependent VMs wait for it to become ready",
+)
+RTO: Final = Setting(
+    key="rto-s",
+    classes=("VM",),
+    values=integer_within(RTO_RANGE),
+    default=0,
+    doc="the recovery time objective: the longest acceptable downtime after a host failure, "
+    "with which the failover forecast compares its result; 0 sets no objective",
+)
+LOCK_RELEASE: Final = Setting(
+    key="lock-release-s",
+    classes=("SR",),
+    values=integer_within(LOCK_RELEASE_RANGE),
+    default=90,
+    doc="how long the SR's file server retains the disk locks of a failed host; only simulations "
+    "and forecasts use this value",
+)
+
+# --- replicas and backups
+
+REPLICATION_INTERVAL: Final = Setting(
+    key="replication-every-s",
+    values=count_of("seconds", REPLICATION_INTERVAL_RANGE.maximum),
+    default=0,
+    doc="the interval at which all running VMs are replicated to another host, where possible; 0 "
+    "replicates only VMs with their own policy",
+)
+REPLICATION_RATE: Final = Setting(
+    key="replication-rate-mib",
+    values=count_of("MiB/s"),
+    default=0,
+    doc="the rate limit for each replication to another host; 0 is unlimited",
+)
+REPLICA_RETENTION: Final = Setting(
+    key="replication-keep-days",
+    values=count_of("days", RETENTION_DAYS_RANGE.maximum),
+    default=7,
+    doc="the retention of the replica of a destroyed VM",
+)
+LOST_DISK_RETENTION: Final = Setting(
+    key="replication-keep-lost-days",
+    values=count_of("days", RETENTION_DAYS_RANGE.maximum),
+    default=0,
+    doc="the retention of a VM's disks on a failed host after a failover to its "
+    "replica; 0 retains them indefinitely",
+)
+SITE_REPLICATION_RATE: Final = Setting(
+    key="site-replication-mbit",
+    values=count_of("Mbit/s"),
+    default=0,
+    doc="the total rate limit for replication to other pools; 0 is unlimited",
+)
+BACKUP_RATE: Final = Setting(
+    key="backup-mbit",
+    values=count_of("Mbit/s"),
+    default=0,
+    doc="the rate limit for the backup of each VM, over all its disks; 0 is unlimited",
+)
+SCRUB_RATE: Final = Setting(
+    key="backup-scrub-mbit",
+    values=count_of("Mbit/s"),
+    default=400,
+    doc="the read rate limit for the scrub of each schedule's backups; 0 is unlimited",
+)
+PARALLEL_DISKS: Final = Setting(
+    key="parallel-disks",
+    values=count_of("disks", PARALLEL_DISKS_MAX),
+    default=2,
+    doc="the number of disks of one VM that are backed up, restored or sent to another pool concurrently",
+)
+PARALLEL_COPIES: Final = Setting(
+    key="parallel-copies",
+    values=ValueType(
+        f"a number of VMs from 1 to {PARALLEL_COPIES_MAX}",
+        _parse_parallel_copies,
+        range=Range(1, PARALLEL_COPIES_MAX),
+    ),
+    default=2,
+    doc="the number of VMs that are concurrently replicated to other pools, or backed up by each "
+    "schedule; S3 targets take one at a time",
+)
+SITE_REPLICA_RETENTION: Final = Setting(
+    key="site-replica-keep-hours",
+    classes=("pool", "subject"),
+    values=count_of("hours", 24 * RETENTION_DAYS_RANGE.maximum),
+    default=0,
+    doc="the minimum retention of complete replicas of other pools' VMs, even if those pools "
+    "delete them; on an account, it applies to that pool's replicas",
+)
+SITE_HANDOVER: Final = Setting(
+    key="site-handover",
+    values=one_of("allowed", "refused"),
+    default="allowed",
+    doc="whether another pool may request the switchover of a VM that is replicated to it",
+)
+BACKUP_EXPECT: Final = Setting(
+    key="backup-expect",
+    classes=("VM",),
+    values=_TEXT,
+    default="",
+    doc="a regular expression for the text console output that shows a successful boot in a "
+    "backup check; by default, `login:`",
+)
+COUNTERPART: Final = Setting(
+    key=STANDS_FOR,
+    classes=("network",),
+    values=_TEXT,
+    default="",
+    doc="the name or UUID of a network in another pool whose VMs are connected to this network",
+)
+
+# --- alerts
+
+MAINTENANCE: Final = Setting(
+    key="maintenance-window",
+    classes=("pool", "host", "VM"),
+    values=WINDOW,
+    default=None,
+    doc="the period in which alerts about the object are recorded but not sent; set by "
+    "`vmpool alert silence`",
+)
+FILESYSTEM_FULL: Final = Setting(
+    key="filesystem-full-percent",
+    classes=("pool", "VM"),
+    values=integer_within(Range(0, 100)),
+    default=90,
+    doc="the usage at which a guest's file system raises an alert; 0 disables the alert, and a "
+    "VM's value overrides the pool's",
+)
+SHARED_ADDRESSES: Final = Setting(
+    key="shared-addresses",
+    classes=("VM", "network"),
+    values=ValueType(
+        f"up to {SHARED_ADDRESSES_MAX} comma-separated IP addresses or subnets", _parse_subnets
+    ),
+    default=(),
+    doc="the addresses that several VMs use on purpose, as with VRRP, and that raise no alert",
+)
+RECIPIENTS: Final = Setting(
+    key="mail-destination",
+    values=ValueType("comma-separated mail addresses", _parse_mail_addresses),
+    default=(),
+    doc="the recipients of alert mails",
+)
+MAIL_SERVER: Final = Setting(
+    key="ssmtp-mailhub",
+    values=text_matching(is_server, "a server, such as mail.example.org:587"),
+    default="",
+    doc="the SMTP server for alert mails; by default, the one on the master's machine",
+)
+MAIL_MIN_PRIORITY: Final = Setting(
+    key="mail-min-priority",
+    values=one_of("1", "2", "3", "4", "5"),
+    default="4",
+    doc="the lowest priority of alerts that are sent; 1 is the most urgent",
+)
+SENDER: Final = Setting(
+    key="mail-sender",
+    values=text_matching(is_mail_address, "a mail address"),
+    default="",
+    doc="the sender address of alert mails; by default, the first recipient",
+)
+MAIL_USER: Final = Setting(
+    key="mail-user",
+    values=_TEXT,
+    default="",
+    doc="the user name for the SMTP server; by default, no login",
+)
+SECURITY: Final = Setting(
+    key="mail-security",
+    values=one_of("starttls", "tls", "offered", "none"),
+    default="",
+    doc="the encryption of the SMTP connection; the default is `starttls` with a user, and "
+    "otherwise `offered` (STARTTLS if the server supports it)",
+)
+SUMMARY_AT: Final = Setting(
+    key="mail-summary-at",
+    values=TIME,
+    default=None,
+    doc="the time (optionally with a zone) of a daily summary mail about hosts, VMs, full "
+    "storage and the day's alerts; by default, none is sent",
+)
+
+
+# --- internal keys, which vmpool writes itself
+
+
+def _internal_key(key: str, *classes: str, doc: str) -> Setting[str]:
+    return Setting(key=key, classes=classes, values=_TEXT, default="", doc=doc, is_internal=True)
+
+
+ALERT_SECRETS: Final = _internal_key(
+    "alert-secrets",
+    "pool",
+    doc="the alert secrets that are configured; masters store the secrets outside the event log",
+)
+BACKUPS_WITH_SECRETS: Final = _internal_key(
+    "backup-secrets",
+    "pool",
+    doc="the backup schedules that have secrets; `-` is the unnamed schedule",
+)
+TEMPLATE_SET: Final = _internal_key(
+    "default-templates", "pool", doc="the set of default templates that the pool has received"
+)
+RESTARTS_UNTIL: Final = Setting(
+    key="restarts-until",
+    values=ValueType("a Unix time", int),
+    default=0,
+    doc="the end of a planned restart of services, during which hosts keep their guests "
+    "longer without a lease",
+    is_internal=True,
+)
+EVACUATED_FOR_UPDATE: Final = _internal_key(
+    "moved-for-update", "host", doc="the host's VMs were migrated away while its machine is updated"
+)
+RESTORES: Final = _internal_key(
+    BACKUP_RESTORE,
+    "VM",
+    "VDI",
+    doc="the task of an unfinished restore; the object is deleted if that task no longer exists",
+)
+DISK_SCOPE: Final = _internal_key(
+    "scope",
+    "VDI",
+    doc="the tag, folder or group whose users have access to the disk while it belongs to no VM",
+)
+_OTHER_INTERNAL_KEYS: Final = (
+    DISK_SCOPE,
+    _internal_key(
+        REPLICATES, "VM", doc="the snapshot of which this VM is the replica on another host"
+    ),
+    _internal_key(
+        BACKUP_CHECK, "VM", "VDI", "network", doc="the object exists only for a backup check"
+    ),
+)
+
+SETTINGS: Final[tuple[Setting[object], ...]] = (
+    FAILBACK_DELAY,
+    BALANCE,
+    BALANCE_ABOVE,
+    GUESTS_AT_HOST_STOP,
+    HA_STORM_FRACTION,
+    REPLICATION_INTERVAL,
+    REPLICATION_RATE,
+    REPLICA_RETENTION,
+    LOST_DISK_RETENTION,
+    SITE_REPLICATION_RATE,
+    BACKUP_RATE,
+    SCRUB_RATE,
+    PARALLEL_DISKS,
+    PARALLEL_COPIES,
+    SITE_REPLICA_RETENTION,
+    SITE_HANDOVER,
+    MAINTENANCE,
+    FILESYSTEM_FULL,
+    RECIPIENTS,
+    MAIL_SERVER,
+    MAIL_MIN_PRIORITY,
+    SENDER,
+    MAIL_USER,
+    SECURITY,
+    SUMMARY_AT,
+    PREFERRED_HOSTS,
+    ALLOWED_HOSTS,
+    VM_BALANCE,
+    START_AT,
+    STOP_AT,
+    NEEDS,
+    READY_PORT,
+    READY_ADDRESS,
+    READY_WAIT,
+    RTO,
+    BACKUP_EXPECT,
+    SHARED_ADDRESSES,
+    LOCK_RELEASE,
+    COUNTERPART,
+    ALERT_SECRETS,
+    BACKUPS_WITH_SECRETS,
+    TEMPLATE_SET,
+    RESTARTS_UNTIL,
+    EVACUATED_FOR_UPDATE,
+    RESTORES,
+    *_OTHER_INTERNAL_KEYS,
+)
+
+
+def settings_of(class_name: str) -> tuple[Setting[object], ...]:
+    """Return the settings that users can set on objects of a XenAPI class."""
+    return tuple(x for x in SETTINGS if class_name in x.classes and not x.is_internal)

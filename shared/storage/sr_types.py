@@ -1,0 +1,209 @@
+"""The types of SRs, and what the SRs of each type can do.
+
+Masters, hosts and clients decide on the capabilities of an `SrType`, never on its name. A new type
+is therefore an entry in this table and a driver, and no other code needs to know about it.
+"""
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final
+
+from shared.storage.sr_locations import (
+    CHAP_PASSWORD,
+    CHAP_SECRET,
+    CHAP_USER,
+    FILE,
+    ISO,
+    LOCATION,
+    LVM,
+    LVM_HBA,
+    LVM_ISCSI,
+    NFS,
+    PORT,
+    RBD,
+    SCSI_ID,
+    SERVER,
+    SERVER_PATH,
+    TARGET,
+    TARGET_IQN,
+)
+from shared.xenapi.errors import SrUnknownDriver
+
+QCOW2, RAW = "qcow2", "raw"
+# The capabilities of hosts that can use a volume group on a shared LUN: on a LUN that the machine
+# already sees, and on a LUN that needs an iSCSI login.
+HBA_CAPABILITY: Final = "sr-lvmohba"
+ISCSI_CAPABILITY: Final = "sr-lvmoiscsi"
+# The capability of hosts that can store qcow2 images in a local volume group.
+LVM_OVERLAYS_CAPABILITY: Final = "lvm-overlays"
+
+
+class SrDriver(Enum):
+    """The implementation with which a host accesses the disks of an SR."""
+
+    DIRECTORY = "directory"
+    LVM = "lvm"
+    CEPH = "ceph"
+    ISO_LIBRARY = "iso-library"
+
+
+class LunTransport(Enum):
+    """The way in which hosts reach the shared LUN of an SR."""
+
+    ISCSI = "iscsi"
+    HBA = "hba"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SrType:
+    """A type of SR.
+
+    Attributes:
+        device_config: A description of each key of the SR's `device_config`.
+        formats: The supported disk formats, the default first.
+        is_shared: Whether such SRs are shared; None if the user chooses.
+        is_thick: Disks are thick-provisioned, that is, fully allocated when they are created.
+        needs_activation: A host must activate a disk before it can open the disk.
+        needs_fencing: A dead host's writes can still arrive until it is fenced from the SR. The
+            event log records where the disks of such an SR are active.
+        transport: How hosts reach the SR's shared LUN; None if the SR is not on one.
+        host_capability: The capability that a host needs to attach such an SR; "" for none.
+    """
+
+    name: str
+    doc: str
+    driver: SrDriver
+    device_config: dict[str, str]
+    formats: tuple[str, ...] = (RAW,)
+    is_shared: bool | None = None
+    is_thick: bool = False
+    needs_activation: bool = False
+    needs_fencing: bool = False
+    transport: LunTransport | None = None
+    host_capability: str = ""
+
+    @property
+    def has_files(self) -> bool:
+        """Return whether disks are files, so that the SR can also store memory images."""
+        return self.driver is SrDriver.DIRECTORY
+
+    @property
+    def has_isos(self) -> bool:
+        """Return whether the SR is an ISO library, whose disks are never modified."""
+        return self.driver is SrDriver.ISO_LIBRARY
+
+    @property
+    def has_block_devices(self) -> bool:
+        """Return whether disks are block devices, whose previous content must be hidden."""
+        return self.driver is SrDriver.LVM
+
+    @property
+    def has_overlays(self) -> bool:
+        """Return whether a disk can be an overlay on another image of the SR."""
+        return QCOW2 in self.formats
+
+
+_SCSI_ID_DOC: Final = "the SCSI id of the LUN"
+_TYPES: Final = (
+    SrType(
+        name=FILE,
+        doc="Disks in a directory",
+        driver=SrDriver.DIRECTORY,
+        device_config={LOCATION: "the directory"},
+        formats=(QCOW2, RAW),
+    ),
+    SrType(
+        name=NFS,
+        doc="Disks on an NFS share, or in a directory that is mounted on every host",
+        driver=SrDriver.DIRECTORY,
+        device_config={
+            SERVER: "the server",
+            SERVER_PATH: "the path of the share on the server",
+            LOCATION: "instead of the other two keys: SERVER:/PATH, or the mounted directory",
+        },
+        formats=(QCOW2, RAW),
+        is_shared=True,
+    ),
+    SrType(
+        name=LVM,
+        doc="Disks in an LVM volume group of a host",
+        driver=SrDriver.LVM,
+        device_config={
+            "vg": "the volume group",
+            "device": "the block devices from which to create the volume group, separated by commas",
+        },
+        formats=(QCOW2, RAW),
+        is_shared=False,
+        is_thick=True,
+        needs_activation=True,
+    ),
+    SrType(
+        name=RBD,
+        doc="Disks in a pool of a Ceph cluster",
+        driver=SrDriver.CEPH,
+        device_config={
+            "hosts": "the Ceph monitors, separated by commas",
+            "pool": "the pool",
+            "user": "the user",
+            "secret": "the UUID of the libvirt secret that holds the user's key",
+        },
+        is_shared=True,
+    ),
+    SrType(
+        name=ISO,
+        doc="ISO images in a directory or an NFS share",
+        driver=SrDriver.ISO_LIBRARY,
+        device_config={LOCATION: "the directory, or SERVER:/PATH"},
+    ),
+    SrType(
+        name=LVM_ISCSI,
+        doc="Disks in an LVM volume group on an iSCSI LUN that all hosts share",
+        driver=SrDriver.LVM,
+        device_config={
+            TARGET: "the addresses of the target's portals, separated by commas",
+            PORT: "the TCP port of the portals (default: 3260)",
+            TARGET_IQN: "the name of the target",
+            SCSI_ID: _SCSI_ID_DOC,
+            CHAP_USER: "the CHAP user name",
+            CHAP_PASSWORD: f"the CHAP password, which the pool replaces with {CHAP_SECRET}",
+        },
+        formats=(QCOW2, RAW),
+        is_shared=True,
+        is_thick=True,
+        needs_activation=True,
+        needs_fencing=True,
+        transport=LunTransport.ISCSI,
+        host_capability=ISCSI_CAPABILITY,
+    ),
+    SrType(
+        name=LVM_HBA,
+        doc="Disks in an LVM volume group on a Fibre Channel or SAS LUN that all hosts share",
+        driver=SrDriver.LVM,
+        device_config={SCSI_ID: _SCSI_ID_DOC},
+        formats=(QCOW2, RAW),
+        is_shared=True,
+        is_thick=True,
+        needs_activation=True,
+        needs_fencing=True,
+        transport=LunTransport.HBA,
+        host_capability=HBA_CAPABILITY,
+    ),
+)
+SR_TYPES: Final = tuple(kind.name for kind in _TYPES)
+_BY_NAME: Final = {kind.name: kind for kind in _TYPES}
+
+
+def type_named(name: str) -> SrType:
+    """Return the SR type with this name.
+
+    Raises:
+        SrUnknownDriver: There is no such type.
+    """
+    if name not in _BY_NAME:
+        raise SrUnknownDriver(name)
+    return _BY_NAME[name]
+
+
+def type_or_default(name: str) -> SrType:
+    """Return the SR type with this name, or the type "file" if only another version knows it."""
+    return _BY_NAME.get(name, _BY_NAME[FILE])
