@@ -16,7 +16,7 @@ from typing import Final
 
 COLUMNS: Final = ("stored or decided", "on the wire", "libvirt's test driver", "a real guest")
 Cells = tuple[str, str, str, str]
-_PLACEMENT: Final = "unit/pool_master/core/rules/test_placement.py::"
+_PLACEMENT: Final = "unit/pool_master/core/rules/capacity/test_placement.py::"
 _NETWORKS: Final = "unit/pool_master/core/networks/test_networks.py::"
 _RECONCILE: Final = "unit/pool_master/core/reconciler/test_reconcile.py::"
 _CONFIG: Final = "unit/pool_master/core/vm/test_config.py::"
@@ -72,7 +72,7 @@ _POOL_ONLY: Final = (_NOT_IN_HYPERVISOR, _NOT_IN_HYPERVISOR)
 FIELDS: Final[dict[str, Cells]] = {
     "uuid": (_CREATED, _RECORD, _RUNS, _BOOTS),
     "allowed_operations": (
-        "unit/pool_master/core/rules/test_allowed_operations.py::test_allowed_operations_are_in_xenapi_order",
+        "unit/pool_master/core/rules/allowed/test_allowed_operations.py::test_allowed_operations_are_in_xenapi_order",
         _E2E + "test_the_advertised_operations_are_the_valid_ones",
         *_POOL_ONLY,
     ),
@@ -387,7 +387,7 @@ METHODS: Final[dict[str, Cells]] = {
         _MOVES,
     ),
     "pool_migrate": (
-        "unit/pool_master/core/vm/test_migration.py::test_the_source_sends_and_the_destination_resumes_the_guest",
+        "unit/pool_master/core/migration/test_hand_over.py::test_the_source_sends_and_the_destination_resumes_the_guest",
         _E2E + "test_a_migrated_vm_continues_elsewhere_as_the_same_run",
         "- the driver cannot migrate: "
         + _CONTRACT
@@ -426,7 +426,7 @@ METHODS: Final[dict[str, Cells]] = {
         *_POOL_ONLY,
     ),
     "assert_operation_valid": (
-        "unit/pool_master/core/rules/test_allowed_operations.py::test_clients_can_ask_whether_an_operation_would_be_refused",
+        "unit/pool_master/core/rules/allowed/test_allowed_operations.py::test_clients_can_ask_whether_an_operation_would_be_refused",
         _E2E + "test_the_advertised_operations_are_the_valid_ones",
         *_POOL_ONLY,
     ),

@@ -224,7 +224,7 @@ API: Final = (
         file="pool_master/core/log/codec.py",
         old='    if not getattr(event, "credential", ""):\n',
         new='    if getattr(event, "credential", ""):\n',
-        tests=("tests/unit/pool_master/core/api/test_subjects.py",),
+        tests=("tests/unit/pool_master/core/api/accounts/test_subjects.py",),
     ),
     Mutant(
         rule="password guessing does not lock out the legitimate user",
@@ -253,21 +253,21 @@ API: Final = (
         file="pool_master/core/rules/allowed/vm_operations.py",
         old="if error(x) is None",
         new="if vm.power_state in ALLOWED_POWER_STATES[x]",
-        tests=(f"{_CORE}/rules/test_allowed_operations.py",),
+        tests=(f"{_CORE}/rules/allowed/test_allowed_operations.py",),
     ),
     Mutant(
         rule="an operation is refused while a conflicting one is in progress",
         file="pool_master/core/rules/allowed/vm_operations.py",
         old="    if vm.current_operations and not _is_allowed_concurrently(operation, vm):\n",
         new="    if vm.current_operations and operation not in ADVERTISED:\n",
-        tests=(f"{_CORE}/rules/test_allowed_operations.py",),
+        tests=(f"{_CORE}/rules/allowed/test_allowed_operations.py",),
     ),
     Mutant(
         rule="a host's memory is never overcommitted",
         file="pool_master/core/rules/capacity/placement.py",
         old="    return max(0, available)\n",
         new="    return max(available, promised(pool, host).memory)\n",
-        tests=(f"{_CORE}/rules/test_placement.py",),
+        tests=(f"{_CORE}/rules/capacity/test_placement.py",),
     ),
     Mutant(
         rule="two guests never write to one disk",

@@ -26,7 +26,7 @@ from tests.contract.guests.test_disk_hotplug import DRIVE, a_cd, a_disk
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 from tests.support.linux.image import LinuxUnavailable
 from tests.support.linux.packages import unpacked_package
-from tests.unit.host_agent.core.domains.test_efi_variables import nvram, variable
+from tests.unit.host_agent.core.firmware.test_efi_variables import nvram, variable
 
 pytestmark = [
     pytest.mark.libvirt,

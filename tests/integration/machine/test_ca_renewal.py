@@ -30,7 +30,7 @@ from shared.tls.certificates import ensure_certificate, key_fingerprint, renew_s
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.http.test_oidc import a_pool
 from tests.support.service_keys import old_keys
-from tests.unit.machine.test_certificates import NAMES, OWN, connect, written
+from tests.unit.vmpool.machine.config.test_certificates import NAMES, OWN, connect, written
 from vmpool.client.connections import open_connection
 from vmpool.client.settings import Target
 from vmpool.machine import service

@@ -20,7 +20,7 @@ from shared.process.files import write_atomically
 from shared.tls.contexts import TlsSettings
 from tests.integration.deploy.test_deploy import greet
 from tests.support.service_keys import old_keys
-from tests.unit.machine.test_joining import NotedPrograms
+from tests.unit.vmpool.machine.joining.test_joining import NotedPrograms
 from vmpool.machine import service
 from vmpool.machine.config.certificates import revoked_serials, serial_of
 from vmpool.machine.config.machine_files import (

@@ -16,7 +16,7 @@ from host_agent.shell.qemu.firmware import (
 )
 from shared.protocol.messages import UefiConfig
 from shared.xenapi.errors import VmIncompatibleWithThisHost
-from tests.unit.host_agent.core.domains.test_efi_variables import nvram, variable
+from tests.unit.host_agent.core.firmware.test_efi_variables import nvram, variable
 
 
 def describe(folder: Path, name: str, *features: str, **changes: Any) -> Path:

@@ -27,8 +27,8 @@ from tests.unit.pool_master.core.ha.test_reservations import (
     tolerating,
 )
 from tests.unit.pool_master.core.ha.test_restart import ENABLED, begun, guest, look, memory
+from tests.unit.pool_master.core.migration.test_disk_migration import THERE
 from tests.unit.pool_master.core.recovery.test_waits import busy, finish_operations, protected
-from tests.unit.pool_master.core.vm.test_disk_migration import THERE
 
 BREAKS_PLAN: Final = HaOperationWouldBreakFailoverPlan.code
 BLOCKED: Final[dict[str, Any]] = {"blocked_operations": {VmOperation.START: "no"}}

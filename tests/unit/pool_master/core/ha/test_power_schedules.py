@@ -16,8 +16,12 @@ from shared.xenapi.vm_keys import REPLICA_OF
 from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import HOST, a_pool
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_needs import agent_answers, halted, runs
 from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, started_there, vm_ref
+from tests.unit.pool_master.core.rules.scheduling.test_dependencies import (
+    agent_answers,
+    halted,
+    runs,
+)
 
 HOUR_S: Final = 3_600
 TIMES: Final = {"start-at": "13:00", "stop-at": "15:00"}

@@ -25,11 +25,13 @@ from tests.support.controllers import alerts, context_of, run_until_stable
 from tests.support.facts import HOST, VM, a_pool
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha import test_power_schedules as power
-from tests.unit.pool_master.core.ha.test_needs import runs
 from tests.unit.pool_master.core.ha.test_restart import ENABLED
-from tests.unit.pool_master.core.vm import test_held_replicas as held
-from tests.unit.pool_master.core.vm import test_replication as replication
-from tests.unit.pool_master.core.vm import test_snapshot_schedules as snapshots
+from tests.unit.pool_master.core.protection.host_replication import test_controller as replication
+from tests.unit.pool_master.core.protection.site_replication import test_recovery_site as held
+from tests.unit.pool_master.core.protection.snapshot_schedules import (
+    test_snapshot_schedules as snapshots,
+)
+from tests.unit.pool_master.core.rules.scheduling.test_dependencies import runs
 
 HOUR_S: Final = 3_600
 DAY_S: Final = 24 * HOUR_S

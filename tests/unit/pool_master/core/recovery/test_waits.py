@@ -32,7 +32,6 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_needs import after_power_failure, runs
 from tests.unit.pool_master.core.ha.test_restart import (
     ENABLED,
     a_loss,
@@ -41,6 +40,7 @@ from tests.unit.pool_master.core.ha.test_restart import (
     started_there,
     vm_ref,
 )
+from tests.unit.pool_master.core.rules.scheduling.test_dependencies import after_power_failure, runs
 
 MINUTE_S: Final = 60
 HUGE: Final = 10**12

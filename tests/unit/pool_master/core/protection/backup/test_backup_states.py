@@ -1,0 +1,92 @@
+"""The pool counts only usable backups, and has all of them scrubbed each month."""
+
+from datetime import timedelta
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.protection.backup.schedules import overdue_backups
+from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scrubs
+from pool_master.core.state.protection.backup import BackupWork
+from pool_master.shell.metrics.prometheus import ReplicaCollector
+from shared.protocol.codec import datetime_from_us
+from shared.xenapi.errors import InvalidValue
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
+from tests.support.facts import VM_UUID
+from tests.support.spec import Example
+from tests.unit.pool_master.core.protection.backup.test_backups import (
+    AT_ONE,
+    DAY_S,
+    TARGET,
+    context,
+    scheduled,
+)
+
+OTHER_UUID = "1e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
+
+
+def introduce(example: Example, days: int = 0, uuid: str = VM_UUID, **details: str) -> str:
+    made = f"{datetime_from_us(example.now_us) + timedelta(days=days):{RESTORE_POINT_FORMAT}}"
+    known = ({made: "unproven"}, "", {made: {"sequence": "1", **details}})
+    example.when_called("VM_backup.introduce", uuid, "web", *known).then_apply()
+    return made
+
+
+@pytest.mark.parametrize(
+    ("days", "damage", "problem"), [(0, "truncated", "is damaged"), (30, "", "in the future")]
+)
+def test_a_backup_that_is_damaged_or_dated_in_the_future_does_not_count_as_recent(
+    days: int, damage: str, problem: str
+) -> None:
+    example = scheduled(AT_ONE, name_label="web").after(DAY_S)
+    introduce(example, days, damage=damage)
+    now = datetime_from_us(example.now_us)
+
+    assert overdue_backups(example.pool, "", now) == ["web"]
+    (copy,) = example.answer("VM.get_all_copies")
+    assert "moment" not in copy
+    assert problem in copy["problem"]
+    samples = [
+        x for family in ReplicaCollector(example.pool, now).collect() for x in family.samples
+    ]
+    assert [(x.name, x.value) for x in samples] == [("vmpool_vm_copy_missing", 1)]
+
+
+def test_the_status_says_whether_the_latest_backup_was_quiesced() -> None:
+    example = scheduled(AT_ONE, name_label="web")
+    introduce(example, quiescence="failed")
+    assert [copy["quiescence"] for copy in example.answer("VM.get_all_copies")] == ["failed"]
+
+
+def test_invalid_details_are_refused() -> None:
+    made = "2020-01-01T00-00-00Z"
+    known = ({made: "unproven"}, "", {made: {"sequence": "many"}})
+    refusal = scheduled(TARGET).when_called("VM_backup.introduce", VM_UUID, "web", *known).refusal
+    assert isinstance(refusal, InvalidValue)
+
+
+def begin_scrub(example: Example) -> list[BackupWork]:
+    """Let the leader begin a scrub if one is due; return the work in progress."""
+    example.record(decide_scrub(example.pool, context(example, "scrub"), ""))
+    return list(example.pool.in_flight(BackupWork).values())
+
+
+def test_a_scrub_is_due_after_three_weeks_continues_where_it_stopped_and_becomes_overdue() -> None:
+    example = scheduled(TARGET)
+    for uuid in (VM_UUID, OTHER_UUID):
+        introduce(example, uuid=uuid)
+    assert begin_scrub(example.after(20 * DAY_S)) == []
+    introduce(example)
+    (work,) = begin_scrub(example.after(DAY_S + 1))
+    assert work.vms == (VM_UUID, OTHER_UUID)
+
+    example.when_called("VM_backup.report_scrub", VM_UUID).then_apply()
+    (work,) = begin_scrub(example.after(60))
+    assert work.vms == (OTHER_UUID,), "a new leader's machine gets only these"
+    example.record([ev.TaskFailed(task=work.task, error_info=("BACKUP_FAILED", "no share"))])
+    assert begin_scrub(example) == []
+    assert overdue_scrubs(example.pool, "", datetime_from_us(example.now_us)) == []
+
+    (work,) = begin_scrub(example.after(10 * DAY_S))
+    assert work.vms == (OTHER_UUID,)
+    assert overdue_scrubs(example.pool, "", datetime_from_us(example.now_us)) == ["web"]
