@@ -1,1 +1,1 @@
-import"./chunk-OSUFSERQ.js";
+import"./chunk-5TGIHE62.js";

@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { Icon, type IconName } from "./icon";
-import { updateRoute } from "./pool/view";
+import { updateRoute } from "./model/view";
 import { Notices } from "./toasts";
 
 interface Props {

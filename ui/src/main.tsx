@@ -8,17 +8,17 @@ import { Dashboard } from "./dashboard/dashboard";
 import { ActiveDialog } from "./dialog";
 import { isTimelineOpen } from "./history/moment";
 import { lazy, preloadAll } from "./lazy";
-import { RunningTasks } from "./pool/running-tasks";
-import { Header } from "./pool/header";
-import { HostsView } from "./pool/hosts";
-import { pollLoad } from "./pool/load";
-import { LoginDialog } from "./pool/login";
-import { currentView, isPaletteOpen } from "./pool/navigation";
-import { isCreating, route, selectedHost, selectedSr, selectedVm } from "./pool/view";
+import { RunningTasks } from "./tasks/running-tasks";
+import { Header } from "./navigation/header";
+import { HostsView } from "./host/hosts";
+import { pollLoad } from "./model/load";
+import { LoginDialog } from "./users/login";
+import { currentView, isPaletteOpen } from "./navigation/navigation";
+import { isCreating, route, selectedHost, selectedSr, selectedVm } from "./model/view";
 import { Notices } from "./toasts";
 
 // Ordered by how soon users typically need them, which is also the preload order.
-const Palette = lazy(async () => (await import("./pool/palette")).Palette);
+const Palette = lazy(async () => (await import("./navigation/palette")).Palette);
 const VmPanel = lazy(async () => (await import("./vm/panel")).VmPanel);
 const HostPanel = lazy(async () => (await import("./host/panel")).HostPanel);
 const SrPanel = lazy(async () => (await import("./storage/panel")).SrPanel);
@@ -27,16 +27,16 @@ const Timeline = lazy(async () => (await import("./history/timeline")).Timeline)
 const VIEWS = {
   "": Dashboard,
   hosts: HostsView,
-  vms: lazy(async () => (await import("./pool/vms")).VmsView),
+  vms: lazy(async () => (await import("./vm-list/vms")).VmsView),
   storage: lazy(async () => (await import("./storage/srs")).StorageView),
   networks: lazy(async () => (await import("./network/networks")).NetworksView),
-  backups: lazy(async () => (await import("./pool/backups")).Backups),
-  replicas: lazy(async () => (await import("./pool/replicas-view")).ReplicasView),
-  alerts: lazy(async () => (await import("./pool/alerts-view")).AlertsView),
-  tasks: lazy(async () => (await import("./pool/tasks-view")).TasksView),
-  activity: lazy(async () => (await import("./pool/activity")).Activity),
+  backups: lazy(async () => (await import("./backups/backups")).Backups),
+  replicas: lazy(async () => (await import("./replicas/replicas-view")).ReplicasView),
+  alerts: lazy(async () => (await import("./alerts/alerts-view")).AlertsView),
+  tasks: lazy(async () => (await import("./tasks/tasks-view")).TasksView),
+  activity: lazy(async () => (await import("./history/audit-log-view")).Activity),
   pool: lazy(async () => (await import("./pool/settings")).PoolSettings),
-  users: lazy(async () => (await import("./pool/users")).UsersView),
+  users: lazy(async () => (await import("./users/users")).UsersView),
 };
 
 const isConsoleTab = computed(() => route.value.tab === "console");

@@ -4,7 +4,7 @@ import type { ComponentChildren, ComponentType } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 import { watchDetails, pastRecords } from "./api/live";
 import { shownTime } from "./history/moment";
-import { navigate, linkTo, route } from "./pool/view";
+import { navigate, linkTo, route } from "./model/view";
 import { formatInstant } from "./time";
 import { Icon, type IconName } from "./icon";
 import { Tabs } from "./tabs";

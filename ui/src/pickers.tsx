@@ -5,7 +5,7 @@ import type { InputHTMLAttributes } from "preact";
 import { Field } from "./form";
 import { Icon, IconButton } from "./icon";
 import { Menu } from "./menu";
-import { formatBytes } from "./pool/view";
+import { formatBytes } from "./model/view";
 import { formatDayHeading, formatMonthHeading, formatWeekday } from "./time";
 
 /** A field for files. The invisible input covers the box, so the browser handles clicks, keys and dropped files. */

@@ -10,8 +10,8 @@ import { dismissAt, errorNotices, guardUnload, NOTICES_MAX, reportError, reportF
 import { NoMatches } from "./card";
 import { showDialog } from "./dialog";
 import { Icon, IconButton } from "./icon";
-import { matchesSearch, query } from "./pool/search";
-import { compareNames, formatCount, formatNames, route, updateRoute } from "./pool/view";
+import { matchesSearch, query } from "./model/search";
+import { compareNames, formatCount, formatNames, route, updateRoute } from "./model/view";
 import { Notices } from "./toasts";
 
 const PAGE_SIZE = 80;

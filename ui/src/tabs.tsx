@@ -1,6 +1,6 @@
 // Tabs. Each tab is a link, so that it has a URL.
 
-import { linkTo, route } from "./pool/view";
+import { linkTo, route } from "./model/view";
 
 export function Tabs({ label, tabs }: { label: string; tabs: { label: string; href: string; isCurrent: boolean }[] }) {
   return (

@@ -1,7 +1,7 @@
 // Converts XenAPI errors to messages that say what failed and what to do next.
 
 import { ApiError, loginRefusalOf, UnreachableError } from "./xenapi";
-import { formatBytes, nameOf } from "../pool/view";
+import { formatBytes, nameOf } from "../model/view";
 
 // {n} is the error's n-th parameter; a reference is replaced by the object's name. {n:size} formats a number of bytes.
 const ERROR_MESSAGES: Record<string, string> = {

@@ -5,7 +5,7 @@ import { useEffect, useRef } from "preact/hooks";
 import { fetchMetrics, type Metrics } from "../api/metrics";
 import { useQuery } from "../use-query";
 import { registerPreload } from "../lazy";
-import { formatBytes } from "../pool/view";
+import { formatBytes } from "../model/view";
 import { themeChanges } from "../theme";
 import type { Chart, ChartHandle, Values } from "./chart";
 

@@ -5,8 +5,8 @@ import { records } from "../api/live";
 import type { Master } from "../api/records";
 import { Icon, type IconName } from "../icon";
 import { lazy } from "../lazy";
-import { loadOf } from "../pool/load";
-import { formatBytes, hasFailed, hosts, isJoining, pluralize } from "../pool/view";
+import { loadOf } from "../model/load";
+import { formatBytes, hasFailed, hosts, isJoining, pluralize } from "../model/view";
 import { Bar, formatPercent, SeverityIcon, usageSeverity } from "../severity";
 
 const HostTrend = lazy(async () => (await import("./trends")).HostTrend);

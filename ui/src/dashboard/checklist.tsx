@@ -6,7 +6,7 @@ import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { addHost } from "../host/add-host";
 import { Icon } from "../icon";
-import { hosts, isCreating, linkTo, pool, type Route } from "../pool/view";
+import { hosts, isCreating, linkTo, pool, type Route } from "../model/view";
 import { Meter } from "../severity";
 
 interface Step {

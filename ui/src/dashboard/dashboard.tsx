@@ -7,7 +7,7 @@ import type { Master } from "../api/records";
 import { isScoped } from "../api/role";
 import { call } from "../api/xenapi";
 import { lazy } from "../lazy";
-import { guests } from "../pool/view";
+import { guests } from "../model/view";
 import { useQuery } from "../use-query";
 import { Capacity } from "./capacity";
 import { Status } from "./status";

@@ -4,7 +4,7 @@ import type { ComponentChildren } from "preact";
 import { hasDetails, pastRecords } from "../api/live";
 import { isFullyLoaded, type Pool } from "../api/records";
 import { Card } from "../card";
-import { formatCount, formatNames, guests, linkTo, parseTime, pluralize, pool } from "../pool/view";
+import { formatCount, formatNames, guests, linkTo, parseTime, pluralize, pool } from "../model/view";
 import { Meter, SeverityIcon, type Tone } from "../severity";
 import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
 import { fetchForecast } from "../host/forecast";

@@ -5,11 +5,11 @@
 import { records } from "../api/live";
 import type { Master } from "../api/records";
 import { connection } from "../api/xenapi";
-import { activeAlerts, severityOf } from "../pool/alert-state";
-import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../pool/alerts";
-import type { Remedy } from "../pool/remedies";
-import { statusOf } from "../pool/unresponsive";
-import { formatCount, guests, hasFailed, hosts, linkTo, pluralize, pool, stoppedVms } from "../pool/view";
+import { activeAlerts, severityOf } from "../alerts/alert-state";
+import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../alerts/alerts";
+import type { Remedy } from "../alerts/remedies";
+import { statusOf } from "../host/unresponsive";
+import { formatCount, guests, hasFailed, hosts, linkTo, pluralize, pool, stoppedVms } from "../model/view";
 import { formatPercent, SEVERITIES, SeverityIcon, usageSeverity, type Severity } from "../severity";
 
 const SHOWN_MAX = 4;

@@ -4,7 +4,7 @@ import "../main"; // see lazy.tsx
 import { fetchMetrics, type Metrics } from "../api/metrics";
 import type { Sr } from "../api/records";
 import { fetchEventsOfType, type LogEvent } from "../history/log";
-import { hosts } from "../pool/view";
+import { hosts } from "../model/view";
 import { Bar, formatPercent, usageSeverity } from "../severity";
 import { formatMoment } from "../time";
 import { useQuery } from "../use-query";

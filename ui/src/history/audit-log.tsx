@@ -9,7 +9,7 @@ import { isPermitted, permissionError } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { actorName, describeEvent, isSetting } from "./sentences";
 import { showMoment } from "./moment";
-import { formatCount } from "../pool/view";
+import { formatCount } from "../model/view";
 import { Badge } from "../severity";
 
 const PAGE_SIZE = 50;

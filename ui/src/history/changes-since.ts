@@ -2,7 +2,7 @@
 
 import { pastRecords, currentRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
-import { isGuest, memoryOf } from "../pool/view";
+import { isGuest, memoryOf } from "../model/view";
 
 interface Change {
   name: string;

@@ -5,7 +5,7 @@ import { pastRecords, loadHistoricalRecords } from "../api/live";
 import { reportError } from "../api/tasks";
 import { call } from "../api/xenapi";
 import type { LogEvent } from "./log";
-import { updateRoute, route } from "../pool/view";
+import { updateRoute, route } from "../model/view";
 import { findSignificantEvent } from "./log";
 
 /**

@@ -2,7 +2,7 @@
 // actor's name in lower case and use XenAPI's field names.
 
 import { NULL_REF } from "../api/xenapi";
-import { formatBytes, hosts, nameOf } from "../pool/view";
+import { formatBytes, hosts, nameOf } from "../model/view";
 import type { LogEvent } from "./log";
 
 /** The names of fields. Any other field is shown with spaces in place of its underscores. */

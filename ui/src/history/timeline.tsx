@@ -7,7 +7,7 @@ import { pastRecords } from "../api/live";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
 import { IconButton } from "../icon";
-import { pluralize } from "../pool/view";
+import { pluralize } from "../model/view";
 import { Badge } from "../severity";
 import { formatInstant } from "../time";
 import { changesSince } from "./changes-since";

@@ -3,7 +3,7 @@
 import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
-import { pool } from "../pool/view";
+import { pool } from "../model/view";
 
 /** Show a join command. Only a pool created by `vmpool pool init` tracks its machines and can admit new ones; other pools get a notice. */
 export async function addHost(): Promise<void> {

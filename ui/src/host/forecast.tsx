@@ -2,7 +2,7 @@
 
 import type { Ref } from "../api/records";
 import { call } from "../api/xenapi";
-import { formatNames, pool, type HostView } from "../pool/view";
+import { formatNames, pool, type HostView } from "../model/view";
 import { formatMoment } from "../time";
 import { useQuery } from "../use-query";
 

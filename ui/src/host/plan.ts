@@ -6,7 +6,7 @@ import type { Master, Pool, Ref, Vm } from "../api/records";
 import { reportError, runTask } from "../api/tasks";
 import { call, ApiError, sleep } from "../api/xenapi";
 import { showDialog } from "../dialog";
-import { pluralize, hosts, pool, type HostView } from "../pool/view";
+import { pluralize, hosts, pool, type HostView } from "../model/view";
 
 /** The actions that evacuate a host: the button label, the API method, its parameters after the host, and a description. */
 export const EVACUATION_ACTIONS = {

@@ -7,7 +7,7 @@ import { reportFailure, isInProgress, methodOf, callAndReport, runTask } from ".
 import { showDialog } from "../dialog";
 import { RequirePermission } from "../require-permission";
 import { confirmDeclareDead, retryUntilLeaseExpires, plan, type Plan } from "./plan";
-import { navigate, type HostView } from "../pool/view";
+import { navigate, type HostView } from "../model/view";
 
 /**
  * The confirmation of a removal: its warnings and effects, the plan (`children`), and the button

@@ -8,7 +8,7 @@ import { isPermitted } from "../api/role";
 import { call } from "../api/xenapi";
 import { Icon } from "../icon";
 import { PropertyList } from "../panel";
-import { formatBytes, linkTo, type HostView } from "../pool/view";
+import { formatBytes, linkTo, type HostView } from "../model/view";
 import { TextWithCode } from "../text-with-code";
 
 interface Finding {

@@ -10,8 +10,8 @@ import { reportFailure, runAndReport, runTask, completeOrUndo } from "../api/tas
 import { call, ApiError, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Checkbox, Field, Form, optionsOf, Select, type Option, type FormValues } from "../form";
-import { Connectivity } from "../pool/connectivity";
-import { byName, hosts, formatNames } from "../pool/view";
+import { Connectivity } from "../host/connectivity";
+import { byName, hosts, formatNames } from "../model/view";
 import { rename } from "../rename";
 import { EmptyState } from "../card";
 import { FormDialog, type FormControls } from "../form-dialog";

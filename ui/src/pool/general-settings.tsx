@@ -9,7 +9,7 @@ import { Form, Options, type Option, type FormValues } from "../form";
 import { PropertyList } from "../panel";
 import { withExplicitZone } from "../time";
 import declared from "./declared.json";
-import { pool } from "./view";
+import { pool } from "../model/view";
 import { Card } from "../card";
 
 type Setting = (typeof declared)[number];

@@ -16,8 +16,8 @@ import { Icon } from "../icon";
 import { Menu } from "../menu";
 import { NumberField } from "../number-field";
 import { formatMoment } from "../time";
-import { AffectedVms } from "./affected-vms";
-import { formatCount, pluralize, guests, hosts, pool, parseTime } from "./view";
+import { AffectedVms } from "../vm-list/affected-vms";
+import { formatCount, pluralize, guests, hosts, pool, parseTime } from "../model/view";
 import { Card } from "../card";
 import { Badge, Notice } from "../severity";
 

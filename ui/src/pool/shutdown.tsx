@@ -7,8 +7,8 @@ import { reportFailure, runTask, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
-import { AffectedVms } from "./affected-vms";
-import { formatNames, pluralize, guests, hosts, pool } from "./view";
+import { AffectedVms } from "../vm-list/affected-vms";
+import { formatNames, pluralize, guests, hosts, pool } from "../model/view";
 
 const runningVms = (): Vm[] => guests.value.filter((vm) => ["Running", "Paused"].includes(vm.power_state));
 

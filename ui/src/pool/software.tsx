@@ -10,7 +10,7 @@ import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { ExplainLink } from "../history/explanation";
 import { fetchEvacuationPlan, type Placements } from "../host/plan";
-import { compareNames, hosts, linkTo, nameOf, formatNames, pool, type HostView, pluralize } from "./view";
+import { compareNames, hosts, linkTo, nameOf, formatNames, pool, type HostView, pluralize } from "../model/view";
 import { Checkbox, EditForm, type FormValues } from "../form";
 import { FormDialog } from "../form-dialog";
 import { FileField } from "../pickers";

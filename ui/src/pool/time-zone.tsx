@@ -7,7 +7,7 @@ import { call } from "../api/xenapi";
 import { FormDialog } from "../form-dialog";
 import { Field, Form } from "../form";
 import { zoneOf } from "../time";
-import { guests, formatNames, pool } from "./view";
+import { guests, formatNames, pool } from "../model/view";
 
 export const poolZone = (): string => pool.value?.time_zone ?? "UTC";
 

@@ -7,7 +7,7 @@ import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
 import { ExplainLink } from "../history/explanation";
 import { IconButton } from "../icon";
-import { byName, formatBytes, formatNames, linkTo, nameOf, pluralize } from "../pool/view";
+import { byName, formatBytes, formatNames, linkTo, nameOf, pluralize } from "../model/view";
 import { RequirePermission } from "../require-permission";
 import { Badge } from "../severity";
 import { forEachRow, Table, type Column } from "../table";

@@ -5,7 +5,7 @@ import type { Ref, Vdi } from "../api/records";
 import { runAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { ActionList } from "../form";
-import { formatBytes, nameOf } from "../pool/view";
+import { formatBytes, nameOf } from "../model/view";
 import { diskSrs, srOptions } from "./sr-options";
 
 const GIB = 2 ** 30;

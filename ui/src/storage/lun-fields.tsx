@@ -6,7 +6,7 @@ import { errorMessage } from "../api/errors";
 import type { Ref } from "../api/records";
 import { call } from "../api/xenapi";
 import { Field, FormValues, Select, type Option } from "../form";
-import { formatBytes, hosts } from "../pool/view";
+import { formatBytes, hosts } from "../model/view";
 import { Notice } from "../severity";
 
 /** A result of SR.probe_ext. It is complete if it names a LUN, and otherwise names an iSCSI target. */

@@ -7,7 +7,7 @@ import { reportFailure, runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Field, Form, optionsOf, Select, type Option, type FormValues } from "../form";
-import { hosts, pool, type HostView } from "../pool/view";
+import { hosts, pool, type HostView } from "../model/view";
 import type { FormControls } from "../form-dialog";
 import { Notice } from "../severity";
 import { LunFields, type ProbeResult } from "./lun-fields";

@@ -13,7 +13,7 @@ import { AuditLog } from "../history/audit-log";
 import { Icon } from "../icon";
 import { Menu } from "../menu";
 import { Panel, type Tab } from "../panel";
-import { byName, formatBytes, navigate, hosts, linkTo, formatNames, route, pool, type HostView } from "../pool/view";
+import { byName, formatBytes, navigate, hosts, linkTo, formatNames, route, pool, type HostView } from "../model/view";
 import { rename } from "../rename";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";

@@ -3,7 +3,7 @@
 import { records } from "../api/live";
 import type { Pbd, Ref, Sr } from "../api/records";
 import type { Option } from "../form";
-import { byName, nameOf, pool } from "../pool/view";
+import { byName, nameOf, pool } from "../model/view";
 
 export const isIsoLibrary = (sr: Sr): boolean => sr.content_type === "iso";
 

@@ -6,7 +6,7 @@ import type { Ref } from "../api/records";
 import { reportError, guardUnload } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { Field, Form, Select, type FormValues } from "../form";
-import { navigate, isCreating, pool } from "../pool/view";
+import { navigate, isCreating, pool } from "../model/view";
 import { diskSrs, isIsoLibrary, srOptions, srs } from "./sr-options";
 import type { FormControls } from "../form-dialog";
 import { FileField } from "../pickers";

@@ -5,7 +5,7 @@ import { permissionError } from "../api/role";
 import { isFullyLoaded, type PowerState, type Vm } from "../api/records";
 import { runAndReport } from "../api/tasks";
 import { showDialog } from "../dialog";
-import { activityOf, type HostView } from "../pool/view";
+import { activityOf, type HostView } from "../model/view";
 import type { IconName } from "../icon";
 
 export interface Action {

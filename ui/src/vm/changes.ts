@@ -6,7 +6,7 @@ import type { Ref, Vbd, Vm } from "../api/records";
 import { setOtherConfig, runTask, completeOrUndo, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { call, NULL_REF } from "../api/xenapi";
-import { memoryOf, pool } from "../pool/view";
+import { memoryOf, pool } from "../model/view";
 
 const GIB = 2 ** 30;
 const DISKS = "disks";

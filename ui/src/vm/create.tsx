@@ -11,7 +11,7 @@ import { call } from "../api/xenapi";
 import { useDialog } from "../dialog";
 import { Checkbox, Field, Form, Options, optionsOf, Select, useFormAction, type FormValues } from "../form";
 import { NumberField } from "../number-field";
-import { navigate, isCreating, linkTo, memoryOf, templates } from "../pool/view";
+import { navigate, isCreating, linkTo, memoryOf, templates } from "../model/view";
 import { diskSrs, shareHost, srOptions } from "../storage/sr-options";
 import { createVm, templateDiskSize, getsNewDisk } from "./changes";
 

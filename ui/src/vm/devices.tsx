@@ -8,7 +8,7 @@ import { showDialog } from "../dialog";
 import { ActionList, Form, optionsOf, Select, useFormAction } from "../form";
 import { ExplainLink } from "../history/explanation";
 import { NumberField } from "../number-field";
-import { formatBytes, nameOf } from "../pool/view";
+import { formatBytes, nameOf } from "../model/view";
 import { DiskActions } from "../storage/disk";
 import { diskSrs, srOptions } from "../storage/sr-options";
 import { addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";

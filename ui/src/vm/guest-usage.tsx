@@ -3,7 +3,7 @@
 import { Fragment } from "preact";
 import type { Vm } from "../api/records";
 import { call } from "../api/xenapi";
-import { formatBytes } from "../pool/view";
+import { formatBytes } from "../model/view";
 import { useQuery } from "../use-query";
 
 const POLL_INTERVAL_MS = 5_000;

@@ -7,7 +7,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { EditForm } from "../form";
 import { NumberField } from "../number-field";
-import { hosts } from "../pool/view";
+import { hosts } from "../model/view";
 import { isReplicatedToHost } from "./protection";
 
 const MINUTE_S = 60;

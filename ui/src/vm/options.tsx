@@ -7,7 +7,7 @@ import { pastRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { call, callAt, connection } from "../api/xenapi";
 import { Field, Select, type FormValues } from "../form";
-import { route } from "../pool/view";
+import { route } from "../model/view";
 import { Badge } from "../severity";
 import { useQuery } from "../use-query";
 

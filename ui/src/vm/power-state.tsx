@@ -1,7 +1,7 @@
 // The indicator of a VM's power state.
 
 import type { Vm } from "../api/records";
-import { hostProblemOf } from "../pool/view";
+import { hostProblemOf } from "../model/view";
 
 export function PowerState({ vm }: { vm: Vm }) {
   const problem = hostProblemOf(vm);

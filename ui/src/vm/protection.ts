@@ -2,8 +2,8 @@
 
 import type { Vm } from "../api/records";
 import { shownTime } from "../history/moment";
-import { lastBackupTime } from "../pool/restore-points";
-import { pool } from "../pool/view";
+import { lastBackupTime } from "../backups/restore-points";
+import { pool } from "../model/view";
 
 /** A backup counts as recent for this long. Schedules run at least daily, so one missed run is tolerated. */
 export const RECENT_BACKUP_HOURS = 48;

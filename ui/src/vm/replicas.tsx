@@ -9,7 +9,7 @@ import { callAt, ApiError } from "../api/xenapi";
 import { Card } from "../card";
 import { Notice } from "../severity";
 import { showDialog } from "../dialog";
-import { formatCount, pluralize, formatBytes, formatDuration, linkTo, route } from "../pool/view";
+import { formatCount, pluralize, formatBytes, formatDuration, linkTo, route } from "../model/view";
 import { formatClock, formatInstant } from "../time";
 import { isRemoteReplica } from "./site-replication";
 import { isReplicatedToHost } from "./protection";

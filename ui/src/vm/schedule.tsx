@@ -7,9 +7,9 @@ import { byName, type Vm } from "../api/records";
 import { isPermitted } from "../api/role";
 import { call, NULL_REF } from "../api/xenapi";
 import { Checkbox, EditForm, Field, Select, type Option, type FormValues } from "../form";
-import { describeSchedule } from "../pool/schedules";
+import { describeSchedule } from "../vm-list/snapshot-schedules";
 import { poolZone } from "../pool/time-zone";
-import { guests, formatNames } from "../pool/view";
+import { guests, formatNames } from "../model/view";
 import { withExplicitZone, zoneOf } from "../time";
 
 /** The text settings from shared/settings/definitions.py, as [key, label, placeholder]. */

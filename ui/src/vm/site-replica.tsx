@@ -7,7 +7,7 @@ import { reportFailure } from "../api/tasks";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import { tryEach } from "../try-each";
-import { pluralize } from "../pool/view";
+import { pluralize } from "../model/view";
 import { formatMoment } from "../time";
 import { replicaTimes, REPLICA_OF, requestFailover, FAILOVER_REQUEST } from "./site-replication";
 

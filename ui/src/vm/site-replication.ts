@@ -2,7 +2,7 @@
 
 import type { Ref, Vm } from "../api/records";
 import { call } from "../api/xenapi";
-import { pool } from "../pool/view";
+import { pool } from "../model/view";
 
 const SITE = "site-replica";
 export const REPLICA_OF = "replica-of-pool";

@@ -5,10 +5,10 @@ import type { Ref, Vm } from "../api/records";
 import { reportFailure, reportError, runAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { Icon } from "../icon";
-import { parseTime } from "../pool/view";
+import { parseTime } from "../model/view";
 import { formatDay, formatInstant, formatMoment } from "../time";
 import { deleteVm } from "./changes";
-import { quiescenceLabel } from "../pool/restore-points";
+import { quiescenceLabel } from "../backups/restore-points";
 import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
 

@@ -20,7 +20,7 @@ from shared.xenapi.enums import MessageClass, PowerState
 NAMES_MAX: Final = 10
 # The daily summary lists the SRs that are at least this full.
 SR_FULL_RATIO: Final = 0.9
-# The URL fragments that select an object in the web UI. ui/src/pool/view.ts parses them.
+# The URL fragments that select an object in the web UI. ui/src/model/view.ts parses them.
 _URL_FRAGMENTS: Final = {
     MessageClass.VM: "#vm=",
     MessageClass.HOST: "#host=",

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-FHIK3O4U.js";import"./chunk-TJJ7SFPP.js";import"./chunk-VU5BZ6O6.js";import"./chunk-P4Y6NNLY.js";import"./chunk-BU53OZD5.js";import"./chunk-OSUFSERQ.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-SBQQJV6U.js";import"./chunk-6O5WT2VM.js";import"./chunk-ELQBPB2P.js";import"./chunk-X575Q52A.js";import"./chunk-QQWLMFJE.js";import"./chunk-OSUFSERQ.js";export{a as UsersView,b as issueToken};

@@ -1,0 +1,53 @@
+// The status of unresponsive hosts. The leader computes the time until a failover, so the browser's clock does not matter.
+
+import { computed, effect, signal } from "@preact/signals";
+import { pastRecords, currentRecords } from "../api/live";
+import type { Ref } from "../api/records";
+import { call } from "../api/xenapi";
+import { unavailabilityReason, type HostView } from "../model/view";
+
+const POLL_INTERVAL_MS = 1_000;
+
+/** `state` is "unresponsive" or "recovering". `text` also has the countdown to a failover, and is only displayed. */
+interface HostStatus {
+  state: string;
+  text: string;
+}
+
+/** Read a value of host.get_unresponsive_hosts. This is the only reader of the transmitted text. */
+const decodeStatus = (text: string): HostStatus => ({ state: text.replace(/, failover in \d+ s$/, ""), text });
+
+const statuses = signal<Record<Ref, HostStatus>>({});
+const hasUnresponsiveHost = computed(() => [...currentRecords.host.value.values()].some((host) => host.is_unresponsive));
+
+effect(() => {
+  if (!hasUnresponsiveHost.value) return;
+  let isActive = true;
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  async function poll() {
+    // Without a response the countdown is unknown, and is not shown.
+    const result = await call<Record<Ref, string>>("host.get_unresponsive_hosts").catch(() => ({}));
+    if (!isActive) return;
+    statuses.value = Object.fromEntries(Object.entries<string>(result).map(([ref, text]) => [ref, decodeStatus(text)]));
+    timer = setTimeout(poll, POLL_INTERVAL_MS);
+  }
+  timer = setTimeout(poll);
+  return () => {
+    isActive = false;
+    clearTimeout(timer);
+    statuses.value = {};
+  };
+});
+
+/**
+ * Return why a host is not live or is unresponsive, such as "rebooting" or "unresponsive, failover
+ * in 42 s". Returns "" for any other host, even a disabled one. The countdown is omitted while the
+ * history is shown.
+ */
+export function statusOf(host: HostView): string {
+  if (!host.live || (host.is_unresponsive && host.stops_for)) return unavailabilityReason(host);
+  return host.is_unresponsive ? (!pastRecords.value && statuses.value[host.ref]?.text) || "unresponsive" : "";
+}
+
+/** A value that changes whenever a status changes in more than its countdown. */
+export const statusesKey = computed(() => Object.entries(statuses.value).map(([ref, status]) => ref + status.state).join());

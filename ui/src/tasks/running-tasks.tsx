@@ -1,0 +1,65 @@
+// The list of running tasks.
+
+import { pastRecords, records } from "../api/live";
+import type { Task } from "../api/records";
+import { isInProgress, methodOf, callAndReport } from "../api/tasks";
+import { activityOf, guests, nameOf } from "../model/view";
+import { Icon } from "../icon";
+
+/** Labels for backup tasks, keyed by the API method that starts them. */
+const BACKUP_TASK_LABELS: Record<string, string> = {
+  "VM_backup.run": "Backing up VMs",
+  "VM_backup.restore": "Restoring a VM",
+  "VM_backup.read_files": "Reading files from a backup",
+  "VM_backup.verify": "Running a boot test",
+  "VM_backup.pin": "Pinning a backup",
+  "VM_backup.unpin": "Unpinning a backup",
+  "VM_backup.delete": "Deleting backups",
+  "VM_backup.scrub": "Scrubbing backups",
+  "Scheduled backup": "Scheduled backup",
+  "Scheduled scrub": "Scheduled scrub",
+};
+
+const CLASS_LABELS: Record<string, string> = { VDI: "Disk", VBD: "Disk attachment", VIF: "Network interface", SR: "Storage", PBD: "Storage connection", PIF: "NIC", VMSS: "Snapshot schedule", subject: "User" };
+
+/** Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to "VM: start". Other task names are returned unchanged. */
+function describeMethod(method: string): string {
+  const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
+  return kind ? `${CLASS_LABELS[kind] ?? kind[0]!.toUpperCase() + kind.slice(1)}: ${operation!.replace(/_on$/, "")}`.replaceAll("_", " ") : method;
+}
+
+export function RunningTasks() {
+  const running = [...records.task.value.values()].filter(isInProgress);
+  if (running.length === 0) return null;
+  return (
+    <section class="running-tasks" aria-label="Running tasks">
+      <ul>{running.map((task) => <TaskRow key={task.ref} task={task} />)}</ul>
+    </section>
+  );
+}
+
+/** Return a task's name for users, with the name of its VM while it is running. */
+export function describeTask(task: Task): string {
+  const vm = isInProgress(task) && guests.value.find((vm) => task.ref in vm.current_operations);
+  const method = methodOf(task);
+  const removal = method.startsWith("pool.eject") && `Removing ${nameOf(task.resident_on) || "a machine"}`;
+  return vm ? `${vm.name_label}: ${activityOf(vm)}` : removal || (BACKUP_TASK_LABELS[method] ?? describeMethod(method));
+}
+
+export function TaskRow({ task }: { task: Task }) {
+  const name = describeTask(task);
+  return (
+    <li class="task">
+      <Icon name="spinner" />
+      <span>{name}</span>
+      <progress aria-label={name} value={task.progress || undefined} />
+      <button
+        aria-label={`Cancel ${name}`}
+        disabled={!!pastRecords.value || !task.allowed_operations.includes("cancel")}
+        onClick={() => void callAndReport(`Cancel ${name}`, "task.cancel", task.ref)}
+      >
+        Cancel
+      </button>
+    </li>
+  );
+}
