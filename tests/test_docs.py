@@ -20,7 +20,7 @@ from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
 from pool_master.core.apply import alerts, sr_access_alerts
 from pool_master.shell.leader import floods, log_check
-from pool_master.shell.log import foreign_messages as foreign
+from pool_master.shell.log import foreign_messages
 from pool_master.shell.process.nats_server import find_binary
 from tests.support.pool import running_pool
 from tests.test_house_rules import text_files
@@ -149,7 +149,7 @@ def test_every_alert_is_documented() -> None:
     decided = "".join(Path(x.__file__ or "").read_text("utf-8") for x in (alerts, sr_access_alerts))
     sent = {
         log_check.ALERT,
-        foreign.ALERT,
+        foreign_messages.ALERT,
         floods.ALERT,
         store_keeper.DAMAGED,
         store_keeper.REPAIRED,

@@ -1,7 +1,7 @@
 """Rules for the keys of string maps, such as `VM.platform`, whose values contain numbers.
 
 XenAPI stores these values as strings, next to keys that belong to clients. A field declares its
-rules with `rw(doc, keys=...)`. The keys of `other_config` are in settings.py.
+rules with `rw(doc, keys=...)`. The keys of `other_config` are in settings/definitions.py.
 """
 
 import re

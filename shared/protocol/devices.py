@@ -87,7 +87,7 @@ class DisconnectNetwork(Action, frozen=True, kw_only=True):
 class AttachNic(Action, frozen=True, kw_only=True):
     """Hot-plug a NIC into the running domain, or update the traffic rules of an existing NIC.
 
-    A new NIC gets the PCI `address` (device_addresses.py) if that is set and free.
+    A new NIC gets the PCI `address` (hardware/device_addresses.py) if that is set and free.
     """
 
     nic: NicConfig
@@ -116,7 +116,7 @@ class AttachedDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class AttachDisk(Action, frozen=True, kw_only=True):
     """Add a disk to the running domain, with the device name in `disk`.
 
-    The disk gets the PCI `address` (device_addresses.py) if that is set and free.
+    The disk gets the PCI `address` (hardware/device_addresses.py) if that is set and free.
     """
 
     disk: DiskConfig

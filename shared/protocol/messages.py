@@ -124,7 +124,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         adopts: An existing domain, running or not, becomes the VM's domain unchanged.
         boot_images: The temporary overlays that are recreated for this domain.
         usb_devices: The host's USB devices to pass through.
-        addresses: The addresses that the devices should have (device_addresses.py).
+        addresses: The addresses that the devices should have (hardware/device_addresses.py).
         vm_ref: The VM's reference, which owns its console log.
         vtpm_sr: The UUID of the SR that holds the TPM state (vtpm.py).
     """
@@ -344,7 +344,8 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         memory_size: Its boot memory plus its DIMMs, or 0 if it has no DIMM slots.
         nics: The MAC addresses of its NICs, in lower case.
         disks: Its disks, or None if they were not read.
-        addresses: The addresses of its devices (device_addresses.py). Older agents report none.
+        addresses: The addresses of its devices (hardware/device_addresses.py). Older agents report
+            none.
         ended: How a stopped domain ended, if the host knows.
         disk_error: The disks that caused the domain to pause, and the reason. With `ended` FENCED,
             it is set if the domain was killed because its disk locks were revoked.

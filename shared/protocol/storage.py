@@ -325,7 +325,7 @@ class MergeImages(Action, frozen=True, kw_only=True):
 
 
 class ImportDisk(Action, frozen=True, kw_only=True):
-    """Replace a disk's content with the data of a transfer (see transfer.py).
+    """Replace a disk's content with the data of a transfer (see requests/transfer.py).
 
     If the data is shorter than the disk, the rest reads as zeros. A differencing VHD changes only
     the blocks that it contains. A failure with `was_begun` False has not changed the disk.
@@ -359,7 +359,7 @@ class BaseDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ExportDisk(Action, frozen=True, kw_only=True):
-    """Offer a disk's content to a transfer (see transfer.py).
+    """Offer a disk's content to a transfer (see requests/transfer.py).
 
     Attributes:
         format: The format of the disk in its SR.

@@ -420,7 +420,8 @@ class Role(StrEnum):
     """XenAPI's roles, from least to most privileged (XenAPI reference 4.4).
 
     Each role includes the permissions of the roles before it. REPLICATOR is a vmpool extension for
-    another pool that replicates VMs to this one; core/rules/access/replicator.py defines its permissions.
+    another pool that replicates VMs to this one; core/rules/access/replicator.py defines its
+    permissions.
     """
 
     REPLICATOR = "replicator"

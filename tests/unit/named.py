@@ -1,4 +1,4 @@
-"""Checks that tests named in tables exist, as `unit/shared/test_x.py::test_y` or a file."""
+"""Checks that tests named in tables exist, as `unit/shared/tls/test_x.py::test_y` or a file."""
 
 import re
 from pathlib import Path

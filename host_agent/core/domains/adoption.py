@@ -31,7 +31,7 @@ _EXTERNAL_DATA: Final = 4
 _KIB: Final = 1024
 _BOOT_LETTERS: Final = {"hd": "c", "cdrom": "d", "network": "n", "disk": "c", "interface": "n"}
 
-# Settings that the pool sets for every VM, or that hardware.py preserves.
+# Settings that the pool sets for every VM, or that adopted_hardware.py preserves.
 _KNOWN_SETTINGS: Final = (
     *("name", "uuid", "title", "description", "metadata", "genid", "resource", "seclabel"),
     *("memory", "currentMemory", "vcpu", "vcpus", "os", "features", "cpu", "clock", "pm"),

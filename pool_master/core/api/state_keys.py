@@ -1,8 +1,8 @@
 """Guards the keys of `other_config` that show the pool's own state (I36).
 
 `add_to_other_config` and `remove_from_other_config` change that state only for a pool-operator, and
-for another site's account as far as rules/access/replicator.py allows. `set_other_config` never changes
-it, so a client that replaces the whole map cannot lose or repeat a request.
+for another site's account as far as rules/access/replicator.py allows. `set_other_config` never
+changes it, so a client that replaces the whole map cannot lose or repeat a request.
 """
 
 from dataclasses import replace

@@ -1,9 +1,9 @@
 """VM.import_record: creates a VM from the records in a backup or an export.
 
 Whether the new VM keeps the identity of the original depends on the import mode, and on whether the
-original still exists (rules/copying/derivation.py). The VM and all its devices are created in one batch of
-events, so a failure never leaves a partial VM to clean up. Alerts about the new VM list the
-settings that were dropped or adjusted.
+original still exists (rules/copying/derivation.py). The VM and all its devices are created in one
+batch of events, so a failure never leaves a partial VM to clean up. Alerts about the new VM list
+the settings that were dropped or adjusted.
 """
 
 from collections.abc import Iterator

@@ -1,6 +1,7 @@
 """The types behind `vmpool why`: a state, the events that caused it, and advice.
 
-A reason only describes which events explain it. shell/audit/queries.py looks them up in the event log.
+A reason only describes which events explain it. shell/audit/queries.py looks them up in the event
+log.
 """
 
 from collections.abc import Mapping, Sequence

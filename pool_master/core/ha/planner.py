@@ -201,7 +201,8 @@ def srs_needed_for_failover(pool: Pool, vm: Vm) -> list[SrRef]:
     A restart boots the VM, so it needs no memory image. An SR that holds only a CD of the VM is left
     out in two cases:
 
-    - Only the VM's host or failed hosts can reach it. The failover ejects that CD (vm/replicas.py).
+    - Only the VM's host or failed hosts can reach it. The failover ejects that CD
+      (host_replication/failover.py).
     - The VM's host is not connected to it. The pool is then the expected result of a migration,
       which ejects that CD.
 

@@ -2,8 +2,8 @@
 
 The failover plan simulates host failures with `Layout.choose_hosts`. Its result is only true if
 real restarts use the same hosts, so they get them from the same function, and keep them while they
-wait (rules/scheduling/reservations.py). A reservation moves only if its host can no longer take the VM, is
-unresponsive, or has failed to start the VM.
+wait (rules/scheduling/reservations.py). A reservation moves only if its host can no longer take the
+VM, is unresponsive, or has failed to start the VM.
 """
 
 from collections.abc import Sequence

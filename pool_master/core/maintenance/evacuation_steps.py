@@ -14,8 +14,8 @@ Rules:
 - After a cancellation no new migration starts, and those in flight complete.
 - Before a host reboots or shuts down, its guests may be suspended or shut down instead of migrated.
   They stop in reverse start order across all such hosts, with `shutdown_delay` before the next
-  `order`. These waits are limited (rules/scheduling/wait_limits.py). The host gets its command after the last guest
-  has stopped.
+  `order`. These waits are limited (rules/scheduling/wait_limits.py). The host gets its command
+  after the last guest has stopped.
 - An evacuation is forced if the host's operating system is shutting down. It then shuts down each
   guest that cannot migrate or be suspended, or has repeatedly failed to, instead of waiting for it.
 - An internal error in the migration or shutdown of one guest does not affect the others.

@@ -1,6 +1,6 @@
 """Validates the destination of a live migration, and accepts the operation.
 
-migration/hand_over.py implements the migration itself.
+hand_over.py implements the migration itself.
 """
 
 from collections.abc import Sequence

@@ -3,10 +3,10 @@
 Disks must move to other SRs without losing writes or leaking images, whichever host fails. This
 module validates and accepts the operation. For disks that no guest uses, one host copies them and
 then deletes the originals. The disks of a running guest are mirrored until the hand-over
-(migration/hand_over.py).
+(hand_over.py).
 
 Safety: the destination disk of a live migration is recorded as incomplete before a host creates it,
-so the pool knows which disks to delete after any failure. migration/hand_over.py decides which set
+so the pool knows which disks to delete after any failure. hand_over.py decides which set
 of disks the VM keeps.
 """
 

@@ -2,7 +2,7 @@
 
 Disks on local storage move with the VM only if the destination has their latest replicas, so that
 only the changes are sent. Whole disks are sent only if the client requests that with
-VM.migrate_send. migration/hand_over.py implements the hand-over.
+VM.migrate_send. hand_over.py implements the hand-over.
 """
 
 from pool_master.core.log import events as ev

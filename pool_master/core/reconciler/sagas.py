@@ -9,7 +9,7 @@ from pool_master.core.ha.desired_state import decide_always_run_after_failure
 from pool_master.core.hosts.adoption import ADOPTION
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.migration import hand_over as migration_steps
+from pool_master.core.migration import hand_over
 from pool_master.core.reconciler.inventory import (
     SIGNALS,
     is_guest_exit,
@@ -46,7 +46,7 @@ from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import HandleInvalid
 
 # Importing these modules registers their sagas in SAGAS.
-SAGA_MODULES: Final = (boot, live_changes, migration_steps, pause, shutdown, suspend)
+SAGA_MODULES: Final = (boot, live_changes, hand_over, pause, shutdown, suspend)
 # Sagas that are selected by the type of the operation's arguments instead of its kind.
 SPECIAL_SAGAS: Final[Mapping[type[object], Saga]] = {
     args.Adoption: ADOPTION,

@@ -1,7 +1,8 @@
 """Finds protected VMs that were stopped for host maintenance and have not returned.
 
 Such a shutdown or suspension clears `ha_always_run`, so that the VM waits for its host
-(maintenance/failback.py). The VM's owner did not request the downtime, so a long one raises an alert.
+(maintenance/failback.py). The VM's owner did not request the downtime, so a long one raises an
+alert.
 """
 
 from datetime import datetime, timedelta

@@ -1,4 +1,4 @@
-"""Limits how long a restart waits for the start order and for `needs` (rules/scheduling/wait_limits.py).
+"""Limits how long a restart waits for the start order and for `needs` (wait_limits.py).
 
 The limit cannot count from the time at which the restart became due. If storage returns an hour
 after a power failure, for example, the VMs must still start in order. A restart therefore gets a

@@ -14,9 +14,10 @@ Scheduling:
 - A protected VM has a host reserved while it waits (ha/restart_plan.py). Other VMs start only where
   they preserve the plan for the remaining failures to tolerate (ha/headroom.py).
 - Lower `order` values start first and negative ones last, with `start_delay` before the next order.
-  A VM also waits until the VMs that it needs are ready (rules/scheduling/dependencies.py). These waits are limited
-  (restart_waits.py), and an internal error affects only its own VM.
-- A VM whose disks were only on dead hosts fails over to its newest replica (vm/replicas.py).
+  A VM also waits until the VMs that it needs are ready (rules/scheduling/dependencies.py). These
+  waits are limited (restart_waits.py), and an internal error affects only its own VM.
+- A VM whose disks were only on dead hosts fails over to its newest replica
+  (host_replication/failover.py).
 - If more hosts are dead than the pool is configured to tolerate, the fault may be in the pool
   itself. Few VMs then start at a time, to avoid a restart storm.
 

@@ -109,9 +109,9 @@ def _may_exceed_max_loss(pool: Pool, replication: Replication) -> bool:
 def failover_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
     """Return the hosts on which the pool would restart the VM from a replica if its host failed.
 
-    As in the failover itself (vm/replicas.py), the newest usable replica is chosen. The result is
-    empty if there is none, or if several live hosts can access the VM's own disks. A host with such
-    access is never included, and free memory is ignored.
+    As in the failover itself (host_replication/failover.py), the newest usable replica is chosen.
+    The result is empty if there is none, or if several live hosts can access the VM's own disks. A
+    host with such access is never included, and free memory is ignored.
     """
     if not (replicas := protecting_replicas(pool, vm)):
         return []

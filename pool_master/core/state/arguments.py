@@ -147,7 +147,8 @@ class TicketTerms(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The conditions under which a ticket from `host.migrate_receive` admits a VM.
 
     Attributes:
-        subjects: digests of the subjects that gave the ticket's user a role (rules/access/revocation.py).
+        subjects: digests of the subjects that gave the ticket's user a role
+            (rules/access/revocation.py).
         address_policy: the limits for the addresses from which the host reads the disks.
     """
 

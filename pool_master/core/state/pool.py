@@ -239,7 +239,7 @@ class Pool:
         default=None, repr=False, compare=False
     )
     # Forks share this cache, so a change replaces it and never clears it. Read it only through
-    # `needs_graph.node_of`.
+    # `dependency_graph.node_of`.
     needs: dict[VmRef, NeedsNode] = attribute(default_factory=dict, repr=False, compare=False)
     # The results of `selection.vms_where`, by predicate.
     selections: dict[object, Selection] = attribute(default_factory=dict, repr=False, compare=False)

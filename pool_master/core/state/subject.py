@@ -50,7 +50,7 @@ class Actor(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Grant(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A role that applies to the VMs in `scope` (rules/access/scopes.py), or to the whole pool if empty."""
+    """A role that applies to the VMs in `scope` (access/scopes.py), or to the whole pool if empty."""
 
     role: Role
     scope: tuple[str, ...] = ()

@@ -6,8 +6,8 @@ dead can still write to the LUN.
 Mechanism: a host sends its complete state for the SR, and waits for the response. The decision has
 four steps. It records what the host has released. It records the fencing of hosts whose keys the
 requester has found to be gone. It issues a key if the requester has none. Finally it grants the
-claims and the lock that have no conflict (rules/storage/sr_access.py). If a dead host is in the way, the
-decision revokes that host's key, and the response orders the requester to preempt it.
+claims and the lock that have no conflict (rules/storage/sr_access.py). If a dead host is in the
+way, the decision revokes that host's key, and the response orders the requester to preempt it.
 
 Safety:
 - The response is sent only after the events are in the log (I21), so every leader knows every

@@ -1,8 +1,8 @@
 """Dynamic memory control: adjusts running guests to their share of the host's memory.
 
-The shares (rules/capacity/balloons.py) shrink when VMs arrive on a host, and grow when they leave. Guests
-are shrunk before any guest is grown. A guest follows its target as soon as its balloon driver runs.
-If it does not comply, there is no retry until its share changes again.
+The shares (rules/capacity/balloons.py) shrink when VMs arrive on a host, and grow when they leave.
+Guests are shrunk before any guest is grown. A guest follows its target as soon as its balloon
+driver runs. If it does not comply, there is no retry until its share changes again.
 """
 
 from dataclasses import replace

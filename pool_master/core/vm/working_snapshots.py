@@ -4,8 +4,8 @@ An incremental backup or replica is computed against a snapshot that stays in th
 snapshot. The next run replaces that snapshot. Without a next run, it would occupy storage forever.
 
 A working snapshot is recognized by its `job` field (I36). Deletion first renames it, so that no
-later run uses a snapshot that has lost some of its disks. The cleanup in host_replication/controller.py,
-which any leader can continue, then deletes it.
+later run uses a snapshot that has lost some of its disks. The cleanup in
+host_replication/controller.py, which any leader can continue, then deletes it.
 
 Backups and replicas are never deleted here. Neither are the working snapshots of
 `vmpool backup run --to`, whose stores no schedule has reported.

@@ -1,9 +1,9 @@
 """Connects the two hosts of each disk transfer for VM replication.
 
-core/protection/host_replication/controller.py starts an export on the source host, and an import on the target host
-that names the export's task as its sender. The leader only gives the target the URL of the export.
-The target then fetches the data directly, so the transfer survives a leader change. If the source
-host has no stream server, the leader relays the data.
+core/protection/host_replication/controller.py starts an export on the source host, and an import on
+the target host that names the export's task as its sender. The leader only gives the target the URL
+of the export. The target then fetches the data directly, so the transfer survives a leader change.
+If the source host has no stream server, the leader relays the data.
 """
 
 import asyncio

@@ -17,7 +17,7 @@ from pool_master.core.leases.authority import Authority, Predecessor
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.hash_chain import unseal
-from pool_master.core.migration import hand_over as migration_steps
+from pool_master.core.migration import hand_over
 from pool_master.core.reconciler import inventory
 from pool_master.core.reconciler import reports as host_reports
 from pool_master.core.reconciler.kinds import KINDS
@@ -329,7 +329,7 @@ def ends_a_task_with_every_answer(patch: Patch) -> None:
 
 
 def commits_a_migration_before_it_has_arrived(patch: Patch) -> None:
-    sent = migration_steps._handle_send_result
+    sent = hand_over._handle_send_result
 
     def hasty(pool: Pool, operation: Any, vm: Any, body: Any, *more: Any) -> list[ev.Event]:
         events = sent(pool, operation, vm, body, *more)
@@ -340,7 +340,7 @@ def commits_a_migration_before_it_has_arrived(patch: Patch) -> None:
         )
         return [arrived, ev.TaskSucceeded(task=operation.task)]
 
-    patch.setattr(migration_steps, "_handle_send_result", hasty)
+    patch.setattr(hand_over, "_handle_send_result", hasty)
 
 
 def lets_a_copy_run_whose_source_is_lost(patch: Patch) -> None:

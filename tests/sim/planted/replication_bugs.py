@@ -9,8 +9,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.protection.host_replication import failover as replicas
-from pool_master.core.protection.host_replication import replica_builder as replica_steps
+from pool_master.core.protection.host_replication import failover, replica_builder
 from pool_master.core.recovery import restarts
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.with_changes import with_changes
@@ -20,18 +19,18 @@ Patch = pytest.MonkeyPatch
 
 
 def prefers_a_copy_to_a_host_that_returns(patch: Patch) -> None:
-    due = replicas.decide_automatic_failover
+    due = failover.decide_automatic_failover
 
     def hasty(pool: Any, vm: Any, context: Any) -> list[ev.Event]:
         own = replace(context, command_id=f"{context.command_id}/failover/{vm.ref}")
         found = replicas_of(pool, vm)
-        return replicas.fail_over(pool, own, found[0]) if found else due(pool, vm, context)
+        return failover.fail_over(pool, own, found[0]) if found else due(pool, vm, context)
 
     patch.setattr(restarts, "decide_automatic_failover", hasty)
 
 
 def takes_a_disk_for_copied_that_is_not(patch: Patch) -> None:
-    fill = replica_steps._send_disk
+    fill = replica_builder._send_disk
 
     def lazy(pool: Any, vm: Any, order: Any, disks: Any, own: Any) -> Iterator[ev.Event]:
         disk, copy = disks
@@ -43,15 +42,15 @@ def takes_a_disk_for_copied_that_is_not(patch: Patch) -> None:
             vdi=copy.ref, virtual_size=size, physical_utilisation=0, content=disk.uuid
         )
 
-    patch.setattr(replica_steps, "_send_disk", lazy)
+    patch.setattr(replica_builder, "_send_disk", lazy)
 
 
 def says_that_nothing_is_lost(patch: Patch) -> None:
-    patch.setattr(replicas, "_data_loss", lambda *_: timedelta())
+    patch.setattr(failover, "_data_loss", lambda *_: timedelta())
 
 
 def tidies_up_what_a_lost_host_had(patch: Patch) -> None:
-    turn = replicas._reverse_replication
+    turn = failover._reverse_replication
 
     def tidy(pool: Any, vm: Any, replica: Any, context: Any) -> list[ev.Event]:
         *events, last = turn(pool, vm, replica, context)
@@ -59,4 +58,4 @@ def tidies_up_what_a_lost_host_had(patch: Patch) -> None:
         unused = (*order.unused, VmRef(replica.ref))
         return [*events, with_changes(last, replication=with_changes(order, unused=unused))]
 
-    patch.setattr(replicas, "_reverse_replication", tidy)
+    patch.setattr(failover, "_reverse_replication", tidy)

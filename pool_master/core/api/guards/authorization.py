@@ -5,8 +5,8 @@ This module therefore applies a call's events to a fork of the pool, and compare
 record with its previous state. The check does not depend on the method, so no method can bypass it.
 
 Methods that copy or import a VM remove forbidden settings themselves and report that
-(rules/copying/adjustments.py, rules/copying/inheritance.py). If such a method misses a setting, the call fails
-here.
+(rules/copying/adjustments.py, rules/copying/inheritance.py). If such a method misses a setting, the
+call fails here.
 """
 
 from collections.abc import Iterator, Sequence

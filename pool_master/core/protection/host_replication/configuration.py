@@ -1,7 +1,7 @@
 """VM.replicate: configures the replication of a VM's disks to another host.
 
-This module also presents the state of both kinds of replication to clients. host_replication/controller.py
-creates the replicas, and replicas.py fails a VM over to a replica. Both explain why this is safe.
+This module also presents the state of both kinds of replication to clients. controller.py
+creates the replicas, and failover.py fails a VM over to a replica. Both explain why this is safe.
 For replication to another pool, see site_replication/primary_site.py.
 """
 

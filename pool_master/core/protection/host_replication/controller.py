@@ -2,7 +2,7 @@
 
 A VM on local storage needs a recent, consistent copy of its disks on another host, and creating
 that copy must survive leader changes. For each replica, the controller takes a snapshot of all
-disks at one instant, sends it (host_replication/replica_builder.py), and deletes the objects that are no longer
+disks at one instant, sends it (replica_builder.py), and deletes the objects that are no longer
 needed. Each step is an ordinary operation, and the steps run one at a time. The VM's `replication`
 field records the progress, so any leader can continue.
 

@@ -3,7 +3,7 @@
 Sending whole disks for every replica would be too slow, so a disk is sent incrementally if
 possible. The disk of the previous replica is cloned, and only the blocks that changed since the
 previous snapshot are sent to the clone. Otherwise the disk is sent in full to an empty disk.
-host_replication/controller.py takes the snapshot and calls this module for each step.
+controller.py takes the snapshot and calls this module for each step.
 
 Safety:
 

@@ -2,7 +2,7 @@
 
 To survive the loss of a site, a VM is replicated to another pool, the recovery site. The API
 methods here only record settings, requests and progress. The leader's machine takes the resulting
-jobs from the job queue (`jobs/job_queue.py`) and executes them. site_replication/recovery_site.py manages the
+jobs from the job queue (`jobs/job_queue.py`) and executes them. recovery_site.py manages the
 replicas that this pool holds for other pools.
 
 Safety:

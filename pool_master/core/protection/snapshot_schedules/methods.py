@@ -1,6 +1,6 @@
 """API methods of VMSS, XenAPI's snapshot schedule, and VM.set_snapshot_schedule.
 
-snapshot_schedules/runs.py executes the schedules.
+runs.py executes the schedules.
 """
 
 from datetime import datetime, time

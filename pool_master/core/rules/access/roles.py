@@ -1,7 +1,7 @@
 """Checks a caller's role against the lowest role of a permission (XenAPI reference 4.4).
 
-Scopes (scopes.py), protected settings (protected.py) and the objects that a replicator account may
-access (replicator.py) have additional checks.
+Scopes (scopes.py), protected settings (protected_settings.py) and the objects that a replicator
+account may access (replicator.py) have additional checks.
 """
 
 from collections.abc import Iterable, Mapping

@@ -4,7 +4,7 @@ Placement never uses measured free memory (XenAPI reference 1.6), only the memor
 (promised) to VMs. A VM counts on every host on which it resides or holds a reservation. A migrating
 VM therefore counts twice, and a starting VM counts from the acceptance of its operation (I8).
 Memory that is reserved for the restart of a protected VM is not available to other VMs
-(reservations.py).
+(scheduling/reservations.py).
 
 A VM's CPU usage is its last measured load, or all its VCPUs if there is no measurement. CPU usage
 ranks the hosts, but never excludes one.

@@ -1,4 +1,4 @@
-"""The protected settings of a clone and of a reverted VM (protected.py).
+"""The protected settings of a clone and of a reverted VM (access/protected_settings.py).
 
 A snapshot can be older than a restriction, or still have a privilege that an operator has since
 withdrawn. Clones and reverts therefore take restrictions from the VM as it is now, and grant no

@@ -13,7 +13,7 @@ from pool_master.core.state.vm import Vm
 from shared.settings.definitions import NEEDS, NEEDS_MAX, READY_WAIT
 from shared.xenapi.refs import VmRef
 
-# This limit only keeps the sum in range. A restart stops waiting much earlier (scheduling/wait_limits.py).
+# This limit only keeps the sum in range. A restart stops waiting much earlier (wait_limits.py).
 CHAIN_WAIT_MAX_S: Final = 86_400
 
 

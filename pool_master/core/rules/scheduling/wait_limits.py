@@ -1,8 +1,8 @@
 """Limits on how long one VM delays the automatic starts and stops of other VMs.
 
-VMs wait for each other only because of their start order and `needs` (scheduling/dependencies.py). Each delay has a
-range, and an operation in flight is waited for only briefly. Many such waits can still add up, so
-their sum has a limit too. After that limit, a VM starts or stops regardless of the order.
+VMs wait for each other only because of their start order and `needs` (dependencies.py). Each delay
+has a range, and an operation in flight is waited for only briefly. Many such waits can still add
+up, so their sum has a limit too. After that limit, a VM starts or stops regardless of the order.
 """
 
 from datetime import datetime, timedelta

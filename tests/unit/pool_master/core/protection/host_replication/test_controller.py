@@ -9,7 +9,7 @@ from pool_master.core.ha.planner import layout_of, max_failures
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
-from pool_master.core.protection.host_replication import controller as replication_steps
+from pool_master.core.protection.host_replication import controller
 from pool_master.core.protection.host_replication.configuration import RETRY_DELAY_S_MIN
 from pool_master.core.protection.host_replication.controller import (
     decide_replication,
@@ -306,7 +306,7 @@ def test_replication_resumes_as_soon_as_the_host_returns() -> None:
 def test_a_replica_on_a_dead_host_does_not_block_other_replicas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(replication_steps, "CONCURRENT_REPLICAS_MAX", 1)
+    monkeypatch.setattr(controller, "CONCURRENT_REPLICAS_MAX", 1)
     third = SrRef(derive_ref("third", "SR"))
     example = given(*a_pool(3), *an_sr(1), *an_sr(2, sr=THERE), *an_sr(3, sr=third))
     for vm, vdi, vbd in ((VM, VDI, VBD), (OTHER_VM, OTHER_VDI, OTHER_VBD)):
@@ -391,7 +391,7 @@ def test_replicas_move_if_an_automatically_chosen_host_stays_down(host: str, pla
     example = among_three(host).and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
     go_on(example.after(EVERY))
     assert place_of(example) == THERE, "it may only be rebooted"
-    go_on(example.after(replication_steps.HOST_GRACE_PERIOD_S))
+    go_on(example.after(controller.HOST_GRACE_PERIOD_S))
     assert place_of(example) == place
 
 
