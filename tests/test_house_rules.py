@@ -1,12 +1,13 @@
 """Project rules that linters do not check.
 
-They cover function length, deterministic cores, empty __init__ files, golden events, admission
-control on every port, and the sandboxing of untrusted files.
+They cover function length, package size, deterministic cores, empty __init__ files, golden events,
+admission control on every port, and the sandboxing of untrusted files.
 """
 
 import ast
 import re
 import warnings
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -20,6 +21,7 @@ ROOT: Final = Path(__file__).parent.parent
 PACKAGES: Final = ("pool_master", "host_agent", "vmpool", "shared", "deploy", "bench", "tests")
 FILE_LINES_USUAL: Final = 450
 FUNCTION_LINES_MAX: Final = 50
+PACKAGE_MODULES_MAX: Final = 30
 
 # Matches paths that exist only on a developer's own machine.
 FORBIDDEN: Final = re.compile(
@@ -94,6 +96,19 @@ def test_no_function_grows_too_long() -> None:
             f"long files, which may have more than one responsibility: {files}",
             stacklevel=1,
         )
+
+
+def test_no_package_has_too_many_modules() -> None:
+    """A long listing hides the features. Split such a package by subject (ADR 100)."""
+    modules = [*python_files(*(x for x in PACKAGES if x != "tests")), *ROOT.glob("ui/src/**/*.ts*")]
+    counts = Counter(name_of(path.parent) for path in modules if path.name != "__init__.py")
+    assert {name: count for name, count in counts.items() if count > PACKAGE_MODULES_MAX} == {}
+
+
+def test_each_directory_of_unit_tests_mirrors_a_package() -> None:
+    unit = ROOT / "tests/unit"
+    directories = {path.parent.relative_to(unit) for path in python_files("tests/unit")}
+    assert sorted(x for x in directories if not any((ROOT / x).glob("*.py")) and x.parts) == []
 
 
 def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
