@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from shared.xenapi.jobs import PLANNED_FAILOVER
+from shared.xenapi.refs import VmRef
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_FAILOVER_REQUEST
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, open_view, region, table_row
@@ -88,8 +89,8 @@ def test_a_bulk_snapshot_names_the_selected_vm_that_it_left_out(
 def test_a_refused_disk_does_not_prevent_the_deletion_of_the_others(
     page: Any, xenapi: Any, make_vm: MakeVm, homes: dict[str, str]
 ) -> None:
-    names, vm = ("mixed attached", "mixed claimed", "mixed unused"), make_vm("owner")
-    disk = {"SR": homes["host1"], "virtual_size": str(1 << 20), "type": "user"}
+    names, vm = ("mixed attached", "mixed claimed", "mixed unused"), VmRef(make_vm("owner"))
+    disk: dict[str, Any] = {"SR": homes["host1"], "virtual_size": str(1 << 20), "type": "user"}
     disk |= {"sharable": False, "read_only": False, "other_config": {}}
     attached, claimed, unused = (xenapi.VDI.create({**disk, "name_label": x}) for x in names)
     xenapi.VBD.create(vbd_record(vm, attached))
