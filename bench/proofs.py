@@ -25,8 +25,8 @@ from bench.long_log import print_json
 from pool_master.core.log.codec import event_to_plain
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, hash_of, seal
-from pool_master.shell.log.integrity.merkle_tree import TREE_FILE_NAME, LogTree
 from pool_master.shell.log.integrity.proofs import TrustedKey, verify_proof
+from pool_master.shell.log.integrity.tree_builder import TREE_FILE_NAME, LogTree
 from pool_master.shell.log.replica import LogReplica
 from shared.messaging.nkeys import Nkey
 from tests.support.pool import running_pool

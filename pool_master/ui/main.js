@@ -1,1 +1,1 @@
-import"./chunk-5TGIHE62.js";
+import"./chunk-QHGERYJW.js";

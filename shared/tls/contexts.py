@@ -11,7 +11,7 @@ from typing import Any, Final
 import structlog
 
 from shared.tls.certificates import missing_extensions_in_pem
-from shared.tls.revocation import reject_revoked
+from shared.tls.revocation_check import reject_revoked
 
 RELOAD_POLL_INTERVAL_S: Final = 10.0
 CRL_NAME: Final = "cacrl.pem"

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import XenAPI
 
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 
 AUTHORITY_FILE: Final = "ca.pem"
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_public_key
 
 from shared.tls.certificates import common_name, private_key_pem
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 
 
 def legacy_authority() -> Authority:

@@ -17,8 +17,8 @@ from pool_master.core.log.hash_chain import (
     unseal,
 )
 from pool_master.shell.archive.records import archived_record
-from pool_master.shell.log.integrity.merkle_tree import TREE_FILE_NAME, LogTree
 from pool_master.shell.log.integrity.proofs import TrustedKey
+from pool_master.shell.log.integrity.tree_builder import TREE_FILE_NAME, LogTree
 from pool_master.shell.log.replica import LogReplica
 from shared.messaging.nkeys import Nkey
 from shared.xenapi.refs import HostRef, PoolRef

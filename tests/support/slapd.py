@@ -14,7 +14,7 @@ from tests.support.linux.image import LinuxUnavailable
 from tests.support.linux.packages import library_environment, unpacked_package
 from tests.support.parallel import free_port
 from tests.support.pool import until
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 from vmpool.machine.config.machine_files import Identity
 
 SUFFIX: Final = "dc=example,dc=org"

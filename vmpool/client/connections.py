@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from shared.tls.revocation import reject_revoked
+from shared.tls.revocation_check import reject_revoked
 from shared.tls.trust import (
     RENEWABLE_ERRORS,
     STRICT_MODE_ERRORS,

@@ -24,7 +24,7 @@ from pool_master.core.explain.reason_types import EventSelector, Reason, causal_
 from pool_master.core.log.codec import event_from_bytes, events_of, without_secrets
 from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
 from pool_master.core.log.hash_chain import unseal
-from pool_master.core.log.merkle import split_leaf
+from pool_master.core.log.merkle_tree import split_leaf
 from pool_master.shell.audit.categories import Category, Outcome
 from pool_master.shell.audit.entries import Annotation, full_entry
 from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
@@ -32,7 +32,7 @@ from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.audit.past_state import PoolHistory
 from pool_master.shell.log.changes import ANY, ChangeNotifier
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, split_actor, truncate
-from pool_master.shell.log.integrity.merkle_tree import LogTree
+from pool_master.shell.log.integrity.tree_builder import LogTree
 from pool_master.shell.log.replica import AuditQuery, LogReplica, LogReplicaError
 from pool_master.shell.log.writer import Writer
 from shared.protocol.codec import datetime_to_us

@@ -35,7 +35,7 @@ from shared.tls.contexts import TlsSettings
 from tests.contract.storage.test_unsafe_images import ATTACKS
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.support.lab.guests import LabPool
-from vmpool.machine.config.certificates import Authority, new_key, public_key_of
+from vmpool.machine.config.certificate_authority import Authority, new_key, public_key_of
 
 REASON: Final = real_guests_unavailable_reason()
 pytestmark = [

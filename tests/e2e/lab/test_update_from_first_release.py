@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from shared.tls.revocation import SERIALS_NAME
+from shared.tls.revocation_check import SERIALS_NAME
 from tests.e2e.lab.test_installed_guests import SHARE, migrate
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
@@ -23,7 +23,7 @@ from tests.test_house_rules import ROOT
 from vmpool.client.errors import ClientError
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of
 from vmpool.client.pool_client import NULL
-from vmpool.machine.config.certificates import serial_of
+from vmpool.machine.config.certificate_authority import serial_of
 from vmpool.machine.config.machine_files import CERTIFICATE, ETC, KEY, read_keys
 from vmpool.machine.config.service_keys import has_service_keys
 

@@ -40,7 +40,7 @@ from tests.support.slapd import running_slapd
 from vmpool.client.errors import ClientError
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of
 from vmpool.client.retry import assert_log_replicated
-from vmpool.machine.config.certificates import serial_of
+from vmpool.machine.config.certificate_authority import serial_of
 from vmpool.machine.config.machine_files import CERTIFICATE
 
 pytestmark = BOOTED

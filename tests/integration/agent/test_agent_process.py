@@ -36,7 +36,7 @@ from tests.support.agents import (
 )
 from tests.support.nats import RunningNats, connected, running_nats
 from tests.support.pool import until
-from vmpool.machine.config.certificates import Authority, serial_of
+from vmpool.machine.config.certificate_authority import Authority, serial_of
 from vmpool.machine.config.machine_files import Identity
 
 ENDED_S_MAX = 300.0

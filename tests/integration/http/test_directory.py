@@ -25,7 +25,7 @@ from tests.support.logins import LoginPool, empty_store
 from tests.support.slapd import SUFFIX, running_slapd
 from tests.support.spec import given
 from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, subject
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from pool_master.shell.server.server import TcpListener, serve_http
 from shared.tls.certificates import CertificateFiles
 from shared.tls.trust import api_client_context
 from tests.support.http import LIMITS, LOOPBACK, SESSION, FakeApi, serving
-from vmpool.machine.config.certificates import Authority, new_key, public_key_of
+from vmpool.machine.config.certificate_authority import Authority, new_key, public_key_of
 
 
 def request(query: str, **headers: str) -> Request:

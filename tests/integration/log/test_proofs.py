@@ -11,18 +11,18 @@ import msgspec
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.merkle import MerkleTree, leaf_hash, root_from_path
+from pool_master.core.log.merkle_tree import MerkleTree, leaf_hash, root_from_path
 from pool_master.shell.audit.queries import AuditLog
-from pool_master.shell.log.integrity import merkle_tree
+from pool_master.shell.log.integrity import tree_builder
 from pool_master.shell.log.integrity.checkpoint_loop import CheckpointDestinations, CheckpointLoop
 from pool_master.shell.log.integrity.checkpoints import Checkpoint
-from pool_master.shell.log.integrity.merkle_tree import TREE_FILE_NAME, LogTree, TreeIncomplete
 from pool_master.shell.log.integrity.proofs import (
     InvalidProof,
     TrustedKey,
     verify_note,
     verify_proof,
 )
+from pool_master.shell.log.integrity.tree_builder import TREE_FILE_NAME, LogTree, TreeIncomplete
 from pool_master.shell.log.replica import LogReplica, LogReplicaDamaged
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.nkeys import Nkey, is_signed
@@ -143,7 +143,7 @@ def test_the_verifier_key_from_the_specification_is_accepted() -> None:
 async def test_a_restart_reads_only_the_end_of_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(merkle_tree, "CATCH_UP_RECORDS_MAX", 30)
+    monkeypatch.setattr(tree_builder, "CATCH_UP_RECORDS_MAX", 30)
     async with open_tree(tmp_path, LOG) as (tree, _):
         with pytest.raises(TreeIncomplete, match=r"still being built \(0% done\)"):
             await tree.prove(1)

@@ -30,11 +30,16 @@ from shared.tls.certificates import ensure_certificate, key_fingerprint, renew_s
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.http.test_oidc import a_pool
 from tests.support.service_keys import old_keys
-from tests.unit.vmpool.machine.config.test_certificates import NAMES, OWN, connect, written
+from tests.unit.vmpool.machine.config.test_certificate_authority import NAMES, OWN, connect, written
 from vmpool.client.connections import open_connection
 from vmpool.client.settings import Target
 from vmpool.machine import service
-from vmpool.machine.config.certificates import Authority, is_valid_at, revoked_serials, serial_of
+from vmpool.machine.config.certificate_authority import (
+    Authority,
+    is_valid_at,
+    revoked_serials,
+    serial_of,
+)
 from vmpool.machine.config.machine_files import (
     CA_FILE,
     CERTIFICATE,

@@ -22,7 +22,7 @@ from tests.integration.deploy.test_deploy import greet
 from tests.support.service_keys import old_keys
 from tests.unit.vmpool.machine.joining.test_joining import NotedPrograms
 from vmpool.machine import service
-from vmpool.machine.config.certificates import revoked_serials, serial_of
+from vmpool.machine.config.certificate_authority import revoked_serials, serial_of
 from vmpool.machine.config.machine_files import (
     CA_FILE,
     KEY,

@@ -38,7 +38,7 @@ from shared.messaging.topics import Topics
 from shared.process.background import in_background
 from tests.support.http import eventually
 from tests.support.nats import connect_with_long_timeouts, connected, frozen, running_nats
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 from vmpool.machine.config.machine_files import Identity
 
 pytestmark = pytest.mark.nats

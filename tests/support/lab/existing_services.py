@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.support.lab.booted import BootedMachine
-from vmpool.machine.config.certificates import Authority, new_key, public_key_of
+from vmpool.machine.config.certificate_authority import Authority, new_key, public_key_of
 
 # nats-server is set up as by Debian's package, but on a port that the pool does not use. Unlike in
 # other labs, QEMU runs as the distribution's user. The last lines imitate Docker.

@@ -11,7 +11,7 @@ import { Table, type BulkAction, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { formatMoment } from "../time";
 import { activeAlerts, allAlerts, severityOf } from "./alert-state";
-import { AlertActions, AlertText, groupAlerts, textOf } from "./alerts";
+import { AlertActions, AlertText, groupAlerts, textOf } from "./alert-rows";
 import { formatCount, parseTime } from "../model/view";
 
 /** Alerts with identical text, newest first. They share a row. */

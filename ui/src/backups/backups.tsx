@@ -10,7 +10,7 @@ import { RequirePermission } from "../require-permission";
 import { Notice } from "../severity";
 import { formatMoment } from "../time";
 import { activeAlerts, severityOf } from "../alerts/alert-state";
-import { groupAlerts, textOf } from "../alerts/alerts";
+import { groupAlerts, textOf } from "../alerts/alert-rows";
 import { TextWithCode } from "../text-with-code";
 import { NEW, ScheduleForm } from "./backup-schedule-form";
 import { BackupTable, TimelineLegend } from "./backup-table";

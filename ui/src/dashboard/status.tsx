@@ -6,7 +6,7 @@ import { records } from "../api/live";
 import type { Master } from "../api/records";
 import { connection } from "../api/xenapi";
 import { activeAlerts, severityOf } from "../alerts/alert-state";
-import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../alerts/alerts";
+import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../alerts/alert-rows";
 import type { Remedy } from "../alerts/remedies";
 import { statusOf } from "../host/unresponsive";
 import { formatCount, guests, hasFailed, hosts, linkTo, pluralize, pool, stoppedVms } from "../model/view";

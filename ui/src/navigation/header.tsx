@@ -10,7 +10,7 @@ import { Icon, IconButton, Logo } from "../icon";
 import { OtherMasterLinks } from "../other-master-links";
 import { toggleTheme } from "../theme";
 import { activeAlerts, severityOf } from "../alerts/alert-state";
-import { groupAlerts } from "../alerts/alerts";
+import { groupAlerts } from "../alerts/alert-rows";
 import { currentView, isPaletteOpen, NAVIGATION } from "./navigation";
 import { query } from "../model/search";
 import { formatCount, stoppedVms, updateRoute, pluralize, formatBytes, guests, hosts, isCreating, linkTo, pool } from "../model/view";

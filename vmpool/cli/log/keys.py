@@ -61,7 +61,7 @@ def keys(
 
 
 async def _read_key_name(path: Path) -> str:
-    from pool_master.shell.log.integrity.merkle_tree import read_key_name
+    from pool_master.shell.log.integrity.tree_builder import read_key_name
     from pool_master.shell.log.replica import LogReplica
 
     replica = await LogReplica.open(path)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pool_master.core.log.codec import event_from_bytes
 from pool_master.core.log.json_lines import InvalidExport, readable_event
-from pool_master.core.log.merkle import split_leaf
+from pool_master.core.log.merkle_tree import split_leaf
 from pool_master.shell.log.integrity.checkpoints import Checkpoint
 from pool_master.shell.log.integrity.proofs import (
     PROOF_HEADER,

@@ -22,8 +22,8 @@ from shared.process.config import as_toml
 from shared.process.files import write_atomically
 from shared.protocol.machine_login import MACHINE_SECRET_FILE
 from shared.tls.contexts import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME
-from shared.tls.revocation import SERIALS_NAME, format_serials
-from vmpool.machine.config.certificates import new_key, public_key_of, revoked_serials
+from shared.tls.revocation_check import SERIALS_NAME, format_serials
+from vmpool.machine.config.certificate_authority import new_key, public_key_of, revoked_serials
 from vmpool.machine.config.nats_config import (
     CLIENT_PORT,
     CLUSTER_PORT,

@@ -17,7 +17,7 @@ from typing import Final
 import structlog
 
 from shared.process.backoff import Backoff
-from vmpool.machine.config.certificates import is_valid_at
+from vmpool.machine.config.certificate_authority import is_valid_at
 
 # Certificates are backdated by a day, so smaller jumps do no harm.
 JUMP_S_MIN: Final = 3_600.0

@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from shared.tls.certificates import key_fingerprint
-from vmpool.machine.config.certificates import (
+from vmpool.machine.config.certificate_authority import (
     needs_renewal,
     new_key,
     public_key_in_certificate,

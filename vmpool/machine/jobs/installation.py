@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from pool_master.core.hosts.update_order import missing_package_advice
-from shared.tls.revocation import reject_revoked
+from shared.tls.revocation_check import reject_revoked
 from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.product import PRODUCT
 from vmpool.machine.config.machine_files import CA_FILE, ROOT

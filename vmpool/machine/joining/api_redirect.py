@@ -29,7 +29,7 @@ from pool_master.shell.http.peers import Peer
 from pool_master.shell.http.responses import error_response, redirect_to_leader
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.protocol import HttpLimits
-from shared.tls.revocation import reject_revoked
+from shared.tls.revocation_check import reject_revoked
 from shared.tls.trust import api_client_context
 from shared.xenapi.errors import HostIsSlave, HostStillBooting, SessionInvalid, XenApiError
 from shared.xenapi.paths import AUTHORITY_PATH, PER_HOST_PATHS, handler_path

@@ -14,11 +14,11 @@ import msgspec
 
 from pool_master.shell.http.join_tokens import PORT, SIGNATURE_HEADER
 from shared.protocol.machine_login import MachineLogin
-from shared.tls.revocation import reject_revoked
+from shared.tls.revocation_check import reject_revoked
 from shared.tls.trust import explain_verification_error
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.settings import Target
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 from vmpool.machine.config.machine_files import CA_FILE, ROOT, Identity
 from vmpool.machine.config.plan import DeployError, Machine, Plan, Revoked, check_format
 from vmpool.machine.joining.messages import (

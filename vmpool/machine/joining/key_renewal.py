@@ -21,7 +21,7 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from vmpool.machine.config.certificates import needs_renewal, public_key_of
+from vmpool.machine.config.certificate_authority import needs_renewal, public_key_of
 from vmpool.machine.config.plan import Machine, Plan
 from vmpool.machine.config.renewal import CertificateRenewal
 from vmpool.machine.config.service_keys import (

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from vmpool.machine.config.certificates import longer_crl
+from vmpool.machine.config.certificate_authority import longer_crl
 from vmpool.machine.config.machine_files import ETC, NEW_PLAN, write_private
 from vmpool.machine.config.plan import DeployError, Plan, merge, parse_plan
 

@@ -34,7 +34,7 @@ from shared.messaging.nkeys import is_signed
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import open_client
-from vmpool.machine.config.certificates import serial_of
+from vmpool.machine.config.certificate_authority import serial_of
 from vmpool.machine.config.plan import (
     DeployError,
     Machine,

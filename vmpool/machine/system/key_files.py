@@ -20,8 +20,8 @@ import structlog
 from msgspec import Struct
 
 from shared.process.files import fsync_path, write_atomically
-from shared.tls.revocation import format_serials
-from vmpool.machine.config.certificates import revoked_serials, serial_of
+from shared.tls.revocation_check import format_serials
+from vmpool.machine.config.certificate_authority import revoked_serials, serial_of
 from vmpool.machine.config.machine_files import DH_PARAMETERS, ETC, KEY_FILES, read_keys
 from vmpool.machine.config.plan import Machine, Plan
 from vmpool.machine.config.service_keys import (

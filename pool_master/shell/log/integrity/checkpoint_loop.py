@@ -30,8 +30,8 @@ from pool_master.shell.log.integrity.checkpoints import (
     sample_evenly,
     sign_checkpoint,
 )
-from pool_master.shell.log.integrity.merkle_tree import TREE_FILE_NAME, LogTree
 from pool_master.shell.log.integrity.time_stamps import request_time_stamp
+from pool_master.shell.log.integrity.tree_builder import TREE_FILE_NAME, LogTree
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from shared.messaging.bus import Bus, BusUnavailable, serve_until_cancelled
 from shared.messaging.nats_bus import NatsBus

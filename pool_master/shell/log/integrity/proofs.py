@@ -20,7 +20,7 @@ from typing import Final, Self
 from pool_master.core.log.codec import event_from_bytes
 from pool_master.core.log.events import PoolCreated
 from pool_master.core.log.hash_chain import HASH_BYTES, CommitRecord
-from pool_master.core.log.merkle import root_from_path, split_leaf
+from pool_master.core.log.merkle_tree import root_from_path, split_leaf
 from shared.messaging.nkeys import Nkey, is_signed, public_key_bytes, public_key_from_bytes
 from shared.protocol.codec import DecodeError
 

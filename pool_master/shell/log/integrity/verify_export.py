@@ -25,7 +25,7 @@ from pool_master.core.log.json_lines import (
     check_readable_fields,
     read_export,
 )
-from pool_master.core.log.merkle import EventTree
+from pool_master.core.log.merkle_tree import EventTree
 from pool_master.shell.log.integrity.checkpoints import Checkpoint, HistoryComparison
 from pool_master.shell.log.integrity.proofs import (
     InvalidProof,

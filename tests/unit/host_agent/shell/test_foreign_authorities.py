@@ -17,7 +17,7 @@ from shared.protocol.migration import IncomingVmPermit
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from shared.xenapi.errors import InvalidValue
 from tests.support.facts import VM_UUID
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 
 OWN: Final = Authority.create("lab")
 FAR: Final = Authority.create("lab")

@@ -16,7 +16,7 @@ from shared.xenapi.errors import InvalidValue
 from tests.support.facts import ALICE, a_pool
 from tests.support.legacy_certificates import legacy_authority
 from tests.support.spec import given
-from vmpool.machine.config.certificates import Authority
+from vmpool.machine.config.certificate_authority import Authority
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
 

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from shared.messaging.nkeys import Nkey
-from vmpool.machine.config.certificates import revoked_serials
+from vmpool.machine.config.certificate_authority import revoked_serials
 from vmpool.machine.config.machine_files import (
     AGENT,
     CLIENT,

@@ -17,7 +17,7 @@ from host_agent.core.incoming_migration.calls import REFUSAL
 from pool_master.config import MasterConfig
 from pool_master.config import load_config as load_master
 from shared.protocol.messages import HostNetwork
-from vmpool.machine.config.certificates import CERTIFICATE_LIFETIME_DAYS, Authority
+from vmpool.machine.config.certificate_authority import CERTIFICATE_LIFETIME_DAYS, Authority
 from vmpool.machine.config.machine_files import Identity, machine_files
 from vmpool.machine.config.plan import Machine, admit, new_plan, revoke
 from vmpool.machine.doctor.disks import check_disks

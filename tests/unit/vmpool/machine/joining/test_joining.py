@@ -10,9 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from vmpool.machine import service
-from vmpool.machine.config import certificates
+from vmpool.machine.config import certificate_authority
 from vmpool.machine.config import plan as plans
-from vmpool.machine.config.certificates import RENEWAL_PERIOD_DAYS, Authority, needs_renewal
+from vmpool.machine.config.certificate_authority import (
+    RENEWAL_PERIOD_DAYS,
+    Authority,
+    needs_renewal,
+)
 from vmpool.machine.config.machine_files import (
     NATS,
     Identity,
@@ -105,7 +109,9 @@ def test_a_join_can_be_retried_after_a_lost_response(store: PlanStore) -> None:
 def test_a_certificate_is_renewed_long_before_it_expires(
     monkeypatch: pytest.MonkeyPatch, days_left: int, is_kept: bool
 ) -> None:
-    monkeypatch.setattr(certificates, "CERTIFICATE_LIFETIME_DAYS", RENEWAL_PERIOD_DAYS + days_left)
+    monkeypatch.setattr(
+        certificate_authority, "CERTIFICATE_LIFETIME_DAYS", RENEWAL_PERIOD_DAYS + days_left
+    )
     machine = Machine(name="n1", address="10.0.0.1")
     plan, keys = issue_keys(admit(new_plan("lab", 1), machine), machine, new_keys(FIRST.tls))
     same_keys = {service: pair.key for service, pair in keys.items()}

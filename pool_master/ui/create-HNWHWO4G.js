@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-FKIUFWCG.js";import"./chunk-7RRIGC77.js";import"./chunk-6UNYF6YT.js";import"./chunk-YNT3OVPD.js";import"./chunk-TF4EQFCD.js";import"./chunk-5TGIHE62.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-EAE5DWZD.js";import"./chunk-OS2QWFBI.js";import"./chunk-P4QUMX3J.js";import"./chunk-POFIGI6N.js";import"./chunk-3FUXIDJF.js";import"./chunk-5TGIHE62.js";export{a as UsersView,b as issueToken};

@@ -1,0 +1,94 @@
+"""Generated certificates satisfy the strictest clients; custom certificates work too."""
+
+import ssl
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from shared.tls.certificates import ensure_certificate, missing_extensions_in_pem
+from shared.tls.contexts import TlsSettings
+from shared.tls.trust import api_client_context, explain_verification_error
+from tests.support.legacy_certificates import legacy_authority, sign_legacy_certificate
+from vmpool.machine.config.certificate_authority import Authority
+from vmpool.machine.config.machine_files import Identity
+from vmpool.machine.doctor.examination import check_certificate
+
+NAMES = ("n1",)
+OWN = Identity.new()
+
+
+def test_strict_clients_and_servers_take_the_certificates_of_a_pool(tmp_path: Path) -> None:
+    """As Python 3.13 checks them, whatever this one does; also with a list of revoked ones."""
+    authority = Authority.create("lab")
+    tls = written(tmp_path, authority, authority.sign(NAMES, OWN.public_tls))
+    (tmp_path / "cacrl.pem").write_text(authority.sign_crl([7]))
+    server, client = (
+        tls.mutual_context(ssl.Purpose.CLIENT_AUTH),
+        tls.mutual_context(ssl.Purpose.SERVER_AUTH),
+    )
+    assert server
+    assert client
+    connect(server, client)
+
+
+def test_strict_clients_accept_a_self_signed_service_certificate(tmp_path: Path) -> None:
+    files = ensure_certificate(tmp_path, NAMES)
+    server = TlsSettings(certificate=str(files.certificate), key=str(files.key)).server_context()
+    assert server
+    connect(server, ssl.create_default_context(cafile=files.certificate))
+    assert missing_extensions_in_pem(files.certificate.read_bytes()) == ""
+
+
+def test_a_certificate_that_strict_clients_refuse_is_found_and_explained(tmp_path: Path) -> None:
+    before = legacy_authority()
+    old = sign_legacy_certificate(before, NAMES, OWN.public_tls)
+    tls = written(tmp_path, before, old)
+    server, client = tls.server_context(), tls.client_context()
+    assert server
+    assert client
+    with pytest.raises(ssl.SSLCertVerificationError) as refused:
+        connect(server, client)
+    assert "reissue the certificate" in explain_verification_error(refused.value)
+    (found, _) = check_certificate(tls.certificate, datetime.now(UTC))
+    assert (found.level, "an authority key identifier" in found.text) == ("wrong", True)
+
+
+def test_pool_clients_also_trust_the_system_cas(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    company, pool = Authority.create("company"), Authority.create("lab")
+    server = written(tmp_path, company, company.sign(NAMES, OWN.public_tls)).server_context()
+    assert server
+    with pytest.raises(ssl.SSLCertVerificationError):
+        connect(server, api_client_context(text=pool.certificate))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca"))
+    connect(server, api_client_context(text=pool.certificate))
+
+
+def connect(server: ssl.SSLContext, client: ssl.SSLContext, *, is_strict: bool = True) -> None:
+    """Let both shake hands, as strictly as Python 3.13 does or as leniently as those before it."""
+    for context in (server, client):
+        strict = ssl.VerifyFlags.VERIFY_X509_STRICT
+        context.verify_flags = (context.verify_flags & ~strict) | (strict if is_strict else 0)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = (
+        client.wrap_bio(to_client, to_server, server_hostname=NAMES[0]),
+        server.wrap_bio(to_server, to_client, server_side=True),
+    )
+    for _ in range(3):
+        for end in ends:
+            try:
+                end.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
+    assert all(end.version() for end in ends)
+
+
+def written(folder: Path, authority: Authority, certificate: str) -> TlsSettings:
+    """Write the files of a machine with this certificate."""
+    files = {"ca": authority.certificate, "certificate": certificate, "key": OWN.tls.decode()}
+    for name, content in files.items():
+        (folder / name).write_text(content)
+    paths = {name: str(folder / name) for name in files}
+    return TlsSettings(certificate=paths["certificate"], key=paths["key"], authority=paths["ca"])
