@@ -121,7 +121,7 @@ class Agent:
             must start a new one.
     """
 
-    has_old_journal = False
+    has_old_journal = _has_opened_hypervisor = False
     _leader_report_version = 0
     _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
@@ -158,6 +158,7 @@ class Agent:
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
         self._stopping, self._progress_changed = anyio.Event(), Notifier()
+        self._connecting = anyio.CancelScope()
         self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
         self._progress, self._guest_files = dict[str, tuple[HostCommand, float]](), guest_files
         self.internal_errors = InternalErrorHandler(
@@ -187,40 +188,41 @@ class Agent:
         its restart.
         """
         async with AsyncExitStack() as stack:
-            # Guests must not lose their lease while the hypervisor hangs. A host without guests
-            # waits for the hypervisor instead, so that the pool restarts its VMs elsewhere.
-            has_guests = await self._hypervisor.has_guest_processes()
-            if not has_guests:
-                await self._open_hypervisor()
             stack.push_async_callback(self._hypervisor.close)
+            # Running guests must not lose their lease while the hypervisor hangs. Without such
+            # guests, a lease would only keep the pool from restarting the host's VMs elsewhere.
+            if not await self._hypervisor.has_guest_processes() and not await self._connect():
+                return
             await stack.enter_async_context(self._peers.serve(self.lease.answer_peer))
             await self.lease.prepare()
+            # Only the hypervisor can tell which guests the watchdog has killed.
+            if self.lease.must_fence() and not await self._connect():
+                return
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.lease.run)
-                tasks.start_soon(
-                    partial(self._start_loops, tasks, extra_loops, must_connect=has_guests)
-                )
+                tasks.start_soon(self._start_loops, tasks, extra_loops)
                 await self._stopping.wait()
                 await self._prepare_to_exit()
                 tasks.cancel_scope.cancel()
 
     async def _start_loops(
-        self,
-        tasks: anyio.abc.TaskGroup,
-        extra_loops: Iterable[Callable[[], Awaitable[None]]],
-        *,
-        must_connect: bool,
+        self, tasks: anyio.abc.TaskGroup, extra_loops: Iterable[Callable[[], Awaitable[None]]]
     ) -> None:
-        """Start all loops except those of the lease, as soon as the hypervisor is connected."""
-        if must_connect:
+        """Start the loops that self-fencing needs, and the others once the hypervisor is open."""
+
+        def start(*loops: Callable[[], Awaitable[None]]) -> None:
+            for loop in loops:
+                tasks.start_soon(self.internal_errors.run_with_restarts, function_name(loop), loop)
+
+        start(self._reporter.run, self._report_fencing, self._report_internal_errors)
+        if self._guest_files is not None:
+            start(self._storage_watch.run)
+        if not self._has_opened_hypervisor:
             await self._open_hypervisor()
-        loops: tuple[Callable[[], Awaitable[None]], ...] = (
-            self._reporter.run,
+        start(
             self._report_changes,
-            self._report_fencing,
             self._report_inventories,
             self._report_progress,
-            self._report_internal_errors,
             self._guests.run,
             self._rtc_watch.run,
             self._volumes.sweep_idle,
@@ -234,8 +236,6 @@ class Agent:
             partial(self._receive_commands, self._create_vm_queues(tasks), tasks),
             *extra_loops,
         )
-        for loop in loops:
-            tasks.start_soon(self.internal_errors.run_with_restarts, function_name(loop), loop)
 
     @property
     def cleanups(self) -> Cleanups:
@@ -267,6 +267,7 @@ class Agent:
     def stop(self) -> None:
         """Make `run` return. Guests keep running, and the next agent resumes open commands."""
         self._stopping.set()
+        self._connecting.cancel()
 
     async def _stop_machine(self, request: StopMachine) -> None:
         """Shut down or reboot the machine.
@@ -292,7 +293,7 @@ class Agent:
         await self._coordinator.run(sender, lambda: loop_time() < self.lease.guard.valid_until)
 
     def _machine_watches(self) -> list[Callable[[], Awaitable[None]]]:
-        """Return the loops that monitor storage outages, disk usage, incoming disks and MTUs.
+        """Return the loops that monitor disk usage, incoming disks and MTUs.
 
         The list is empty if the guests have no real files.
         """
@@ -301,7 +302,7 @@ class Agent:
             return []
         incoming = partial(self._incoming_disks.run, self._storage, report)
         mtus = partial(watch_mtus, self._request_inventory)
-        return [self._storage_watch.run, partial(watch_usage, files.images, report), incoming, mtus]
+        return [partial(watch_usage, files.images, report), incoming, mtus]
 
     async def _prepare_to_exit(self) -> None:
         """Request an evacuation if the machine is stopping, or else a restart grace period.
@@ -500,6 +501,13 @@ class Agent:
 
     # --- the hypervisor -------------------------------------------------------------------------
 
+    async def _connect(self) -> bool:
+        """Wait until the hypervisor is open or `stop` is called, and return whether it is open."""
+        if not self._has_opened_hypervisor:
+            with self._connecting:
+                await self._open_hypervisor()
+        return self._has_opened_hypervisor
+
     async def _open_hypervisor(self) -> None:
         """Connect to the hypervisor, and retry until that succeeds."""
         while True:
@@ -508,6 +516,7 @@ class Agent:
             except HypervisorUnavailable as error:
                 log.warning("hypervisor.reconnecting", why=str(error))
             else:
+                self._has_opened_hypervisor = True
                 return
             await anyio.sleep(HYPERVISOR_RETRY_DELAY_S)
 
@@ -590,8 +599,9 @@ class Agent:
         with the incarnation that the journal records.
         """
         observation: DomainObservation | None = None
-        with suppress(HypervisorUnavailable):
-            observation = await self._hypervisor.observe(vm_uuid)
+        if self._has_opened_hypervisor:
+            with suppress(HypervisorUnavailable):
+                observation = await self._hypervisor.observe(vm_uuid)
         if observation is None:
             incarnation = self._journal.state.incarnations.get(vm_uuid, 0)
             observation = DomainObservation(

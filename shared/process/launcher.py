@@ -9,7 +9,8 @@ child with CLONE_PARENT, so the child's parent is the agent. The agent waits for
 signals it as if it had forked the child itself.
 
 Safety: the launcher keeps no state and waits only for requests, because each child prepares itself.
-The agent can therefore replace the launcher at any time. The launcher exits with the agent.
+The agent can therefore replace a launcher that has died. The new one is forked by the agent, and
+cannot start while the agent has a file open on a stalled SR. The launcher exits with the agent.
 
 A request is one byte on standard input, with the descriptors of a new socket and of the child's
 files. On that socket, the launcher responds with the PID, the agent sends the `Settings`, and the

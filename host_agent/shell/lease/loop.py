@@ -237,6 +237,10 @@ class LeaseKeeper:
         # The report of a kill observes the VM's domain, and must not find a new guest there.
         return self.guard.may_start(self._clock()) and not self.fencing.unreported_kills
 
+    def must_fence(self) -> bool:
+        """Return whether the guests' time without a lease is over. The watchdog acts only then."""
+        return isinstance(self.guard.status(self._clock()), MustFence)
+
     async def disable_freezing(self) -> None:
         """Kill the frozen guests, and from now on kill guests instead of freezing them."""
         self.fencing.is_freezing_enabled = False

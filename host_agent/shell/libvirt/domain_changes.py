@@ -8,8 +8,8 @@ finds changes whose events were lost.
 
 import asyncio
 import contextlib
-from collections.abc import Container
-from typing import Final
+from collections.abc import Callable, Container, Hashable
+from typing import Any, Final
 
 import structlog
 
@@ -37,17 +37,26 @@ class DomainChangeTracker:
         self._responded: dict[str, int] = {}
         self._pending: dict[str, DomainChange | None] = {}
         self._wake = asyncio.Event()
-        # The VMs that were killed before the first inventory. None after that inventory.
-        self._killed_early: list[str] | None = []
+        # The fencing marks that were requested before the first inventory, each as a method and
+        # its argument, in the order of their last request. None after that inventory.
+        self._deferred: dict[tuple[Callable[[Any], None], Hashable], None] | None = {}
 
     def reset(self, observations: tuple[DomainObservation, ...]) -> None:
         """Clear the queue, and treat the domains of an inventory as the reported state."""
         self._reported = {seen.vm_uuid: seen for seen in observations}
-        killed, self._killed_early = self._killed_early or [], None
-        for vm_uuid in killed:
-            self.mark_killed(vm_uuid)
+        deferred, self._deferred = self._deferred or {}, None
+        for method, argument in deferred:
+            method(argument)
         self._pending.clear()
         self.needs_full_scan = False
+
+    def _repeat_after_first_inventory(
+        self, method: Callable[[Any], None], argument: Hashable
+    ) -> None:
+        """An agent can self-fence before libvirt has responded, when it knows no domain yet."""
+        if self._deferred is not None:
+            self._deferred.pop((method, argument), None)
+            self._deferred[method, argument] = None
 
     def enqueue(self, vm_uuid: str, hint: DomainChange | None) -> None:
         """Queue a domain to be checked, and make `wait` return.
@@ -118,6 +127,7 @@ class DomainChangeTracker:
         reported as fenced. The watchdog may already have killed it while the agent was hung or
         dead.
         """
+        self._repeat_after_first_inventory(self.mark_fenced, unbound)
         self._fenced |= {
             seen.vm_uuid: seen.incarnation
             for seen in self._reported.values()
@@ -131,6 +141,7 @@ class DomainChangeTracker:
 
     def clear_fenced(self, vm_uuids: tuple[str, ...]) -> None:
         """Record that these guests were thawed, so that a later crash is reported as a crash."""
+        self._repeat_after_first_inventory(self.clear_fenced, vm_uuids)
         for vm_uuid in vm_uuids:
             self._fenced.pop(vm_uuid, None)
 
@@ -140,11 +151,10 @@ class DomainChangeTracker:
         The fenced state counts as reported. A domain that is missing from the first inventory, or
         has no reported state afterwards, is ignored.
         """
+        self._repeat_after_first_inventory(self.mark_killed, vm_uuid)
         if seen := self._reported.get(vm_uuid):
             self._killed[vm_uuid] = seen.incarnation
             self._reported[vm_uuid] = self.with_fencing(seen)
-        elif self._killed_early is not None:
-            self._killed_early.append(vm_uuid)
 
     def clear_killed(self, vm_uuid: str) -> bool:
         """Remove the mark that `mark_killed` has set, and return whether there was one."""

@@ -82,3 +82,26 @@ async def test_an_agent_can_fence_guests_before_libvirt_has_responded(tmp_path: 
 
         async with opened(hypervisor):
             assert [seen.ended for seen in await hypervisor.inventory()] == [DomainChange.FENCED]
+
+
+@pytest.mark.parametrize("is_thawed", [False, True], ids=["frozen", "thawed"])
+async def test_a_kill_before_libvirt_has_responded_is_a_crash_only_after_a_thaw(
+    tmp_path: Path, *, is_thawed: bool
+) -> None:
+    """The watchdog kills frozen guests if the agent hangs."""
+    async with running_hypervisor(EMBEDDED) as previous:
+        assert isinstance(previous, LibvirtHypervisor)
+        vm_uuid = await start_guest(previous, tmp_path / "sr")
+        hypervisor = LibvirtHypervisor(previous._settings)
+        await hypervisor.freeze_guests(NONE_UNBOUND)
+        if is_thawed:
+            await hypervisor.thaw_guests()
+
+        os.kill(find_guests(previous._settings.uri)[vm_uuid], signal.SIGKILL)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while any(seen.domid >= 0 for seen in await previous.inventory()):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+        async with opened(hypervisor):
+            (seen,) = await hypervisor.inventory()
+        assert (seen.ended is DomainChange.FENCED) is not is_thawed

@@ -9,14 +9,22 @@ from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.hypervisor import no_faults
 from host_agent.shell.simulated.machine import SimulatedTimings
 from shared.protocol.fencing_exemptions import UnboundGuests
-from shared.protocol.messages import CommandSucceeded, DestroyDomain
+from shared.protocol.messages import (
+    CommandSucceeded,
+    DestroyDomain,
+    DomainChange,
+    DomainChanged,
+    StartDomain,
+)
 from tests.support.agents import (
     HOST,
     START,
     VM,
     AgentTestBed,
     agent_test_bed,
+    bodies,
     command,
+    domain,
     host_uuid,
 )
 from vmpool.simulator.world.virtual_time import virtual
@@ -131,3 +139,54 @@ async def test_a_host_without_guests_requests_no_lease_until_its_hypervisor_resp
             pool.faults = no_faults
             await anyio.sleep(5.0)
             assert pool.leader.requests
+
+
+@virtual
+async def test_an_agent_without_its_hypervisor_reports_its_kills() -> None:
+    async with agent_test_bed() as pool:
+        await leave_a_guest(pool)
+        async with pool.agent(1):
+            await anyio.sleep(2.0)
+            pool.leader.host_epoch = 1
+            await anyio.sleep(5.0)
+
+            (report,) = bodies(await pool.leader.reports(), DomainChanged)
+            assert (report.change, report.observation.vm_uuid) == (DomainChange.FENCED, VM)
+
+
+@virtual
+async def test_after_the_watchdog_has_acted_an_agent_needs_its_hypervisor_for_a_lease() -> None:
+    """The agent could not report the killed guest, so a lease would keep that guest down."""
+    async with agent_test_bed() as pool:
+        add_peer(pool)
+        unbound = host_uuid(9)
+        pool.leader.unbound = UnboundGuests(version=(1, 1), vms=(unbound,))
+        async with pool.agent(1):
+            start = command("unbound", StartDomain(config=domain(unbound)), vm_uuid=unbound)
+            await pool.leader.send(HOST, START, start)
+            await anyio.sleep(5.0)
+        pool.faults = refuse_connections
+        await anyio.sleep(SLOW_S)
+        assert pool.running() == [unbound]
+        pool.leader.requests.clear()
+
+        async with pool.agent(1):
+            await anyio.sleep(SLOW_S)
+            assert not pool.leader.requests
+
+            pool.faults = no_faults
+            await anyio.sleep(5.0)
+            assert pool.leader.requests
+
+
+@virtual
+async def test_an_agent_that_waits_for_its_hypervisor_can_be_stopped() -> None:
+    async with agent_test_bed() as pool:
+        pool.faults = refuse_connections
+        async with pool.agent(1) as agent:
+            await anyio.sleep(2.0)
+            agent.stop()
+            pool.faults = no_faults
+            await anyio.sleep(SLOW_S)
+
+            assert not pool.leader.requests
