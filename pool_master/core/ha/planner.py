@@ -199,27 +199,19 @@ def srs_needed_for_failover(pool: Pool, vm: Vm) -> list[SrRef]:
     """Return the SRs that the VM needs in order to restart after its host has failed.
 
     A restart boots the VM, so it needs no memory image. An SR that holds only a CD of the VM is left
-    out in two cases:
-
-    - Only the VM's host or failed hosts can reach it. The failover ejects that CD
-      (host_replication/failover.py).
-    - The VM's host is not connected to it. The pool is then the expected result of a migration,
-      which ejects that CD.
-
-    The host of a VM that is starting or resuming is its scheduled host.
+    out if only the VM's host or failed hosts can reach it, because the failover ejects that CD
+    (host_replication/failover.py). The host of a VM that is starting or resuming is its scheduled
+    host.
     """
     disks, home = {vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)}, _assigned_host(vm)
 
-    def is_ejected(sr: SrRef) -> bool:
+    def is_lost_with_host(sr: SrRef) -> bool:
         hosts = [pool.pbds[PbdRef(ref)].host for ref in pool.linked_refs("SR.PBDs", sr)]
         is_gone = all(pool.is_lost(x) and not pool.hosts[x].has_planned_stop for x in hosts)
-        is_left_behind = home not in (NULL_HOST, *hosts) and sr not in srs_of_vm(
-            pool, vm.ref, with_media=False, with_memory=False
-        )
-        return bool(hosts) and (hosts == [home] or is_gone or is_left_behind)
+        return sr not in disks and bool(hosts) and (hosts == [home] or is_gone)
 
     srs = srs_of_vm(pool, vm.ref, with_memory=False)
-    return [sr for sr in srs if sr in disks or not is_ejected(sr)]
+    return [sr for sr in srs if not is_lost_with_host(sr)]
 
 
 def layout_of(pool: Pool) -> Layout:

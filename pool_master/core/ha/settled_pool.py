@@ -4,14 +4,18 @@ A migrating VM occupies two hosts, which can suspend the failover plan. Checks t
 existing plan would then allow anything, so they also examine the pool that this module returns.
 """
 
+from collections.abc import Mapping
+
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.scheduling.affinity import effective_host, is_migrating
-from pool_master.core.rules.storage.disks import can_access_sr, srs_of_vm
+from pool_master.core.rules.storage.disks import can_access_sr, inaccessible_media, srs_of_vm
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from shared.xenapi.refs import HostRef, VmRef
 
 
 def after_migrations(pool: Pool, context: Context) -> Pool | None:
@@ -24,8 +28,17 @@ def after_migrations(pool: Pool, context: Context) -> Pool | None:
     if not destinations:
         return None
     draft = Draft(pool, context)
-    draft.add(*(ev.VmMigrated(vm=vm, host=host, domid=0) for vm, host in destinations.items()))
+    draft.add(*expected_migrations(pool, destinations))
     return draft.pool
+
+
+def expected_migrations(pool: Pool, destinations: Mapping[VmRef, HostRef]) -> list[ev.Event]:
+    """Return the events that will move each VM to its host, and eject the CDs that stay behind."""
+    events: list[ev.Event] = []
+    for vm, host in destinations.items():
+        events.append(ev.VmMigrated(vm=vm, host=host, domid=0))
+        events += (sev.VbdEjected(vbd=vbd.ref) for vbd in inaccessible_media(pool, vm, [host]))
+    return events
 
 
 def _moves_only_memory(pool: Pool, vm: Vm) -> bool:

@@ -4,6 +4,7 @@ from typing import Annotated, Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.overcommit import guard_failover_plan
+from pool_master.core.ha.settled_pool import expected_migrations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation_plan import (
@@ -129,10 +130,7 @@ def _check_failover_plan(pool: Pool, host: Host, plan: EvacuationPlan, context: 
 
     Intermediate states are not checked.
     """
-    moved = [
-        ev.VmMigrated(vm=vm, host=destination, domid=0)
-        for vm, destination in plan.destinations.items()
-    ]
+    moved = expected_migrations(pool, plan.destinations)
     guard_failover_plan(pool, [*disable_until_boot(host), *moved], context)
 
 

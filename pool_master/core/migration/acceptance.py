@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from pool_master.core.ha.overcommit import guard_failover_plan
+from pool_master.core.ha.settled_pool import expected_migrations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.capacity.placement import HostRequirements, host_error, requirements_of
@@ -43,7 +44,7 @@ def guard_migration_failover_plan(
     Raises:
         HaOperationWouldBreakFailoverPlan: no failover plan would exist.
     """
-    guard_failover_plan(pool, [*disks, ev.VmMigrated(vm=vm.ref, host=host, domid=0)], context)
+    guard_failover_plan(pool, [*disks, *expected_migrations(pool, {vm.ref: host})], context)
 
 
 def destination_error(

@@ -122,34 +122,9 @@ def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> li
         )
     if vm.resident_on == host and not moves:
         return []
-    events = _accept_live_move(
+    return _accept_live_move(
         pool, vm, host, moves, context, result_ref=vm.ref, options=request.options
     )
-    disks = _expected_disk_moves(pool, vm, moves=moves, accepted=events, host=host)
-    guard_migration_failover_plan(pool, vm, host, context, disks=disks)
-    return events
-
-
-def _expected_disk_moves(
-    pool: Pool, vm: Vm, *, moves: DiskMoves, accepted: list[ev.Event], host: HostRef
-) -> list[ev.Event]:
-    """Return the events that will replace the disks that the destination `host` cannot access.
-
-    Without these events, the failover plan would restart the VM only on its former host. That is
-    correct for a VM whose replication will be reversed, so the result for a replicated VM is empty.
-
-    Args:
-        accepted: the result of `_accept_live_move`.
-    """
-    if vm.replication is not None:
-        return []
-    new_disks = [event for event in accepted if isinstance(event, sev.VdiCreated)]
-    return [
-        event
-        for (vbd, _), created in zip(moves, new_disks, strict=True)
-        if not can_access_sr(pool, host, vdi_in(pool, vbd).config.SR)
-        for event in (created, sev.VdiMoved(vdi=vbd.config.VDI, to=created.vdi))
-    ]
 
 
 def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskMoves]:
@@ -243,7 +218,7 @@ def _check_live_move(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> Non
     operation,
     role=Role.VM_POWER_ADMIN,
     result=created_vdi,
-    errors=("VM_MIGRATE_FAILED", "SR_FULL"),
+    errors=("VM_MIGRATE_FAILED", "SR_FULL", "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN"),
 )
 def pool_migrate(
     pool: Pool, context: Context, vdi: Vdi, sr: Sr, options: StringMap = EMPTY_MAP
@@ -358,6 +333,9 @@ def _accept_live_move(
     """Return the events that record the destination disks and accept the live migration.
 
     `host` is the destination host, and `result_ref` becomes the task's result.
+
+    Raises:
+        HaOperationWouldBreakFailoverPlan: no failover plan would exist after the migration.
     """
     created: list[ev.Event] = []
     vdis: dict[VdiRef, VdiRef] = {}
@@ -379,6 +357,9 @@ def _accept_live_move(
                 is_incomplete=True,
             )
         )
+    # A replicated VM can still restart on its former host, because its replication is reversed.
+    moved = [*created, *(sev.VdiMoved(vdi=old, to=new) for old, new in vdis.items())]
+    guard_migration_failover_plan(pool, vm, host, context, disks=() if vm.replication else moved)
     activates_disks = host != vm.resident_on and needs_activation(pool, vm.ref)
     accepted = accept(
         vm,

@@ -106,3 +106,24 @@ def test_a_local_disk_that_the_migration_moves_does_not_prevent_it(target: tuple
     example.and_given(ENABLED, tolerating(2))
     destination = ({"host": HOST_2}, True, {VDI: THERE}, *[dict[str, str]()] * 3)
     assert refusal(example, "VM.migrate_send", VM, *destination) == ""
+
+
+@pytest.mark.parametrize("method", ["VM.migrate_send", "VDI.pool_migrate"])
+def test_a_move_from_shared_to_local_storage_is_refused(method: str) -> None:
+    hosts = (host_described(n, capabilities=(STORAGE_MIGRATION_CAPABILITY,)) for n in (1, 2, 3))
+    created, started = running(**PROTECTED)
+    example = given(*a_pool(3), *hosts, *an_sr(1, sr=THERE), created, *disk_on(1, 2, 3), started)
+    example.and_given(ENABLED, tolerating(1))
+    arguments: dict[str, tuple[object, ...]] = {
+        "VM.migrate_send": (VM, {"host": HOST}, True, {VDI: THERE}, {}, {}, {}),
+        "VDI.pool_migrate": (VDI, THERE, {}),
+    }
+    assert refusal(example, method, *arguments[method]) == BREAKS_PLAN
+
+
+def test_a_cd_in_the_library_of_another_live_host_is_needed_for_a_restart() -> None:
+    created, started = running(**PROTECTED)
+    library = (*an_sr(2, sr=LIBRARY, type="iso"), vdi_created(OTHER_VDI, sr=LIBRARY))
+    example = given(*a_pool(3), *library, created, started, ENABLED)
+    example.and_given(vbd_created(OTHER_VBD, vdi=OTHER_VDI, **CD))
+    assert guest_of(example.pool, example.vm()).may_boot_on == {HOST_2}
