@@ -158,14 +158,13 @@ class Agent:
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
         self._stopping, self._progress_changed = anyio.Event(), Notifier()
-        self._connecting = anyio.CancelScope()
         self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
         self._progress, self._guest_files = dict[str, tuple[HostCommand, float]](), guest_files
         self.internal_errors = InternalErrorHandler(
             self._queue_internal_error, fatal=FATAL_ERRORS, expected=EXPECTED_ERRORS
         )
         self._unreported_errors, self._error_queued = list[CommandFailed](), Notifier()
-        self._reporter = self._create_reporter(wall_clock)
+        self._reporter, self._connecting = self._create_reporter(wall_clock), anyio.CancelScope()
         self.filesystems = FilesystemUsage(hypervisor, period_s=config.guest_period_s)
         self._guests, self._rtc_watch = self._create_guest_watch(), self._create_rtc_watch()
         mounts = guest_files.mounts if guest_files else dict

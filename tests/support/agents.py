@@ -15,6 +15,7 @@ import anyio
 from host_agent.config import AgentConfig
 from host_agent.shell.agent import Agent
 from host_agent.shell.power import Power
+from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.simulated.actions import IGNORES_SHUTDOWN
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import Faults, SimulatedHypervisor
@@ -224,6 +225,7 @@ class AgentTestBed:
         self.faults: Faults = never_fails
         self.hypervisor: type[SimulatedHypervisor] = SimulatedHypervisor
         self.power = Power()
+        self.guest_files: GuestFiles | None = None
         self.notes = SharedHeartbeats(random.Random(1))
         self.config = AgentConfig(pool=POOL, nats_urls=("memory",), host_uuid=host_uuid(1))
 
@@ -259,6 +261,7 @@ class AgentTestBed:
             watchdog=watchdog,
             wall_clock=lambda: 0,
             power=self.power,
+            guest_files=self.guest_files,
             heartbeat_store=MemoryHeartbeatStore(self.notes, host_uuid(number), StorageStall()),
         )
         async with anyio.create_task_group() as tasks:

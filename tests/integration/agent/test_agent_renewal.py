@@ -1,11 +1,14 @@
 """A lease renewal waits neither for the journal nor for the hypervisor."""
 
+import threading
 from collections.abc import Callable
 
 import anyio
+import pytest
 
 from host_agent.shell.agent import Agent
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
+from host_agent.shell.reports import storage_watch
 from host_agent.shell.simulated.hypervisor import no_faults
 from host_agent.shell.simulated.machine import SimulatedTimings
 from shared.protocol.fencing_exemptions import UnboundGuests
@@ -190,3 +193,21 @@ async def test_an_agent_that_waits_for_its_hypervisor_can_be_stopped() -> None:
             await anyio.sleep(SLOW_S)
 
             assert not pool.leader.requests
+
+
+async def test_an_agent_without_its_hypervisor_watches_the_storage_of_its_guests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Self-fencing needs the result to kill frozen guests whose locks would block a restart."""
+    monkeypatch.setattr(storage_watch, "PROBE_INTERVAL_S", 0.01)
+    listed = threading.Event()
+
+    def list_mounts() -> storage_watch.Mounts:
+        listed.set()
+        return {}
+
+    async with agent_test_bed() as pool:
+        await leave_a_guest(pool)
+        pool.guest_files = storage_watch.GuestFiles(list_mounts, images=list, shared_mounts=list)
+        async with pool.agent(1):
+            assert await anyio.to_thread.run_sync(listed.wait, SLOW_S)
