@@ -379,7 +379,7 @@ def _election_components(
     """Return the leader election client and the master registry for the master at `address`."""
 
     def key(name: str) -> NatsKeyValue:
-        return NatsKeyValue(bus, topics.leader_bucket, name)
+        return NatsKeyValue(bus, topics.leader_bucket, name, resends_reads=False)
 
     entry = MasterEntry(
         name=config.name,

@@ -233,15 +233,15 @@ class JetStream:
         return message
 
     async def last_on_subject(
-        self, stream: str, subject: str, *, timeout_s: float
+        self, stream: str, subject: str, *, timeout_s: float, resend_s: float | None
     ) -> StoredMessage | None:
         """Return the last message on `subject` from the stream's leader, or None if there is none.
 
-        `subject` may contain wildcards. The request is not resent, because a standby master that
-        polls the leader key must notice each outage of the stream, during which the leader cannot
-        renew the key.
+        `subject` may contain wildcards. With `resend_s`, an unanswered request is sent again at
+        that interval.
         """
-        return await self._get(stream, {"last_by_subj": subject}, timeout_s=timeout_s)
+        query = {"last_by_subj": subject}
+        return await self._get(stream, query, timeout_s=timeout_s, resend_s=resend_s)
 
     async def info(self, stream: str, *, timeout_s: float) -> dict[str, Any]:
         """Return the configuration and the state of a stream from the stream's leader.

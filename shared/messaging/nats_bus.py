@@ -28,7 +28,13 @@ from nats.aio.subscription import Subscription as NatsSubscription
 from shared.messaging import discard as nats_discard
 from shared.messaging import streams as nats_streams
 from shared.messaging.bus import BusUnavailable, Handler, OutgoingMessage, StoredMessage
-from shared.messaging.jetstream import EXPECTED_LAST_SEQUENCE, MESSAGE_ID, NO_RESPONDERS, JetStream
+from shared.messaging.jetstream import (
+    EXPECTED_LAST_SEQUENCE,
+    MESSAGE_ID,
+    NO_RESPONDERS,
+    RESEND_INTERVAL_S,
+    JetStream,
+)
 from shared.messaging.link import Message, assert_fits, status_of
 from shared.messaging.nkeys import Nkey, NotAnNkey
 from shared.messaging.rate_limit import HOST_WILDCARD, LimitedSubscription, PoolHosts
@@ -554,10 +560,15 @@ class NatsBus:
 class NatsKeyValue:
     """The `KeyValue` implementation: one key of a KV bucket without a TTL.
 
-    Reads always go to the stream's leader.
+    Reads always go to the stream's leader. NATS drops a request while the stream has no leader, as
+    just after its creation, so an unanswered read is sent again.
+
+    The election turns `resends_reads` off. A standby master that polls the leader key must notice
+    each outage of the stream, during which the leader cannot renew the key.
     """
 
-    def __init__(self, bus: NatsBus, bucket: str, key: str) -> None:
+    def __init__(self, bus: NatsBus, bucket: str, key: str, *, resends_reads: bool = True) -> None:
+        self._resend_s = RESEND_INTERVAL_S if resends_reads else None
         self._streams = JetStream(bus)
         self._stream = f"KV_{bucket}"
         self._subject = f"$KV.{bucket}.{key}"
@@ -565,7 +576,7 @@ class NatsKeyValue:
     async def get(self, *, timeout_s: float) -> tuple[int, bytes] | None:
         """Return (revision, value), None if the key was never written."""
         message = await self._streams.last_on_subject(
-            self._stream, self._subject, timeout_s=timeout_s
+            self._stream, self._subject, timeout_s=timeout_s, resend_s=self._resend_s
         )
         return (message.sequence, message.data) if message is not None else None
 

@@ -11,7 +11,7 @@ import pytest
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.jetstream import RESEND_INTERVAL_S, JetStream
 from shared.messaging.link import Message
-from shared.messaging.nats_bus import NatsBus
+from shared.messaging.nats_bus import NatsBus, NatsKeyValue
 from shared.messaging.topics import Topics
 from tests.support.http import eventually
 from tests.support.nats import RESPONSE_TIMEOUT_S, RunningNats, connected, frozen, running_nats
@@ -59,6 +59,25 @@ async def test_reads_succeed_while_the_streams_leader_is_frozen(tmp_path: Path) 
     assert last is not None
     assert last.data == b"record"
     assert batches == [[]] * READS
+
+
+async def test_a_lost_read_of_a_key_is_sent_again_except_in_the_election(tmp_path: Path) -> None:
+    """`vmpool pool restore` reads the leader key just after it has created the bucket."""
+    bucket = TOPICS.leader_bucket
+    async with running_cluster(tmp_path) as servers:
+        async with connected(servers["a"]) as bus:
+            await bus.ensure_streams(TOPICS, replicas=3)
+            info = await JetStream(bus).info(f"KV_{bucket}", timeout_s=RESPONSE_TIMEOUT_S)
+        leader = servers.pop(info["cluster"]["leader"])
+
+        async with connected(servers.popitem()[1]) as bus, frozen(leader.pid):
+            polled = NatsKeyValue(bus, bucket, "leader", resends_reads=False)
+            poll = asyncio.create_task(polled.get(timeout_s=2 * RESPONSE_TIMEOUT_S))
+            key = NatsKeyValue(bus, bucket, "leader")
+
+            assert await key.get(timeout_s=RESPONSE_TIMEOUT_S) is None
+
+            assert poll.cancel(), "the poll has not noticed the outage"
 
 
 async def test_a_slow_batch_is_not_requested_again_or_mixed_with_another(tmp_path: Path) -> None:
