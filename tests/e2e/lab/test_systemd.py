@@ -162,8 +162,8 @@ def test_a_machine_refuses_an_unsigned_package_from_a_master(
     assert "Version: 0.1.0" in first.command("dpkg", "--status", "vmpool")
 
 
-def test_a_machine_joins_and_is_updated_and_all_comes_back_after_a_power_cut(
-    machines: list[BootedMachine], next_package: Path
+def test_a_machine_joins_and_a_partial_update_is_rolled_back(
+    machines: list[BootedMachine], package: Path, next_package: Path
 ) -> None:
     first, second = machines
     first.vmpool("vm", "stop", "guest", "--force")
@@ -175,10 +175,24 @@ def test_a_machine_joins_and_is_updated_and_all_comes_back_after_a_power_cut(
     # The update does not take the lock of the package cache that all labs share.
     for machine in machines:
         machine.command("umount", f"/{ARCHIVES}")
+    second.command("dpkg", "--install", f"/srv/{next_package.name}")
+    until(
+        lambda: agent_versions(first) == {"0.1.0", "0.1.1"},
+        what="the second machine is updated",
+        timeout_s=START_S_MAX,
+    )
+
+    first.vmpool("pool", "update", f"/srv/{package.name}")
+
+    assert agent_versions(first) == {"0.1.0"}
+
+
+def test_both_machines_are_updated_and_come_back_after_a_power_cut(
+    machines: list[BootedMachine], next_package: Path
+) -> None:
+    first = machines[0]
     first.vmpool("pool", "update", f"/srv/{next_package.name}")
-    with client_of([first]) as client:
-        hosts = client.call("host.get_all_records").values()
-    assert {host["software_version"]["vmpool"] for host in hosts} == {"0.1.1"}
+    assert agent_versions(first) == {"0.1.1"}
 
     for machine in machines:
         machine.stop()
@@ -238,3 +252,9 @@ def running(machine: BootedMachine) -> set[str]:
     argv = ["systemctl", "list-units", "--plain", "--no-legend", "--state=active"]
     lines = machine.command(*argv, "vmpool-*.service").splitlines()
     return {line.split(".")[0] for line in lines}
+
+
+def agent_versions(master: BootedMachine) -> set[str]:
+    with client_of([master]) as client:
+        hosts = client.call("host.get_all_records").values()
+    return {host["software_version"]["vmpool"] for host in hosts}

@@ -57,20 +57,6 @@ def machines(
         yield created
 
 
-def test_a_partial_update_can_be_rolled_back(
-    machines: Machines, old_package: Path, next_package: Path
-) -> None:
-    master, second, _ = machines
-    second.command("dpkg", "--install", f"/srv/{next_package.name}")
-    wait_for_versions(master, "0.1.0", "0.1.1")
-    wait_for_new_replicas(master)
-
-    master.vmpool("pool", "update", "--in-place", f"/srv/{old_package.name}")
-    wait_for_installation(second)
-    assert installed_modules(second, "client", "machine", "vmpool") == ["client", "machine"]
-    wait_for_versions(master, "0.1.0", "0.1.0")
-
-
 def test_jobs_run_between_unpacking_and_configuring_the_new_package(
     machines: Machines, next_package: Path
 ) -> None:
