@@ -5,9 +5,7 @@ under systemd.
 """
 
 import json
-import os
 import re
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -110,7 +108,7 @@ def test_the_package_is_updated_and_removed_without_harm_to_what_runs(
 
     calls.unlink()
     watchdog = machine.directory / "var/lib/vmpool/agent/watchdog.json"
-    end_watchdog(watchdog)
+    wait_for_watchdog_exit(watchdog)
     watchdog.write_text('{"order": {"deadline": 12.5}}')
     with pytest.raises(AssertionError, match="first run `vmpool host remove"):
         machine.command("apt-get", "remove", "--yes", "vmpool")
@@ -155,10 +153,9 @@ def test_a_container_s_machine_joins_and_keeps_everything_in_its_volume(
             assert (second.directory / "state" / name).is_file()
 
 
-def end_watchdog(state: Path) -> None:
-    """End the process that outlives the agent, and would write its own state over the test's."""
+def wait_for_watchdog_exit(state: Path) -> None:
+    """Without guests, it exits soon after the agent. Until then it could overwrite `state`."""
     pid = json.loads(state.read_text())["pid"]
-    os.kill(pid, signal.SIGKILL)
     until(lambda: not Path(f"/proc/{pid}/exe").exists(), what="the process has exited")
 
 
