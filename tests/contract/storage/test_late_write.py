@@ -31,6 +31,12 @@ from tests.support.linux.san import PACKAGES, San, running_san
 pytestmark = pytest.mark.lab
 
 _WRITE: Final = f"dd of={DEVICE} bs=4k conv=sync,nocreat oflag=direct <<<"
+# udev reads a device through the page cache after each change. If such a read is pending when the
+# paths are cut, a write waits for it, and never enters the device's queue.
+_PAUSE_UDEV: Final = """\
+until udevadm settle && udevadm control --stop-exec-queue && [ ! -e /run/udev/queue ]; do
+    udevadm control --start-exec-queue
+done"""
 
 
 @pytest.fixture
@@ -50,19 +56,20 @@ def san(tmp_path: Path) -> Iterator[San]:
 @contextmanager
 def queued_write(host: Host, text: str) -> Iterator[None]:
     """Cut the host's paths during the block, with the write of a killed process in its queue."""
+    host.machine.check(_PAUSE_UDEV)
     # While multipathd is stopped, the queue has no time limit.
     host.machine.check("kill -STOP $(pidof multipathd)")
     host.machine.set_connected(*STORAGE_NETWORKS, is_connected=False)
     writer = host.machine.check(
         f"{_WRITE}{text} &\n"
-        f"stat=/sys/block/$(basename $(realpath {DEVICE}))/inflight\n"
-        "until read -r _ writes <$stat && ((writes)); do kill -0 $!; sleep 0.1; done\n"
+        # The device's `inflight` counter omits the write as soon as both paths have failed.
+        "until grep -q submit_bio_wait /proc/$!/stack; do kill -0 $!; sleep 0.1; done\n"
         "disown; kill -9 $!; echo $!"
     ).strip()
     yield
     host.machine.set_connected(*STORAGE_NETWORKS, is_connected=True)
     host.machine.check(
-        "kill -CONT $(pidof multipathd)\n"
+        "udevadm control --start-exec-queue; kill -CONT $(pidof multipathd)\n"
         f"while grep -qs '^State:.D' /proc/{writer}/status; do sleep 0.2; done"
     )
 
