@@ -154,7 +154,10 @@ def test_a_container_s_machine_joins_and_keeps_everything_in_its_volume(
 
 
 def wait_for_watchdog_exit(state: Path) -> None:
-    """Without guests, it exits soon after the agent. Until then it could overwrite `state`."""
+    """Wait until the watchdog has exited, so that it cannot overwrite its file `state`.
+
+    A watchdog without guests exits soon after its agent.
+    """
     pid = json.loads(state.read_text())["pid"]
     until(lambda: not Path(f"/proc/{pid}/exe").exists(), what="the process has exited")
 
