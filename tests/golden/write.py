@@ -2,8 +2,12 @@
 
 Existing event files are never rewritten, and recorded formats and names are only extended. A
 changed state digest in state.json is accepted only after SAVEPOINT_SCHEMA has been raised.
+
+Formats may still change before the first release (ADR 101). Until then, `--reset` discards all
+recorded formats and names, and records the current ones.
 """
 
+import argparse
 import json
 import sys
 from pathlib import Path
@@ -121,16 +125,31 @@ def state_mismatch_advice(known: State) -> str:
     return "SAVEPOINT_SCHEMA was raised: run: python -m tests.golden.write"
 
 
-def _write_state() -> None:
+def _assert_state_is_compatible() -> None:
     known = recorded_state()
     if known.savepoint_schema == SAVEPOINT_SCHEMA and (advice := state_mismatch_advice(known)):
         sys.exit(advice)
+
+
+def _write_state() -> None:
     state = compute_state([path.stem for path in sorted(EVENTS.glob("*.json"))])
     STATE.write_bytes(msgspec.json.format(msgspec.json.encode(state), indent=1) + b"\n")
 
 
+def _discard_recorded_formats() -> None:
+    for path in EVENTS.glob("*.json"):
+        path.unlink()
+    for path in (SHAPES, NAMES, PROTOCOL):
+        path.write_text("{}", encoding="utf-8")
+
+
 def main() -> None:
     """Write everything that is missing, and print the names of new event files."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--reset", action="store_true", help="discard the recorded formats first")
+    is_reset = parser.parse_args().reset
+    if is_reset:
+        _discard_recorded_formats()
     _write_shapes()
     _write_names()
     _write_protocol()
@@ -140,6 +159,8 @@ def main() -> None:
         if not path.exists():
             path.write_text(text_of(event_to_plain(recorded)), encoding="utf-8")
             sys.stdout.write(f"{path.name}\n")
+    if not is_reset:
+        _assert_state_is_compatible()
     _write_state()
 
 
