@@ -99,7 +99,7 @@ def _write_replica(directory: Path, events: int) -> Path:
             pool.sequence, pool.time_us = writer.sequence, FIRST_US + writer.sequence * US_PER_EVENT
             sealed = seal_savepoint(pool, writer.hash)
             row = (writer.position, writer.sequence, SAVEPOINT_SCHEMA, sealed)
-            database.execute("INSERT INTO snapshots VALUES (?, ?, ?, ?)", row)
+            database.execute("INSERT INTO savepoints VALUES (?, ?, ?, ?)", row)
             _pad(writer, touch, events)
     return path
 

@@ -160,7 +160,7 @@ def _index_page() -> str:
         "API reference",
         "vmpool implements the following XenAPI classes, over XML-RPC at `/` and JSON-RPC at "
         "`/jsonrpc`. Every method takes the session reference as its first parameter, except "
-        "`session.login_with_password` and `system.listMethods`. If a method has an asynchronous "
+        "`session.login_with_password` and the `system` methods. If a method has an asynchronous "
         "form, `Async.CLASS.METHOD` takes the same parameters and returns a task.",
         f"Every method can fail with {_codes(COMMON_ERRORS)}. The other errors are listed for "
         "each method.",

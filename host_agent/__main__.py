@@ -18,6 +18,7 @@ import traceback
 
 import shared.process.lean_imports  # noqa: F401 - before all that logs
 from host_agent.shell.metrics.endpoint import serving_metrics
+from shared.protocol.version import PROTOCOL_VERSION
 
 # isort: split
 import argparse
@@ -293,7 +294,11 @@ async def _identify_machine(config: AgentConfig, bus: NatsBus) -> MachineIdentit
         with contextlib.suppress(OSError):
             address = source_address_for(urlsplit(config.nats_urls[0]).hostname or "")
         request = LeaseRequest(
-            host=config.host_uuid, peer_address=address, machine=machine, is_copy=True
+            host=config.host_uuid,
+            peer_address=address,
+            machine=machine,
+            is_copy=True,
+            protocol=PROTOCOL_VERSION,
         )
         await report_clone(bus, Topics(config.pool).lease(config.host_uuid), request)
     return machine

@@ -5,7 +5,7 @@ Exit codes:
 - 0: stopped by a signal.
 - 1: internal error; a traceback is printed.
 - 2: invalid configuration.
-- 3: the event log is damaged or has lost records, and an operator must repair it.
+- 3: the event log is damaged, has lost records or has an unsupported format.
 - 4: NATS or the log replica is unavailable.
 - 5: the certificates of the nats-servers are not trusted.
 """
@@ -54,7 +54,7 @@ from pool_master.shell.leader.credentials import BACKUPS, SITES, CredentialStore
 from pool_master.shell.leader.log_check import LogCheck
 from pool_master.shell.leader.master import Master, MasterParts
 from pool_master.shell.leader.savepoints import savepoint_runner
-from pool_master.shell.log.follower import HistoryBroken
+from pool_master.shell.log.follower import HistoryBroken, assert_readable_format
 from pool_master.shell.log.integrity.checkpoint_loop import (
     CheckpointDestinations,
     CheckpointLoop,
@@ -192,11 +192,15 @@ async def _open_event_log(
 
     Returns:
         The event log, and a function that repeats the wait and returns True if none was necessary.
+
+    Raises:
+        HistoryBroken: this version cannot read the log's format.
     """
     await bus.ensure_streams(topics, config.nats_replicas, timeout_s=STREAM_SETUP_TIMEOUT_S)
     event_log, key = JetStreamLog(bus, topics), restore_marker_key(bus, topics)
     wait_for_log = partial(wait_for_complete_log, event_log, key, is_expected=config.has_history)
     await wait_for_log()
+    await assert_readable_format(event_log)
     return event_log, wait_for_log
 
 

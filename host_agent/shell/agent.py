@@ -122,7 +122,6 @@ class Agent:
     """
 
     has_old_journal = _has_opened_hypervisor = False
-    _leader_report_version = 0
     _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
 
@@ -344,7 +343,7 @@ class Agent:
 
     def _create_rtc_watch(self) -> RtcWatch:
         clocks, report = self._hypervisor.clocks, self._reporter.report
-        return RtcWatch(clocks, report, is_accepted=lambda: self._leader_report_version >= 1)
+        return RtcWatch(clocks, report)
 
     def _create_disk_transfers(
         self, storage: Storage, images: Images, files: ReceivedFiles | None
@@ -622,8 +621,6 @@ class Agent:
         if isinstance(reply, LeaseRefused) and reply.reason in {OTHER_MACHINE, OLD_JOURNAL}:
             self.has_old_journal = reply.reason == OLD_JOURNAL
             self.stop()
-        if isinstance(reply, LeaseGranted):
-            self._leader_report_version = reply.report_version
         now = loop_time()
         was_unreachable = now - self._last_reply_at > self.lease.guard.lease_s
         is_requested = isinstance(reply, LeaseGranted) and reply.wants_inventory

@@ -23,10 +23,7 @@ ZONE_STEP_S: Final = 15 * 60
 
 
 class RtcOffsetSeen(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """A report that a guest has set its RTC to UTC plus `offset_s`.
-
-    Only a leader with a `LeaseGranted.report_version` of at least 1 can decode this report.
-    """
+    """A report that a guest has set its RTC to UTC plus `offset_s`."""
 
     vm_uuid: str
     incarnation: int

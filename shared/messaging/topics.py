@@ -2,6 +2,10 @@
 
 Outside this package, a NATS subject is called a topic, because in XenAPI a subject is a user or
 group.
+
+Builds before 0.2.0 use other subjects for commands, reports and requests, so their agents and
+masters never receive those of this version. They share the subject for leases, on which they are
+refused with a message (ADR 101).
 """
 
 from dataclasses import dataclass
@@ -25,24 +29,24 @@ class Topics:
 
     def commands(self, host_uuid: str) -> str:
         """Return the request subject for a host's commands, which it acknowledges on receipt."""
-        return f"vmpool.{self.pool}.host.{host_uuid}.commands"
+        return f"vmpool.{self.pool}.host.{host_uuid}.command"
 
     @property
     def all_commands(self) -> str:
         """The wildcard subject for the commands of all hosts."""
-        return f"vmpool.{self.pool}.host.*.commands"
+        return f"vmpool.{self.pool}.host.*.command"
 
     def reports(self, host_uuid: str) -> str:
         """Return the request subject for a host's reports.
 
         The leader responds once the resulting events are in the event log.
         """
-        return f"vmpool.{self.pool}.host.{host_uuid}.reports"
+        return f"vmpool.{self.pool}.host.{host_uuid}.report"
 
     @property
     def all_reports(self) -> str:
         """The wildcard subject for the reports of all hosts."""
-        return f"vmpool.{self.pool}.host.*.reports"
+        return f"vmpool.{self.pool}.host.*.report"
 
     def lease(self, host_uuid: str) -> str:
         """Return the request subject for a host's lease requests."""
@@ -50,7 +54,7 @@ class Topics:
 
     def console(self, host_uuid: str) -> str:
         """Return the subject for requests that a host answers directly, such as console I/O."""
-        return f"vmpool.{self.pool}.host.{host_uuid}.console"
+        return f"vmpool.{self.pool}.host.{host_uuid}.request"
 
     @property
     def all_leases(self) -> str:

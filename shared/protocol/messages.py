@@ -498,9 +498,6 @@ ReportBody = (
     | MachineStops
     | CleanupChanged
 )
-# A leader discards a whole batch if it cannot decode one report. An agent therefore sends a new type
-# of report only if the leader's version includes it. Version 1 adds RtcOffsetSeen.
-REPORT_VERSION: Final = 1
 
 
 class HostReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -573,6 +570,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
             made to its peers while it had no lease.
         has_frozen_guests: The host may have frozen guests, which it wants to resume.
         time_us: The host's wall clock (UTC, microseconds), or 0. It does not affect the lease.
+        protocol: The agent's PROTOCOL_VERSION.
     """
 
     host: str
@@ -594,6 +592,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     promised_s: float = 0.0
     has_frozen_guests: bool = False
     time_us: int = 0
+    protocol: int = 0
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -614,7 +613,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
         dead_hosts: The host epochs of the hosts that are declared dead, by UUID.
         may_thaw: False if the host's frozen guests may have been restarted elsewhere, even though
             `host_epoch` is unchanged.
-        report_version: The leader's REPORT_VERSION.
+        protocol: The leader's PROTOCOL_VERSION.
     """
 
     term: int
@@ -629,7 +628,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     unbound: UnboundGuests | None = None
     dead_hosts: dict[str, int] = field(default_factory=dict)
     may_thaw: bool = False
-    report_version: int = 0
+    protocol: int = 0
 
 
 # The refusal reasons on which the agent or the machine service acts.
@@ -662,10 +661,14 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
       disk.
     - replaced: Another machine or boot has acted as this host in the meantime, so the frozen guests
       must be killed.
+
+    An agent of a build before 0.2.0 gets an error message as the reason, which it logs. `protocol`
+    is the leader's PROTOCOL_VERSION.
     """
 
     term: int
     reason: str
+    protocol: int = 0
 
 
 class LeaseHeld(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -188,7 +188,12 @@ def test_a_simulation_contacts_nothing_that_the_state_names(
         FenceDeviceVerified(host=HOSTS["n2"].ref, fingerprint="real"),
         vm_created(name_label="leaving"),
     )
-    other_pool = {MASTERS: "https://other.example.org", TICKET: "t", "host": "OpaqueRef:x"}
+    other_pool = {
+        MASTERS: "https://other.example.org",
+        TICKET: "t",
+        "protocol": "1",
+        "host": "OpaqueRef:x",
+    }
     with SteppedWorld(log=incident) as world:
         world.call("VM.migrate_send", "leaving", other_pool, True, {}, {}, {})
         world.cut_power("n2")

@@ -28,7 +28,6 @@ from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import (
-    REPORT_VERSION,
     CommandBatch,
     CommandFailed,
     CommandSucceeded,
@@ -44,6 +43,7 @@ from shared.protocol.messages import (
     StartDomain,
 )
 from shared.protocol.migration import IncomingVmPermit
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
@@ -108,7 +108,8 @@ class FakeLeader:
     """A leader that grants leases, sends the test's commands, and records reports.
 
     It records lease requests in `requests` and report batches in `batches`. It refuses leases to
-    the hosts in `refused`, and ignores all lease requests while `is_silent` is set.
+    the hosts in `refused`, and ignores all lease requests while `is_silent` is set. If `reply` is
+    set, it is the encoded response to all lease requests.
     """
 
     def __init__(self, bus: MemoryBus | NatsBus) -> None:
@@ -125,7 +126,7 @@ class FakeLeader:
         self.peers: dict[str, str] = {}
         self.refused: set[str] = set()
         self.refusal = "no_authority"
-        self.report_version = REPORT_VERSION
+        self.reply: bytes | None = None
         self.requests: list[LeaseRequest] = []
         self.batches: list[tuple[HostReport, ...]] = []
         # The latest time at which a host may consider the last granted lease valid, including its
@@ -141,10 +142,10 @@ class FakeLeader:
     async def _grant(self, _: str, data: bytes) -> bytes | None:
         request = decode(data, LeaseRequest)
         self.requests.append(request)
-        if self.is_silent:
-            return None
+        if self.is_silent or self.reply:
+            return self.reply
         if request.host in self.refused:
-            refused = LeaseRefused(term=self.term, reason=self.refusal)
+            refused = LeaseRefused(term=self.term, reason=self.refusal, protocol=PROTOCOL_VERSION)
             return encode(refused)
         granted = LeaseGranted(
             term=self.term,
@@ -157,7 +158,7 @@ class FakeLeader:
             # An agent that announces its restart gets the grace period for a planned restart.
             extra_s=self.extra_s or (PLANNED_RESTART_S if request.returns else 0.0),
             unbound=self.unbound,
-            report_version=self.report_version,
+            protocol=PROTOCOL_VERSION,
             arrivals=self.arrivals if request.arriving else (),
         )
         self.granted_until = anyio.current_time() + granted.lease_s + granted.extra_s

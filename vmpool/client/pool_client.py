@@ -11,7 +11,8 @@ from threading import RLock
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from vmpool.client.errors import ApiError, ClientError, NoResponse, Unreachable
+from shared.protocol.version import PROTOCOL_VERSION_METHOD, earlier_build_error
+from vmpool.client.errors import ApiError, ClientError, NoResponse, OperationError, Unreachable
 from vmpool.client.second_factor import needs_code
 from vmpool.client.settings import Target
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from vmpool.client.connections import Session
 
 API_VERSION: Final = "2.21"
-ORIGINATOR: Final = "vmpool"
+ORIGINATOR: Final = "vmpool-client"
 # Longer than the longest time for which a server queues a call.
 RESPONSE_TIMEOUT_S: Final = 7_300.0
 # The time by which a busy server may exceed the timeout that a call has requested.
@@ -54,6 +55,7 @@ class PoolClient:
 
         Raises:
             ApiError: The login was rejected, or the pool has no leader yet.
+            OperationError: The pool runs a build before 0.2.0.
             Unreachable: No server responds.
         """
         failures: list[Unreachable] = []
@@ -244,6 +246,7 @@ class PoolClient:
         session = open_session(self._target, server, self._response_timeout_s)
         try:
             with _translate_errors(server):
+                _assert_supported_build(session, server)
                 self._authenticate(session, server)
                 if self._target.at:
                     # Switch to a session that shows the pool's state at that time.
@@ -278,6 +281,18 @@ class PoolClient:
         if self._with_password(log_in)[1] and factor:
             factor.sessions[server, user] = session.handle
             factor.logouts.append(partial(_log_out, self._target, server, session.handle))
+
+
+def _assert_supported_build(session: "Session", server: str) -> None:
+    """Raise OperationError if the server does not know the method that returns its protocol.
+
+    Other errors are ignored. They come from a machine without a master, which redirects the login.
+    """
+    try:
+        session.call(PROTOCOL_VERSION_METHOD, ())
+    except ApiError as error:
+        if error.code == "MESSAGE_METHOD_UNKNOWN":
+            raise OperationError(earlier_build_error(f"the server {server}")) from None
 
 
 def _log_out(target: Target, server: str, handle: str) -> None:

@@ -65,6 +65,7 @@ from shared.protocol.messages import (
     LeaseRequest,
 )
 from shared.protocol.peers import addresses_digest, peers_digest
+from shared.protocol.version import PROTOCOL_VERSION, earlier_build_error
 from shared.settings.ha_timeout import PLANNED_RESTART_S, RECONNECT_MARGIN_S, TIMEOUT_S_MIN
 
 # Long enough for a failed leader to be replaced. A limit on the number of attempts would not do,
@@ -357,9 +358,10 @@ class LeaseKeeper:
         """Send one lease request, and apply and return the response. None if there is none.
 
         `arriving` is a VM whose incoming migration is queried. `returns` announces a planned
-        restart. An undecodable response is logged, and also yields None. Applying the response
-        moves the watchdog's deadline, and may first kill guests that the pool may have restarted
-        elsewhere. A grant also ends this host's promises to the peers that it lists as dead.
+        restart. A response that is undecodable, or from a build before 0.2.0, is logged and also
+        yields None. Applying the response moves the watchdog's deadline, and may first kill guests
+        that the pool may have restarted elsewhere. A grant also ends this host's promises to the
+        peers that it lists as dead.
         """
         if self._watchdog.has_failed():
             await self._update_watchdog()
@@ -389,6 +391,9 @@ class LeaseKeeper:
             self._metrics.undecodable.inc()
             log.warning("lease.undecodable", why=str(error))
             return None
+        if isinstance(reply, LeaseHeld) or not reply.protocol:
+            log.error("lease.ignored", why=earlier_build_error("the pool's leader"))
+            return None
         await self._handle_reply(reply, sent_at, known)
         if isinstance(reply, LeaseGranted) and reply.dead_hosts:
             dead = {peer: until for peer, until in promises.items() if peer in reply.dead_hosts}
@@ -413,6 +418,7 @@ class LeaseKeeper:
             has_frozen_guests=self.fencing.may_have_frozen_guests
             and not self._lease_journal.has_rebooted,
             time_us=self._wall_clock_us(),
+            protocol=PROTOCOL_VERSION,
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:

@@ -27,8 +27,11 @@ from host_agent.core.control.journal_state import (
 from shared.process.files import fsync_path
 from shared.process.sqlite import open_database
 from shared.protocol.codec import DecodeError, decode, encode
+from shared.protocol.version import earlier_build_error
 
-SCHEMA_VERSION: Final = 1
+SCHEMA_VERSION: Final = 2
+# The schema version of 0.2.0, the first release.
+FIRST_SCHEMA_VERSION: Final = 2
 ROWS_PER_INSERT_MAX: Final = 100
 _INSERT: Final = "INSERT INTO changes (data) VALUES"
 
@@ -75,7 +78,7 @@ async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> "S
         changes_max: the number of stored changes above which the file is compacted.
 
     Raises:
-        JournalDamagedError: the file is not a valid journal, or has a newer schema version.
+        JournalDamagedError: the file is not a valid journal, or has an unsupported schema version.
     """
     connection = await open_database(path)
     try:
@@ -108,16 +111,18 @@ async def _load_state(
 ) -> tuple[JournalState, int]:
     """Initialize the database, replay its changes into `state`, and return it with their count.
 
-    A newer schema version raises JournalDamagedError.
+    An unsupported schema version raises JournalDamagedError, and leaves the file unchanged.
     """
+    async with connection.execute("PRAGMA user_version") as cursor:
+        ((version,),) = await cursor.fetchall()
+    if version > SCHEMA_VERSION:
+        raise JournalDamagedError(
+            f"the journal has schema version {version}, which is newer than this agent supports"
+        )
+    if 0 < version < FIRST_SCHEMA_VERSION:  # A new file has version 0.
+        raise JournalDamagedError(earlier_build_error("the agent's command journal"))
     for pragma in ("journal_mode = WAL", "synchronous = FULL"):
         await connection.execute(f"PRAGMA {pragma}")
-    async with connection.execute("PRAGMA user_version") as cursor:
-        row = await cursor.fetchone()
-    if row is not None and row[0] > SCHEMA_VERSION:
-        raise JournalDamagedError(
-            f"the journal has schema version {row[0]}, which is newer than this agent supports"
-        )
     await connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
     await connection.execute(
         "CREATE TABLE IF NOT EXISTS changes (id INTEGER PRIMARY KEY, data BLOB NOT NULL)"

@@ -23,19 +23,12 @@ log = structlog.get_logger(__name__)
 
 
 class RtcWatch:
-    """Passes the changed RTC offsets of one host's guests to `report`.
-
-    `is_accepted` returns whether the leader can decode the reports. They are postponed until then.
-    """
+    """Passes the changed RTC offsets of one host's guests to `report`."""
 
     def __init__(
-        self,
-        clocks: GuestClocks,
-        report: Callable[[RtcOffsetSeen], Awaitable[object]],
-        *,
-        is_accepted: Callable[[], bool],
+        self, clocks: GuestClocks, report: Callable[[RtcOffsetSeen], Awaitable[object]]
     ) -> None:
-        self._clocks, self._report, self._is_accepted = clocks, report, is_accepted
+        self._clocks, self._report = clocks, report
         self._pending: dict[str, None] = {}
         # By VM: the time at which its token bucket is full again, and its last report. An entry is
         # dropped once the bucket is full, so an unchanged offset may be repeated after that.
@@ -55,13 +48,13 @@ class RtcWatch:
     async def report_now(self, vm_uuid: str, incarnation: int) -> None:
         """Report the incarnation's offset regardless of the rate limit, if its guest has set one."""
         seen = await self._clocks.rtc_offset(vm_uuid)
-        if seen is not None and seen.incarnation == incarnation and self._is_accepted():
+        if seen is not None and seen.incarnation == incarnation:
             await self._report(seen)
 
     async def _report_pending(self) -> None:
         now = anyio.current_time()
         self._recent = {vm: entry for vm, entry in self._recent.items() if entry[0] > now}
-        for vm_uuid in list(self._pending) if self._is_accepted() else ():
+        for vm_uuid in list(self._pending):
             full_at, last = self._recent.get(vm_uuid, (now, None))
             if now < RTC_REPORTS.permitted_at(full_at):
                 continue

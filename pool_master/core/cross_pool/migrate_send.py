@@ -10,7 +10,6 @@ either side continues the migration. The guest arrives paused, and runs only aft
 has recorded that it has left. ADR 35 has the full argument.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import sha256
@@ -52,6 +51,7 @@ from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.operations import accept
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
+from shared.protocol.version import earlier_build_error
 from shared.xenapi.enums import PowerState, Role, VbdType, VdiOperation, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, VdiInUse, VdiNotInMap, VifNotInMap
 from shared.xenapi.refs import (
@@ -65,14 +65,10 @@ from shared.xenapi.refs import (
     VmRef,
     derive_ref,
 )
-from shared.xenapi.virtual_hardware import (
-    CURRENT_HARDWARE_VERSION,
-    HARDWARE_VERSION,
-    has_current_hardware,
-)
 
 # The keys of the map that host.migrate_receive returns, in addition to HOST and
 # HARDWARE_VERSION, the latest version that the pool knows.
+PROTOCOL: Final = "protocol"
 TICKET: Final = "ticket"
 MASTERS: Final = "masters"
 AUTHORITY: Final = "authority"
@@ -155,12 +151,14 @@ class MigrationRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         ticket: the credential that authorizes the migration.
         move: an ID that distinguishes migrations with the same ticket.
         sent: the description of the VM, for the stages CHECK and PREPARE.
+        protocol: the source pool's PROTOCOL_VERSION.
     """
 
     ticket: str
     move: str
     stage: Stage
     sent: SentVm | None = None
+    protocol: int = 0
 
     @property
     def identity(self) -> str:
@@ -309,15 +307,6 @@ def assert_can_migrate(
     return [accept(guest, kind, context, host=NULL_HOST, arguments=arguments)]
 
 
-def _assert_hardware_known(vm: Vm, dest: Mapping[str, str]) -> None:
-    """Raise OperationNotAllowed if the other pool would boot the VM with older hardware."""
-    if has_current_hardware(vm.config.platform) and HARDWARE_VERSION not in dest:
-        raise OperationNotAllowed(
-            f"{vm.config.name_label} has hardware version {CURRENT_HARDWARE_VERSION}, which the "
-            "destination pool does not support: update vmpool there first"
-        )
-
-
 def _validate_outgoing(
     pool: Pool, request: Relocation, *, is_check: bool
 ) -> tuple[Vm, args.Outgoing]:
@@ -333,7 +322,8 @@ def _validate_outgoing(
     kind = VmOperation.MIGRATE_SEND
     if error := operation_error(vm, kind, is_host_offline=is_host_offline, is_forced=force):
         raise error
-    _assert_hardware_known(vm, request.dest)
+    if PROTOCOL not in request.dest:
+        raise OperationNotAllowed(earlier_build_error("the destination pool"))
     is_halted = vm.power_state is PowerState.HALTED
     if not is_halted and CROSS_POOL_CAPABILITY not in pool.hosts[vm.resident_on].capabilities:
         raise OperationNotAllowed(f"host {vm.resident_on} does not support cross-pool migration")

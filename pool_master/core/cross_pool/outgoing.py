@@ -58,6 +58,7 @@ from pool_master.core.vm.operations import advance_operation
 from pool_master.core.vm.saga import CommandResult, Saga
 from shared.protocol.certificate import HostCa
 from shared.protocol.messages import CommandFailed, HostAction
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HandleInvalid,
@@ -143,6 +144,7 @@ def build_request(
     assert isinstance(arguments, args.Outgoing)
     is_described = stage in {Stage.CHECK, Stage.PREPARE}
     return MigrationRequest(
+        protocol=PROTOCOL_VERSION,
         ticket=arguments.ticket,
         move=operation.task,
         stage=stage,

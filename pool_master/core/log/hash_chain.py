@@ -31,13 +31,14 @@ import msgspec
 from msgspec import Raw, Struct
 
 from shared.protocol.codec import DecodeError
+from shared.protocol.version import earlier_build_error
 
 # The format version that a master must support to read the log. It covers the types, versions and
 # fields of events. Increase it in the first release that writes data that the previous release
 # cannot read. Every record contains it, and masters exchange it.
-LOG_FORMAT: Final = 4
-# The format of 0.1.0, the first release. All later versions can read it.
-FIRST_FORMAT: Final = 3
+LOG_FORMAT: Final = 5
+# The format of 0.2.0, the first release. All later versions can read it.
+FIRST_FORMAT: Final = 5
 HASH_BYTES: Final = 32
 GENESIS_HASH: Final = bytes(HASH_BYTES)
 
@@ -197,11 +198,7 @@ def format_problem(record: CommitRecord) -> str:
             f"formats up to {LOG_FORMAT}: upgrade vmpool"
         )
     if record.schema_version < FIRST_FORMAT:
-        return (
-            f"the record has format {record.schema_version} from before vmpool 0.1.0, but this "
-            f"version supports only format {FIRST_FORMAT} and later: reinstall the old version, "
-            "or move the VMs to a new pool (see docs/how-to/runbook/upgrade.md)"
-        )
+        return earlier_build_error(f"the event log (format {record.schema_version})")
     return ""
 
 

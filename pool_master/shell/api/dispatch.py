@@ -60,6 +60,7 @@ from pool_master.shell.sessions.chap_passwords import DEVICE_CONFIG_POSITIONS
 from pool_master.shell.sessions.sessions import Sessions
 from shared.limits.quotas import CALLS, EVENT_WAITS, SlotPool
 from shared.process.backoff import Backoff
+from shared.protocol.version import PROTOCOL_VERSION, PROTOCOL_VERSION_METHOD
 from shared.xenapi.errors import (
     HandleInvalid,
     HostStillBooting,
@@ -226,8 +227,8 @@ class Api:
     async def _execute(self, call: Call, peer: Peer) -> Any:
         """Resolve and execute a call, and record its denial, if any.
 
-        `system.listMethods` and `session.login_with_password` need no session and have no call
-        quota. All calls except the first of these wait for a leader, and fail if another master
+        The `system` methods and `session.login_with_password` need no session and have no call
+        quota. All calls except the `system` methods wait for a leader, and fail if another master
         leads.
 
         Raises:
@@ -235,6 +236,8 @@ class Api:
         """
         if call.method == "system.listMethods":
             return list(method_names())
+        if call.method == PROTOCOL_VERSION_METHOD:
+            return str(PROTOCOL_VERSION)
         name, is_async = self._canonical_name(call.method), call.method.startswith(ASYNC_PREFIX)
         definition = method_table().get(name)
         if definition is None or (is_async and not definition[1].has_async):

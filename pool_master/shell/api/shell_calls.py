@@ -77,6 +77,7 @@ from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.http.peers import Peer
 from pool_master.shell.sessions.sessions import Sessions
+from shared.protocol.version import EARLIER_BUILD_ORIGINATOR, earlier_build_error
 from shared.xenapi.errors import (
     HandleInvalid,
     OperationNotAllowed,
@@ -135,6 +136,8 @@ class ShellCalls:
     async def login(self, values: list[Any], peer: Peer, services: LeaderServices) -> str:
         """Execute `session.login_with_password`, and return the new session's reference."""
         request: LoginWithPassword = parse_request("session.login_with_password", LOGIN, values)
+        if request.originator == EARLIER_BUILD_ORIGINATOR:
+            raise OperationNotAllowed(earlier_build_error("the client"))
         return await self._sessions.login(
             request.uname,
             request.pwd,

@@ -15,7 +15,13 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from pool_master.core.api.accounts.session import Session
-from pool_master.core.cross_pool.migrate_send import AUTHORITY, MASTERS, TICKET, MigrateReceive
+from pool_master.core.cross_pool.migrate_send import (
+    AUTHORITY,
+    MASTERS,
+    PROTOCOL,
+    TICKET,
+    MigrateReceive,
+)
 from pool_master.core.migration.disk_migration import HOST
 from pool_master.core.rules.access.revocation import subject_digests
 from pool_master.core.rules.lookup import host_of, network_of
@@ -23,6 +29,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.process.sources import REAL_SOURCES
 from shared.limits.quotas import TICKETS
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.refs import NULL, HostRef, SubjectRef
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
@@ -88,6 +95,7 @@ class Tickets:
         return {
             HOST: host,
             TICKET: ticket,
+            PROTOCOL: str(PROTOCOL_VERSION),
             MASTERS: masters,
             AUTHORITY: self.authority(),
             HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,

@@ -23,6 +23,7 @@ import structlog
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from pool_master.core.log.hash_chain import FIRST_FORMAT
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
 from shared.protocol.codec import DecodeError, decode, encode
 
@@ -98,12 +99,18 @@ class MasterRegistry:
         self._announced_at = self._alone_since = math.inf
 
     def live_masters(self) -> list[MasterEntry]:
-        """Return the entries of the other masters that have changed within `LIVENESS_TIMEOUT_S`."""
+        """Return the entries of the other masters that have changed within `LIVENESS_TIMEOUT_S`.
+
+        Masters of builds before 0.2.0 are left out. They exit when they read the log, but may
+        register at each restart, which would otherwise prevent every election.
+        """
         now = asyncio.get_running_loop().time()
         return [
             entry
             for name, entry in self.entries.items()
-            if name != self.me.name and now - self._changed_at[name] < LIVENESS_TIMEOUT_S
+            if name != self.me.name
+            and entry.reads >= FIRST_FORMAT
+            and now - self._changed_at[name] < LIVENESS_TIMEOUT_S
         ]
 
     def clock_readings(self) -> dict[str, tuple[int, float]]:

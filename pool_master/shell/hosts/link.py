@@ -59,7 +59,6 @@ from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     OLD_JOURNAL,
     OTHER_MACHINE,
-    REPORT_VERSION,
     REPORTS_PER_MESSAGE_MAX,
     CommandFailed,
     CommandSucceeded,
@@ -73,6 +72,7 @@ from shared.protocol.messages import (
     ReportBatch,
     ReportBody,
 )
+from shared.protocol.version import PROTOCOL_VERSION, earlier_build_error
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.errors import InternalError, XenApiError
 from shared.xenapi.host_status import UNKNOWN_HOST
@@ -369,6 +369,11 @@ class HostLink:
         if request.host != host_of(topic):
             self._record_rejection(host_of(topic), "another host's name")
             return None
+        if not request.protocol:
+            why = earlier_build_error("the agent")
+            self._record_rejection(request.host, "earlier build", why=why)
+            # The agent stores the highest term, and would then ignore its own pool's leader.
+            return encode(LeaseRefused(term=0, reason=why))
         reply: LeaseReply | None = None
         with self._internal_errors.isolate(f"lease renewal of {self._name_of(request.host)}"):
             reply = self._decide_lease(request)
@@ -376,7 +381,7 @@ class HostLink:
             return None
         outcome = "granted" if isinstance(reply, LeaseGranted) else "refused"
         self._metrics.lease_requests.labels(outcome).inc()
-        return encode(reply)
+        return encode(replace(reply, protocol=PROTOCOL_VERSION))
 
     def _decide_lease(self, request: LeaseRequest) -> LeaseReply:
         """Grant or refuse a lease request, and record what the request reports about the host."""
@@ -440,7 +445,6 @@ class HostLink:
             extra_s=grace_s,
             arrivals=arriving,
             unbound=unbound,
-            report_version=REPORT_VERSION,
             # A leader that may have a successor cannot know that a dead host has not returned.
             dead_hosts=self._dead_hosts() if self._writer.is_current() else {},
             # A restored log may lack the record that the host was declared dead.

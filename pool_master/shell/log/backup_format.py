@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Final
 
 # Increase FORMAT when older versions cannot restore a new backup. Every version must read all
-# formats from FIRST_FORMAT on, which version 0.1.0 writes.
-FORMAT: Final = 3
-FIRST_FORMAT: Final = 3
+# formats from FIRST_FORMAT on, which version 0.2.0 writes.
+FORMAT: Final = 4
+FIRST_FORMAT: Final = 4
 MANIFEST: Final = "manifest.json"
 LOG: Final = "log.sqlite"
 ARCHIVE: Final = "archive"

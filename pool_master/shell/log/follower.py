@@ -37,6 +37,7 @@ from pool_master.core.log.hash_chain import (
     RecordDamaged,
     RecordHead,
     Tail,
+    format_problem,
     hash_of,
     is_foreign,
     unseal,
@@ -92,6 +93,23 @@ class HistoryBroken(Exception):
 
 class UnsupportedLogFormat(HistoryBroken):
     """The log contains a record in a format that this version cannot read."""
+
+
+async def assert_readable_format(event_log: EventLog) -> None:
+    """Check the format of the log's last record, so that a master can refuse the log untouched.
+
+    A log that is unavailable or damaged passes this check. `Follower.load` reports those cases.
+
+    Raises:
+        UnsupportedLogFormat: this version cannot read the record.
+    """
+    try:
+        last = await event_log.last()
+        error = "" if last is None else format_problem(unseal(last.data))
+    except (LogUnavailable, LogDamaged, RecordDamaged):
+        return
+    if error:
+        raise UnsupportedLogFormat(error)
 
 
 class Follower:

@@ -30,8 +30,11 @@ from pool_master.shell.archive.records import ReplicaRecord, archived_record
 from pool_master.shell.archive.segments import Archive, ArchiveDamaged
 from shared.process.background import shield
 from shared.process.sqlite import open_database
+from shared.protocol.version import earlier_build_error
 
-SCHEMA_VERSION: Final = 2
+SCHEMA_VERSION: Final = 3
+# The schema version of 0.2.0, the first release.
+FIRST_SCHEMA_VERSION: Final = 3
 # Long, because another process writes savepoints to this database, and they may be large.
 BUSY_TIMEOUT_S: Final = 60.0
 BATCH_RECORDS_MAX: Final = 1_000
@@ -79,8 +82,7 @@ CREATE TABLE IF NOT EXISTS ahead (
     first_sequence INTEGER PRIMARY KEY,
     data BLOB NOT NULL
 );
--- Savepoints. The table keeps the name that it has in existing replicas.
-CREATE TABLE IF NOT EXISTS snapshots (
+CREATE TABLE IF NOT EXISTS savepoints (
     position INTEGER PRIMARY KEY,
     sequence INTEGER NOT NULL,
     schema INTEGER NOT NULL,
@@ -502,13 +504,13 @@ class LogReplica:
 
         def write(connection: sqlite3.Connection) -> None:
             connection.execute(
-                "INSERT OR REPLACE INTO snapshots VALUES (?, ?, ?, ?)",
+                "INSERT OR REPLACE INTO savepoints VALUES (?, ?, ?, ?)",
                 (savepoint.position, savepoint.sequence, savepoint.schema, savepoint.data),
             )
-            stored = connection.execute("SELECT position FROM snapshots")
+            stored = connection.execute("SELECT position FROM savepoints")
             retained = json.dumps(savepoints_to_keep(position for (position,) in stored))
             connection.execute(
-                "DELETE FROM snapshots WHERE position NOT IN (SELECT value FROM json_each(?))",
+                "DELETE FROM savepoints WHERE position NOT IN (SELECT value FROM json_each(?))",
                 (retained,),
             )
 
@@ -519,7 +521,7 @@ class LogReplica:
         with _translate_errors():
             row = await _fetch_one(
                 self._reader,
-                "SELECT position, sequence, schema, data FROM snapshots"
+                "SELECT position, sequence, schema, data FROM savepoints"
                 " WHERE position < ? ORDER BY position DESC LIMIT 1",
                 before,
             )
@@ -535,7 +537,7 @@ class LogReplica:
         """
 
         def write(connection: sqlite3.Connection) -> None:
-            for table in ("snapshots", "records"):
+            for table in ("savepoints", "records"):
                 connection.execute(
                     f"DELETE FROM {table} WHERE position >= ?",  # noqa: S608 - constant table names
                     (position,),
@@ -632,11 +634,11 @@ def _initialize_database(connection: sqlite3.Connection, *, is_synced: bool) -> 
     """Set the connection's durability, check the schema version, and create missing tables.
 
     Raises:
-        LogReplicaDamaged: the database has another schema version.
+        LogReplicaError: the database has another schema version, and is left unchanged.
     """
+    _check_schema(connection)
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute(f"PRAGMA synchronous={'FULL' if is_synced else 'NORMAL'}")
-    _check_schema(connection)
     connection.executescript(_TABLES)
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
 
@@ -650,6 +652,9 @@ def _read_only_uri(path: Path) -> str:
 
 def _check_schema(connection: sqlite3.Connection) -> None:
     ((version,),) = connection.execute("PRAGMA user_version")
+    if 0 < version < FIRST_SCHEMA_VERSION:
+        # This is not reported as damage, because the remedy for damage deletes the replica.
+        raise LogReplicaError(earlier_build_error("the log replica"))
     if version not in {0, SCHEMA_VERSION}:  # A new file has version 0.
         raise LogReplicaDamaged(
             f"the log replica has schema version {version}, but this version of vmpool "

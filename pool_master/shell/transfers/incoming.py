@@ -17,6 +17,7 @@ from typing import Final
 
 import msgpack
 import structlog
+from msgspec import Struct
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
@@ -64,6 +65,7 @@ from shared.protocol.authorities import validate_authority
 from shared.protocol.certificate import HostCa
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.foreign_addresses import pin_disk_url
+from shared.protocol.version import earlier_build_error
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.errors import HostStillBooting, OperationNotAllowed, XenApiError
 from shared.xenapi.refs import NULL_HOST, SrRef, TaskRef, derive_ref
@@ -81,6 +83,12 @@ REVOKED_MESSAGE: Final = (
     " destination pool was changed or removed: call host.migrate_receive again"
 )
 IN_PROGRESS_STATES: Final = (MigrationState.PREPARING, MigrationState.READY)
+
+
+class _RequestHeader(Struct):
+    """The part of a `MigrationRequest` that can be decoded whichever build has sent it."""
+
+    protocol: int = 0
 
 
 class IncomingVms:
@@ -125,12 +133,7 @@ class IncomingVms:
                     BodyLimits(BODY_BYTES_MAX),
                     lambda beginning: self._is_authorized(beginning, services.writer.pool),
                 )
-            migration_request = _validate_request(decode(body, MigrationRequest))
-            if migration_request.sent is not None and not self._has_credentials(
-                migration_request, services.writer.pool
-            ):
-                self._record_invalid_ticket(request)
-            response = await self._handle(migration_request, services)
+            response = await self._handle_body(body, request, services)
         except TimeoutError:
             return text_response(
                 "the request body did not arrive in time\n", status=408, close_connection=True
@@ -145,6 +148,19 @@ class IncomingVms:
         except XenApiError as error:
             return error_response(error)
         return make_response(encode(response), "application/octet-stream")
+
+    async def _handle_body(
+        self, body: bytes, request: Request, services: LeaderServices
+    ) -> MigrationResponse:
+        """Decode and process the body of `request`. Raises DecodeError if it is malformed."""
+        if not decode(body, _RequestHeader).protocol:
+            return refused(OperationNotAllowed(earlier_build_error("the source pool")))
+        migration_request = _validate_request(decode(body, MigrationRequest))
+        if migration_request.sent is not None and not self._has_credentials(
+            migration_request, services.writer.pool
+        ):
+            self._record_invalid_ticket(request)
+        return await self._handle(migration_request, services)
 
     def _record_invalid_ticket(self, request: Request) -> None:
         """Record a request without a valid ticket as a failed login."""

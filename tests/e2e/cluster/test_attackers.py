@@ -29,6 +29,7 @@ from shared.protocol.messages import (
     ReportBatch,
 )
 from shared.protocol.requests.console import OpenConsole
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.enums import ConsoleProtocol, Role
 from shared.xenapi.refs import role_ref
 from tests.e2e.cluster.checks import assert_one_history, guests, homes, running_vm
@@ -127,7 +128,7 @@ def questions(victim: str, vm: str) -> Iterator[tuple[str, bytes]]:
         body=FreeMemoryChanged(memory_free=0),
     )
     lies = encode(ReportBatch(reports=(lie,)))
-    lease = encode(LeaseRequest(host=victim, journal="x", epoch=9))
+    lease = encode(LeaseRequest(host=victim, journal="x", epoch=9, protocol=PROTOCOL_VERSION))
     yield TOPICS.commands(victim), encode(CommandBatch(commands=(end,)))
     yield TOPICS.console(victim), encode(console)
     yield TOPICS.reports(victim), lies

@@ -103,15 +103,3 @@ async def test_a_restarted_guest_has_the_offset_that_it_set_last() -> None:
         guest = pool.fabric.get("host1", VM)
         assert guest is not None
         assert guest.config.platform["timeoffset"] == "7200"
-
-
-@virtual
-async def test_an_offset_waits_for_a_leader_that_can_decode_it() -> None:
-    async with a_guest() as (pool, clocks):
-        pool.leader.report_version = 0
-        await anyio.sleep(10.0)
-        await clocks.set(7_200, then_wait_s=30.0)
-        assert await offsets(pool) == []
-        pool.leader.report_version = 1
-        await anyio.sleep(30.0)
-        assert await offsets(pool) == [7_200]

@@ -70,7 +70,7 @@ async def test_a_guest_resumes_after_an_outage_of_the_whole_network() -> None:
 @pytest.mark.parametrize(
     ("setting", "value"),
     [("host_epoch", 1), ("may_thaw", False)],
-    ids=["declared dead", "restored pool or leader of 0.1.0"],
+    ids=["declared dead", "restored pool"],
 )
 @virtual
 async def test_a_lease_that_does_not_cover_a_frozen_guest_kills_it(

@@ -215,12 +215,17 @@ async def test_a_damaged_journal_is_refused_not_guessed_at(tmp_path: Path) -> No
         await open_journal(path, commands_max=5, changes_max=20)
 
 
-async def test_a_journal_of_a_newer_version_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("version", "error"), [(99, "newer"), (1, "before vmpool 0.2.0")])
+async def test_a_journal_of_another_version_is_refused_untouched(
+    tmp_path: Path, version: int, error: str
+) -> None:
     path = tmp_path / "j"
     async with aiosqlite.connect(path) as connection:
-        await connection.execute("PRAGMA user_version = 99")
-    with pytest.raises(JournalDamagedError, match="newer"):
+        await connection.execute(f"PRAGMA user_version = {version}")
+    before = path.read_bytes()
+    with pytest.raises(JournalDamagedError, match=error):
         await open_journal(path, commands_max=5, changes_max=20)
+    assert path.read_bytes() == before
 
 
 async def test_a_full_disk_leaves_no_hole_and_keeps_no_thread(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ import pytest
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
 from shared.protocol.messages import LeaseRequest
+from shared.protocol.version import PROTOCOL_VERSION
 from tests.support.cli import (
     COMMAND_TIMEOUT_S,
     argv,
@@ -263,7 +264,7 @@ async def test_a_host_that_asks_to_join_is_shown_with_the_command_that_admits_it
     pool: RunningPool,
 ) -> None:
     stranger = "5fa7b0c2-0000-4000-8000-000000000001"
-    request = LeaseRequest(host=stranger, journal="j", epoch=1)
+    request = LeaseRequest(host=stranger, journal="j", epoch=1, protocol=PROTOCOL_VERSION)
     async with log_connection(locate_log(str(pool.data), None), "a stranger") as bus:
         await bus.request(Topics("vmpool").lease(stranger), encode(request), timeout_s=60.0)
     advice = f"Add its host with `vmpool host add {stranger}`"

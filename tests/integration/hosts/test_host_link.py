@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from random import Random
 
+import pytest
 from structlog.testing import capture_logs
 
 from host_agent.core.control.outcomes import failure_report
@@ -30,6 +31,7 @@ from pool_master.shell.hosts.rejected_hosts import (
 )
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
+from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us, decode, encode
@@ -50,6 +52,7 @@ from shared.protocol.messages import (
     ReportBody,
 )
 from shared.protocol.peers import addresses_digest, peers_digest
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import InternalError
 from shared.xenapi.host_status import HostStatus
@@ -78,6 +81,10 @@ from vmpool.simulator.world.virtual_time import virtual
 
 TIMES = dataclasses.replace(COMPRESSED_TIMES, authority_s=20.0)
 NOW_US = 1_713_614_400 * 1_000_000
+
+
+def refusal(reason: str) -> LeaseRefused:
+    return LeaseRefused(term=1, reason=reason, protocol=PROTOCOL_VERSION)
 
 
 @dataclass
@@ -144,6 +151,7 @@ class Stage:
             arriving=arriving,
             machine=MachineIdentity(boot_id),
             is_lease_expired=is_lease_expired,
+            protocol=PROTOCOL_VERSION,
         )
         subject = self.topics.lease(host_uuid(number))
         reply = await self.bus.request(subject, encode(request), timeout_s=1.0)
@@ -366,7 +374,7 @@ async def test_a_new_host_gets_a_lease_once_every_other_host_has_acknowledged_it
     async with stage(*a_pool(2), host_joined(3)) as pool:
         await pool.asks_for_a_lease(1, knows=(2,))
         await pool.asks_for_a_lease(2, knows=(1, 3))
-        assert await pool.asks(3) == LeaseRefused(term=1, reason="not_known_to_all")
+        assert await pool.asks(3) == refusal("not_known_to_all")
 
         await pool.asks_for_a_lease(1, knows=(2, 3))
         await pool.asks_for_a_lease(3)
@@ -468,7 +476,7 @@ async def test_a_host_gets_its_peer_list_again_only_when_a_peer_has_moved() -> N
 async def test_a_host_without_a_watchdog_gets_a_lease_once_the_log_says_so() -> None:
     """The next leader must not treat the host's silence as proof that its guests are dead."""
     async with stage(*a_pool(2)) as pool:
-        assert await pool.asks(1, has_watchdog=False) == LeaseRefused(term=1, reason="not_noted")
+        assert await pool.asks(1, has_watchdog=False) == refusal("not_noted")
         await asyncio.sleep(0.1)
         assert not pool.writer.pool.hosts[host_ref(1)].has_watchdog
         assert isinstance(await pool.asks(1, has_watchdog=False), LeaseGranted)
@@ -487,7 +495,7 @@ async def test_a_machine_that_has_left_gets_no_lease_for_an_agent_that_might_com
         await pool.happens(leaves, ev.OperationProgressed(task=task(1), progress=0.5))
         assert isinstance(await pool.asks(2), LeaseGranted)
         await pool.happens(ev.OperationProgressed(task=task(1), progress=KEY_REVOCATION_PROGRESS))
-        assert await pool.asks(2) == LeaseRefused(term=1, reason="no_authority")
+        assert await pool.asks(2) == refusal("no_authority")
         assert isinstance(await pool.asks(1), LeaseGranted)
 
 
@@ -496,10 +504,10 @@ async def test_a_host_that_was_forgotten_is_told_so_until_it_is_let_in_again() -
     async with stage(*a_pool(2)) as pool:
         await pool.happens(ev.HostLost(host=host_ref(2), evidence=""))
         await pool.happens(ev.HostForgotten(host=host_ref(2)))
-        assert await pool.asks(2) == LeaseRefused(term=1, reason="forgotten")
-        assert await pool.asks(3) == LeaseRefused(term=1, reason="unknown_host")
+        assert await pool.asks(2) == refusal("forgotten")
+        assert await pool.asks(3) == refusal("unknown_host")
         await pool.happens(host_joined(2))
-        assert await pool.asks(2) == LeaseRefused(term=1, reason="not_known_to_all")
+        assert await pool.asks(2) == refusal("not_known_to_all")
 
 
 @virtual
@@ -521,6 +529,21 @@ async def test_a_rejected_host_is_remembered_and_reported_until_it_is_admitted()
             assert [line["host"] for line in lines] == [host_uuid(1), host_uuid(2)]
         await pool.happens(host_joined(2))
         assert list(pool.link.rejected_hosts.recent(pool.writer.pool)) == [host_uuid(1)]
+
+
+@virtual
+async def test_an_agent_of_an_earlier_build_gets_no_lease_and_changes_nothing() -> None:
+    async with stage(*a_pool(1)) as pool:
+        host, tail = host_uuid(1), pool.writer.tail
+        request = encode({"host": host, "has_watchdog": False, "keeps_s_min": 20.0})
+        data = await pool.bus.request(pool.topics.lease(host), request, timeout_s=1.0)
+        reply = decode(data, LeaseRefused)
+        assert (reply.term, "runbook/upgrade.md" in reply.reason) == (0, True)
+        subject = f"vmpool.{pool.topics.pool}.host.{host}.reports"
+        with pytest.raises(BusUnavailable):  # The agent keeps its reports for its own leader.
+            await pool.bus.request(subject, encode(ReportBatch(reports=())), timeout_s=1.0)
+        assert pool.link.rejected_hosts.recent(pool.writer.pool)[host]["why"] == reply.reason
+        assert pool.writer.tail == tail
 
 
 @virtual
@@ -613,8 +636,8 @@ async def test_a_new_boot_gets_a_lease_only_after_the_log_has_recorded_it() -> N
     first = HostBootAccepted(host=host_ref(1), machine=MachineIdentity("first"))
     async with stage(*a_pool(1), first) as pool:
         await asyncio.sleep(TIMES.first_request_timeout_s)
-        assert await pool.asks(1, boot_id="second") == LeaseRefused(term=1, reason="not_noted")
-        assert await pool.asks(1, boot_id="first") == LeaseRefused(term=1, reason="other_boot")
+        assert await pool.asks(1, boot_id="second") == refusal("not_noted")
+        assert await pool.asks(1, boot_id="first") == refusal("other_boot")
         await asyncio.sleep(0.1)
         assert pool.writer.pool.hosts[host_ref(1)].machine.boot_id == "second"
         assert isinstance(await pool.asks(1, boot_id="second"), LeaseGranted)

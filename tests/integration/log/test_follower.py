@@ -26,7 +26,12 @@ from pool_master.core.state.savepoint import encode_pool, open_savepoint
 from pool_master.shell.archive.records import replica_record
 from pool_master.shell.audit.past_state import PoolHistory
 from pool_master.shell.leader.savepoints import savepoint_runner
-from pool_master.shell.log.follower import Follower, HistoryBroken, decode_events
+from pool_master.shell.log.follower import (
+    Follower,
+    HistoryBroken,
+    assert_readable_format,
+    decode_events,
+)
 from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.replica_verify import verify_derived_data
 from pool_master.shell.log.restore import plan_restore, restore
@@ -91,16 +96,16 @@ async def load(folder: Path, records: list[bytes]) -> tuple[Follower, list[int]]
 
 
 # "web" becomes "wec": bytes that decode as well as before, and say another thing.
-FLIP = "UPDATE snapshots SET data = CAST(replace(data, x'776562', x'776563') AS BLOB)"
+FLIP = "UPDATE savepoints SET data = CAST(replace(data, x'776562', x'776563') AS BLOB)"
 
 
 @pytest.mark.parametrize(
     ("damage", "ignored"),
     [
-        (f"{FLIP} WHERE position = (SELECT max(position) FROM snapshots)", 1),
+        (f"{FLIP} WHERE position = (SELECT max(position) FROM savepoints)", 1),
         (FLIP, 2),
         (
-            "UPDATE snapshots SET data = (SELECT data FROM snapshots ORDER BY position LIMIT 1)",
+            "UPDATE savepoints SET data = (SELECT data FROM savepoints ORDER BY position LIMIT 1)",
             1,
         ),
     ],
@@ -139,7 +144,7 @@ async def test_savepoints_of_an_older_version_are_passed_over(tmp_path: Path) ->
     example = an_example()
     records = records_of(example)
     await follow_and_save(tmp_path, records, len(records))
-    change(tmp_path, "UPDATE snapshots SET schema = 3, data = substr(data, 33)")
+    change(tmp_path, "UPDATE savepoints SET schema = 3, data = substr(data, 33)")
 
     follower, warned = await load(tmp_path, records)
 
@@ -150,7 +155,7 @@ async def test_savepoints_of_an_older_version_are_passed_over(tmp_path: Path) ->
 async def test_a_master_reports_that_the_damage_is_in_its_replica(tmp_path: Path) -> None:
     records = records_of(an_example())
     await follow_and_save(tmp_path, records, len(records))
-    change(tmp_path, "DELETE FROM snapshots")
+    change(tmp_path, "DELETE FROM savepoints")
     change(tmp_path, "UPDATE records SET data = zeroblob(length(data)) WHERE position = 2")
 
     with pytest.raises(HistoryBroken, match=r"replica is damaged: .*position 2.*copy-damaged\.md"):
@@ -161,8 +166,10 @@ async def test_a_log_from_before_the_first_release_is_refused_and_stays_as_it_is
     tmp_path: Path,
 ) -> None:
     records = records_of(an_example(), FIRST_FORMAT - 1)
+    with pytest.raises(HistoryBroken, match=r"event log .* before vmpool 0\.2\.0"):
+        await assert_readable_format(MemoryLog(MemoryRecords(records)))
     for start in ("with a new copy", "with its own copy"):
-        with pytest.raises(HistoryBroken, match=r"^other format .*runbook/upgrade\.md\)$"):
+        with pytest.raises(HistoryBroken, match=r"^other format .*runbook/upgrade\.md$"):
             await load(tmp_path, records)
         async with copy_in(tmp_path) as replica:
             if start == "with a new copy":

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from pool_master.core.log.hash_chain import FIRST_FORMAT
 from pool_master.core.state.alert import Alert
 from pool_master.shell.election.registry import LogDamage, MasterEntry, MasterRegistry
 from pool_master.shell.leader.log_check import ALERT, LogCheck, report_log_damage
@@ -43,7 +44,7 @@ async def test_damage_on_any_master_is_counted_and_raises_one_alert(
     registries = {
         each: MasterRegistry(
             MemoryKeyValue(MemoryBus(broker, each), topics.leader_bucket, "masters"),
-            MasterEntry(name=each, address=each, reads=1),
+            MasterEntry(name=each, address=each, reads=FIRST_FORMAT),
         )
         for each in ("standby", "leader")
     }

@@ -69,6 +69,17 @@ async def test_a_file_that_is_no_database_says_so(tmp_path: Path) -> None:
         await LogReplica.open(path)
 
 
+async def test_a_replica_of_an_earlier_build_is_refused_untouched(tmp_path: Path) -> None:
+    path = tmp_path / "log.sqlite"
+    async with aiosqlite.connect(path) as connection:
+        await connection.execute("PRAGMA user_version = 2")
+    before = path.read_bytes()
+    with pytest.raises(LogReplicaError, match=r"before vmpool 0\.2\.0") as refusal:
+        await LogReplica.open(path)
+    assert not isinstance(refusal.value, LogReplicaDamaged), "damaged replicas are deleted"
+    assert path.read_bytes() == before
+
+
 async def test_a_replica_of_another_version_is_refused(tmp_path: Path) -> None:
     async with open_replica(tmp_path):
         pass

@@ -41,7 +41,7 @@ async def test_a_replica_that_a_master_has_written_verifies(tmp_path: Path) -> N
             0,
         ),
         ("INSERT INTO event_objects VALUES ('OpaqueRef:other', 2)", "index", -1),
-        (f"{FLIP} WHERE position = (SELECT max(position) FROM snapshots)", "savepoint", -1),
+        (f"{FLIP} WHERE position = (SELECT max(position) FROM savepoints)", "savepoint", -1),
     ],
 )
 async def test_the_first_difference_is_named(

@@ -27,6 +27,7 @@ from pool_master.shell.log.backup_format import (
     MANIFEST,
     Manifest,
 )
+from shared.protocol.version import earlier_build_error
 from shared.untrusted.archives import open_untrusted_tar
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
@@ -247,10 +248,7 @@ def _open_backup(file: Path) -> Iterator[tuple[tarfile.TarFile, Manifest]]:
                     f"{file} was written by a newer version of vmpool: restore it with that version"
                 )
             if fields["format"] < FIRST_FORMAT:
-                raise OperationError(
-                    f"{file} predates vmpool 0.1.0: restore it with the version that wrote it. "
-                    "See docs/how-to/runbook/upgrade.md to move its VMs to a new pool"
-                )
+                raise OperationError(earlier_build_error(f"the pool backup {file}"))
             yield archive, Manifest(**{name: fields[name] for name in Manifest.__slots__})
     except (OSError, EOFError, tarfile.TarError, zlib.error, LookupError, ValueError) as error:
         raise OperationError(f"{file} cannot be restored: {error}") from error

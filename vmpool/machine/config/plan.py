@@ -24,14 +24,16 @@ from msgspec.structs import replace
 
 from shared.limits.names import is_share
 from shared.messaging.nkeys import is_public_key
+from shared.protocol.version import earlier_build_error
 from shared.storage.sr_locations import mount_point_of
 from vmpool.machine.config.certificate_authority import Authority, longer_crl, revoked_serials
 from vmpool.machine.config.nats_config import LISTENER, MASTER, SERVER
 
 MASTERS: Final = 3
-# Increase this when the previous version would misread the plan. Version 0.1.0 writes format 1,
-# which all later versions must read.
-PLAN_FORMAT: Final = 1
+# Increase this when the previous version would misread the plan. Every version must read all
+# formats from FIRST_PLAN_FORMAT on, which version 0.2.0 writes. deploy/package/preinst checks it too.
+PLAN_FORMAT: Final = 2
+FIRST_PLAN_FORMAT: Final = 2
 NAME_PATTERN: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9.-]{0,61}[a-zA-Z0-9])?")
 SHARED_PATH_PATTERN: Final = re.compile(r"(/[\w+.-]+)+")
 ADDRESS_PATTERN: Final = re.compile(r"[a-zA-Z0-9.-]+")
@@ -173,7 +175,7 @@ class Plan(Struct, kw_only=True):
 
     pool: str
     authority: Authority
-    format: int = 0  # The value for plans that predate this field.
+    format: int = PLAN_FORMAT
     leading: list[str] = []
     masters: int = 1
     arbiter: str = ""
@@ -268,6 +270,13 @@ def _non_empty(*logins: str) -> list[str]:
     return [login for login in logins if login]
 
 
+class _PlanHeader(Struct):
+    """The fields that a plan of any format has. The earliest plans state no format."""
+
+    pool: str
+    format: int = 0
+
+
 def parse_plan(data: bytes) -> Plan:
     """Decode a plan from JSON.
 
@@ -275,28 +284,24 @@ def parse_plan(data: bytes) -> Plan:
         DeployError: the data is not a valid plan, or has an unsupported format version.
     """
     try:
-        return check_format(msgspec.json.decode(data, type=Plan))
+        check_format(msgspec.json.decode(data, type=_PlanHeader))
+        return msgspec.json.decode(data, type=Plan)
     except msgspec.MsgspecError as error:
         raise DeployError(f"invalid plan: {error}") from error
 
 
-def check_format(plan: Plan) -> Plan:
-    """Return the plan after checking that this version supports its format.
+def check_format(plan: Plan | _PlanHeader) -> None:
+    """Check that this version supports the plan's format.
 
     Raises:
-        DeployError: the format is newer than PLAN_FORMAT, or older than that of version 0.1.0.
+        DeployError: the format is newer than PLAN_FORMAT, or older than FIRST_PLAN_FORMAT.
     """
     if plan.format > PLAN_FORMAT:
         raise DeployError(
             f"the plan of {plan.pool} was written by a newer version of vmpool: update this machine"
         )
-    if plan.format < 1:
-        raise DeployError(
-            f"the plan of {plan.pool} is from before vmpool 0.1.0, and this version cannot read "
-            "it: reinstall the earlier version, or move the VMs to a new pool as described in "
-            "docs/how-to/runbook/upgrade.md"
-        )
-    return plan
+    if plan.format < FIRST_PLAN_FORMAT:
+        raise DeployError(earlier_build_error(f"the plan of pool {plan.pool}"))
 
 
 def new_plan(pool: str, masters: int) -> Plan:
@@ -305,7 +310,6 @@ def new_plan(pool: str, masters: int) -> Plan:
     `masters` is the number of masters that the pool is meant to have.
     """
     plan = Plan(
-        format=PLAN_FORMAT,
         pool=pool,
         masters=masters,
         authority=Authority.create(pool),

@@ -31,6 +31,7 @@ from starlette.routing import Route
 
 from pool_master.shell.http.join_tokens import JOINING_PATH, SIGNATURE_HEADER
 from shared.messaging.nkeys import is_signed
+from shared.protocol.version import earlier_build_error
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import open_client
@@ -58,6 +59,7 @@ from vmpool.machine.config.service_keys import (
 from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.membership import new_token
 from vmpool.machine.joining.messages import (
+    EARLIER_BUILD_JOIN_PATH,
     JOIN_PATH,
     MEMBER_PATH,
     PACKAGE_PATH,
@@ -149,10 +151,15 @@ def make_app(store: PlanStore, packages: Path) -> Starlette:
             Route(f"{PACKAGE_PATH}/{{digest}}", package),
             Route(STORAGE_PATH, storage, methods=["POST"]),
             Route(JOIN_PATH, join, methods=["POST"]),
+            Route(EARLIER_BUILD_JOIN_PATH, _refuse_earlier_build, methods=["POST"]),
             Route(MEMBER_PATH, member, methods=["POST"]),
             Route(JOINING_PATH, token, methods=["POST"]),
         ]
     )
+
+
+async def _refuse_earlier_build(_: Request) -> Response:
+    return PlainTextResponse(earlier_build_error("the joining machine"), STATUS_REJECTED)
 
 
 async def _read_body(request: Request) -> bytes:

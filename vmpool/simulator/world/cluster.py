@@ -52,6 +52,7 @@ from shared.protocol.codec import datetime_to_us
 from shared.protocol.machine import Hardware, MachineIdentity
 from shared.protocol.messages import LeaseRequest, StopMachine
 from shared.protocol.requests.metrics import PortProbeResult, ProbePort
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.errors import SrBackendFailure, VmMigrateFailed, XenApiError
 from shared.xenapi.refs import derive
 from vmpool.simulator.memory.broker import LinkFaults
@@ -472,7 +473,9 @@ class Cluster:
         await asyncio.sleep(host.number * 0.37 % config.heartbeat_s)
         bus = HostBus(self.broker, host.name, process, topics=self.topics, uuid=host.uuid)
         if host.is_copy:
-            request = LeaseRequest(host=host.uuid, machine=host.identity, is_copy=True)
+            request = LeaseRequest(
+                host=host.uuid, machine=host.identity, is_copy=True, protocol=PROTOCOL_VERSION
+            )
             await report_clone(bus, self.topics.lease(host.uuid), request)
         images, parts = self._create_storage(host)
         agent = host.agent = Agent(

@@ -448,3 +448,10 @@ def one_pool_has_the_vm(pools: TwoPools, steps: list[str]) -> None:
     assert pools.operation is None
     assert pools.coming is None
     assert (VM in pools.here.pool.vms) is not (VM_THERE in pools.there.pool.vms)
+
+
+def test_a_vm_does_not_migrate_to_a_pool_of_an_earlier_build() -> None:
+    ticket = {key: value for key, value in TICKET.items() if key != "protocol"}
+    refusal = resting().when_called(*SEND[:2], ticket, *SEND[3:]).refusal
+    assert refusal is not None
+    assert "before vmpool 0.2.0" in refusal.parameters[0]

@@ -44,7 +44,12 @@ from tests.support.spec import Example, given
 from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
 
 THERE: Final = SrRef(derive_ref("there", "SR"))
-TICKET: Final[dict[str, str]] = {"host": HOST_3, "ticket": "secret", "masters": "https://there"}
+TICKET: Final[dict[str, str]] = {
+    "host": HOST_3,
+    "ticket": "secret",
+    "masters": "https://there",
+    "protocol": "1",
+}
 # Its reference in the other pool.
 VM_THERE: Final = MigrationRequest(ticket=TICKET["ticket"], move=task(1), stage=Stage.SETTLE).vm
 SEND: Final[tuple[Any, ...]] = ("VM.migrate_send", VM, TICKET, True, {VDI: THERE}, {}, {}, {})

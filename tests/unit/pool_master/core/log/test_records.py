@@ -258,7 +258,7 @@ def test_verification_is_fast_enough_for_replay_at_startup() -> None:
 
 @pytest.mark.parametrize(
     ("version", "advice"),
-    [(LOG_FORMAT + 1, "upgrade vmpool"), (FIRST_FORMAT - 1, "reinstall the old version")],
+    [(LOG_FORMAT + 1, "upgrade vmpool"), (FIRST_FORMAT - 1, "before vmpool 0.2.0")],
 )
 def test_a_record_of_another_format_is_refused_with_advice(version: int, advice: str) -> None:
     other = seal(

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from msgspec.structs import replace
 
+from pool_master.core.log.hash_chain import FIRST_FORMAT
 from pool_master.shell.election.registry import (
     ANNOUNCE_INTERVAL_S,
     LIVENESS_TIMEOUT_S,
@@ -39,7 +40,7 @@ def on_one_key(story: Callable[[Callable[[str, int], MasterRegistry]], Awaitable
 
 def test_a_newer_master_waits_until_no_older_one_lives() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        old, new = master_registry("old", 1), master_registry("new", 2)
+        old, new = master_registry("old", FIRST_FORMAT), master_registry("new", FIRST_FORMAT + 1)
         telling = [asyncio.create_task(each.run()) for each in (old, new)]
         await asyncio.sleep(3 * ANNOUNCE_INTERVAL_S)
         assert [line.name for line in new.live_masters()] == ["old"]
@@ -55,7 +56,7 @@ def test_a_newer_master_waits_until_no_older_one_lives() -> None:
 
 def test_a_record_is_archived_once_all_live_masters_and_at_least_two_have_it() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        one, other = master_registry("one", 1), master_registry("other", 1)
+        one, other = master_registry("one", FIRST_FORMAT), master_registry("other", FIRST_FORMAT)
         one.me, other.me = replace(one.me, archived=70), replace(other.me, archived=50)
         await one.announce()
         assert one.archived_position() == 70  # it is the only one
@@ -70,7 +71,7 @@ def test_a_record_is_archived_once_all_live_masters_and_at_least_two_have_it() -
 
 def test_a_master_that_leaves_is_not_waited_for() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        old, new = master_registry("old", 1), master_registry("new", 2)
+        old, new = master_registry("old", FIRST_FORMAT), master_registry("new", FIRST_FORMAT + 1)
         await old.announce()
         await new.announce()
         assert not new.may_lead()
@@ -83,7 +84,7 @@ def test_a_master_that_leaves_is_not_waited_for() -> None:
 
 def test_a_master_may_not_lead_before_it_has_registered() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        alone = master_registry("alone", 1)
+        alone = master_registry("alone", FIRST_FORMAT)
         assert not alone.may_lead()
         await alone.announce()
         assert alone.may_lead()
@@ -96,7 +97,10 @@ def test_registration_waits_until_no_other_master_believes_it_is_alone(
     is_reachable: bool,
 ) -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        first, second = master_registry("first", 1), master_registry("second", 1)
+        first, second = (
+            master_registry("first", FIRST_FORMAT),
+            master_registry("second", FIRST_FORMAT),
+        )
         await first.register()
         telling = asyncio.create_task(first.run())
         assert not first.is_alone()  # the key may be new, and others have to enter again
@@ -114,7 +118,10 @@ def test_registration_waits_until_no_other_master_believes_it_is_alone(
 
 def test_the_last_master_learns_that_it_is_alone() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        first, second = master_registry("first", 1), master_registry("second", 1)
+        first, second = (
+            master_registry("first", FIRST_FORMAT),
+            master_registry("second", FIRST_FORMAT),
+        )
         await first.register()
         await second.register()
         telling = asyncio.create_task(first.run())
@@ -130,7 +137,7 @@ def test_the_last_master_learns_that_it_is_alone() -> None:
 
 def test_concurrent_updates_lose_no_entry() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        all_of_them = [master_registry(f"m{number}", 1) for number in range(4)]
+        all_of_them = [master_registry(f"m{number}", FIRST_FORMAT) for number in range(4)]
         await asyncio.gather(*(each.announce() for each in all_of_them))
         await all_of_them[0].announce()
         assert sorted(all_of_them[0].entries) == ["m0", "m1", "m2", "m3"]
@@ -151,5 +158,15 @@ def test_only_a_quorum_of_masters_of_version_0_1_0_can_extend_leases(
         await me.announce()
         await asyncio.sleep(2 * LIVENESS_TIMEOUT_S)
         assert me.may_extend_leases() is expected
+
+    on_one_key(story)
+
+
+def test_a_master_of_an_earlier_build_does_not_prevent_an_election() -> None:
+    async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
+        await master_registry("earlier", FIRST_FORMAT - 1).announce()
+        me = master_registry("me", FIRST_FORMAT)
+        await me.announce()
+        assert (me.other_names(), me.live_masters(), me.may_lead()) == (["earlier"], [], True)
 
     on_one_key(story)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from pool_master.core.api.pool import StepDownMaster
+from pool_master.core.log.hash_chain import FIRST_FORMAT
 from pool_master.core.state.pool import Pool
 from pool_master.shell.election.leadership import ANY_OTHER_MASTER, LeaderKey
 from pool_master.shell.election.registry import ANNOUNCE_INTERVAL_S, MasterRegistry
@@ -22,7 +23,10 @@ SUCCESSOR = LeaderKey(master="other", address="other", process="")
 
 def test_callers_learn_which_transfers_pass_through_the_leader() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        registry, other = master_registry("one", 1), master_registry("other", 1)
+        registry, other = (
+            master_registry("one", FIRST_FORMAT),
+            master_registry("other", FIRST_FORMAT),
+        )
         telling = [asyncio.create_task(each.run()) for each in (registry, other)]
         await asyncio.sleep(3 * ANNOUNCE_INTERVAL_S)
         passing, given_to = ["PUT /import by alice"], list[str]()

@@ -9,7 +9,7 @@ from itertools import count
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.log.hash_chain import EMPTY_TAIL
+from pool_master.core.log.hash_chain import EMPTY_TAIL, FIRST_FORMAT
 from pool_master.core.state.pool import Pool
 from pool_master.shell.election.registry import MasterEntry, MasterRegistry
 from pool_master.shell.leader.standbys import report_masters, unregister_removed_masters
@@ -72,7 +72,7 @@ async def test_a_removed_master_is_unregistered_but_an_unreachable_one_is_not() 
     first, *others = (
         MasterRegistry(
             MemoryKeyValue(MemoryBus(broker, name), Topics("sim").leader_bucket, "masters"),
-            MasterEntry(name=name, address=name, reads=1),
+            MasterEntry(name=name, address=name, reads=FIRST_FORMAT),
         )
         for name in ("n1", "n2", "n3")
     )

@@ -1,4 +1,4 @@
-"""POST /migrate_receive: who may send a large request, before it is read."""
+"""POST /migrate_receive: who may send a request."""
 
 import asyncio
 from types import SimpleNamespace
@@ -12,6 +12,7 @@ from pool_master.core.cross_pool.migrate_send import (
     TICKET,
     MigrateReceive,
     MigrationRequest,
+    MigrationResponse,
     Stage,
 )
 from pool_master.core.log import events as ev
@@ -24,7 +25,7 @@ from pool_master.shell.server.server import TcpListener, serve_http
 from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.incoming import PATH, IncomingVms
 from shared.protocol.certificate import HostCa
-from shared.protocol.codec import encode
+from shared.protocol.codec import decode, encode
 from shared.xenapi.refs import NULL, NetworkRef, TaskRef, derive_ref
 from tests.support.facts import HOST, a_pool
 from tests.support.http import LIMITS, LOOPBACK, TIMEOUT_S, FakeApi
@@ -46,6 +47,24 @@ async def test_a_large_request_must_start_with_its_credentials(
 
     Other senders are refused earlier.
     """
+    rest = "x" * 2 * SMALL_BODY_BYTES
+    response, recorded = await post(ticket, {"move": move, "protocol": 1, "rest": rest})
+    assert response.status_code == status
+    assert recorded == ([(LOOPBACK, [ev.SignInRefused()])] if status == 403 else [])
+
+
+async def test_a_pool_of_an_earlier_build_is_refused_despite_its_ticket() -> None:
+    response, recorded = await post("", {"move": "1", "stage": "check"})
+    code, reason = decode(response.content, MigrationResponse).error
+    assert (code, "before vmpool 0.2.0" in reason, recorded) == ("OPERATION_NOT_ALLOWED", True, [])
+
+
+async def post(ticket: str, fields: dict[str, Any]) -> tuple[httpx.Response, list[Any]]:
+    """Send a request with `ticket`, or with a valid ticket if that is "".
+
+    Returns:
+        The response, and the actor's address and the events of each proposal for the event log.
+    """
     task = TaskRef(derive_ref(BEGUN.identity, "task"))
     pool = given(*a_pool(1), ev.TaskCreated(task=task, uuid="1", name_label="")).pool
     tickets, wanted = Tickets(), MigrateReceive(host=HOST, network=NetworkRef(NULL))
@@ -63,13 +82,11 @@ async def test_a_large_request_must_start_with_its_credentials(
     incoming = IncomingVms(api, tickets, cast("Any", None), HostCa)
     others = incoming.routes()
     app = make_app(FakeApi(), LIMITS, registry=CollectorRegistry(), extra_routes=others)
-    body = encode({"ticket": ticket or issued, "move": move, "rest": "x" * 2 * SMALL_BODY_BYTES})
+    body = encode({"ticket": ticket or issued, **fields})
     listeners = [TcpListener(host=LOOPBACK)]
     async with (
         serve_http(app, listeners, LIMITS) as server,
         httpx.AsyncClient(timeout=TIMEOUT_S) as client,
     ):
-        answer = await client.post(f"http://{LOOPBACK}:{server.port}{PATH}", content=body)
-    assert answer.status_code == status
-    recorded = [(each.actor.address, each.decide(pool)) for each in written]
-    assert recorded == ([(LOOPBACK, [ev.SignInRefused()])] if status == 403 else [])
+        response = await client.post(f"http://{LOOPBACK}:{server.port}{PATH}", content=body)
+    return response, [(each.actor.address, each.decide(pool)) for each in written]

@@ -27,6 +27,7 @@ from pool_master.shell.transfers import incoming
 from pool_master.shell.transfers.incoming import REVOKED_MESSAGE, IncomingVms
 from shared.network import outbound
 from shared.protocol.certificate import HostCa
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.enums import Role, VifLockingMode
 from shared.xenapi.refs import NULL, SrRef, derive, role_ref
@@ -77,7 +78,9 @@ class Sender:
         """Send a request about a halted VM, and let the pool work for a moment."""
         described = {"config": PLAIN_CONFIG, "is_halted": True, **members}
         sent = SentVm(uuid=uuid or derive(self.name, move), incarnation=1, pool="rome", **described)
-        request = MigrationRequest(ticket=self.ticket, move=move, stage=stage, sent=sent)
+        request = MigrationRequest(
+            ticket=self.ticket, move=move, stage=stage, sent=sent, protocol=PROTOCOL_VERSION
+        )
         services = self.teams.api.leader.services
         assert services is not None
         answer: MigrationResponse = self.teams.pool.run(self.incoming._handle(request, services))

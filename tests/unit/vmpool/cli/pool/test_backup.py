@@ -1,5 +1,6 @@
 """A pool backup restores the event log, including its archived records."""
 
+import json
 import tarfile
 from pathlib import Path
 
@@ -7,9 +8,10 @@ import pytest
 
 from pool_master.shell.archive.segments import Archive, ArchiveDamaged
 from pool_master.shell.log.backup_file import write_backup
-from pool_master.shell.log.backup_format import FORMAT
+from pool_master.shell.log.backup_format import FIRST_FORMAT, FORMAT, MANIFEST
 from pool_master.shell.log.replica import LogReplica
-from vmpool.cli.pool.backup import extract_log
+from vmpool.cli.pool.backup import _open_backup, extract_log
+from vmpool.client.errors import OperationError
 
 
 async def test_the_log_and_its_archive_are_extracted_from_a_backup(tmp_path: Path) -> None:
@@ -38,3 +40,14 @@ async def test_a_damaged_archive_is_named_and_replaces_no_earlier_backup(tmp_pat
     with pytest.raises(ArchiveDamaged, match=segment.path.name):
         await write_backup(copy, target, pool="pool", master="n1")
     assert target.read_bytes() == earlier
+
+
+def test_a_pool_backup_of_an_earlier_build_is_refused(tmp_path: Path) -> None:
+    (tmp_path / MANIFEST).write_text(json.dumps({"format": FIRST_FORMAT - 1}))
+    with tarfile.open(tmp_path / "backup", "w:gz") as archive:
+        archive.add(tmp_path / MANIFEST, MANIFEST)
+    with (
+        pytest.raises(OperationError, match=r"before vmpool 0\.2\.0"),
+        _open_backup(tmp_path / "backup"),
+    ):
+        pass

@@ -264,18 +264,18 @@ def test_machine_fields_cannot_inject_configuration(name: str, address: str, key
 
 @pytest.mark.parametrize(
     ("version", "advice"),
-    [(PLAN_FORMAT + 1, "update this machine"), (0, "reinstall the earlier version")],
+    [(PLAN_FORMAT + 1, "update this machine"), (1, "before vmpool 0.2.0")],
 )
 def test_a_plan_of_another_format_is_refused_and_says_what_to_do(
     four: Plan, version: int, advice: str
 ) -> None:
     plain = json.loads(msgspec.json.encode(four))
     assert parse_plan(json.dumps(plain).encode()) == four
-    plain["format"] = version
+    plain |= {"format": version, "machines": "has another type in that format"}
     with pytest.raises(DeployError, match=advice):
         parse_plan(json.dumps(plain).encode())
     del plain["format"]
-    with pytest.raises(DeployError, match="from before"):
+    with pytest.raises(DeployError, match=r"before vmpool 0\.2\.0"):
         parse_plan(json.dumps(plain).encode())
 
 

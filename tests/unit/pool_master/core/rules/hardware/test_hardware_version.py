@@ -28,7 +28,6 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 from tests.support.vms import vm_record
-from tests.unit.pool_master.core.cross_pool.two_pools import SEND, TICKET, resting
 
 UPDATED: Final = (CURRENT_HARDWARE_CAPABILITY,)
 CURRENT: Final = {HARDWARE_VERSION: "2"}
@@ -199,14 +198,6 @@ def test_windows_does_not_migrate_to_a_host_that_lacks_one_of_its_enlightenments
     )
     example.and_given(kvm_host(2, "relaxed vapic vpindex"))
     example.when_called("VM.pool_migrate", VM, host_ref(2), {}).then_apply()
-
-
-def test_a_current_vm_does_not_migrate_to_a_pool_that_would_ignore_its_version() -> None:
-    example = resting().when_called("VM.set_platform", VM, CURRENT).then_apply()
-    refusal = example.when_called(*SEND).refusal
-    assert refusal is not None
-    assert "the destination pool does not support" in refusal.parameters[0]
-    example.when_called(*SEND[:2], {**TICKET, **CURRENT}, *SEND[3:]).then_apply()
 
 
 @pytest.mark.parametrize("platform", [{}, CURRENT, {**CURRENT, "viridian": "true"}])

@@ -1,0 +1,174 @@
+"""A pool of a build before 0.2.0 is refused untouched, and its VMs move to a new pool (ADR 101).
+
+The earlier pool is real, and only its own CLI can operate it. The tests share three machines, and
+run in order. The last one follows docs/how-to/runbook/upgrade.md.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from deploy.package.fresh import build_in_clone, fresh_clone
+from deploy.package.signing import signing_key
+from tests.support.lab.booted import BOOTED, BootedMachine
+from tests.support.lab.machines import clean_machines
+from tests.support.lab.roots import chosen_release
+from tests.support.lab.sites import add_site
+from tests.support.pool import until
+
+pytestmark = BOOTED
+Machines = Sequence[BootedMachine]
+EARLIER_COMMIT: Final = "9e1111b17"
+REFUSAL: Final = "before vmpool 0.2.0"
+DISK_BYTES: Final = 4 << 20
+START_TIMEOUT_S: Final = 180.0
+UNITS: Final = ("vmpool-master", "vmpool-agent", "vmpool-nats", "vmpool-machine")
+# Where the earlier machine gets the files of this version, beside its own installation.
+UNPACKED: Final = "/srv/unpacked/opt/vmpool/.venv"
+
+
+@pytest.fixture(scope="module")
+def earlier_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The package of EARLIER_COMMIT: the file that VMPOOL_EARLIER_PACKAGE names, or a new build."""
+    if prebuilt := os.environ.get("VMPOOL_EARLIER_PACKAGE"):
+        return Path(prebuilt)
+    exists = ["git", "cat-file", "-e", f"{EARLIER_COMMIT}^{{commit}}"]
+    if subprocess.run(exists, capture_output=True, check=False).returncode:
+        pytest.skip(f"needs the Git history up to commit {EARLIER_COMMIT}")
+    directory = tmp_path_factory.mktemp("earlier-package")
+    with (
+        signing_key("") as key,
+        fresh_clone(directory / "fresh", chosen_release(), commit=EARLIER_COMMIT) as clone,
+    ):
+        return build_in_clone(clone, directory, key)
+
+
+@pytest.fixture(scope="module")
+def machines(
+    earlier_package: Path, package: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Machines]:
+    """An earlier pool with the guest `web`, a current pool, and a machine that is in no pool."""
+    with clean_machines(tmp_path_factory.mktemp("earlier"), "earlier", 3, BootedMachine) as created:
+        earlier, current, _ = created
+        for machine in created:
+            machine.boot()
+        for machine, file in ((earlier, earlier_package), (current, package)):
+            machine.install(file)
+            create_pool(machine)
+        (earlier.shared / "disk.raw").write_bytes(os.urandom(DISK_BYTES))
+        uuid = earlier.vmpool("vm", "create", "web", "--memory", "64MiB").split()[-1]
+        disk = earlier.vmpool("vdi", "import", "/srv/disk.raw").split()[-1]
+        earlier.vmpool("vbd-create", f"vm-uuid={uuid}", f"vdi-uuid={disk}", "device=0")
+        earlier.vmpool("vm", "start", "web")
+        yield created
+
+
+def test_the_package_is_refused_before_any_service_stops(machines: Machines, package: Path) -> None:
+    earlier = machines[0]
+    before = read_processes(earlier)
+    assert REFUSAL in failure_of(earlier, "dpkg", "--install", f"/srv/{package.name}")
+    assert (read_processes(earlier), earlier.command("dpkg", "--audit")) == (before, "")
+    assert earlier.vmpool("--version").split() == ["vmpool", "0.1.0"]
+
+
+def test_machines_do_not_join_a_pool_of_the_other_build(
+    machines: Machines, earlier_package: Path, package: Path
+) -> None:
+    earlier, current, spare = machines
+    for master, file in ((current, earlier_package), (earlier, package)):
+        spare.install(file)
+        token = master.vmpool("pool", "token").split()[-1]
+        assert REFUSAL in failure_of(spare, spare.program, "pool", "join", token)
+        plan = json.loads((master.directory / "etc/vmpool/plan.json").read_text())
+        assert [machine["name"] for machine in plan["machines"]] == [master.name]
+
+
+def test_neither_pool_becomes_a_site_of_the_other(machines: Machines) -> None:
+    earlier, current, _ = machines
+    for source, target in ((earlier, current), (current, earlier)):
+        with pytest.raises(AssertionError) as failure:
+            add_site(source, target)
+        assert REFUSAL in " ".join(str(failure.value).split())
+
+
+def test_the_services_refuse_the_earlier_pool_and_its_data(
+    machines: Machines, package: Path
+) -> None:
+    """An installation from a clone has no package that could prevent this."""
+    earlier = machines[0]
+    earlier.command("dpkg-deb", "--extract", f"/srv/{package.name}", "/srv/unpacked")
+    python = f"{UNPACKED}/bin/python"
+    before = read_processes(earlier)[-1]
+    earlier.command("systemctl", "stop", "vmpool-machine", "vmpool-master", "vmpool-agent")
+    for module, *arguments in (
+        ("pool_master", "--config", "/etc/vmpool/master.toml"),
+        ("host_agent", "--config", "/etc/vmpool/agent.toml"),
+        ("vmpool.cli.app", "pool", "run"),
+    ):
+        user = "vmpool" if module == "pool_master" else "root"
+        command = ("runuser", f"--user={user}", "--", python, "-m", module, *arguments)
+        assert REFUSAL in failure_of(earlier, *command), module
+    earlier.command("systemctl", "start", *UNITS)
+    wait_for_host(earlier)
+    earlier.vmpool("log", "verify")
+    assert read_processes(earlier)[-1] == before
+
+
+def test_backups_and_exports_restore_in_a_new_pool(machines: Machines, package: Path) -> None:
+    machine = machines[0]
+    machine.vmpool("backup", "run", "--to", "/srv/backups", "--new")
+    machine.vmpool("vm", "stop", "web", "--force")
+    machine.vmpool("backup", "run", "--to", "/srv/backups")
+    for suffix in ("xva", "ova"):
+        machine.vmpool("vm", "export", "web", f"/srv/web.{suffix}")
+
+    machine.purge()
+    machine.command("mv", "/var/lib/vmpool", "/var/lib/vmpool.earlier")
+    shutil.rmtree(machine.shared / "unpacked", ignore_errors=True)
+    machine.install(package)
+    create_pool(machine)
+
+    machine.vmpool("backup", "restore", "web", "--from", "/srv/backups", "--name", "backup")
+    for suffix in ("xva", "ova"):
+        machine.vmpool("vm", "import", f"/srv/web.{suffix}", "--name", suffix)
+    for name in ("backup", "xva", "ova"):
+        machine.vmpool("vm", "export", name, f"/srv/{name}.qcow2")
+        machine.command("qemu-img", "compare", "/srv/disk.raw", f"/srv/{name}.qcow2")
+    machine.vmpool("vm", "start", "backup")
+
+
+def create_pool(machine: BootedMachine) -> None:
+    machine.vmpool("pool", "init", "--name", machine.name, "--masters", "1")
+    wait_for_host(machine)
+
+
+def wait_for_host(machine: BootedMachine) -> None:
+    """Wait until the machine's pool has a live host with an SR for disks."""
+
+    def is_ready() -> bool:
+        queries = (("host-list", "host-metrics-live=true"), ("sr-list", "content-type=user"))
+        return all(machine.run(*query, "--minimal").stdout.strip() for query in queries)
+
+    until(is_ready, what=f"{machine.name} is ready", timeout_s=START_TIMEOUT_S)
+
+
+def failure_of(machine: BootedMachine, *command: str) -> str:
+    """Run a command that must fail, and return its output as one line."""
+    argv = machine.argv(*command)
+    result = subprocess.run(
+        argv, capture_output=True, text=True, check=False, timeout=START_TIMEOUT_S
+    )
+    assert result.returncode, result.stdout
+    return " ".join((result.stdout + result.stderr).split())
+
+
+def read_processes(machine: BootedMachine) -> list[str]:
+    """Return the process ID of each of UNITS, followed by that of the guest."""
+    services = machine.command("systemctl", "show", "--value", "--property=MainPID", *UNITS)
+    return [*services.split(), machine.command("sh", "-c", "cat /run/libvirt/qemu/*-*.pid")]
