@@ -78,9 +78,9 @@ from shared.protocol.messages import (
     EfiVariablesSeen,
     FreeMemoryChanged,
     HostCommand,
-    LeaderReply,
     LeaseGranted,
     LeaseRefused,
+    LeaseReply,
     MachineStops,
     StopMachine,
 )
@@ -611,7 +611,7 @@ class Agent:
 
     # --- inventories ----------------------------------------------------------------------------
 
-    def _on_lease_reply(self, reply: LeaderReply) -> None:
+    def _on_lease_reply(self, reply: LeaseReply) -> None:
         """Process the leader's response to a lease request.
 
         An inventory is scheduled if the leader asks for one, if the term is new, or if no response

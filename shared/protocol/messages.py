@@ -559,13 +559,10 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         host_epoch: The host epoch of the last grant.
         unbound_known: The version of the list of unbound guests that the host applies.
         returns: This agent is about to exit, and its successor will start shortly.
-        keeps_s_min: The lease plus grace period, in seconds, that the host needs from a leader of
-            version 0.1.0. Later leaders ignore it and apply the HA timeout.
         machine: The identity of the requesting machine.
         is_copy: The machine runs from a copy of another machine's disk, and sends the request only
             so that administrators are notified.
-        is_lease_expired: The host has no valid lease by its own clock. Agents of version 0.1.0
-            never report that.
+        is_lease_expired: The host has no valid lease by its own clock.
         promised_s: The seconds for which the host will start no guest, because of promises that it
             made to its peers while it had no lease.
         has_frozen_guests: The host may have frozen guests, which it wants to resume.
@@ -585,7 +582,6 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     host_epoch: int = -1
     unbound_known: tuple[int, int] = NONE_UNBOUND.version
     returns: bool = False
-    keeps_s_min: float = 0.0
     machine: MachineIdentity = MachineIdentity()
     is_copy: bool = False
     is_lease_expired: bool = False
@@ -671,15 +667,4 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     protocol: int = 0
 
 
-class LeaseHeld(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """A lease extension: the host may keep its guests, but start none, for `hold_s`.
-
-    The time counts from the request. Only masters of version 0.1.0 send this, while there is no
-    leader.
-    """
-
-    hold_s: float
-
-
-LeaderReply = LeaseGranted | LeaseRefused
-LeaseReply = LeaderReply | LeaseHeld
+LeaseReply = LeaseGranted | LeaseRefused

@@ -66,8 +66,6 @@ from shared.settings.ha_timeout import (
 PROMISE_MARGIN_S: Final = 1.0
 # The longest promise that this host gives. It exceeds what the longest HA timeout needs.
 PROMISE_S_MAX: Final = 900.0
-# The limit of version 0.1.0, whose answers do not state one.
-UNSTATED_PROMISE_S_MAX: Final = 60.0
 # A host asks for promises only this long before its grace period ends. Promises block starts, so
 # a short outage or a leader election must not cause any.
 PROMISE_LEAD_S: Final = 10.0
@@ -149,7 +147,7 @@ class PeerResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str
     has_lease: bool
     knows_asker: bool = True
-    promise_s_max: float = UNSTATED_PROMISE_S_MAX
+    promise_s_max: float = 0.0
     leased_s: float = 0.0
     asker_epoch: int = 0
 
@@ -463,23 +461,6 @@ class LeaseGuard:
         The peers can then be released. This host's own promises to its peers are unchanged.
         """
         return replace(self, run_until=self.granted_until)
-
-    def with_extension(self, hold_s: float, *, sent_at: float) -> "LeaseGuard":
-        """Return the state after a lease extension of `hold_s` seconds by masters of version 0.1.0.
-
-        Both `run_until` and `granted_until` are extended to `hold_s` after `sent_at`, when the
-        request was sent. The host still may not start guests without a lease, and a lease that was
-        already lost by then is counted in `losses`. The extension is ignored if the host had to
-        self-fence by then.
-        """
-        if sent_at >= self.fence_at:
-            return self
-        return replace(
-            self,
-            run_until=max(self.run_until, sent_at + hold_s),
-            granted_until=max(self.granted_until, sent_at + hold_s),
-            losses=self.losses_at(sent_at),
-        )
 
     def with_peer_responses(
         self, answers: Mapping[str, PeerResponse | None], promise_s: float, *, asked_at: float

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from host_agent.core.control.lease import PROMISE_S_MAX, UNSTATED_PROMISE_S_MAX
+from host_agent.core.control.lease import PROMISE_S_MAX
 
 # Older requests are dropped, so that an outage of any length needs bounded memory.
 REQUESTS_MAX: Final = 5_000
@@ -42,14 +42,14 @@ class HeartbeatRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
         answers: the last acknowledged request ID of each peer. Each one is a promise that lasts for
             at most `promise_s_max`.
         leased_s, dead_hosts: let a host with frozen guests detect a failover, as in
-            `LeaseGuard.with_peer_report`. Version 0.1.0 omits them.
+            `LeaseGuard.with_peer_report`.
     """
 
     question: str
     promise_s: float = 0.0
     answers: dict[str, str] = {}
-    promise_s_max: float = UNSTATED_PROMISE_S_MAX
-    leased_s: float | None = None
+    promise_s_max: float = 0.0
+    leased_s: float = 0.0
     dead_hosts: dict[str, int] = {}
 
 

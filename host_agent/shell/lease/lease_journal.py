@@ -15,7 +15,7 @@ import anyio
 from msgspec import structs
 
 from host_agent.core.control.journal_state import JournalChange, TermSeen, ValueStored
-from host_agent.core.control.lease import UNSTATED_PROMISE_S_MAX, LeaseGuard
+from host_agent.core.control.lease import LeaseGuard
 from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.notifier import Notifier
 from shared.protocol.codec import decode, encode
@@ -75,7 +75,7 @@ class LeaseJournal:
             promises = decode(bytes.fromhex(stored), dict[str, float])
             # A reboot resets the clock, but no promise can have more time left than when it was
             # stored.
-            longest_s = promises.pop(LONGEST_PROMISE, UNSTATED_PROMISE_S_MAX)
+            longest_s = promises.pop(LONGEST_PROMISE)
             capped = {asker: min(until, now + longest_s) for asker, until in promises.items()}
             guard = replace(guard, promises=capped)
         self.durable = self._recorded = guard

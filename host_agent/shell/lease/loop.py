@@ -57,16 +57,14 @@ from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     REPLACED,
     IncomingVmPermit,
-    LeaderReply,
     LeaseGranted,
-    LeaseHeld,
     LeaseRefused,
     LeaseReply,
     LeaseRequest,
 )
 from shared.protocol.peers import addresses_digest, peers_digest
 from shared.protocol.version import PROTOCOL_VERSION, earlier_build_error
-from shared.settings.ha_timeout import PLANNED_RESTART_S, RECONNECT_MARGIN_S, TIMEOUT_S_MIN
+from shared.settings.ha_timeout import PLANNED_RESTART_S
 
 # Long enough for a failed leader to be replaced. A limit on the number of attempts would not do,
 # because requests can fail immediately while there is no leader.
@@ -141,7 +139,7 @@ class LeaseKeeper:
         first_lease_s: float,
         first_fence_s: float,
         fencing: SelfFencing,
-        on_reply: Callable[[LeaderReply], None],
+        on_reply: Callable[[LeaseReply], None],
         heartbeat_store: HeartbeatStore | None = None,
     ) -> None:
         self.changed = Notifier()
@@ -391,7 +389,7 @@ class LeaseKeeper:
             self._metrics.undecodable.inc()
             log.warning("lease.undecodable", why=str(error))
             return None
-        if isinstance(reply, LeaseHeld) or not reply.protocol:
+        if not reply.protocol:
             log.error("lease.ignored", why=earlier_build_error("the pool's leader"))
             return None
         await self._handle_reply(reply, sent_at, known)
@@ -411,7 +409,6 @@ class LeaseKeeper:
             has_watchdog=self._watchdog.is_enabled,
             host_epoch=self.guard.host_epoch,
             unbound_known=self._lease_journal.durable.unbound.version,
-            keeps_s_min=float(TIMEOUT_S_MIN + RECONNECT_MARGIN_S),
             machine=self._machine,
             is_lease_expired=self._clock() >= self.guard.valid_until,
             promised_s=max(0.0, self.guard.promised_until - self._clock()),
@@ -422,11 +419,6 @@ class LeaseKeeper:
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:
-        if isinstance(reply, LeaseHeld):
-            self.guard = self.guard.with_extension(reply.hold_s, sent_at=sent_at)
-            await self._update_watchdog()
-            self.changed.notify()
-            return
         is_outdated = reply.term < self._journal.state.highest_term
         self._lease_journal.record_term(reply.term)
         match reply:
@@ -610,7 +602,7 @@ class LeaseKeeper:
         guard = self.guard
         for record in result.updated:
             host_epoch = record.dead_hosts.get(self._host, 0)
-            guard = guard.with_peer_report(record.leased_s or 0.0, host_epoch, now=now)
+            guard = guard.with_peer_report(record.leased_s, host_epoch, now=now)
         if result.promise != NO_PROMISE:
             guard = guard.with_promises(result.promise.promise_s, asked_at=result.promise.asked_at)
         if guard is not self.guard:

@@ -7,6 +7,7 @@ missing. So does a damaged slot of a volume.
 """
 
 import contextlib
+import math
 import os
 import zlib
 from abc import ABC, abstractmethod
@@ -51,7 +52,7 @@ class ExchangeResult(NamedTuple):
         promise: of all peers' promises, the one that ends first, or `NO_PROMISE` if a peer has given none.
         updated: the peers' new records. Their `leased_s` counts only from the start of this host's
             outage.
-        is_working: whether a record was read from a peer that reports its leases this way.
+        is_working: whether a record was read from any peer.
     """
 
     promise: Promise
@@ -103,7 +104,7 @@ class StorageHeartbeat:
         durably. The next heartbeat then acknowledges the request.
         """
         promise_s = question.promise_s if len(others) < HOSTS_MAX else 0.0
-        record = structs.replace(self._exchange.next_record(promise_s, now), leased_s=0.0)
+        record = self._exchange.next_record(promise_s, now)
         found = await self._exchange_records(record, others)
         updated = self._exchange.take_new_records(found)
         for asker, each in updated.items():
@@ -111,12 +112,13 @@ class StorageHeartbeat:
                 await promise(asker, each.promise_s)
                 self._exchange.answers[asker] = each.question
         for peer, each in found.items():
-            leased_s = each.leased_s or 0.0
-            self._least_leased_s[peer] = min(leased_s, self._least_leased_s.get(peer, leased_s))
+            self._least_leased_s[peer] = min(
+                each.leased_s, self._least_leased_s.get(peer, math.inf)
+            )
         return ExchangeResult(
             self._exchange.shortest_promise(found, others, self._host),
             [self._since_outage_began(peer, each) for peer, each in updated.items()],
-            is_working=any(each.leased_s is not None for each in found.values()),
+            is_working=bool(found),
         )
 
     def _since_outage_began(self, peer: str, record: HeartbeatRecord) -> HeartbeatRecord:
@@ -125,9 +127,7 @@ class StorageHeartbeat:
         Storage may deliver a record minutes late, so only the difference between two records proves
         anything.
         """
-        return structs.replace(
-            record, leased_s=(record.leased_s or 0.0) - self._least_leased_s[peer]
-        )
+        return structs.replace(record, leased_s=record.leased_s - self._least_leased_s[peer])
 
     async def _exchange_records(
         self, mine: HeartbeatRecord, others: Collection[str]

@@ -57,8 +57,7 @@ class WitnessQuestion(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A leader's request to a witness: for a promise of PROMISE_S, or for a report of its promises.
 
     Attributes:
-        term: the sender's term. Masters of version 0.1.0 use term 0 to request a lease extension
-            for a host, which is always refused.
+        term: the sender's term.
         authority_s: the sender's `LeaseTimes.authority_s`.
         is_successor: the sender is a new leader, and asks when the promises to earlier leaders end.
             After responding, the witness makes no promises to older terms.
@@ -106,12 +105,10 @@ class Witness:
     def respond(self, request: WitnessQuestion, now: float) -> WitnessAnswer:
         """Handle a request: make a promise, report earlier promises to a new leader, or refuse.
 
-        A request is refused if its term is 0 or older than the witness's. A promise is also refused
-        for `request.authority_s` after the witness has started. The call records the sender's term,
-        its latest key renewal, and that a leader is active.
+        A request is refused if its term is older than the witness's. A promise is also refused for
+        `request.authority_s` after the witness has started. The call records the sender's term, its
+        latest key renewal, and that a leader is active.
         """
-        if not request.term:
-            return WitnessAnswer()
         if request.beat and (request.process, request.beat) != self.renewal:
             self.renewal, self.renewal_seen_at = (request.process, request.beat), now
         if request.term < self.term:

@@ -28,7 +28,7 @@ All times are monotonic seconds, passed in as values.
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import astuple, dataclass, field
 from typing import Final
 
@@ -124,7 +124,6 @@ class LeaseTable:
     Attributes:
         since: when this leader began to grant.
         predecessor: when the grants of earlier leaders end.
-        may_be_extended: returns whether masters of version 0.1.0 could still extend a lease.
         granted_at: the time of each host's last grant.
         dead_at: when each host's guests have certainly stopped, according to this leader's grants.
         steady_since: since when each host has held leases without a gap.
@@ -145,7 +144,6 @@ class LeaseTable:
     times: LeaseTimes
     since: float
     predecessor: Predecessor
-    may_be_extended: Callable[[], bool] = lambda: False
     granted_at: dict[str, float] = field(default_factory=dict)
     dead_at: dict[str, float] = field(default_factory=dict)
     steady_since: dict[str, float] = field(default_factory=dict)

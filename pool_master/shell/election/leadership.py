@@ -98,8 +98,7 @@ class LeaderKey(Struct, frozen=True, kw_only=True):
         grace_s: how long after this renewal the leases of earlier leaders may keep guests running.
         witnesses: the masters whose promises let the leader grant leases for longer than `alone_s`.
         alone_s: how long after a renewal a leader with witnesses may grant without a promise.
-        grants_s: how long after this renewal earlier leaders may still grant leases. None in keys
-            of version 0.1.0, which uses `grace_s` for that purpose.
+        grants_s: how long after this renewal earlier leaders may still grant leases.
     """
 
     master: str
@@ -113,7 +112,7 @@ class LeaderKey(Struct, frozen=True, kw_only=True):
     grace_s: float = 0.0
     witnesses: tuple[str, ...] = ()
     alone_s: float = 0.0
-    grants_s: float | None = None
+    grants_s: float = 0.0
 
 
 def own_process_id() -> str:
@@ -367,18 +366,13 @@ class Leadership:
             seen_at: the loop time at which that key was first seen; its durations count from then.
             stopped_at: the loop time by which that leader has certainly stopped granting leases.
         """
-        grants_s, earlier_dead_at = leader.grants_s, seen_at + leader.grace_s
-        if grants_s is None:
-            # Masters of version 0.1.0 may have extended leases until now, by at most this time.
-            grants_s = leader.grace_s
-            earlier_dead_at = asyncio.get_running_loop().time() + self._times.promised_dead_after_s
-        until = max(stopped_at, seen_at + grants_s)
+        until = max(stopped_at, seen_at + leader.grants_s)
         return PredecessorLimits(
             unwitnessed_until=until,
             authority_until=until,
             # The key that a store repair writes in place of a lost one has no value here.
             dead_after_s=leader.dead_after_s or self._unknown_dead_after_s(),
-            earlier_dead_at=earlier_dead_at,
+            earlier_dead_at=seen_at + leader.grace_s,
             last_seen_at=seen_at,
         )
 

@@ -36,8 +36,6 @@ SOLE_MASTER_VALIDITY_S: Final = 2.0
 REGISTRATION_DELAY_S: Final = 3.0
 REQUEST_TIMEOUT_S: Final = 2.0
 ATTEMPTS_MAX: Final = 5
-# Masters that read at most this log format (version 0.1.0) extend leases while they see no leader.
-EXTENDING_FORMAT_MAX: Final = 3
 
 
 class LogDamage(Struct, frozen=True, kw_only=True):
@@ -137,16 +135,6 @@ class MasterRegistry:
         return self._is_announced and all(
             entry.reads >= self.me.reads for entry in self.live_masters()
         )
-
-    def may_extend_leases(self) -> bool:
-        """Return whether the other masters could extend a host's lease without this master knowing.
-
-        Version 0.1.0 does that with a quorum of all masters but one, and at least two. Later
-        versions never take part, so the quorum exists only while all other masters are of that
-        version.
-        """
-        formats = [self.entries[name].reads for name in self.other_names()]
-        return len(formats) > 1 and max(formats) <= EXTENDING_FORMAT_MAX
 
     def is_alone(self) -> bool:
         """Return whether it is certain that no other master reads the event log.

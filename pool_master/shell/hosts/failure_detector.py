@@ -204,8 +204,6 @@ class FailureDetector:
             return "it has no watchdog, so its guests may still run if its agent is frozen"
         if self._leases.detect_grant_gap(now):
             return "no other host has a lease either, so it may still be running its guests"
-        if self._leases.may_be_extended():
-            return "the other masters have not been updated, and may have extended its lease"
         if lacks_steady_member(pool, host, partial(self._leases.is_steady, now=now)):
             return (
                 "it may not know about a new host, and no other host has held a lease for "

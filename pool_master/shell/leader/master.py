@@ -504,7 +504,6 @@ class Master:
             self._parts.lease_times,
             since=now,
             predecessor=election.predecessor,
-            may_be_extended=self._parts.master_registry.may_extend_leases,
         )
 
     async def _wait_for_stop_request(self) -> None:

@@ -24,8 +24,7 @@ from shared.process.periodic_jobs import periodic
 GRACE_PERIOD_S: Final = 30.0
 # The longer grace period for a machine with a planned reboot or shutdown.
 REBOOT_GRACE_PERIOD_S: Final = 900.0
-# 5 s after a machine's keys were revoked, no nats-server accepts it any more. If its master had
-# version 0.1.0, a lease extension that it voted for lasts another 6 s.
+# 5 s after a machine's keys were revoked, no nats-server accepts it any more. The rest is a margin.
 REMOVAL_DELAY_S: Final = 12.0
 
 log = structlog.get_logger(__name__)

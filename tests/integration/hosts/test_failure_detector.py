@@ -93,16 +93,15 @@ async def stage(*, hosts: int = 2) -> AsyncIterator[Stage]:
 
 
 @virtual
-async def test_no_host_is_declared_dead_while_older_masters_could_extend_its_lease() -> None:
+async def test_the_evidence_states_how_long_the_host_really_had_no_lease() -> None:
     async with stage() as pool:
-        pool.leases.may_be_extended = lambda: True
+        began_at = asyncio.get_running_loop().time()
+        pool.is_second_alive = False
         await asyncio.sleep(60.0)
-        assert pool.lost == []
-        assert pool.writer.pool.hosts[HOST].is_silent
-        pool.leases.may_be_extended = lambda: False
-        await asyncio.sleep(1.0)
-        ((_, evidence),) = pool.lost
-        assert evidence.startswith("no lease for 60."), "the real time is reported"
+        pool.is_second_alive = True
+        await asyncio.sleep(60.0)
+        ((lost_at, evidence),) = pool.lost
+        assert evidence.startswith(f"no lease for {lost_at - began_at:.1f} s")
 
 
 @virtual

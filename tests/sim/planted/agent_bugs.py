@@ -24,8 +24,8 @@ from shared.protocol.messages import (
     DomainObservation,
     DomainState,
     ForgetDomain,
-    LeaderReply,
     LeaseGranted,
+    LeaseReply,
     ResumeDomain,
 )
 from shared.protocol.storage import StorageConfig, StorageObservation
@@ -254,7 +254,7 @@ def forgets_what_it_has_replaced(patch: Patch) -> None:
 def shows_a_new_leader_nothing(patch: Patch) -> None:
     heard = Agent._on_lease_reply
 
-    def uncurious(self: Agent, reply: LeaderReply) -> None:
+    def uncurious(self: Agent, reply: LeaseReply) -> None:
         if self._inventory_term:
             self._inventory_term = max(self._inventory_term, reply.term)
             if isinstance(reply, LeaseGranted):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from host_agent.core.control.lease import (
     PROMISE_LEAD_S,
-    UNSTATED_PROMISE_S_MAX,
+    PROMISE_S_MAX,
     Expiring,
     Failsafe,
     Lapsed,
@@ -28,7 +28,7 @@ OTHERS = {"b": "b:1", "c": "c:1"}
 FRESH = LeaseGuard(host="a", lease_s=LEASE_S, fence_s=FENCE_S, run_until=LEASE_S)
 GRANT = LeaseGranted(term=1, lease_s=LEASE_S, fence_s=FENCE_S, peers={"a": "a:1", **OTHERS})
 NOBODY: dict[str, PeerResponse | None] = {
-    uuid: PeerResponse(host=uuid, has_lease=False) for uuid in OTHERS
+    uuid: PeerResponse(host=uuid, has_lease=False, promise_s_max=PROMISE_S_MAX) for uuid in OTHERS
 }
 
 
@@ -78,12 +78,12 @@ def test_a_peer_that_was_not_queried_counts_as_unresponsive() -> None:
 
 
 def test_one_peer_with_a_lease_prevents_a_lease_extension() -> None:
-    answers = {**NOBODY, "c": PeerResponse(host="c", has_lease=True)}
+    answers = {**NOBODY, "c": PeerResponse(host="c", has_lease=True, promise_s_max=PROMISE_S_MAX)}
     assert leased().with_peer_responses(answers, PROMISE_S, asked_at=6.5).status(7.0) == MustFence()
 
 
 def test_a_response_from_the_wrong_host_counts_as_missing() -> None:
-    answers = {**NOBODY, "c": PeerResponse(host="b", has_lease=False)}
+    answers = {**NOBODY, "c": NOBODY["b"]}
     assert leased().with_peer_responses(answers, PROMISE_S, asked_at=6.5).status(7.0) == MustFence()
 
 
@@ -207,7 +207,10 @@ def test_no_sequence_of_messages_and_stalls_extends_a_lease_beyond_its_grant(
                     {**NOBODY, "b": None}, PROMISE_S, asked_at=sent_at
                 )
             case "lease":
-                answers = {**NOBODY, "c": PeerResponse(host="c", has_lease=True)}
+                answers = {
+                    **NOBODY,
+                    "c": PeerResponse(host="c", has_lease=True, promise_s_max=PROMISE_S_MAX),
+                }
                 guard = guard.with_peer_responses(answers, PROMISE_S, asked_at=sent_at)
             case "question" | "release":
                 question = PeerRequest(asker="b", promise_s=10, is_release=word == "release")
@@ -275,11 +278,12 @@ def test_promises_last_for_every_timeout(timeout_s: int) -> None:
     assert promised.without_promises() == guard
 
 
-def test_a_peer_of_version_0_1_0_is_relied_on_only_for_its_own_limit() -> None:
+def test_a_peer_is_relied_on_only_for_its_own_limit() -> None:
     guard = leased().with_grant(replace(GRANT, extra_s=604.0), sent_at=1.0)
     now = guard.ask_peers_at
-    promised = guard.with_peer_responses(NOBODY, guard.peer_request(now).promise_s, asked_at=now)
-    assert guard.run_until < promised.run_until < now + UNSTATED_PROMISE_S_MAX - FENCE_S
+    answers = {**NOBODY, "c": PeerResponse(host="c", has_lease=False, promise_s_max=60.0)}
+    promised = guard.with_peer_responses(answers, guard.peer_request(now).promise_s, asked_at=now)
+    assert guard.run_until < promised.run_until < now + 60.0 - FENCE_S
 
 
 def test_being_declared_dead_during_the_grace_period_counts_as_a_loss() -> None:

@@ -17,11 +17,8 @@ def test_the_first_grant_replaces_the_initial_deadline_of_a_new_host() -> None:
     assert NEW.with_grant(grant(), sent_at=101.0).run_until == 104.5
 
 
-def test_commands_survive_grace_periods_and_extensions_but_not_peer_promises() -> None:
+def test_commands_survive_grace_periods_but_not_peer_promises() -> None:
     guard = NEW.with_grant(grant(extra_s=4.0), sent_at=100.0)
     assert (guard.losses_at(108.9), guard.losses_at(109.0)) == (guard.losses, guard.losses + 1)
-    assert guard.with_extension(6.0, sent_at=107.0).losses_at(114.0) == guard.losses
     promised = guard.with_promises(guard.promise_s, asked_at=107.0)
     assert promised.losses_at(109.0) == guard.losses + 1
-    # The leader may have given it up before masters began to answer.
-    assert promised.with_extension(6.0, sent_at=110.0).losses_at(111.0) == guard.losses + 1

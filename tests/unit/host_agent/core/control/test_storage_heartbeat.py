@@ -8,7 +8,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from host_agent.core.control.lease import UNSTATED_PROMISE_S_MAX, LeaseGuard, PeerRequest
+from host_agent.core.control.lease import PROMISE_S_MAX, LeaseGuard, PeerRequest
 from host_agent.core.control.storage_heartbeat import (
     NO_PROMISE,
     REQUESTS_MAX,
@@ -44,8 +44,12 @@ def test_the_oldest_request_that_all_peers_have_acknowledged_counts() -> None:
     asking = HeartbeatExchange("life of a")
     first, second = asking.next_record(10.0, 100.0), asking.next_record(10.0, 100.2)
     notes = {
-        "b": HeartbeatRecord(question="b/1", answers={"a": second.question}),
-        "c": HeartbeatRecord(question="c/1", answers={"a": first.question}),
+        "b": HeartbeatRecord(
+            question="b/1", answers={"a": second.question}, promise_s_max=PROMISE_S_MAX
+        ),
+        "c": HeartbeatRecord(
+            question="c/1", answers={"a": first.question}, promise_s_max=PROMISE_S_MAX
+        ),
     }
     assert asking.shortest_promise(notes, ("b", "c"), "a") == (100.0, 10.0)
     assert asking.shortest_promise(notes, ("b", "c", "d"), "a") == NO_PROMISE
@@ -54,14 +58,16 @@ def test_the_oldest_request_that_all_peers_have_acknowledged_counts() -> None:
     assert asking.shortest_promise(notes, ("b", "c"), "a") == NO_PROMISE
 
 
-def test_an_answer_of_version_0_1_0_counts_only_for_its_own_limit() -> None:
+def test_an_answer_counts_only_for_the_peers_own_limit() -> None:
     asking = HeartbeatExchange("life of a")
     notes = {
         "b": HeartbeatRecord(
-            question="b/1", answers={"a": asking.next_record(640.0, 100.0).question}
+            question="b/1",
+            answers={"a": asking.next_record(640.0, 100.0).question},
+            promise_s_max=60.0,
         )
     }
-    assert asking.shortest_promise(notes, ("b",), "a") == (100.0, UNSTATED_PROMISE_S_MAX)
+    assert asking.shortest_promise(notes, ("b",), "a") == (100.0, 60.0)
 
 
 def test_a_long_outage_needs_bounded_memory() -> None:

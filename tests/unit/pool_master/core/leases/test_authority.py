@@ -198,8 +198,3 @@ def test_no_leader_grants_after_its_successor_assumes_that_it_has_stopped(
     )
     # Also where hosts may keep their guests for longer after each lease.
     assert authority.grants_until + authority.grace_s <= heritage.dead_at(answers) + 1e-9
-
-
-def test_a_witness_refuses_the_lease_extensions_of_version_0_1_0() -> None:
-    request = WitnessQuestion(term=0, authority_s=0.0)
-    assert not Witness(started_at=0.0).respond(request, 100.0).is_promised

@@ -23,7 +23,6 @@ from pool_master.shell.election.leadership import (
 from pool_master.shell.election.registry import LIVENESS_TIMEOUT_S
 from pool_master.shell.election.witnesses import Witnesses
 from shared.messaging.topics import Topics
-from shared.protocol.codec import encode
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
@@ -429,20 +428,5 @@ def test_without_a_key_the_longest_timeout_in_the_log_is_assumed_and_passed_on()
         await first.campaign()
         await first.release()
         assert await dead_at(candidate("second")) >= lost_at + TIMES.dead_after_s(600.0)
-
-    on_one_key(story)
-
-
-def test_the_key_of_version_0_1_0_is_read_with_all_its_times() -> None:
-    """Its `grace_s` is counted before, not instead of, the time after which guests have stopped."""
-
-    async def story(candidate: Stage) -> None:
-        old = LeaderKey(
-            master="old", address="", process="p", released=True, dead_after_s=126.0, grace_s=30.0
-        )
-        key = MemoryKeyValue(MemoryBus(candidate.broker, "old"), TOPICS.leader_bucket, "leader")
-        await key.put(encode(old), revision=0, timeout_s=1.0)
-        written = clock()
-        assert await dead_at(candidate("new")) >= written + 30.0 + 126.0
 
     on_one_key(story)

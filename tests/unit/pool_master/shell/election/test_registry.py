@@ -145,23 +145,6 @@ def test_concurrent_updates_lose_no_entry() -> None:
     on_one_key(story)
 
 
-@pytest.mark.parametrize(
-    ("formats", "expected"), [((3, 3), True), ((3, 4), False), ((3,), False), ((), False)]
-)
-def test_only_a_quorum_of_masters_of_version_0_1_0_can_extend_leases(
-    formats: tuple[int, ...], *, expected: bool
-) -> None:
-    async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        for number, reads in enumerate(formats):
-            await master_registry(f"other{number}", reads).announce()
-        me = master_registry("me", 4)
-        await me.announce()
-        await asyncio.sleep(2 * LIVENESS_TIMEOUT_S)
-        assert me.may_extend_leases() is expected
-
-    on_one_key(story)
-
-
 def test_a_master_of_an_earlier_build_does_not_prevent_an_election() -> None:
     async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
         await master_registry("earlier", FIRST_FORMAT - 1).announce()
