@@ -163,7 +163,8 @@ def test_every_alert_is_documented() -> None:
 def test_the_changelog_has_this_version() -> None:
     """`vmpool pool update` shows the changelog to users of older versions."""
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    assert f"\n## {version} - " in (ROOT / "CHANGELOG.md").read_text()
+    heading = "Unreleased\n" if ".dev" in version else f"{version} - "
+    assert f"\n## {heading}" in (ROOT / "CHANGELOG.md").read_text()
 
 
 def test_every_make_target_in_the_documents_exists() -> None:

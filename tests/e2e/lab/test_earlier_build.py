@@ -6,7 +6,6 @@ run in order. The last one follows docs/how-to/runbook/upgrade.md.
 
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -122,6 +121,9 @@ def test_the_services_refuse_the_earlier_pool_and_its_data(
 
 def test_backups_and_exports_restore_in_a_new_pool(machines: Machines, package: Path) -> None:
     machine = machines[0]
+    list_macs = ("vif-list", "vm-name-label=web", "params=MAC", "--minimal")
+    macs = machine.vmpool(*list_macs).strip()
+    machine.vmpool("log", "export", "/srv/audit.jsonl")
     machine.vmpool("backup", "run", "--to", "/srv/backups", "--new")
     machine.vmpool("vm", "stop", "web", "--force")
     machine.vmpool("backup", "run", "--to", "/srv/backups")
@@ -130,21 +132,21 @@ def test_backups_and_exports_restore_in_a_new_pool(machines: Machines, package: 
 
     machine.purge()
     machine.command("mv", "/var/lib/vmpool", "/var/lib/vmpool.earlier")
-    shutil.rmtree(machine.shared / "unpacked", ignore_errors=True)
     machine.install(package)
     create_pool(machine)
 
     machine.vmpool("backup", "restore", "web", "--from", "/srv/backups", "--name", "backup")
-    for suffix in ("xva", "ova"):
-        machine.vmpool("vm", "import", f"/srv/web.{suffix}", "--name", suffix)
-    for name in ("backup", "xva", "ova"):
+    machine.vmpool("vm", "import", "/srv/web.ova", "--name", "ova")
+    machine.vmpool("vm-import", "filename=/srv/web.xva", "preserve=true")
+    assert machine.vmpool(*list_macs).strip() == macs != ""
+    for name in ("backup", "ova", "web"):
         machine.vmpool("vm", "export", name, f"/srv/{name}.qcow2")
         machine.command("qemu-img", "compare", "/srv/disk.raw", f"/srv/{name}.qcow2")
-    machine.vmpool("vm", "start", "backup")
+        machine.vmpool("vm", "start", name)
 
 
 def create_pool(machine: BootedMachine) -> None:
-    machine.vmpool("pool", "init", "--name", machine.name, "--masters", "1")
+    machine.vmpool("pool", "init", "--name", machine.name, "--masters", "1", "--bridge")
     wait_for_host(machine)
 
 
