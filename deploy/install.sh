@@ -110,9 +110,7 @@ mkdir -p /etc/pki
 chown -R root:vmpool /etc/vmpool/
 chmod -R u=rwX,g=rX,o= /etc/vmpool/
 # Only the machine service and the agent need these files, and both run as root.
-chmod -f 600 /etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/{host.seed,machine-key.pem,keys.new.json} || true
-# The master and the nats-server of version 0.1.0 use the agent's key.
-grep -qsF /etc/vmpool/key.pem /etc/vmpool/{master.toml,nats.conf} || chmod -f 600 /etc/vmpool/key.pem || true
+chmod -f 600 /etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/{host.seed,key.pem,machine-key.pem,keys.new.json} || true
 chmod 644 /etc/pki/CA/{cacert,cacrl}.pem /etc/pki/qemu/ca-crl.pem /etc/pki/libvirt/clientcert.pem /etc/systemd/system/vmpool-*.service 2>/dev/null || true
 
 # The directories of the default SRs, which are used unless all machines share another directory.

@@ -1,17 +1,17 @@
 """Service key pairs for test machines."""
 
+from msgspec.structs import replace
+
 from vmpool.machine.config.machine_files import Identity
-from vmpool.machine.config.plan import Machine, Plan
-from vmpool.machine.config.service_keys import (
-    KeyPair,
-    ServiceKeys,
-    names_in_certificate,
-    services_of,
-    share_key_pair,
-)
+from vmpool.machine.config.plan import Machine, Plan, with_machine
+from vmpool.machine.config.service_keys import ServiceKeys, issue_keys, new_keys
 
 
-def old_keys(plan: Plan, machine: Machine, identity: Identity) -> ServiceKeys:
-    """Return one key pair for all services, as a master of version 0.1.0 signs it."""
-    certificate = plan.authority.sign(names_in_certificate(machine), identity.public_tls)
-    return share_key_pair(KeyPair(identity.tls.decode(), certificate), services_of(plan, machine))
+def signed_keys(plan: Plan, machine: Machine, identity: Identity) -> ServiceKeys:
+    """Return new key pairs for a machine's services, without recording them in the plan."""
+    return issue_keys(plan, machine, new_keys(identity.tls))[1]
+
+
+def with_certificate(plan: Plan, machine: Machine, serial: int) -> Plan:
+    """Return the plan with one more serial number, which is revoked with the machine."""
+    return with_machine(plan, replace(machine, serials=[*machine.serials, serial]))

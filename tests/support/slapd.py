@@ -14,7 +14,7 @@ from tests.support.linux.image import LinuxUnavailable
 from tests.support.linux.packages import library_environment, unpacked_package
 from tests.support.parallel import free_port
 from tests.support.pool import until
-from vmpool.machine.config.certificate_authority import Authority
+from vmpool.machine.config.certificate_authority import Authority, public_key_of
 from vmpool.machine.config.machine_files import Identity
 
 SUFFIX: Final = "dc=example,dc=org"
@@ -87,7 +87,7 @@ def running_slapd(folder: Path, address: str = "127.0.0.1") -> Iterator[dict[str
     (folder / "data").mkdir()
     authority = Authority.create("test")
     identity = Identity.new()
-    (folder / "certificate.pem").write_text(authority.sign([address], identity.public_tls))
+    (folder / "certificate.pem").write_text(authority.sign([address], public_key_of(identity.tls)))
     (folder / "key.pem").write_bytes(identity.tls)
     config = folder / "slapd.conf"
     config.write_text(CONFIG.format(schema=root / "etc/ldap/schema", root=root, folder=folder))

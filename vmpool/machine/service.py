@@ -430,7 +430,7 @@ class Member:
                 continue
             self._log_change("machine.master_poll_succeeded", master.name, "")
             plan = self._store.merge_from_master(response.plan)
-            self.keys.receive(response, plan, self.machine(plan))
+            self.keys.receive(response)
             if not plan.has_secrets and not self.keys.is_due(plan, self.machine(plan)):
                 break
         return plan
@@ -438,8 +438,8 @@ class Member:
     def _apply_plan(self, plan: Plan, machine: Machine) -> None:
         """Rewrite the configuration files from the plan, and reload or restart affected services.
 
-        This also installs the master on a promoted host, removes an arbiter that the plan no longer
-        has, and sets the permissions of the key files.
+        This also installs the master on a promoted host, and removes an arbiter that the plan no
+        longer has.
         """
         files = authority_files(plan)
         if plan.has_secrets and not (ROOT / MASTER).exists():
@@ -484,8 +484,6 @@ class Member:
             # example the TPM state of guests.
             self._services.restart(unit)
         (ROOT / PENDING_RESTARTS).unlink(missing_ok=True)
-        self.keys.files.set_permissions(plan)
-        self.keys.files.mark_configured()
 
     def _log_change(self, event: str, master: str, why: str) -> None:
         """Log a master's status only when it changes, because it is polled every few seconds."""

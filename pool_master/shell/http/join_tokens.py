@@ -42,7 +42,6 @@ class JoinTokens:
             masters: the masters' API addresses, whose ports are ignored.
             creator: describes the user whose revocation also revokes the token
                 (api/join_token_creators.py). It follows the host name in the body, on its own line.
-                Version 0.1.0 ignores the body.
 
         Raises:
             OperationNotAllowed: no machine has issued a token, or `seed_file` is "".

@@ -36,7 +36,7 @@ from tests.support.agents import (
 )
 from tests.support.nats import RunningNats, connected, running_nats
 from tests.support.pool import until
-from vmpool.machine.config.certificate_authority import Authority, serial_of
+from vmpool.machine.config.certificate_authority import Authority, public_key_of, serial_of
 from vmpool.machine.config.machine_files import Identity
 
 ENDED_S_MAX = 300.0
@@ -254,7 +254,7 @@ def certified(folder: Path, authority: Authority) -> TcpPeers:
     """A host with a certificate of a pool."""
     identity, files = Identity.new(), {"ca": authority.certificate}
     files["key"] = identity.tls.decode()
-    files["certificate"] = authority.sign(("127.0.0.1",), identity.public_tls)
+    files["certificate"] = authority.sign(("127.0.0.1",), public_key_of(identity.tls))
     folder.mkdir()
     for name, text in files.items():
         (folder / name).write_text(text)

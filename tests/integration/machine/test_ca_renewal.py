@@ -29,7 +29,7 @@ from shared.protocol.certificate import HostCa
 from shared.tls.certificates import ensure_certificate, key_fingerprint, renew_self_signed
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.http.test_oidc import a_pool
-from tests.support.service_keys import old_keys
+from tests.support.service_keys import signed_keys, with_certificate
 from tests.unit.vmpool.machine.config.test_certificate_authority import NAMES, OWN, connect, written
 from vmpool.client.connections import open_connection
 from vmpool.client.settings import Target
@@ -37,6 +37,7 @@ from vmpool.machine import service
 from vmpool.machine.config.certificate_authority import (
     Authority,
     is_valid_at,
+    public_key_of,
     revoked_serials,
     serial_of,
 )
@@ -56,7 +57,6 @@ from vmpool.machine.config.plan import (
     new_plan,
     public_view,
     revoke,
-    with_certificate,
     with_renewed_authority,
     with_revocations,
 )
@@ -83,7 +83,7 @@ def plan_of_age(years: float) -> Plan:
 def install(root: Path, plan: Plan, machine: Machine, identity: Identity) -> ssl.SSLContext:
     """Write a machine's files below `root`, and return the context for its servers."""
     for path, content in machine_files(
-        plan, machine, identity, old_keys(plan, machine, identity)
+        plan, machine, identity, signed_keys(plan, machine, identity)
     ).items():
         write_private(root / path, content)
     context = TlsSettings(certificate=str(root / CERTIFICATE), key=str(root / KEY)).server_context()
@@ -118,7 +118,7 @@ def test_machines_with_the_old_and_the_new_certificate_trust_each_other(tmp_path
     for name, plan in (("old", old), ("new", new)):
         (tmp_path / name).mkdir()
         (tmp_path / name / CRL_NAME).write_text(plan.revocations)
-        leaf = plan.authority.sign(NAMES, OWN.public_tls)
+        leaf = plan.authority.sign(NAMES, public_key_of(OWN.tls))
         contexts.append(mutual(written(tmp_path / name, plan.authority, leaf)))
         validate_authority(HostCa(certificate=plan.authority.certificate, revoked=plan.revocations))
     connect(contexts[0][0], contexts[1][1])
@@ -130,7 +130,7 @@ async def test_running_services_outlive_the_old_certificate_and_revocation_list(
 ) -> None:
     machine, _ = new_machine("n1", LOOPBACK)
     old = admit(plan_of_age(10.1), machine)
-    leaf = old.authority.sign(NAMES, OWN.public_tls)
+    leaf = old.authority.sign(NAMES, public_key_of(OWN.tls))
     assert is_valid_at(leaf, NOW + 0.9 * YEAR)
     tls = written(tmp_path, old.authority, leaf)
     (tmp_path / CRL_NAME).write_text(old.revocations)
@@ -179,7 +179,7 @@ def test_only_the_key_of_the_ca_can_renew_its_certificate() -> None:
     builder = x509.CertificateBuilder(held.subject, held.subject, held.public_key(), 1)
     builder = builder.not_valid_before(NOW).not_valid_after(NOW + 20 * YEAR)
     same_key = builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
-    leaf = ours.sign(NAMES, OWN.public_tls, now=NOW + 20 * YEAR)
+    leaf = ours.sign(NAMES, public_key_of(OWN.tls), now=NOW + 20 * YEAR)
     for forged in (theirs.certificate, same_name, same_key, leaf, "", "text"):
         assert ours.with_renewal(forged) == ours
 
@@ -254,8 +254,8 @@ def test_a_wrong_clock_does_not_replace_a_valid_certificate() -> None:
         assert renewal.now().timestamp() == pytest.approx(start + uptime, abs=1)
 
     error = 0.0
-    current = authority.sign(NAMES, OWN.public_tls)
-    early = authority.sign(NAMES, OWN.public_tls, now=NOW + timedelta(days=30))
+    current = authority.sign(NAMES, public_key_of(OWN.tls))
+    early = authority.sign(NAMES, public_key_of(OWN.tls), now=NOW + timedelta(days=30))
     assert renewal.select_replacement(early, current=current) == ""
     assert not renewal.may_request
 

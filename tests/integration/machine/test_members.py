@@ -17,7 +17,7 @@ from pool_master.shell.server.server import TcpListener, serve_http
 from shared.untrusted.package_signature import assert_signed
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.product import PRODUCT
-from tests.support.service_keys import old_keys
+from tests.support.service_keys import signed_keys
 from tests.support.small_package import new_key, small_package
 from vmpool.client.errors import Unreachable
 from vmpool.machine.config.machine_files import (
@@ -59,7 +59,7 @@ def a_master(root: Path) -> tuple[Identity, Machine, Plan, ssl.SSLContext]:
     )
     plan = admit(new_plan("lab", 1), master)
     for path, content in machine_files(
-        plan, master, identity, old_keys(plan, master, identity)
+        plan, master, identity, signed_keys(plan, master, identity)
     ).items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_bytes(content)

@@ -38,7 +38,7 @@ from shared.messaging.topics import Topics
 from shared.process.background import in_background
 from tests.support.http import eventually
 from tests.support.nats import connect_with_long_timeouts, connected, frozen, running_nats
-from vmpool.machine.config.certificate_authority import Authority
+from vmpool.machine.config.certificate_authority import Authority, public_key_of
 from vmpool.machine.config.machine_files import Identity
 
 pytestmark = pytest.mark.nats
@@ -111,7 +111,7 @@ async def failing_request(bus: NatsBus) -> None:
 def certified(folder: Path, authority: Authority) -> str:
     """Return by which settings a nats-server shows a certificate of this authority."""
     identity = Identity.new()
-    (folder / "cert").write_text(authority.sign(("127.0.0.1",), identity.public_tls))
+    (folder / "cert").write_text(authority.sign(("127.0.0.1",), public_key_of(identity.tls)))
     (folder / "key").write_bytes(identity.tls)
     return f'tls {{ cert_file: "{folder}/cert", key_file: "{folder}/key" }}\n'
 

@@ -23,7 +23,7 @@ from shared.process.files import write_atomically
 from shared.protocol.machine_login import MACHINE_SECRET_FILE
 from shared.tls.contexts import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME
 from shared.tls.revocation_check import SERIALS_NAME, format_serials
-from vmpool.machine.config.certificate_authority import new_key, public_key_of, revoked_serials
+from vmpool.machine.config.certificate_authority import new_key, revoked_serials
 from vmpool.machine.config.nats_config import (
     CLIENT_PORT,
     CLUSTER_PORT,
@@ -185,11 +185,6 @@ class Identity:
             KEY: self.tls,
         }
 
-    @property
-    def public_tls(self) -> str:
-        """The public key of the agent's TLS key, as PEM."""
-        return public_key_of(self.tls)
-
 
 def read_keys(root: Path) -> ServiceKeys:
     """Return the key pairs below `root` of the services whose files are complete and consistent."""
@@ -217,7 +212,7 @@ def key_files(keys: ServiceKeys) -> dict[Path, bytes]:
 def authority_files(plan: Plan) -> dict[Path, bytes]:
     """Return the CA certificate, CRL and DH parameter files of a machine, by relative path."""
     ca_certificate, revoked = plan.authority.certificate.encode(), plan.revocations.encode()
-    for_libvirt = plan.libvirt_revocations.encode() or revoked  # An older master sends none.
+    for_libvirt = plan.libvirt_revocations.encode()
     return {
         **dict.fromkeys((CA_FILE, LIBVIRT_CA_FILE, QEMU / "ca-cert.pem"), ca_certificate),
         **dict.fromkeys((REVOKED_FILE, QEMU / "ca-crl.pem"), revoked),
@@ -293,27 +288,12 @@ def with_plan(path: Path, text: str, plan: Plan, machine: Machine) -> str:
     """Return the text of agent.toml or master.toml, updated to match the plan.
 
     `path` is AGENT or MASTER. Both files get the machine's address and the NATS settings.
-    master.toml also gets `has_history` and the API's own key, and agent.toml the shared storage.
+    master.toml also gets `has_history`, and agent.toml the shared storage.
     Settings that an administrator has added are preserved.
     """
     text = with_address(text, machine)
     text = with_masters(text, plan)
-    return with_api_key(with_history(text, plan)) if path == MASTER else with_storage(text, plan)
-
-
-def with_api_key(text: str) -> str:
-    """Return master.toml with the TLS settings switched to the API's dedicated key pair.
-
-    The text is unchanged unless it still names the key that all services shared in version 0.1.0.
-    """
-    if tomllib.loads(text).get("tls_key") != DEFAULT_LAYOUT.path(KEY):
-        return text
-    ((certificate, key),) = KEY_FILES[Service.API]
-    paths = {
-        "tls_certificate": DEFAULT_LAYOUT.path(certificate),
-        "tls_key": DEFAULT_LAYOUT.path(key),
-    }
-    return _with_settings(text, paths)
+    return with_history(text, plan) if path == MASTER else with_storage(text, plan)
 
 
 def with_masters(text: str, plan: Plan) -> str:

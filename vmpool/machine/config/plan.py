@@ -76,8 +76,6 @@ class Machine(Struct, kw_only=True):
             event log, so that a pool of two hosts survives the loss of either one.
         is_namesake: whether a former master had the same name, so that `Plan.leading` must identify
             this machine by its UUID.
-        has_service_keys: whether each of its services uses its own key (ADR 72).
-        replaced_serials: the certificates whose key QEMU's user could read.
         qemu_serials: QEMU's own certificates.
         nats_keys: the fingerprints of the keys of its nats-server.
     """
@@ -96,8 +94,6 @@ class Machine(Struct, kw_only=True):
     is_added: bool = False
     is_host: bool = True
     is_namesake: bool = False
-    has_service_keys: bool = False
-    replaced_serials: list[int] = []
     qemu_serials: list[int] = []
     nats_keys: list[str] = []
 
@@ -234,14 +230,9 @@ class Plan(Struct, kw_only=True):
         return any(machine.is_added for machine in self.machines)
 
     @property
-    def has_service_keys(self) -> bool:
-        """Whether every member has replaced the key that its services shared in version 0.1.0."""
-        return all(machine.has_service_keys for machine in self.members)
-
-    @property
     def route_keys(self) -> list[str]:
         """The only keys that nats-servers accept on routes; empty while not all of them are known."""
-        is_known = self.has_service_keys and all(each.nats_keys for each in self.master_machines)
+        is_known = all(each.nats_keys for each in self.master_machines)
         return [key for each in self.master_machines for key in each.nats_keys] if is_known else []
 
     def is_master(self, machine: Machine) -> bool:
@@ -483,11 +474,6 @@ def revoke(plan: Plan, machine: Machine) -> Plan:
     return with_revocations(changed)
 
 
-def with_certificate(plan: Plan, machine: Machine, serial: int) -> Plan:
-    """Return the plan with a new certificate's serial number, so that it can be revoked later."""
-    return with_machine(plan, replace(machine, serials=[*machine.serials, serial]))
-
-
 def with_machine(plan: Plan, machine: Machine) -> Plan:
     """Return the plan with `machine` in place of the entry that has the same UUID."""
     machines = [machine if each.uuid == machine.uuid else each for each in plan.machines]
@@ -530,14 +516,11 @@ def with_installation_failure(plan: Plan, failed: Installation) -> Plan:
 
 
 def with_revocations(plan: Plan) -> Plan:
-    """Return the plan with both CRLs updated to list all revoked and replaced certificates.
+    """Return the plan with both CRLs updated to list all revoked certificates.
 
-    Replaced certificates are listed only after every member has switched to per-service keys.
     libvirt's CRL also lists all of QEMU's certificates, so that libvirt rejects them.
     """
     revoked = {serial for each in plan.machines if each.is_revoked for serial in each.serials}
-    if plan.has_service_keys:
-        revoked |= {serial for each in plan.machines for serial in each.replaced_serials}
     revocations = plan.authority.update_crl(plan.revocations, revoked)
     qemu_serials = {serial for each in plan.machines for serial in each.qemu_serials}
     for_libvirt = plan.authority.update_crl(
@@ -598,8 +581,8 @@ def _address_recency(machine: Machine) -> tuple[int, bool, str]:
 def _merge_machine(mine: Machine, other: Machine) -> Machine:
     """Merge two entries for one machine.
 
-    The more recent address wins. Serial numbers and `nats_keys` are united, and `is_revoked`,
-    `is_added` and `has_service_keys` are set if either entry has them. The rest comes from `mine`.
+    The more recent address wins. Serial numbers and `nats_keys` are united, and `is_revoked`
+    and `is_added` are set if either entry has them. The rest comes from `mine`.
     """
     latest = max(mine, other, key=_address_recency)
     return replace(
@@ -609,8 +592,6 @@ def _merge_machine(mine: Machine, other: Machine) -> Machine:
         moves=latest.moves,
         moved_at_s=latest.moved_at_s,
         serials=sorted({*mine.serials, *other.serials}),
-        has_service_keys=mine.has_service_keys or other.has_service_keys,
-        replaced_serials=sorted({*mine.replaced_serials, *other.replaced_serials}),
         qemu_serials=sorted({*mine.qemu_serials, *other.qemu_serials}),
         nats_keys=sorted({*mine.nats_keys, *other.nats_keys}),
         is_revoked=mine.is_revoked or other.is_revoked,

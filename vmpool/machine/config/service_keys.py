@@ -1,7 +1,7 @@
 """The TLS keys of a machine: one per service, with a certificate for that purpose only.
 
 QEMU runs untrusted guests and must read its key. Its certificate is signed by the pool's CA,
-because the hosts of version 0.1.0 and of other pools accept no other issuer for migrations.
+because a cross-pool migration exchanges one CA certificate, for both libvirt and QEMU.
 
 Instead of serverAuth and clientAuth, the certificate has a private extended key usage, so OpenSSL,
 Go (nats-server) and browsers reject it in both roles. QEMU ignores an extended key usage that is
@@ -9,7 +9,7 @@ not critical. So does libvirt, which therefore gets a revocation list that conta
 certificates. See ADR 72.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from enum import StrEnum
 from functools import lru_cache
@@ -88,38 +88,17 @@ def names_in_certificate(machine: Machine, service: Service = Service.AGENT) -> 
     return (machine.name, machine.address, *local)
 
 
-def has_service_keys(installed: ServiceKeys) -> bool:
-    """Return whether the services have separate keys, judging by QEMU's certificate.
-
-    In version 0.1.0, QEMU uses the certificate that all services of the machine share.
-    """
-    if Service.QEMU not in installed:
-        return False
-    extensions = _parse(installed[Service.QEMU]).extensions
-    return any(
-        isinstance(each.value, x509.ExtendedKeyUsage) and QEMU_MIGRATION in each.value
-        for each in extensions
-    )
-
-
-def share_key_pair(pair: KeyPair, services: Iterable[Service]) -> ServiceKeys:
-    """Map each service to the same key pair. A master of version 0.1.0 signs only one key."""
-    return dict.fromkeys(services, pair)
-
-
 def keys_to_certify(
     installed: ServiceKeys, plan: Plan, machine: Machine, now: datetime
 ) -> dict[Service, str]:
     """Return the private keys that need new certificates; an empty dict if none is due.
 
     All certificates are renewed together, as soon as one is missing, unusable or `needs_renewal`.
-    An installed key is reused unless its certificate is revoked, the masters have no record of it,
-    or QEMU's user may have read it. In those cases a new key is generated.
+    An installed key is reused unless its certificate is revoked or the masters have no record of
+    it. In those cases a new key is generated.
     """
     services, revoked = services_of(plan, machine), revoked_serials(plan.revocations)
-    is_usable = has_service_keys(installed) and not _is_unknown_to_masters(
-        installed, plan, machine.uuid
-    )
+    is_usable = not _is_unknown_to_masters(installed, plan, machine.uuid)
     reusable = {
         service: pair
         for service, pair in (installed if is_usable else {}).items()
@@ -141,11 +120,10 @@ def _is_unknown_to_masters(installed: ServiceKeys, plan: Plan, uuid: str) -> boo
 
     In that case, the plan lists neither the installed QEMU certificate nor any other QEMU
     certificate of the machine. The masters could not revoke these keys, and libvirt would accept
-    QEMU's certificate. A master that has only missed the latest renewal does not count, nor does a
-    master of version 0.1.0.
+    QEMU's certificate. A master that has only missed the latest renewal does not count.
     """
     machine = plan.member(uuid)
-    if machine is None or machine.qemu_serials or not plan.libvirt_revocations:
+    if machine is None or machine.qemu_serials or Service.QEMU not in installed:
         return False
     return serial_of(installed[Service.QEMU].certificate) not in machine.serials
 
@@ -202,37 +180,21 @@ def with_certificates(plan: Plan, machine: Machine, certificates: Mapping[str, s
     return with_revocations(with_machine(plan, changed))
 
 
-def with_keys_in_use(plan: Plan, uuid: str, replaced: Iterable[int], nats_key: str = "") -> Plan:
-    """Return the plan after a machine has reported that all its services use their own keys.
+def with_nats_key(plan: Plan, uuid: str, installed: ServiceKeys) -> Plan:
+    """Return the plan with the fingerprint of the key of a member's nats-server.
 
-    The CRLs are updated too. The plan is unchanged if `uuid` is not a member.
-
-    Args:
-        plan: a master's plan.
-        uuid: the machine.
-        replaced: the serial numbers of the certificates whose key QEMU's user could read. Serial
-            numbers of other machines are ignored.
-        nats_key: the fingerprint of the key of its nats-server, if it has one.
+    The plan is unchanged if `uuid` is not a member, or if `installed` has no such key.
     """
-    machine = plan.member(uuid)
-    if machine is None:
+    machine, key = plan.member(uuid), nats_fingerprint(installed)
+    if machine is None or not key or key in machine.nats_keys:
         return plan
-    changed = replace(
-        machine,
-        has_service_keys=True,
-        replaced_serials=sorted({*machine.replaced_serials, *({*replaced} & {*machine.serials})}),
-        nats_keys=sorted({*machine.nats_keys, nats_key} - {""}),
-    )
-    return plan if changed == machine else with_revocations(with_machine(plan, changed))
+    return with_machine(plan, replace(machine, nats_keys=sorted([*machine.nats_keys, key])))
 
 
 def issue_keys(
     plan: Plan, machine: Machine, private: Mapping[Service, str]
 ) -> tuple[Plan, ServiceKeys]:
-    """Sign the keys of a machine whose services are not running, and record them as in use.
-
-    If the machine had no per-service keys before, its earlier certificates are marked as replaced,
-    which leads to their revocation.
+    """Sign the keys of a machine whose services are not running, and record them in the plan.
 
     Returns:
         The updated plan and the key pairs.
@@ -240,8 +202,7 @@ def issue_keys(
     certificates = sign_keys(plan, machine, public_keys(private))
     keys = make_key_pairs(private, certificates)
     plan = with_certificates(plan, machine, certificates)
-    replaced = () if machine.has_service_keys else machine.serials
-    return with_keys_in_use(plan, machine.uuid, replaced, nats_fingerprint(keys)), keys
+    return with_nats_key(plan, machine.uuid, keys), keys
 
 
 def nats_fingerprint(installed: ServiceKeys) -> str:

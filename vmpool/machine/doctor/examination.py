@@ -42,7 +42,6 @@ from vmpool.machine.doctor.disks import check_disks
 from vmpool.machine.doctor.findings import Finding
 from vmpool.machine.doctor.firewall import forwards_guest_frames
 from vmpool.machine.doctor.frame_filter import check_frame_filter
-from vmpool.machine.doctor.keys import check_keys
 from vmpool.machine.doctor.local_master import (
     MACHINE_UNIT,
     MASTER_UNIT,
@@ -96,7 +95,6 @@ def examine(directory: Path = CONFIG_DIRECTORY) -> list[Finding]:
             lambda: _check_master_ports(config.nats_urls),
             lambda: _check_nats_login(config),
             lambda: check_log_redundancy(directory / "plan.json"),
-            lambda: check_keys(directory / "plan.json"),
             lambda: check_periodic_jobs(ROOT / LOCAL, MACHINE_UNIT),
         ]
     if agent:

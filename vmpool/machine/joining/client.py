@@ -65,7 +65,6 @@ def join(
         address=address,
         host_key=identity.host.public,
         master_key=identity.master.public,
-        tls_key=identity.public_tls,
         service_keys=service_keys,
         is_host=is_host,
     )

@@ -1,19 +1,15 @@
 """Key renewal: obtains and installs certificates for this machine's service keys.
 
-Certificates expire, and must match the machine's current address. A machine that was installed with
-version 0.1.0 must also replace the key that all its services shared (ADR 72).
+Certificates expire, and must match the machine's current address.
 
 A master signs its own keys. A host adds its public keys to its regular member request, and receives
-the certificates in the response. A master of version 0.1.0 ignores these keys, so the host keeps
-its shared key, and renews that key's certificate, until it reaches an updated master.
+the certificates in the response.
 
 Safety:
 - Service keys never leave the machine. A new key is stored only together with its certificate, in a
   crash-safe step (key_files.py).
 - Received certificates are installed only if each matches its key. They do not replace valid
   certificates unless they are valid by the local clock (renewal.py).
-- Replaced certificates are reported for revocation only after all services have had time to load
-  their new keys.
 """
 
 from pathlib import Path
@@ -21,23 +17,16 @@ from pathlib import Path
 import structlog
 from msgspec.structs import replace
 
-from vmpool.machine.config.certificate_authority import needs_renewal, public_key_of
 from vmpool.machine.config.plan import Machine, Plan
 from vmpool.machine.config.renewal import CertificateRenewal
 from vmpool.machine.config.service_keys import (
-    KeyPair,
     Service,
     ServiceKeys,
-    has_service_keys,
     is_intact,
     keys_to_certify,
     make_key_pairs,
-    names_in_certificate,
-    nats_fingerprint,
     public_keys,
-    services_of,
-    share_key_pair,
-    with_keys_in_use,
+    with_nats_key,
 )
 from vmpool.machine.joining.messages import MemberRequest, MemberResponse
 from vmpool.machine.joining.plan_store import PlanStore
@@ -68,29 +57,15 @@ class KeyRenewal:
         return bool(self._keys_due(plan, machine))
 
     def extend_request(self, request: MemberRequest, plan: Plan, machine: Machine) -> MemberRequest:
-        """Return a request to a master, extended by this machine's certificate renewal data.
+        """Return a request to a master, extended by the public keys that need certificates.
 
-        That data is the public keys that need certificates, and the serial numbers of replaced
-        certificates that the plan does not list yet. A master adds no keys, because it signs its
-        own. The private keys are retained in memory for `receive`.
+        A master adds no keys, because it signs its own. The private keys are retained in memory for
+        `receive`.
         """
         self._requested = {} if plan.has_secrets else self._keys_due(plan, machine)
-        shared, tls_key = self._shared_pair(), ""
-        names = names_in_certificate(machine)
-        if (
-            self._requested
-            and shared
-            and needs_renewal(shared.certificate, names, self.timing.now())
-        ):
-            tls_key = public_key_of(shared.key.encode())
-        return replace(
-            request,
-            service_keys=public_keys(self._requested),
-            tls_key=tls_key,
-            replaced_serials=self.files.unreported_serials(self.installed, machine),
-        )
+        return replace(request, service_keys=public_keys(self._requested))
 
-    def receive(self, response: MemberResponse, plan: Plan, machine: Machine) -> None:
+    def receive(self, response: MemberResponse) -> None:
         """Install the certificates in a master's response, or defer them if they are not valid.
 
         They are deferred only while the installed ones are valid, and a later call installs them
@@ -98,10 +73,6 @@ class KeyRenewal:
         its key, all are ignored with a warning.
         """
         offered = make_key_pairs(self._requested, response.service_certificates)
-        if response.certificate and (shared := self._shared_pair()):
-            offered = share_key_pair(
-                KeyPair(shared.key, response.certificate), services_of(plan, machine)
-            )
         if not all(map(is_intact, offered.values())):
             log.warning("machine.certificate_not_valid", why="it does not match this machine's key")
             return
@@ -110,29 +81,24 @@ class KeyRenewal:
             received, current=_agent_certificate(self.installed)
         )
         if accepted:
-            self._install(offered if accepted == received else self._deferred, machine)
+            self._install(offered if accepted == received else self._deferred)
         elif received and received == self.timing.deferred:
             self._deferred = offered
 
     def renew_locally(self, plan: Plan, machine: Machine) -> Plan:
         """Renew a master's own certificates if they are due, and return the updated plan.
 
-        The plan also records the replaced certificates and the fingerprint of the nats-server's
-        key.
+        The plan also records the fingerprint of the nats-server's key.
         """
         now, uuid = self.timing.now(), machine.uuid
         if private := keys_to_certify(self.installed, plan, machine, now):
             plan, certificates = certify_services(self._store, uuid, public_keys(private), now=now)
-            self._install(make_key_pairs(private, certificates), machine)
-        replaced = self.files.unreported_serials(self.installed, machine)
-        if replaced is None and not machine.has_service_keys:
-            return plan
+            self._install(make_key_pairs(private, certificates))
         # Record the fingerprint immediately. The other nats-servers reject a new key until they
         # have it.
-        key = nats_fingerprint(self.installed)
-        if with_keys_in_use(plan, uuid, replaced or (), key) == plan:
+        if with_nats_key(plan, uuid, self.installed) == plan:
             return plan
-        return self._store.change(lambda plan: with_keys_in_use(plan, uuid, replaced or (), key))
+        return self._store.change(lambda plan: with_nats_key(plan, uuid, self.installed))
 
     def _keys_due(self, plan: Plan, machine: Machine) -> dict[Service, str]:
         """Return the private keys that need certificates; none during a backoff delay."""
@@ -141,16 +107,8 @@ class KeyRenewal:
             keys_to_certify(self.installed, plan, machine, now) if self.timing.may_request else {}
         )
 
-    def _shared_pair(self) -> KeyPair | None:
-        """Return the single key pair that all services share in version 0.1.0.
-
-        The result is None once each service has its own key.
-        """
-        pair = self.installed.get(Service.QEMU)
-        return None if has_service_keys(self.installed) else pair
-
-    def _install(self, keys: ServiceKeys, machine: Machine) -> None:
-        self.files.replace(keys, machine)
+    def _install(self, keys: ServiceKeys) -> None:
+        self.files.replace(keys)
         self.installed = self.files.recover()
         log.info("machine.certificates_installed", services=[*map(str, keys)])
 

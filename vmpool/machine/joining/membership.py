@@ -15,14 +15,10 @@ from vmpool.machine.config.plan import (
     with_changed_storage,
 )
 from vmpool.machine.config.service_keys import (
-    KeyPair,
-    Service,
     issue_keys,
     make_key_pairs,
     new_keys,
     public_keys,
-    services_of,
-    share_key_pair,
 )
 from vmpool.machine.joining.client import ConnectionCache, fetch_plan, fetch_shared_storage, join
 from vmpool.machine.joining.messages import JoinToken
@@ -78,9 +74,7 @@ def join_pool(token: JoinToken, name: str, address: str, *, is_host: bool) -> Pl
     machine = response.plan.member_by_host_key(identity.host.public)
     if machine is None:
         raise DeployError("the master accepted this machine, but its plan does not list it")
-    keys = make_key_pairs(private, response.service_certificates) or share_key_pair(
-        KeyPair(private[Service.AGENT], response.certificate), services_of(response.plan, machine)
-    )
+    keys = make_key_pairs(private, response.service_certificates)
     archive_previous_state()
     install(response.plan, machine, identity, keys)
     return response.plan

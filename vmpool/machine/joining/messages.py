@@ -48,8 +48,7 @@ class JoinToken:
 class JoinRequest(Struct, kw_only=True):
     """A new machine's request to join, with the token's secret, its address and public keys.
 
-    `service_keys` are the public TLS keys by service name. A master of version 0.1.0 ignores them,
-    and signs `tls_key`.
+    `service_keys` are the public TLS keys by service name.
     """
 
     secret: str
@@ -57,8 +56,7 @@ class JoinRequest(Struct, kw_only=True):
     address: str
     host_key: str
     master_key: str
-    tls_key: str
-    service_keys: dict[str, str] = {}
+    service_keys: dict[str, str]
     is_host: bool = True
 
 
@@ -83,28 +81,22 @@ class MemberRequest(Struct, kw_only=True):
 
     Attributes:
         address: the member's current address.
-        tls_key: the shared key to be signed, as in `JoinRequest`, or "".
         failed: the installation that has failed on the member, if any.
         service_keys: the keys to be signed, as in `JoinRequest`.
-        replaced_serials: None until each of the member's services uses its own key. Then it lists
-            certificates of the earlier, shared key.
     """
 
     uuid: str
     address: str = ""
-    tls_key: str = ""
     failed: Installation | None = None
     service_keys: dict[str, str] = {}
-    replaced_serials: list[int] | None = None
 
 
 class MemberResponse(Struct, kw_only=True):
     """The part of the plan that a machine may read, and its new certificates.
 
-    The certificates are for the request's `service_keys` or, if it has none, for its `tls_key`.
+    The certificates are for the request's `service_keys`, by service name.
     """
 
     uuid: str
     plan: Plan
-    certificate: str = ""
     service_certificates: dict[str, str] = {}

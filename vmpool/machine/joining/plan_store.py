@@ -96,8 +96,7 @@ class PlanStore:
     def new_token(self, creator: str = "") -> str:
         """Create and store the secret of a single-use join token that is valid for one hour.
 
-        `creator` is the leader's description of the user who requested it, and "" for root. It is
-        stored after the digest, so version 0.1.0, which cannot check it, rejects the token.
+        `creator` is the leader's description of the user who requested it, and "" for root.
         """
         secret = secrets.token_urlsafe(24)
         key = f"{_digest(secret)} {creator}" if creator else _digest(secret)

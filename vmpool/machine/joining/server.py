@@ -34,7 +34,6 @@ from shared.messaging.nkeys import is_signed
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import open_client
-from vmpool.machine.config.certificate_authority import serial_of
 from vmpool.machine.config.plan import (
     DeployError,
     Machine,
@@ -44,16 +43,13 @@ from vmpool.machine.config.plan import (
     public_view,
     readmit,
     view_of,
-    with_certificate,
     with_installation_failure,
     with_member_address,
     with_reported_address,
 )
 from vmpool.machine.config.service_keys import (
-    names_in_certificate,
     sign_keys,
     with_certificates,
-    with_keys_in_use,
 )
 from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.membership import new_token
@@ -195,7 +191,6 @@ def handle_join(store: PlanStore, body: bytes, signature: str) -> MemberResponse
         host_key=request.host_key,
         master_key=request.master_key,
         is_host=request.is_host,
-        has_service_keys=bool(request.service_keys),
     )
     # A machine whose join was interrupted still has its keys, and retries with the same or another
     # token.
@@ -274,10 +269,6 @@ def handle_member_request(
         log.info("machine.address_reported", name=machine.name, address=peer_address)
     if (failed := request.failed) and failed.machine == request.uuid:
         store.change(lambda plan: with_installation_failure(plan, failed))
-    if (replaced := request.replaced_serials) is not None and (
-        replaced or not machine.has_service_keys
-    ):
-        store.change(lambda plan: with_keys_in_use(plan, request.uuid, replaced))
     return _build_response(store, request.uuid, request, view_of if is_master else public_view)
 
 
@@ -293,22 +284,15 @@ def _build_response(
 ) -> MemberResponse:
     """Sign any public keys in the request of the member `uuid`, and return the response to it.
 
-    `tls_key` is signed only if there are no `service_keys`. The serial numbers are stored in the
-    plan. The response has the new certificates, and the part of the plan that `view` selects for
-    the member.
+    The serial numbers are stored in the plan. The response has the new certificates, and the part
+    of the plan that `view` selects for the member.
     """
-    certificate, certificates = "", dict[str, str]()
     if request.service_keys:
         plan, certificates = certify_services(store, uuid, request.service_keys)
-    elif request.tls_key:
-        plan, certificate = _certify_shared_key(store, uuid, request.tls_key)
     else:
-        plan = store.read()
+        plan, certificates = store.read(), {}
     return MemberResponse(
-        uuid=uuid,
-        plan=view(plan, _member(plan, uuid)),
-        certificate=certificate,
-        service_certificates=certificates,
+        uuid=uuid, plan=view(plan, _member(plan, uuid)), service_certificates=certificates
     )
 
 
@@ -326,17 +310,6 @@ def certify_services(
     plan = store.read()
     signed = sign_keys(plan, _member_within_quota(plan, uuid), keys, now=now)
     return store.change(lambda plan: with_certificates(plan, _member(plan, uuid), signed)), signed
-
-
-def _certify_shared_key(store: PlanStore, uuid: str, tls_key: str) -> tuple[Plan, str]:
-    """Sign the only key of a machine of version 0.1.0; return the new plan and the certificate."""
-    plan = store.read()
-    certificate = plan.authority.sign(
-        names_in_certificate(_member_within_quota(plan, uuid)), tls_key
-    )
-    serial = serial_of(certificate)
-    plan = store.change(lambda plan: with_certificate(plan, _member(plan, uuid), serial))
-    return plan, certificate
 
 
 def _member_within_quota(plan: Plan, uuid: str) -> Machine:

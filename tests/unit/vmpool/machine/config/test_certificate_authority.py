@@ -10,7 +10,7 @@ from shared.tls.certificates import ensure_certificate, missing_extensions_in_pe
 from shared.tls.contexts import TlsSettings
 from shared.tls.trust import api_client_context, explain_verification_error
 from tests.support.legacy_certificates import legacy_authority, sign_legacy_certificate
-from vmpool.machine.config.certificate_authority import Authority
+from vmpool.machine.config.certificate_authority import Authority, public_key_of
 from vmpool.machine.config.machine_files import Identity
 from vmpool.machine.doctor.examination import check_certificate
 
@@ -21,7 +21,7 @@ OWN = Identity.new()
 def test_strict_clients_and_servers_take_the_certificates_of_a_pool(tmp_path: Path) -> None:
     """As Python 3.13 checks them, whatever this one does; also with a list of revoked ones."""
     authority = Authority.create("lab")
-    tls = written(tmp_path, authority, authority.sign(NAMES, OWN.public_tls))
+    tls = written(tmp_path, authority, authority.sign(NAMES, public_key_of(OWN.tls)))
     (tmp_path / "cacrl.pem").write_text(authority.sign_crl([7]))
     server, client = (
         tls.mutual_context(ssl.Purpose.CLIENT_AUTH),
@@ -42,7 +42,7 @@ def test_strict_clients_accept_a_self_signed_service_certificate(tmp_path: Path)
 
 def test_a_certificate_that_strict_clients_refuse_is_found_and_explained(tmp_path: Path) -> None:
     before = legacy_authority()
-    old = sign_legacy_certificate(before, NAMES, OWN.public_tls)
+    old = sign_legacy_certificate(before, NAMES, public_key_of(OWN.tls))
     tls = written(tmp_path, before, old)
     server, client = tls.server_context(), tls.client_context()
     assert server
@@ -58,7 +58,9 @@ def test_pool_clients_also_trust_the_system_cas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     company, pool = Authority.create("company"), Authority.create("lab")
-    server = written(tmp_path, company, company.sign(NAMES, OWN.public_tls)).server_context()
+    server = written(
+        tmp_path, company, company.sign(NAMES, public_key_of(OWN.tls))
+    ).server_context()
     assert server
     with pytest.raises(ssl.SSLCertVerificationError):
         connect(server, api_client_context(text=pool.certificate))

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from shared.messaging.nkeys import Nkey
+from tests.support.service_keys import with_certificate
 from vmpool.machine.config.certificate_authority import revoked_serials
 from vmpool.machine.config.machine_files import (
     AGENT,
@@ -37,7 +38,6 @@ from vmpool.machine.config.plan import (
     revoke,
     view_of,
     why_indispensable,
-    with_certificate,
     with_host_added,
     with_member_address,
 )

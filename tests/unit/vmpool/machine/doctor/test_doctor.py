@@ -17,7 +17,11 @@ from host_agent.core.incoming_migration.calls import REFUSAL
 from pool_master.config import MasterConfig
 from pool_master.config import load_config as load_master
 from shared.protocol.messages import HostNetwork
-from vmpool.machine.config.certificate_authority import CERTIFICATE_LIFETIME_DAYS, Authority
+from vmpool.machine.config.certificate_authority import (
+    CERTIFICATE_LIFETIME_DAYS,
+    Authority,
+    public_key_of,
+)
 from vmpool.machine.config.machine_files import Identity, machine_files
 from vmpool.machine.config.plan import Machine, admit, new_plan, revoke
 from vmpool.machine.doctor.disks import check_disks
@@ -80,7 +84,7 @@ def test_a_certificate_that_was_not_renewed_is_found(
     tmp_path: Path, days_left: int, level: str
 ) -> None:
     file = tmp_path / "certificate.pem"
-    file.write_text(Authority.create("lab").sign(("n1",), Identity.new().public_tls))
+    file.write_text(Authority.create("lab").sign(("n1",), public_key_of(Identity.new().tls)))
     now = datetime.now(UTC) + timedelta(days=CERTIFICATE_LIFETIME_DAYS - days_left)
     assert [finding.level for finding in check_certificate(str(file), now)] == [level]
 

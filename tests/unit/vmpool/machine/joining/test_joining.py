@@ -16,6 +16,7 @@ from vmpool.machine.config.certificate_authority import (
     RENEWAL_PERIOD_DAYS,
     Authority,
     needs_renewal,
+    public_key_of,
 )
 from vmpool.machine.config.machine_files import (
     NATS,
@@ -37,6 +38,7 @@ from vmpool.machine.config.plan import (
     with_installation,
 )
 from vmpool.machine.config.service_keys import (
+    Service,
     issue_keys,
     keys_to_certify,
     names_in_certificate,
@@ -77,7 +79,7 @@ def joined(
         address="10.0.0.2",
         host_key=identity.host.public,
         master_key=identity.master.public,
-        tls_key=identity.public_tls,
+        service_keys={Service.AGENT: public_key_of(identity.tls)},
     )
     body = msgspec.json.encode(request)
     return handle_join(store, body, (signer or identity).master.sign(body).decode())
@@ -86,7 +88,7 @@ def joined(
 def test_a_token_lets_one_machine_in(store: PlanStore) -> None:
     secret = store.new_token()
     answer = joined(store, secret, "n2", Identity.new())
-    assert answer.certificate
+    assert answer.service_certificates
     assert answer.plan.authority.key == ""
     with pytest.raises(DeployError, match="token"):
         joined(store, secret, "n3", Identity.new())
@@ -121,7 +123,7 @@ def test_a_certificate_is_renewed_long_before_it_expires(
 def test_a_certificate_that_was_made_while_the_clock_was_ahead_is_exchanged() -> None:
     """No peer accepts that certificate once the clock is correct again."""
     names = names_in_certificate(Machine(name="n1", address="10.0.0.1"))
-    signed = Authority.create("lab").sign(names, FIRST.public_tls)
+    signed = Authority.create("lab").sign(names, public_key_of(FIRST.tls))
     now = datetime.now(UTC)
     assert not needs_renewal(signed, names, now)
     assert needs_renewal(signed, names, now - timedelta(days=30))
@@ -131,7 +133,7 @@ def test_a_rejected_join_does_not_consume_the_token(store: PlanStore) -> None:
     secret = store.new_token()
     with pytest.raises(DeployError, match="n1"):
         joined(store, secret, "n1", Identity.new())
-    assert joined(store, secret, "n2", Identity.new()).certificate
+    assert joined(store, secret, "n2", Identity.new()).service_certificates
 
 
 def test_a_token_ends_after_an_hour(store: PlanStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,9 +150,11 @@ def test_a_stolen_key_cannot_fill_the_plan_with_certificates(
     own = Identity.new()
     uuid = joined(store, store.new_token(), "n2", own).uuid
     monkeypatch.setattr(server, "CERTIFICATES_MAX", 2)
-    body = msgspec.json.encode(MemberRequest(uuid=uuid, tls_key=own.public_tls))
+    body = msgspec.json.encode(
+        MemberRequest(uuid=uuid, service_keys={Service.AGENT: public_key_of(own.tls)})
+    )
     signature = own.host.sign(body).decode()
-    assert handle_member_request(store, body, signature).certificate
+    assert handle_member_request(store, body, signature).service_certificates
     with pytest.raises(DeployError, match="too many certificates"):
         handle_member_request(store, body, signature)
 
@@ -193,7 +197,9 @@ def test_a_new_address_is_accepted_only_from_the_machine_itself(store: PlanStore
     uuid = joined(store, store.new_token(), "n2", own).uuid
 
     def says(address: str, asker: str) -> MemberResponse:
-        asked = MemberRequest(uuid=uuid, address=address, tls_key=own.public_tls)
+        asked = MemberRequest(
+            uuid=uuid, address=address, service_keys={Service.AGENT: public_key_of(own.tls)}
+        )
         body = msgspec.json.encode(asked)
         return handle_member_request(store, body, own.host.sign(body).decode(), peer_address=asker)
 
