@@ -19,9 +19,6 @@ RECORDS_KEPT_MIN: Final = 10_000
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 
 _TIMES: Final = LeaseTimes()
-_REMOVED_KEYS: Final = dict.fromkeys(
-    ("lease_s", "short_lease_s"), "set the HA timeout with `vmpool pool enable-ha --timeout`"
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -239,13 +236,7 @@ def load_config(path: Path | None, environment: Mapping[str, str] = os.environ) 
     Raises:
         ConfigError: the file cannot be read, a key is unknown or invalid, or `nats_urls` is empty.
     """
-    config = load_settings(
-        MasterConfig,
-        path,
-        prefix=ENVIRONMENT_PREFIX,
-        environment=environment,
-        removed=_REMOVED_KEYS,
-    )
+    config = load_settings(MasterConfig, path, prefix=ENVIRONMENT_PREFIX, environment=environment)
     if not config.nats_urls:
         raise ConfigError(
             "nats_urls: at least one URL is required; `vmpool pool init` configures this key"
