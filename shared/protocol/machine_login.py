@@ -2,8 +2,7 @@
 
 The service logs in with root's password, which administrators use too. It also sends the machine
 secret in the `originator` parameter. Only the masters' machines have that secret, in a file that no
-API method returns. A login without the right secret is recorded under the user's own name. An older
-master ignores the secret.
+API method returns. A login without the right secret is recorded under the user's own name.
 """
 
 from typing import Final, NamedTuple

@@ -9,7 +9,6 @@ from typing import Any, Final, cast
 
 from pool_master.core.apply.record import apply
 from pool_master.core.log.events import Event, RecordedEvent
-from pool_master.core.log.hash_chain import LOG_FORMAT
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.shell_calls import ShellCalls
 from pool_master.shell.http.calls import Call, Failure
@@ -49,7 +48,6 @@ class LoginPool:
         self.now = datetime(2030, 1, 1, tzinfo=UTC)
         self.log: list[RecordedEvent] = []
         self.store = empty_store()
-        self.masters = {"a": {"log_format": str(LOG_FORMAT), "log_copy": "complete", "state": ""}}
         self.root = ""
         self._directory = directory
 
@@ -64,7 +62,7 @@ class LoginPool:
         nothing = cast("Any", None)
         self.api = Api(self.sessions, ShellCalls(self.sessions, nothing, nothing))
         self.api.leader.followed_pool = lambda: self.pool
-        transfer = SimpleNamespace(masters=self._masters, addresses=tuple)
+        transfer = SimpleNamespace(addresses=tuple)
         services = SimpleNamespace(
             writer=self,
             changes=ChangeNotifier(),
@@ -75,9 +73,6 @@ class LoginPool:
         self.api.leader.services = cast("Any", services)
         self.root = await self.log_in("root", "secret")
         return self
-
-    async def _masters(self) -> dict[str, dict[str, str]]:
-        return self.masters
 
     async def submit(self, proposal: Proposal) -> list[RecordedEvent]:
         return await self.enqueue(proposal)

@@ -109,7 +109,7 @@ def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> To
             # The pool has chosen the destination, even if a user applies its recommendation.
             vm = with_changes(vm, balanced_us=recorded.time_us)
             await_measurements(pool, hosts_of_load_migration(operation), recorded)
-        elif subtask_of == NULL_TASK and recorded.actor.kind is ev.ActorKind.USER:
+        elif subtask_of == NULL_TASK and recorded.actor.is_client:
             named = event.host if event.destination == NULL_HOST else event.destination
             chosen_host = named if event.operation in TO_NAMED_HOST else NULL_HOST
             chosen_us = recorded.time_us

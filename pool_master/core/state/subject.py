@@ -17,18 +17,17 @@ class ActorKind(StrEnum):
     """The kinds of actor that can cause events."""
 
     USER = "user"
+    MACHINE = "machine"
     HOST = "host"
     MASTER = "master"
 
 
 class Actor(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The originator of an event: a user, a host (named by its UUID), or the master itself.
+    """The originator of an event: a user, the machine service, a host or the master itself.
 
-    For a user, `session` is the session's UUID, `role` the role in effect, and `address` the
-    client's address. They are empty for local root.
-
-    The machine service is stored as the user MACHINE_NAME, so that older masters can read it. The
-    `session` of a job worker is followed by a slash and the job's ID.
+    A host is named by its UUID. For a client, `session` is the session's UUID, `role` the role in
+    effect, and `address` the client's address. They are empty for local root. The `session` of a
+    job worker is followed by a slash and the job's ID.
     """
 
     kind: ActorKind
@@ -39,14 +38,23 @@ class Actor(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def label(self) -> str:
-        """The actor as KIND:NAME. The kind of the machine service is "machine"."""
-        is_machine = (self.kind, self.name) == (ActorKind.USER, MACHINE_NAME)
-        return f"{'machine' if is_machine else self.kind}:{self.name}"
+        """The actor as KIND:NAME."""
+        return f"{self.kind}:{self.name}"
+
+    @property
+    def is_client(self) -> bool:
+        """Whether the actor uses the API: a user or the machine service."""
+        return self.kind in {ActorKind.USER, ActorKind.MACHINE}
 
     @property
     def job(self) -> str:
         """The ID of the queued job that the machine service is running; "" for other actors."""
-        return self.session.partition("/")[2] if self.name == MACHINE_NAME else ""
+        return self.session.partition("/")[2] if self.kind is ActorKind.MACHINE else ""
+
+
+def client_kind(name: str) -> ActorKind:
+    """Return the kind of the client whose session has this user name."""
+    return ActorKind.MACHINE if name == MACHINE_NAME else ActorKind.USER
 
 
 class Grant(Struct, frozen=True, omit_defaults=True, gc=False):

@@ -19,7 +19,6 @@ from pool_master.core.api.accounts.external_auth import (
 )
 from pool_master.core.api.accounts.session import LoginMethod
 from pool_master.core.log import subject_events as sev
-from pool_master.core.log.hash_chain import LOG_FORMAT
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.state.subject import Subject
 from pool_master.shell.api.caller import Caller, LeaderServices
@@ -73,7 +72,7 @@ class LoginCalls:
         """
         match request:
             case totp.BeginTotpEnrolment():
-                return await self._begin_enrolment(caller, request.password, services)
+                return await self._begin_enrolment(caller, request.password, services.writer)
             case totp.ConfirmTotpEnrolment():
                 return await self._confirm_enrolment(caller, request.code, services.writer)
             case totp.DisableTotp():
@@ -81,7 +80,7 @@ class LoginCalls:
             case totp.ResetTotp():
                 await self._reset_totp(caller, request.self, services.writer)
             case totp.SetTotpRequired():
-                await _set_totp_policy(caller, request, services)
+                await _set_totp_policy(caller, request, services.writer)
             case EnableExternalAuth():
                 await self._enable_directory(caller, request, services.writer)
             case DisableExternalAuth():
@@ -89,17 +88,12 @@ class LoginCalls:
         return None
 
     async def _begin_enrolment(
-        self, caller: Caller, password: str, services: LeaderServices
+        self, caller: Caller, password: str, writer: Writer
     ) -> dict[str, str]:
         """Reauthenticate the user, and return a new TOTP secret that awaits confirmation.
 
         The secret replaces the user's earlier pending one, and expires after ENROLMENT_TIMEOUT.
-
-        Raises:
-            OperationNotAllowed: a master is too old to enforce second factors.
         """
-        await _assert_masters_updated(services)
-        writer = services.writer
         subject = await self._sessions.reauthenticate(caller.session, password, writer)
         issuer = f"vmpool {writer.pool.record.name_label}".removesuffix(" vmpool").strip()
         secret = await asyncio.to_thread(new_secret, subject.config.subject_identifier, issuer)
@@ -214,40 +208,14 @@ class LoginCalls:
             await self._sessions.accounts.bind_passwords.update(discard)
 
 
-async def _set_totp_policy(
-    caller: Caller, request: totp.SetTotpRequired, services: LeaderServices
-) -> None:
+async def _set_totp_policy(caller: Caller, request: totp.SetTotpRequired, writer: Writer) -> None:
     """Record in the event log whether the pool requires a second factor.
 
     Raises:
-        OperationNotAllowed: the requirement is being enabled, but the caller has no second factor
-            or a master is too old to enforce it.
+        OperationNotAllowed: the requirement is being enabled, but the caller has no second factor.
     """
-    if request.value:
-        if caller.session.login_method is LoginMethod.PASSWORD_ONLY:
-            raise OperationNotAllowed(
-                "your own account has no second factor: enrol first, with `vmpool totp enrol`"
-            )
-        await _assert_masters_updated(services)
-    await services.writer.submit(caller.proposal(lambda pool: totp.decide_policy(pool, request)))
-
-
-async def _assert_masters_updated(services: LeaderServices) -> None:
-    """Raise OperationNotAllowed while the pool has a master that would ignore second factors."""
-    masters = await services.leadership_transfer.masters()
-    # If the log store runs on the masters' machines, an unreachable master without a copy of it has
-    # left the pool.
-    masters_host_log_store = any(each["log_copy"] == "complete" for each in masters.values())
-    outdated = [
-        name
-        for name, each in masters.items()
-        if int(each["log_format"] or LOG_FORMAT) < LOG_FORMAT
-        and not (
-            masters_host_log_store and (each["state"], each["log_copy"]) == ("unreachable", "none")
-        )
-    ]
-    if outdated:
+    if request.value and caller.session.login_method is LoginMethod.PASSWORD_ONLY:
         raise OperationNotAllowed(
-            f"these masters run a version without second factors: {', '.join(outdated)}."
-            " Update or remove them first"
+            "your own account has no second factor: enrol first, with `vmpool totp enrol`"
         )
+    await writer.submit(caller.proposal(lambda pool: totp.decide_policy(pool, request)))

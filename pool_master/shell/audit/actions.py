@@ -135,7 +135,7 @@ def _shared_action(
     actor, before = main.actor, command[0].sequence - 1
     if actor.job and (job := catalog.get(f"job/{actor.job}", before, Action)):
         return job
-    if actor.kind is ev.ActorKind.USER:
+    if actor.is_client:
         # Each changed setting gets its own line, so that no value is hidden.
         return None if isinstance(main.event, SettingEvent) else _new_action(main)
     if main.cause.startswith("Command"):  # A host reports on a command for a task.
@@ -232,7 +232,7 @@ def _classify_event(
 
 def _replaces_key(main: ev.RecordedEvent, action: Action) -> bool:
     """Return whether a user's command sets the key that the start of its action has removed."""
-    is_user = main.actor.kind is ev.ActorKind.USER and not main.actor.job
+    is_user = main.actor.is_client and not main.actor.job
     return is_user and action.start < main.sequence
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from pool_master.core.apply.operation_task import AcceptanceEvent
 from pool_master.core.log.access_events import CountedEvent
-from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.log.events import Actor, Event
 from shared.limits.quotas import owner_of
 from shared.process.cache import store_newest
 from shared.xenapi.errors import OperationNotAllowed
@@ -36,7 +36,7 @@ class WriteRateLimiter:
         Raises:
             OperationNotAllowed: the user has exceeded the rate limit. Nothing is charged.
         """
-        if actor.kind is not ActorKind.USER or not actor.address or not events:
+        if not actor.is_client or not actor.address or not events:
             return
         if isinstance(events[0], CountedEvent):
             return

@@ -533,7 +533,7 @@ def _decide_and_check(
     """
     try:
         events = decide(pool)
-        if proposal.actor.kind is ActorKind.USER:
+        if proposal.actor.is_client:
             _check_hosts_confirmed(pool, events)
             assert_within_limits(pool, events, proposal.actor.name)
         return events, encoded_size(proposal, events)

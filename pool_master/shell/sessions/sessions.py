@@ -34,7 +34,7 @@ from pool_master.core.rules.access.revocation import changed_subjects, subject_d
 from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.subject import MACHINE_NAME, Subject
+from pool_master.core.state.subject import MACHINE_NAME, Subject, client_kind
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.credentials import HttpCredentials
@@ -236,7 +236,7 @@ class Sessions:
         """Return the key under which a new session's quotas are counted: POOL, or the user.
 
         POOL is used for local root, for the machine service, and for the administrator of
-        `password_file` on the leader's machine, which is how an older machine service logs in.
+        `password_file` on the leader's machine, as in `sudo vmpool backup run --to`.
         """
         is_admin = identity.role is Role.POOL_ADMIN and self.accounts.is_in_password_file(
             identity.name
@@ -301,7 +301,8 @@ class Sessions:
                 self.record_failed_login(name, peer, writer, cause=LOGIN_METHOD)
             raise
         address, via = self._origin_of(peer, writer.pool)
-        actor = Actor(ActorKind.USER, identity.name, role=identity.role, address=address)
+        kind = client_kind(identity.name)
+        actor = Actor(kind, identity.name, role=identity.role, address=address)
         self.audit_counts.record_login(writer, sev.SignedIn(via=via), actor, cause=LOGIN_METHOD)
         if identity.recovery_codes_left is not None:
             used = sev.SubjectRecoveryCodeUsed(

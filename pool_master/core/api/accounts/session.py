@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import Annotated, Any, Final
 
 from pool_master.core.api.accounts import totp
-from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.log.events import Actor
 from pool_master.core.rules.calls import calls_in
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
@@ -32,7 +32,7 @@ from pool_master.core.schema.datamodel import (
     set_of,
     shell_call,
 )
-from pool_master.core.state.subject import Grant
+from pool_master.core.state.subject import Grant, client_kind
 from shared.limits.quotas import POOL
 from shared.limits.ranges import EVENT_SEQUENCE_RANGE, EVENT_TIMEOUT_RANGE
 from shared.protocol.codec import EPOCH
@@ -112,7 +112,7 @@ class Session:
 def actor_of(session: Session) -> Actor:
     """Return the session's user as the `Actor` that is recorded with events."""
     name, role = session.auth_user_name, session.role.value
-    return Actor(ActorKind.USER, name, session.uuid, role, session.address)
+    return Actor(client_kind(name), name, session.uuid, role, session.address)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

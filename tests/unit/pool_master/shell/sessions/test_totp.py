@@ -291,16 +291,6 @@ async def test_an_administrator_enrols_before_requiring_it(pool: Example) -> Non
     await pool.call("VM.get_all", pool.session)
 
 
-async def test_it_cannot_be_enabled_while_a_master_is_outdated(pool: Example) -> None:
-    pool.masters["old"] = {"log_format": "3", "log_copy": "behind", "state": "unreachable"}
-    session = await pool.log_in("anna", PASSWORD)
-    assert ": old." in await pool.refusal("session.begin_totp_enrolment", session, PASSWORD)
-    with pytest.raises(XenApiError, match="Update or remove"):
-        await pool.require()
-    pool.masters["old"]["log_copy"] = "none"
-    await pool.require()
-
-
 async def test_a_login_that_overlaps_an_enrolment_is_refused(pool: Example) -> None:
     login = asyncio.ensure_future(pool.refused_login("anna", PASSWORD))
     await asyncio.sleep(0)  # The password is being hashed.
