@@ -1,25 +1,18 @@
 """The module names that an update depends on (ADR 76), and the packages that the wheel installs."""
 
-import pickle
 import re
-import subprocess
 import tomllib
 from fnmatch import fnmatch
 from typing import Final
 
 import pytest
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks, Extent
-from host_agent.core.images.raw import RawLayout
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.streams.packing import JobUnpickler, PackingJob
-from host_agent.shell.streams.stream import ExportStream
-from shared.process.own_python import PYTHON_COMMAND
 from tests.test_house_rules import ROOT
 
-# A process or a systemd unit of an older version starts these modules by name or by path, also
-# after dpkg has unpacked this version. A module that is renamed must leave an alias behind.
-STARTED_BY_OLDER_VERSIONS: Final = (
+# During an update, a running service or an installed systemd unit starts these modules by name or
+# by path, also after dpkg has unpacked the next version. Once a release contains a module, renaming
+# it requires an alias.
+STARTED_DURING_UPDATES: Final = (
     "host_agent.shell.host_console.program",
     "host_agent.shell.images.deadman",
     "host_agent.shell.lease.watchdog",
@@ -32,7 +25,6 @@ STARTED_BY_OLDER_VERSIONS: Final = (
     "pool_master.shell.transfers.xva_index",
     "shared.process.launcher",
     "vmpool.backup.file_restore.helper_vm",
-    "vmpool.cli.app",
     "vmpool.machine.jobs.worker",
 )
 MAIN_GUARD: Final = 'if __name__ == "__main__":'
@@ -44,31 +36,9 @@ def is_executable(module: str) -> bool:
     return path.exists() and MAIN_GUARD in path.read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("module", STARTED_BY_OLDER_VERSIONS)
-def test_a_module_that_older_versions_start_keeps_its_name(module: str) -> None:
+@pytest.mark.parametrize("module", STARTED_DURING_UPDATES)
+def test_a_module_that_services_start_keeps_its_name(module: str) -> None:
     assert is_executable(module)
-
-
-def test_the_cli_accepts_the_command_of_an_old_machine_service() -> None:
-    options = ("--data", "/etc/vmpool", "--server", "https://192.0.2.1", "--ca-file", "ca.pem")
-    argv = [*PYTHON_COMMAND, "-m", "vmpool.cli.app", *options, "work", "--help"]
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "work" in done.stdout
-
-
-def test_the_packing_process_reads_the_job_of_an_old_agent() -> None:
-    """Equal pickles show that no class or attribute has changed without a conversion."""
-    blocks, stored = Blocks(1 << 20), StoredData()
-    blocks.add(0, BLOCK_BYTES)
-    stored.add([Extent(start=0, length=BLOCK_BYTES, depth=0, data=True, offset=5 * BLOCK_BYTES)])
-    disk = ExportStream("/run/nbd", 1 << 20, RawLayout(blocks), stored, ("/sr/disk.qcow2",))
-    expected = PackingJob(b"<value/>", {"Ref:1": disk}, "", is_chunked=True, progress=7)
-
-    with (ROOT / "tests/golden/packing_job_0.1.0.pickle").open("rb") as file:
-        job = JobUnpickler(file).load()
-
-    assert pickle.dumps(job) == pickle.dumps(expected)
 
 
 def test_units_and_maintainer_scripts_start_modules_that_exist() -> None:

@@ -50,9 +50,6 @@ build_environment() {
     "${PIP[@]}" "${BUILD[@]}" --wheel-dir build/wheels --require-hashes --requirement requirements/libvirt.txt
     # Without an index, this fails if the lock files lack one of vmpool's requirements.
     "${install[@]}" --no-index "$wheel" build/wheels/*.whl
-    # An older machine service starts jobs with `python -m cli.app` until postinst restarts it (ADR
-    # 76). The alias is not in the wheel, where a top-level `cli` would collide with users' modules.
-    (cd "$venv"/lib/python3*/site-packages && mkdir cli && ln -s ../vmpool/cli/app.py cli/app.py)
     rm "$venv"/bin/[Aa]ctivate*
     # Scripts and configuration files contain the temporary installation path, so remove that
     # prefix.

@@ -137,13 +137,12 @@ COMMANDS: Final = {
     "audit": "log.events:audit",
     "why": "log.why:why",
     "up": "up.command:up",
-    "work": "commands.task:work",
     "doctor": "commands.doctor:doctor",
     "support-bundle": "log.support_bundle:support_bundle",
     "sim": "sim.command:sim",
 }
-# Commands that --help omits: an internal one, and the old names of `vm restore-points` and `alert`.
-HIDDEN: Final = frozenset({"work", "copies", "message"})
+# Commands that --help omits: the old names of `vm restore-points` and `alert`.
+HIDDEN: Final = frozenset({"copies", "message"})
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -6,11 +6,10 @@ import typer
 from rich.text import Text
 
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, options_of, pool_session
+from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, format_uuid, table, usage_bar
 from vmpool.client.output.tasks import print_task
-from vmpool.client.settings import resolve_target
 from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="List and cancel tasks, and show the job queue.")
@@ -101,19 +100,3 @@ def cancel(
             terminal.print_text(
                 f"Requested the cancellation of {name}. See `vmpool task list` for the result."
             )
-
-
-def work(
-    context: typer.Context,
-    job_id: Annotated[
-        str, typer.Argument(metavar="ID", help="ID of the job in `vmpool task queue`.")
-    ],
-) -> None:
-    """Run one job of the pool's queue.
-
-    During an update, the machine service of an older version starts its jobs with this command.
-    """
-    from vmpool.machine.jobs.worker import run_job
-
-    options = options_of(context)
-    run_job(resolve_target(options), job_id, options.data)

@@ -1,12 +1,10 @@
-"""The job worker's command line, and the hidden command that older machine services use."""
+"""The job worker's command line."""
 
 import sys
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from vmpool.cli.app import app_for
 from vmpool.client.errors import ApiError, ClientError, Interrupted, Unreachable, UsageError
 from vmpool.client.settings import Target
 from vmpool.machine.jobs import worker
@@ -22,7 +20,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Target, str]]:
     return started
 
 
-def test_the_worker_and_the_hidden_command_run_the_same_job(
+def test_the_worker_runs_the_job_on_its_command_line(
     jobs: list[tuple[Target, str]], tmp_path: Path
 ) -> None:
     command = worker_command(tmp_path)
@@ -30,11 +28,8 @@ def test_the_worker_and_the_hidden_command_run_the_same_job(
     options += ["--ca-file", "ca.pem"]
     assert command[0] == sys.executable
     assert worker.main([*options, "job-1"]) == 0
-    legacy = [*options, "work", "job-1"]
-    assert CliRunner().invoke(app_for(legacy), legacy).exit_code == 0
-    (target, job), from_alias = jobs
+    ((target, job),) = jobs
     assert (target.servers, target.ca_file, job) == ((SERVER,), "ca.pem", "job-1")
-    assert from_alias == (target, job)
 
 
 @pytest.mark.parametrize(
