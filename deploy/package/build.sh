@@ -87,7 +87,6 @@ END
     if [[ -n ${VMPOOL_KEYRING:-} ]]; then cat "$VMPOOL_KEYRING"; else "$PYTHON" -m deploy.package.signing key; fi >"$keyring"
     mkdir -p "$root/usr/bin" "$root/DEBIAN"
     ln -s "$INSTALL_DIRECTORY/.venv/bin/vmpool" "$root/usr/bin/vmpool"
-    install -D --mode=644 --target-directory="$root/usr/lib/systemd/system" deploy/systemd/vmpool-backup.{service,timer}
     install --mode=755 deploy/package/{postinst,prerm,postrm} "$root/DEBIAN"
     print_control_file "$version+$release" "$architecture" "$(du --summarize --block-size=1K "$root" | cut -f 1)" >"$root/DEBIAN/control"
     dpkg-deb --root-owner-group -Zzstd -z5 --build "$root" "$name.deb"

@@ -28,13 +28,6 @@ from vmpool.machine.config.machine_files import MASTER_DATA
 
 pytestmark = BOOTED
 PROGRAMS = ("vmpool-nats", "vmpool-master", "vmpool-agent", "vmpool-machine")
-# Runs the backup every second instead of every night, and without a boot test.
-SOON = """
-sed 's/^VERIFY=.*/VERIFY=--at-most 0/' /opt/vmpool/deploy/config/backup.env >/etc/vmpool/backup.env
-mkdir -p /srv/backups /etc/systemd/system/vmpool-backup.timer.d
-printf '[Timer]\\nOnCalendar=*:*:*\\nRandomizedDelaySec=0\\n' >/etc/systemd/system/vmpool-backup.timer.d/soon.conf
-systemctl daemon-reload
-"""
 # On a slow machine, typing takes longer than the timeout of login.
 WITH_A_USER = """
 sed -i 's/^LOGIN_TIMEOUT.*/LOGIN_TIMEOUT 0/' /etc/login.defs
@@ -120,20 +113,6 @@ def test_a_guest_survives_killed_services_and_a_reinstalled_package(
     until(lambda: live([first]) == 1, what="the pool is back", timeout_s=START_S_MAX)
     assert "Running" in first.vmpool("vm", "list")
     assert first.command("pgrep", "qemu-system") == guest
-
-
-def test_the_timer_backs_up_vms(machines: list[BootedMachine]) -> None:
-    first = machines[0]
-    first.vmpool("backup", "run", "--to", "/srv/backups", "--new")
-    first.command("sh", "-ec", SOON)
-    first.command("systemctl", "enable", "--now", "vmpool-backup.timer")
-    log = ("journalctl", "--unit=vmpool-backup.service", "--output=cat")
-    until(
-        lambda: "Finished vmpool-backup" in first.command(*log),
-        what="the backup service has finished",
-        timeout_s=START_S_MAX,
-    )
-    first.command("systemctl", "disable", "--now", "vmpool-backup.timer")
 
 
 def test_a_machine_refuses_an_unsigned_package_from_a_master(
