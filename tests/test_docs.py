@@ -22,6 +22,7 @@ from pool_master.core.apply import alerts, sr_access_alerts
 from pool_master.shell.leader import floods, log_check
 from pool_master.shell.log import foreign_messages
 from pool_master.shell.process.nats_server import find_binary
+from shared.protocol.versions import is_prerelease
 from tests.support.pool import running_pool
 from tests.test_house_rules import text_files
 from vmpool.machine.log_store import monitor as store_keeper
@@ -163,7 +164,8 @@ def test_every_alert_is_documented() -> None:
 def test_the_changelog_has_this_version() -> None:
     """`vmpool pool update` shows the changelog to users of older versions."""
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    assert f"\n## {version} - " in (ROOT / "CHANGELOG.md").read_text()
+    heading = "Unreleased\n" if is_prerelease(version) else f"{version} - "
+    assert f"\n## {heading}" in (ROOT / "CHANGELOG.md").read_text()
 
 
 def test_every_make_target_in_the_documents_exists() -> None:

@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 from deploy.package.signing import SigningKey, signing_key
+from shared.protocol.versions import is_prerelease, to_debian_version
 from tests.support.http import short_directory
 
 CHANGES: Final = """\
@@ -42,6 +43,8 @@ def small_package(
     `system` is the distribution release and the architecture, joined by an underscore.
     """
     release, architecture = system.split("_")
+    heading = "Unreleased" if is_prerelease(version) else version
+    version = to_debian_version(version)
     control = {
         "Package": "vmpool",
         "Version": f"{version}+{release}",
@@ -54,7 +57,7 @@ def small_package(
     (root / "DEBIAN/control").write_text("".join(f"{key}: {x}\n" for key, x in control.items()))
     changelog = root / "usr/share/doc/vmpool/changelog.gz"
     changelog.parent.mkdir(parents=True)
-    changelog.write_bytes(gzip.compress(CHANGES.format(version).encode()))
+    changelog.write_bytes(gzip.compress(CHANGES.format(heading).encode()))
     argv = ["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", str(root), str(package)]
     subprocess.run(argv, check=True, capture_output=True)
     if key is not None:

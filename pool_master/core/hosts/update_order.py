@@ -4,11 +4,11 @@ A host and a master with the same address are one machine. The leader is updated
 newer master takes the leadership only when no older master is running.
 """
 
-import re
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from shared.protocol.versions import to_debian_version, version_key
 from shared.settings.definitions import EVACUATED_FOR_UPDATE
 from shared.xenapi.errors import OperationNotAllowed
 
@@ -123,17 +123,9 @@ def missing_package_advice(version: str, system: str) -> str:
     if system:
         return (
             f"there is no package for {system.replace('_', ' on ')}; add "
-            f"vmpool_{version}+{system}.deb"
+            f"vmpool_{to_debian_version(version)}+{system}.deb"
         )
     return (
         "the machine does not install packages itself (it may be a container or a clone, or has "
         f"never responded); update it to {version} manually first"
     )
-
-
-def version_key(version: str) -> list[int]:
-    """Return the numeric components of a version, for comparisons.
-
-    Suffixes are ignored, so a release candidate compares equal to its release.
-    """
-    return [int(number) for number in re.split(r"[^0-9.]", version)[0].split(".") if number]

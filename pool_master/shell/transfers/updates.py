@@ -26,6 +26,7 @@ from pool_master.shell.transfers.http import UploadEndpoint, rechunk
 from pool_master.shell.transfers.relay import content_length, stream_body
 from pool_master.shell.transfers.scratch import scratch_directory
 from pool_master.shell.transfers.streamed_file import StreamedFile
+from shared.protocol.versions import from_debian_version
 from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import UPDATE_PATH
@@ -158,7 +159,7 @@ def _inspect_package(file: Path, name: str, keys: Path) -> tuple[str, str]:
             "package` has built"
         )
     version, release, architecture = match.groups()
-    return version, f"{release}_{architecture}"
+    return from_debian_version(version), f"{release}_{architecture}"
 
 
 def _replace_files(directory: Path, staging: Path) -> None:

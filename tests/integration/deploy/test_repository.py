@@ -82,6 +82,20 @@ def test_each_system_gets_its_newest_package_with_what_it_changes(published: Pat
             offered.version(SystemName("debian14_amd64"))
 
 
+def test_a_development_version_is_offered_until_its_release(
+    published: Path, key: SigningKey, tmp_path: Path
+) -> None:
+    system = SYSTEMS[0]
+    for version, heading in (("0.3.0.dev0", "Unreleased"), ("0.3.0", "0.3.0")):
+        add_package(published, small_package(tmp_path, version, system, key))
+        write_indexes(published, key)
+        with open_repository(sources_of(published)) as offered:
+            assert offered.version(system) == version
+            package = offered.package(system)
+            assert read_changelog(package, "0.2.0") == f"## {heading}\n\n- What is new."
+            assert read_changelog(package, version) == ""
+
+
 @pytest.mark.parametrize("why", TAMPERINGS)
 def test_nothing_is_installed_from_a_tampered_repository(
     why: str, published: Path, key: SigningKey

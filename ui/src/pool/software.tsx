@@ -48,11 +48,18 @@ function machinesOf(masters: Record<string, Master>): Machine[] {
 
 const versionsOf = (...versions: (string | undefined)[]) => [...new Set(versions.filter((version) => version !== undefined))];
 
+/** Sorts as shared/protocol/versions.py does: 0.2.0.dev0 < 0.2.0rc1 < 0.2.0 < 0.2.1. */
+function compareVersions(a: string, b: string): number {
+  const [releaseA = "", suffixA = ""] = a.split(/\.?((?:dev|rc)\d+)$/);
+  const [releaseB = "", suffixB = ""] = b.split(/\.?((?:dev|rc)\d+)$/);
+  return compareNames(releaseA, releaseB) || Number(!suffixA) - Number(!suffixB) || compareNames(suffixA, suffixB);
+}
+
 export function Software({ masters }: { masters: Record<string, Master> }) {
   const previews = useSignal<Map<string, Placements> | null>(null);
   const machines = machinesOf(masters);
   const update = pool.value?.software_update ?? {};
-  const target = update.version ?? machines.flatMap(({ versions }) => versions).sort(compareNames).at(-1);
+  const target = update.version ?? machines.flatMap(({ versions }) => versions).sort(compareVersions).at(-1);
   const isDone = ({ host, versions }: Machine) => versions.join() === target && host?.other_config[EVACUATED_KEY] === undefined;
   const remaining = machines.filter((machine) => !isDone(machine));
 

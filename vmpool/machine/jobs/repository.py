@@ -14,8 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from pool_master.core.hosts.update_order import Machine, oldest_version, version_key
+from pool_master.core.hosts.update_order import Machine, oldest_version
 from shared.limits.names import SystemName, is_system_name
+from shared.protocol.versions import from_debian_version, is_prerelease, version_key
 from vmpool.client.errors import OperationError
 
 SOURCES: Final = Path("/etc/apt/sources.list.d/vmpool.sources")
@@ -36,8 +37,8 @@ APT_ERRORS: Final = {
     "unexpected size": "it serves a file that was changed after the index had been signed",
 }
 _SUITES: Final = re.compile(r"^Suites:.*$", re.MULTILINE | re.IGNORECASE)
-_VERSION: Final = re.compile(r"^Version: ([^+\n]+)", re.MULTILINE)
-_HEADING: Final = re.compile(r"^## \[?([0-9][\w.~-]*)", re.MULTILINE)
+_VERSION: Final = re.compile(r"^Version: (\S+)", re.MULTILINE)
+_HEADING: Final = re.compile(r"^## \[?([0-9][\w.]*|Unreleased)", re.MULTILINE)
 _LINK: Final = re.compile(r"\[([^\]]+)\]\([^)]+\)")
 
 
@@ -51,7 +52,7 @@ class Repository:
     def version(self, system: SystemName) -> str:
         """Fetch the index, and return the newest version for a system such as debian13_amd64.
 
-        Any "+" suffix of the version is removed.
+        The version has the form that services report, not that of the package.
 
         Raises:
             OperationError: apt fails, or the repository has no package for the system.
@@ -59,7 +60,7 @@ class Repository:
         self._apt(system, "apt-get", "update", "--error-on=any")
         shown = self._apt(system, "apt-cache", "show", "--no-all-versions", "vmpool")
         if found := _VERSION.search(shown):
-            return found[1]
+            return from_debian_version(found[1])
         raise OperationError(f"the repository has no package for {system.replace('_', ' on ')}")
 
     def package(self, system: SystemName) -> Path:
@@ -165,15 +166,22 @@ def newer_version(repository: Repository, machines: Sequence[Machine]) -> str:
 def read_changelog(package: Path, since: str) -> str:
     """Return a .deb's changelog entries for all versions after `since`; "" if there are none.
 
-    Markdown links are replaced by their text.
+    The section "Unreleased" describes the package's own version if that is a prerelease, and is
+    otherwise omitted. Markdown links are replaced by their text.
     """
     packed = subprocess.Popen(["dpkg-deb", "--fsys-tarfile", str(package)], stdout=subprocess.PIPE)
     with packed:
         argv = ["tar", "--extract", "--to-stdout", "--occurrence=1", CHANGELOG]
         found = subprocess.run(argv, stdin=packed.stdout, capture_output=True, check=False).stdout
     text = gzip.decompress(found).decode() if found else ""
+    argv = ["dpkg-deb", "--field", str(package), "Version"]
+    field = subprocess.run(argv, capture_output=True, text=True, check=False).stdout
+    version = from_debian_version(field.strip())
+    unreleased = version if is_prerelease(version) else since
     headings = [
-        each for each in _HEADING.finditer(text) if version_key(each[1]) > version_key(since)
+        each
+        for each in _HEADING.finditer(text)
+        if version_key(unreleased if each[1] == "Unreleased" else each[1]) > version_key(since)
     ]
     if not headings:
         return ""

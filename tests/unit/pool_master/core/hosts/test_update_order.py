@@ -78,3 +78,10 @@ def test_an_update_goes_back_only_while_a_machine_has_the_old_version() -> None:
     ):
         assert_updatable([done], "0.9.0", {OLDER.system})
     assert_updatable([machine(1, "0.9.0rc1", OLDER.system)], "0.9.0", {OLDER.system})
+
+
+def test_a_development_version_is_older_than_its_release() -> None:
+    with pytest.raises(OperationNotAllowed, match=r"all machines have 0\.3\.0 or newer"):
+        assert_updatable([machine(1, "0.3.0", OLDER.system)], "0.3.0.dev0", {OLDER.system})
+    with pytest.raises(OperationNotAllowed, match=r"add vmpool_0\.3\.0~dev0\+debian12_amd64\.deb"):
+        assert_updatable([OLDER], "0.3.0.dev0", set())
