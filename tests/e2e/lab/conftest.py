@@ -2,27 +2,22 @@
 
 import contextlib
 import os
-import subprocess
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import pytest
 
 from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
-from deploy.package.fresh import build_for_release, build_in_clone, fresh_clone
+from deploy.package.fresh import build_for_release
 from deploy.package.signing import signing_key
 from tests.support.http import short_directory
 from tests.support.lab.guests import LabPool
 from tests.support.lab.networks import own_network
-from tests.support.lab.next_version import next_version
+from tests.support.lab.next_version import NEXT_VERSION, next_version
 from tests.support.lab.roots import chosen_release
 from tests.support.pool import RunningPool
-
-# The last commit with the top-level packages `cli`, `client`, `machine` and `simulator`.
-OLD_LAYOUT_COMMIT: Final = "8c479389"
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -68,22 +63,6 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def old_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The package of OLD_LAYOUT_COMMIT: the file that VMPOOL_OLD_PACKAGE names, or a new build."""
-    if prebuilt := os.environ.get("VMPOOL_OLD_PACKAGE"):
-        return Path(prebuilt)
-    exists = ["git", "cat-file", "-e", f"{OLD_LAYOUT_COMMIT}^{{commit}}"]
-    if subprocess.run(exists, capture_output=True, check=False).returncode:
-        pytest.skip(f"needs the Git history up to commit {OLD_LAYOUT_COMMIT}")
-    directory = tmp_path_factory.mktemp("old-package")
-    with (
-        signing_key("") as key,
-        fresh_clone(directory / "fresh", chosen_release(), commit=OLD_LAYOUT_COMMIT) as clone,
-    ):
-        return build_in_clone(clone, directory, key)
-
-
-@pytest.fixture(scope="session")
 def next_package(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of `package` with the higher version 0.1.1."""
-    return next_version(package, tmp_path_factory.mktemp("next"), "0.1.1")
+    """A copy of `package` with NEXT_VERSION."""
+    return next_version(package, tmp_path_factory.mktemp("next"), NEXT_VERSION)

@@ -26,6 +26,7 @@ from tests.e2e.lab.test_joining import (
 from tests.support.installer import installer_iso
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
+from tests.support.lab.next_version import NEXT_VERSION
 from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 from vmpool.client.errors import ClientError
@@ -81,7 +82,7 @@ def test_all_machines_are_updated_under_load_after_snapshots_and_backups(
     began = starts(machines)
     with vms_being_created(first) as created:
         first.vmpool("pool", "update", f"/srv/{next_package.name}")
-    assert versions(machines) == {"0.1.1"}
+    assert versions(machines) == {NEXT_VERSION}
     with client_of(machines) as client:
         vms = {vm["name_label"] for vm in client.call("VM.get_all_records").values()}
     assert {*created} <= vms

@@ -32,7 +32,12 @@ from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.mixed_releases import mixed_lab
 from tests.support.lab.networks import own_network
-from tests.support.lab.next_version import next_version
+from tests.support.lab.next_version import (
+    CURRENT_VERSION,
+    LATEST_VERSION,
+    NEXT_VERSION,
+    next_version,
+)
 from tests.support.lab.protected import enable_ha
 from tests.support.lab.roots import ARCHIVES, ROOTS, chosen_release
 from tests.support.nfs import fake_nfs_mount_on
@@ -199,17 +204,19 @@ def test_each_machine_of_a_mixed_pool_gets_the_package_for_its_release_while_a_g
             machines
         ):  # Labs take turns at the packages that they share, which an update does not know.
             machine.command("umount", f"/{ARCHIVES}")
-        older, newer = (next_version(each, first.shared, "0.1.1") for each in packages.values())
+        older, newer = (
+            next_version(each, first.shared, NEXT_VERSION) for each in packages.values()
+        )
 
         refused = first.run("pool", "update", f"/srv/{older.name}")
         assert f"n2: there is no package for debian13 on amd64; add {newer.name}" in refused.stderr
-        assert versions(machines) == {"0.1.0"}
+        assert versions(machines) == {CURRENT_VERSION}
         first.vmpool("pool", "update", f"/srv/{older.name}", f"/srv/{newer.name}")
-        assert versions(machines) == {"0.1.1"}
+        assert versions(machines) == {NEXT_VERSION}
 
-        latest = [next_version(each, first.shared, "0.1.2") for each in packages.values()]
+        latest = [next_version(each, first.shared, LATEST_VERSION) for each in packages.values()]
         update_from_the_page(Pool(machines), latest)
-        assert versions(machines) == {"0.1.2"}
+        assert versions(machines) == {LATEST_VERSION}
         started = first.vmpool(
             "events", "--vm", "db", "--type", "VmStarted", "--after", "0", "--json"
         )
@@ -235,7 +242,9 @@ def update_from_the_page(pool: Pool, packages: list[Path]) -> None:
         software.get_by_role("button", name="Update all machines").click()
         software.get_by_label("Update packages").set_input_files(packages)
         software.get_by_role("button", name="Start update").click()
-        software.get_by_text("1 of 3 machines run 0.1.2").wait_for(timeout=UPDATE_S_MAX * 1_000)
+        software.get_by_text(f"1 of 3 machines run {LATEST_VERSION}").wait_for(
+            timeout=UPDATE_S_MAX * 1_000
+        )
         pool.leader().command(
             "systemctl", "kill", "--kill-who=main", "--signal=KILL", "vmpool-master"
         )

@@ -16,7 +16,12 @@ from deploy.package.signing import signing_key
 from tests.e2e.lab.test_first_night import are_complete, pool_with_guests, starts, versions
 from tests.e2e.lab.test_joining import START_S_MAX, live
 from tests.support.lab.booted import BOOTED, BootedMachine
-from tests.support.lab.next_version import next_version
+from tests.support.lab.next_version import (
+    CURRENT_VERSION,
+    LATEST_VERSION,
+    NEXT_VERSION,
+    next_version,
+)
 from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 from tests.support.small_package import new_key, small_package
@@ -86,7 +91,7 @@ def test_a_tampered_repository_is_refused_in_one_sentence_and_changes_nothing(
     with new_key() as stranger:
         strange = small_package(first.shared, "99.1", system, stranger)
     assert "a key that this machine does not trust" in refused(first, f"/srv/{strange.name}")
-    assert versions(machines) == {"0.1.0"}
+    assert versions(machines) == {CURRENT_VERSION}
     serve(repository, first)
 
 
@@ -99,11 +104,11 @@ def test_an_installed_pool_finds_the_next_version_shows_its_changes_and_installs
     publish(next_package, first.shared / "repository")
     asked = first.run("pool", "update")
     assert "What somebody waited for." in asked.stdout
-    assert "## 0.1.0" not in asked.stdout
-    assert versions(machines) == {"0.1.0"}
+    assert asked.stdout.count("## ") == 1
+    assert versions(machines) == {CURRENT_VERSION}
     began = starts(machines)
     first.vmpool("pool", "update", "--yes")
-    assert versions(machines) == {"0.1.1"}
+    assert versions(machines) == {NEXT_VERSION}
     assert starts(machines) == began
 
 
@@ -113,17 +118,19 @@ def test_a_pool_takes_no_older_version(
     """An attacker replays the old, validly signed repository, or supplies the old package."""
     first = machines[0]
     serve(repository, first)
-    assert "has only 0.1.0, which is older than 0.1.1" in refused(first, "--yes")
+    assert f"has only {CURRENT_VERSION}, which is older than {NEXT_VERSION}" in refused(
+        first, "--yes"
+    )
     shutil.copy(package, first.shared)
-    assert "cannot downgrade to 0.1.0" in refused(first, f"/srv/{package.name}")
-    assert versions(machines) == {"0.1.1"}
+    assert f"cannot downgrade to {CURRENT_VERSION}" in refused(first, f"/srv/{package.name}")
+    assert versions(machines) == {NEXT_VERSION}
 
 
 def test_no_guest_ends_when_all_machines_are_upgraded_at_once(
     machines: list[BootedMachine], package: Path, tmp_path: Path
 ) -> None:
     first, began = machines[0], starts(machines)
-    publish(next_version(package, tmp_path, "0.1.2"), first.shared / "repository")
+    publish(next_version(package, tmp_path, LATEST_VERSION), first.shared / "repository")
     upgrade = ("sh", "-ec", "apt-get update; apt-get upgrade --yes")
     with ThreadPoolExecutor() as at_once:
         for done in [at_once.submit(machine.command, *upgrade) for machine in machines]:
@@ -135,7 +142,7 @@ def test_no_guest_ends_when_all_machines_are_upgraded_at_once(
         timeout_s=START_S_MAX,
     )
     until(
-        lambda: versions(machines) == {"0.1.2"},
+        lambda: versions(machines) == {LATEST_VERSION},
         what="all machines run the new version",
         timeout_s=START_S_MAX,
     )

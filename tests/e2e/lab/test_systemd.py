@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from pool_master.shell.transfers.updates import PACKAGES
+from shared.protocol.versions import to_debian_version
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.existing_services import (
@@ -21,6 +22,7 @@ from tests.support.lab.existing_services import (
     install_existing_services,
 )
 from tests.support.lab.machines import clean_machines
+from tests.support.lab.next_version import CURRENT_VERSION, NEXT_VERSION
 from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 from tests.support.small_package import small_package
@@ -138,7 +140,9 @@ def test_a_machine_refuses_an_unsigned_package_from_a_master(
         )
         assert "not a complete, signed package" in why
         client.call("pool.set_software_update", pool, {})
-    assert "Version: 0.1.0" in first.command("dpkg", "--status", "vmpool")
+    assert f"Version: {to_debian_version(CURRENT_VERSION)}+" in first.command(
+        "dpkg", "--status", "vmpool"
+    )
 
 
 def test_a_machine_joins_and_a_partial_update_is_rolled_back(
@@ -156,14 +160,14 @@ def test_a_machine_joins_and_a_partial_update_is_rolled_back(
         machine.command("umount", f"/{ARCHIVES}")
     second.command("dpkg", "--install", f"/srv/{next_package.name}")
     until(
-        lambda: agent_versions(first) == {"0.1.0", "0.1.1"},
+        lambda: agent_versions(first) == {CURRENT_VERSION, NEXT_VERSION},
         what="the second machine is updated",
         timeout_s=START_S_MAX,
     )
 
     first.vmpool("pool", "update", f"/srv/{package.name}")
 
-    assert agent_versions(first) == {"0.1.0"}
+    assert agent_versions(first) == {CURRENT_VERSION}
 
 
 def test_both_machines_are_updated_and_come_back_after_a_power_cut(
@@ -171,7 +175,7 @@ def test_both_machines_are_updated_and_come_back_after_a_power_cut(
 ) -> None:
     first = machines[0]
     first.vmpool("pool", "update", f"/srv/{next_package.name}")
-    assert agent_versions(first) == {"0.1.1"}
+    assert agent_versions(first) == {NEXT_VERSION}
 
     for machine in machines:
         machine.stop()

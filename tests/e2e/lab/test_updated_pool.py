@@ -1,4 +1,4 @@
-"""An installed pool of three masters is updated from 0.1.0, and then used while its daemons crash.
+"""An installed pool of three masters takes a rolling update, and then used while its daemons crash.
 
 The tests share one pool with default settings, in which the VM `web` runs throughout.
 """
@@ -19,20 +19,20 @@ import pyotp
 import pytest
 
 from pool_master.shell.sessions.totp import RECOVERY_CODES, STEP_S
+from tests.e2e.lab.test_first_night import versions
 from tests.e2e.lab.test_installed_guests import SHARE
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, live
 from tests.e2e.lab.test_second_site_faults import leader_of
-from tests.e2e.lab.test_update_from_first_release import (
+from tests.e2e.lab.test_update_in_place import (
     UnprivilegedQemu,
     assert_console,
     assert_qemu_has_only_its_own_key,
+    boot_and_install,
     has_console,
-    install_first_release,
-    revoked_on,
 )
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import COMMAND_TIMEOUT_S, clean_machines
-from tests.support.lab.roots import ARCHIVES
+from tests.support.lab.next_version import NEXT_VERSION
 from tests.support.linux.image import kernel_packages, unpack
 from tests.support.linux.small_guest import make_disk
 from tests.support.pool import until
@@ -40,53 +40,37 @@ from tests.support.slapd import running_slapd
 from vmpool.client.errors import ClientError
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of
 from vmpool.client.retry import assert_log_replicated
-from vmpool.machine.config.certificate_authority import serial_of
-from vmpool.machine.config.machine_files import CERTIFICATE
 
 pytestmark = BOOTED
 Machines = Sequence[BootedMachine]
-OLD_CERTIFICATE: Final = "root/old-certificate.pem"
 DISK_BYTES: Final = 24 << 20
 PASSWORD: Final = "tangerine lantern orbit"
-# The machines cannot reach Debian's archive, so these are installed before the update.
-NEW_PACKAGES: Final = ("apparmor", "bubblewrap", "tzdata")
 
 
 @pytest.fixture(scope="module")
 def machines(
-    old_package: Path, next_package: Path, tmp_path_factory: pytest.TempPathFactory
+    package: Path, next_package: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Machines]:
     """Three masters that were just updated, as docs/how-to/runbook/upgrade.md describes it."""
     with clean_machines(
         tmp_path_factory.mktemp("updated"), "three", 3, UnprivilegedQemu
     ) as created:
         for machine in created:
-            install_first_release(machine, old_package)
-            machine.install_packages(*NEW_PACKAGES)
-            # The update does not take the lock of the package cache that all labs share.
-            machine.command("umount", f"/{ARCHIVES}")
-        create_old_pool(created)
+            boot_and_install(machine, package)
+        create_pool(created)
         first = created[0]
-        for machine in created:
-            machine.command("chmod", "644", "/etc/pki/qemu/ca-crl.pem")
-            shutil.copy(machine.directory / CERTIFICATE, machine.directory / OLD_CERTIFICATE)
         shutil.copy(next_package, first.shared)
         first.vmpool("pool", "update", f"/srv/{next_package.name}")
         yield created
 
 
-def test_the_old_keys_are_revoked_and_the_guest_still_migrates(machines: Machines) -> None:
-    exposed = {serial_of((each.directory / OLD_CERTIFICATE).read_text()) for each in machines}
-    until(
-        lambda: all(revoked_on(each) == exposed for each in machines),
-        what="the certificates of version 0.1.0 are revoked",
-        timeout_s=START_S_MAX,
-    )
+def test_all_machines_are_updated_and_the_guest_still_migrates(machines: Machines) -> None:
     wait_until_healthy(machines)
+    assert versions(machines) == {NEXT_VERSION}
     first = machines[0]
     for host in (*machines[1:], first):
         first.vmpool("vm", "migrate", "web", "--to", host.name)
-        assert_console(first, host, is_socket=True)
+        assert_console(first, host)
         assert_qemu_has_only_its_own_key(host)
     assert_guest_was_started_once(first)
 
@@ -163,13 +147,13 @@ def test_a_backup_and_a_console_survive_crashes_of_the_agent_and_the_nats_server
     assert read_disk(first, "restored") == content
 
 
-def test_files_are_restored_from_a_backup_of_the_first_release(
+def test_files_are_restored_from_a_backup_from_before_the_update(
     machines: Machines, tmp_path: Path
 ) -> None:
     first, second, _ = machines
     if leader_of(machines) is not first:
         first.vmpool("master", "step-down", "--to", first.name)
-    first.install_packages("python3-guestfs")
+    first.install_packages("bubblewrap", "python3-guestfs")
     install_kernel(first, tmp_path)
     assert "app/" in second.vmpool("backup", "files", "web", "sda/etc")
     assert first.command("pgrep", "--uid=vmpool-restore", "qemu-system")
@@ -260,7 +244,7 @@ def enrol(machine: BootedMachine, user: str) -> tuple[pyotp.TOTP, list[str]]:
     return authenticator, output.split()[-RECOVERY_CODES:]
 
 
-def create_old_pool(machines: Machines) -> None:
+def create_pool(machines: Machines) -> None:
     first = machines[0]
     (first.shared / "vms").mkdir()
     first.vmpool("pool", "init", "--shared", SHARE)

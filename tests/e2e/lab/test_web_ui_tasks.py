@@ -25,6 +25,7 @@ from tests.support.input_devices import InputDevice, Keyboard, Mouse
 from tests.support.jobs import jobs_of
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
+from tests.support.lab.next_version import NEXT_VERSION
 from tests.support.lab.roots import ARCHIVES
 from tests.support.page_tasks import (
     SUBJECT,
@@ -274,13 +275,13 @@ def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_pack
         )
 
         software.get_by_role("button", name="Update all machines").wait_for()
-        versions = software.get_by_role("listitem").get_by_text("0.1.1")
+        versions = software.get_by_role("listitem").get_by_text(NEXT_VERSION)
         until(
             lambda: versions.count() == len(pool.machines),
             what="the web UI shows the version of every machine",
         )
     hosts = pool.calling(lambda x: x.host.get_all_records()).values()
-    assert {host["software_version"]["vmpool"] for host in hosts} == {"0.1.1"}
+    assert {host["software_version"]["vmpool"] for host in hosts} == {NEXT_VERSION}
     assert pool.calling(lambda x: x.VM.get_power_state(vm)) == "Running"
 
 

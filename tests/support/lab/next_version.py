@@ -3,9 +3,23 @@
 import gzip
 import subprocess
 from pathlib import Path
+from typing import Final
 
 from deploy.package.signing import SigningKey, signing_key
+from shared.process.version import installed_version
+from shared.protocol.versions import to_debian_version, version_key
 
+
+def _later_release(steps: int) -> str:
+    (*series, patch), _, _ = version_key(installed_version())
+    return ".".join(map(str, (*series, patch + steps)))
+
+
+CURRENT_VERSION: Final = installed_version()
+# The versions of two updates in a row. Neither is a part of CURRENT_VERSION, so tests can search a
+# text for them.
+NEXT_VERSION: Final = _later_release(1)
+LATEST_VERSION: Final = _later_release(2)
 CHANGES = """\
 # Changelog
 
@@ -26,14 +40,16 @@ def next_version(
     root = directory / f"{package.name}-{version}"
     subprocess.run(["dpkg-deb", "--raw-extract", str(package), str(root)], check=True)
     (metadata,) = (root / "opt").glob("vmpool/.venv/lib/*/site-packages/vmpool-*/METADATA")
-    for file in (root / "DEBIAN/control", metadata):
+    packaged = to_debian_version(CURRENT_VERSION), to_debian_version(version)
+    changes = {root / "DEBIAN/control": packaged, metadata: (CURRENT_VERSION, version)}
+    for file, (old, new) in changes.items():
         text = file.read_text()
-        assert "Version: 0.1.0" in text
-        file.write_text(text.replace("Version: 0.1.0", f"Version: {version}", 1))
+        assert f"\nVersion: {old}" in text
+        file.write_text(text.replace(f"\nVersion: {old}", f"\nVersion: {new}", 1))
     changelog = root / "usr/share/doc/vmpool/changelog.gz"
     before = gzip.decompress(changelog.read_bytes()).removeprefix(b"# Changelog\n")
     changelog.write_bytes(gzip.compress(CHANGES.format(version=version).encode() + before))
-    result = directory / package.name.replace("0.1.0", version)
+    result = directory / package.name.replace(*packaged)
     argv = ["dpkg-deb", "--root-owner-group", "-Zzstd", "-z1", "--build", str(root), str(result)]
     subprocess.run(argv, check=True, capture_output=True)
     if key is not None:
