@@ -34,6 +34,8 @@ main() {
     "${PIP[@]}" "${BUILD[@]}" --wheel-dir "$DIST" .
     chmod 755 "$root"
     build_environment "$root" "$DIST/vmpool-$version-py3-none-any.whl"
+    # dpkg needs 0.2.0~dev0 in place of 0.2.0.dev0.
+    version=$("$PYTHON" -c 'import sys, shared.protocol.versions as v; print(v.to_debian_version(sys.argv[1]))' "$version")
     build_package "$root" "$version"
 }
 
@@ -50,9 +52,6 @@ build_environment() {
     "${PIP[@]}" "${BUILD[@]}" --wheel-dir build/wheels --require-hashes --requirement requirements/libvirt.txt
     # Without an index, this fails if the lock files lack one of vmpool's requirements.
     "${install[@]}" --no-index "$wheel" build/wheels/*.whl
-    # An older machine service starts jobs with `python -m cli.app` until postinst restarts it (ADR
-    # 76). The alias is not in the wheel, where a top-level `cli` would collide with users' modules.
-    (cd "$venv"/lib/python3*/site-packages && mkdir cli && ln -s ../vmpool/cli/app.py cli/app.py)
     rm "$venv"/bin/[Aa]ctivate*
     # Scripts and configuration files contain the temporary installation path, so remove that
     # prefix.
@@ -90,7 +89,6 @@ END
     if [[ -n ${VMPOOL_KEYRING:-} ]]; then cat "$VMPOOL_KEYRING"; else "$PYTHON" -m deploy.package.signing key; fi >"$keyring"
     mkdir -p "$root/usr/bin" "$root/DEBIAN"
     ln -s "$INSTALL_DIRECTORY/.venv/bin/vmpool" "$root/usr/bin/vmpool"
-    install -D --mode=644 --target-directory="$root/usr/lib/systemd/system" deploy/systemd/vmpool-backup.{service,timer}
     install --mode=755 deploy/package/{preinst,postinst,prerm,postrm} "$root/DEBIAN"
     print_control_file "$version+$release" "$architecture" "$(du --summarize --block-size=1K "$root" | cut -f 1)" >"$root/DEBIAN/control"
     dpkg-deb --root-owner-group -Zzstd -z5 --build "$root" "$name.deb"

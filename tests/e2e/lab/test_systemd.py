@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from pool_master.shell.transfers.updates import PACKAGES
+from shared.protocol.versions import to_debian_version
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.existing_services import (
@@ -21,6 +22,7 @@ from tests.support.lab.existing_services import (
     install_existing_services,
 )
 from tests.support.lab.machines import clean_machines
+from tests.support.lab.next_version import CURRENT_VERSION, NEXT_VERSION
 from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 from tests.support.small_package import small_package
@@ -28,13 +30,6 @@ from vmpool.machine.config.machine_files import MASTER_DATA
 
 pytestmark = BOOTED
 PROGRAMS = ("vmpool-nats", "vmpool-master", "vmpool-agent", "vmpool-machine")
-# Runs the backup every second instead of every night, and without a boot test.
-SOON = """
-sed 's/^VERIFY=.*/VERIFY=--at-most 0/' /opt/vmpool/deploy/config/backup.env >/etc/vmpool/backup.env
-mkdir -p /srv/backups /etc/systemd/system/vmpool-backup.timer.d
-printf '[Timer]\\nOnCalendar=*:*:*\\nRandomizedDelaySec=0\\n' >/etc/systemd/system/vmpool-backup.timer.d/soon.conf
-systemctl daemon-reload
-"""
 # On a slow machine, typing takes longer than the timeout of login.
 WITH_A_USER = """
 sed -i 's/^LOGIN_TIMEOUT.*/LOGIN_TIMEOUT 0/' /etc/login.defs
@@ -122,20 +117,6 @@ def test_a_guest_survives_killed_services_and_a_reinstalled_package(
     assert first.command("pgrep", "qemu-system") == guest
 
 
-def test_the_timer_backs_up_vms(machines: list[BootedMachine]) -> None:
-    first = machines[0]
-    first.vmpool("backup", "run", "--to", "/srv/backups", "--new")
-    first.command("sh", "-ec", SOON)
-    first.command("systemctl", "enable", "--now", "vmpool-backup.timer")
-    log = ("journalctl", "--unit=vmpool-backup.service", "--output=cat")
-    until(
-        lambda: "Finished vmpool-backup" in first.command(*log),
-        what="the backup service has finished",
-        timeout_s=START_S_MAX,
-    )
-    first.command("systemctl", "disable", "--now", "vmpool-backup.timer")
-
-
 def test_a_machine_refuses_an_unsigned_package_from_a_master(
     machines: list[BootedMachine], tmp_path: Path
 ) -> None:
@@ -159,7 +140,9 @@ def test_a_machine_refuses_an_unsigned_package_from_a_master(
         )
         assert "not a complete, signed package" in why
         client.call("pool.set_software_update", pool, {})
-    assert "Version: 0.1.0" in first.command("dpkg", "--status", "vmpool")
+    assert f"Version: {to_debian_version(CURRENT_VERSION)}+" in first.command(
+        "dpkg", "--status", "vmpool"
+    )
 
 
 def test_a_machine_joins_and_a_partial_update_is_rolled_back(
@@ -177,14 +160,14 @@ def test_a_machine_joins_and_a_partial_update_is_rolled_back(
         machine.command("umount", f"/{ARCHIVES}")
     second.command("dpkg", "--install", f"/srv/{next_package.name}")
     until(
-        lambda: agent_versions(first) == {"0.1.0", "0.1.1"},
+        lambda: agent_versions(first) == {CURRENT_VERSION, NEXT_VERSION},
         what="the second machine is updated",
         timeout_s=START_S_MAX,
     )
 
     first.vmpool("pool", "update", f"/srv/{package.name}")
 
-    assert agent_versions(first) == {"0.1.0"}
+    assert agent_versions(first) == {CURRENT_VERSION}
 
 
 def test_both_machines_are_updated_and_come_back_after_a_power_cut(
@@ -192,7 +175,7 @@ def test_both_machines_are_updated_and_come_back_after_a_power_cut(
 ) -> None:
     first = machines[0]
     first.vmpool("pool", "update", f"/srv/{next_package.name}")
-    assert agent_versions(first) == {"0.1.1"}
+    assert agent_versions(first) == {NEXT_VERSION}
 
     for machine in machines:
         machine.stop()
