@@ -100,8 +100,7 @@ class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):
         networks: The permitted bridges and libvirt networks.
         authority: The CA of the source host's pool, if that is another pool.
         memory_max: The static maximum in bytes that another pool has declared for the VM. It is
-            None within a pool, where guests that version 0.1.0 started with larger NUMA cells must
-            still migrate.
+            None within a pool, which has defined or adopted the guest itself.
         vm_ref: The VM's reference, which owns its console log.
     """
 

@@ -3,8 +3,6 @@
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.load import await_reports_to_new_leader
 from pool_master.core.log import events as ev
-from pool_master.core.rules.capacity.memory_update import inherited_overcommit
-from pool_master.core.rules.capacity.placement import invalidate_committed
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.pool_record import Certificate, PoolRecord, TlsCertificate, host_part_of
 from pool_master.core.state.storage import Sm
@@ -31,23 +29,7 @@ def _(pool: Pool, event: ev.MasterElected, recorded: ev.RecordedEvent) -> Touche
     touched = (
         update_master_host(pool) + _set_certificate(pool, event.certificate) + _add_sr_types(pool)
     )
-    if event.reserves_static_max:
-        touched += _keep_old_reservations(pool)
     return [*touched, *(("pool", record) for record in pool.pools), *_consoles(pool)]
-
-
-def _keep_old_reservations(pool: Pool) -> Touched:
-    """Set the VMs' `memory_overcommit` so that the update from 0.1.0 keeps their reservations.
-
-    This happens once: `reserves_static_max` in the pool record marks it as done.
-    """
-    touched: Touched = []
-    for record in [x for x in pool.pools.values() if not x.reserves_static_max]:
-        for vm, overcommit in inherited_overcommit(pool):
-            touched += pool.put(with_changes(vm, memory_overcommit=overcommit))
-            invalidate_committed(pool, vm)
-        touched += pool.put(with_changes(record, reserves_static_max=True))
-    return touched
 
 
 @applies

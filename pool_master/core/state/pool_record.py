@@ -58,8 +58,6 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     is_pause_ending: bool = False
     # The longest HA timeout that the pool has ever had; 0 if HA was never enabled.
     ha_longest_timeout_s: int = 0
-    # False until the first master that reserves `memory_static_max` is elected (ADR 75).
-    reserves_static_max: bool = False
     forgotten_hosts: dict[str, int] = field(default_factory=dict)
     alerts_sent: dict[str, int] = field(default_factory=dict)
     alerts_due: dict[str, int] = field(default_factory=dict)

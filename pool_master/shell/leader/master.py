@@ -39,7 +39,6 @@ from pool_master.core.leases.grace_period import configured_grace_s, longest_gra
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.rules.capacity.memory_update import unreserved_memory_alerts
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
 from pool_master.core.vm.hardware_identity import record_existing_vms
@@ -591,7 +590,6 @@ class Master:
             url=self._parts.url,
             certificate=self._parts.certificate(),
             is_takeover=election.is_takeover,
-            reserves_static_max=True,
         )
         for record in pool.pools.values():
             templates = create_default_templates(pool, record.ref, record.uuid)
@@ -599,7 +597,6 @@ class Master:
                 elected,
                 *templates,
                 *record_existing_vms(pool),
-                *unreserved_memory_alerts(pool),
             ]
         pool_id = self._parts.sources.new_id()
         created = ev.PoolCreated(

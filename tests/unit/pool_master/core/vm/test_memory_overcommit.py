@@ -2,27 +2,14 @@
 
 from typing import Any, Final
 
-import pytest
-
 from pool_master.core.ha.planner import layout_of, max_failures
 from pool_master.core.log import events as ev
-from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.capacity.memory_update import (
-    NUMA_UNCOUNTED,
-    OVERCOMMITTED,
-    unreserved_memory_alerts,
-)
 from pool_master.core.rules.capacity.placement import (
     committed_memory,
     guaranteed_memory,
     memory_overhead,
 )
-from pool_master.core.state.savepoint import decode_pool, encode_pool
-from pool_master.core.state.with_changes import with_changes
-from shared.limits.ranges import MEMORY_RANGE
-from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.enums import Role
-from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import (
     GIB,
     HOST,
@@ -30,11 +17,9 @@ from tests.support.facts import (
     MIB,
     OTHER_VM,
     OTHER_VM_UUID,
-    POOL,
     VM,
     a_pool,
     domain_observation,
-    master_elected,
     memory_overcommit_set,
     running,
     vm_created,
@@ -48,13 +33,6 @@ WIDE: Final[dict[str, Any]] = {
     "memory_static_max": 5 * GIB,
 }
 PROTECTED: Final[dict[str, Any]] = {"ha_restart_priority": "restart", "ha_always_run": True}
-NUMA: Final = "<domain><cpu><numa><cell cpus='0' memory='2' unit='GiB'/></numa></cpu></domain>"
-
-
-def elect_updated_master(example: Example, term: int = 2) -> Example:
-    """Record the events that a master of this version writes at its election."""
-    election = with_changes(master_elected(term), reserves_static_max=True)
-    return example.and_given(election, *unreserved_memory_alerts(example.pool))
 
 
 def assert_lacks_memory(example: Example, method: str, *arguments: Any) -> None:
@@ -120,58 +98,3 @@ def test_the_overcommit_is_not_lowered_beyond_the_hosts_memory() -> None:
     )
     assert_lacks_memory(example, "VM.set_memory_overcommit", VM, 0)
     example.when_called("VM.set_memory_overcommit", VM, 3 * GIB).then_apply()
-
-
-# --- the update from 0.1.0
-
-
-def test_an_updated_pool_keeps_its_reservations_and_still_fails_over() -> None:
-    guests = *running(**WIDE, **PROTECTED), *running(OTHER_VM, HOST_2, name_label="db", **WIDE)
-    example = given(*a_pool(2), *guests, ev.HaEnabled(pool=POOL))
-    assert committed_memory(example.pool, HOST) > 5 * GIB
-    elect_updated_master(example)
-    assert committed_memory(example.pool, HOST) < 2 * GIB
-    assert [guaranteed_memory(vm) for vm in example.guests.values()] == [GIB, GIB]
-    (text,) = alerts(example, OVERCOMMITTED)
-    assert "vm, db." in text
-    example.when_lost(HOST).then_apply()
-    run_until_stable(example, decide_restarts)
-    assert example.vm().scheduled_to_be_resident_on == HOST_2
-
-
-def test_later_elections_grant_no_overcommit() -> None:
-    example = elect_updated_master(given(*a_pool(1), vm_created(**WIDE)))
-    example.when_called("VM.set_memory_overcommit", VM, 0).then_apply()
-    example.and_given(vm_created(OTHER_VM, OTHER_VM_UUID, **WIDE))
-    assert unreserved_memory_alerts(decode_pool(encode_pool(example.pool))) == []
-    elect_updated_master(example, term=3)
-    assert [vm.memory_overcommit for vm in example.guests.values()] == [0, 0]
-
-
-@pytest.mark.parametrize(
-    ("settings", "expected"),
-    [
-        ({}, 0),
-        ({**WIDE, "is_a_template": True}, 0),
-        ({"memory_static_min": GIB}, 0),
-        ({"memory_static_max": 2**63 - 1, "memory_static_min": -(2**63)}, MEMORY_RANGE.maximum),
-    ],
-)
-def test_the_update_grants_only_what_was_unreserved(
-    settings: dict[str, Any], expected: int
-) -> None:
-    example = elect_updated_master(given(*a_pool(1), vm_created(**settings)))
-    assert example.vm().memory_overcommit == expected
-    assert len(alerts(example, OVERCOMMITTED)) == bool(expected)
-
-
-def test_the_update_reports_guests_that_were_started_with_numa_cells() -> None:
-    platform = {HARDWARE: NUMA}
-    example = given(
-        *a_pool(1),
-        *running(name_label="large", platform=platform),
-        ev.FieldSet(object_class="VM", ref=VM, field="platform", value={}),
-        vm_created(OTHER_VM, OTHER_VM_UUID, name_label="halted", platform=platform),
-    )
-    (text,) = alerts(elect_updated_master(example), NUMA_UNCOUNTED)
-    assert ": large." in text
