@@ -5,8 +5,7 @@ listener, even on loopback, is open to every local user. Consoles therefore list
 in a directory that only root and QEMU's user can enter.
 
 The host that starts a QEMU process always chooses the listener, whatever a migration source or a
-saved image specifies. Version 0.1.0 uses the definition as it is, and can only connect by TCP, so a
-definition that leaves this host specifies loopback TCP (`with_tcp_vnc`).
+saved image specifies. A guest that was adopted while running keeps its TCP listener until then.
 """
 
 from typing import Final
@@ -28,7 +27,8 @@ def listen_on_socket(graphics: Element, path: str = "") -> None:
     Attributes and child elements that are not known to be harmless are removed too. Without a
     `path`, libvirt creates the socket in its private directory for the domain.
     """
-    _remove_listeners(graphics)
+    graphics.attrib = {k: v for k, v in graphics.attrib.items() if k in _KEPT_ATTRIBUTES}
+    graphics[:] = [child for child in graphics if child.tag in _KEPT_ELEMENTS]
     SubElement(graphics, "listen", {"type": "socket", **({"socket": path} if path else {})})
 
 
@@ -42,26 +42,6 @@ def with_graphics_sockets(xml: str, vnc_path: str = "") -> str:
     for graphics in domain.iterfind("devices/graphics"):
         listen_on_socket(graphics, vnc_path if graphics.get("type") == "vnc" else "")
     return tostring(domain, encoding="unicode")
-
-
-def with_tcp_vnc(xml: str) -> str:
-    """Return the definition with VNC on loopback TCP instead of a Unix socket.
-
-    libvirt chooses the port. A VNC console that does not use a socket is unchanged.
-    """
-    domain: Element = defusedxml.ElementTree.fromstring(xml)
-    for graphics in domain.iterfind("devices/graphics[@type='vnc']"):
-        if _has_socket(graphics):
-            _remove_listeners(graphics)
-            graphics.attrib |= {"port": "-1", "autoport": "yes"}
-            SubElement(graphics, "listen", type="address", address="127.0.0.1")
-    return tostring(domain, encoding="unicode")
-
-
-def has_vnc_socket(xml: str) -> bool:
-    """Return whether the definition has VNC on a Unix socket."""
-    domain: Element = defusedxml.ElementTree.fromstring(xml)
-    return any(map(_has_socket, domain.iterfind("devices/graphics[@type='vnc']")))
 
 
 def vnc_address(domain: Element) -> str:
@@ -84,12 +64,3 @@ def has_tcp_console(xml: str) -> bool:
     )
     serial_server = domain.find("devices/*[@type='tcp']/source[@mode='bind']")
     return any(port > 0 for port in ports) or serial_server is not None
-
-
-def _has_socket(graphics: Element) -> bool:
-    return "socket" in graphics.attrib or graphics.find("listen[@type='socket']") is not None
-
-
-def _remove_listeners(graphics: Element) -> None:
-    graphics.attrib = {k: v for k, v in graphics.attrib.items() if k in _KEPT_ATTRIBUTES}
-    graphics[:] = [child for child in graphics if child.tag in _KEPT_ELEMENTS]

@@ -46,7 +46,7 @@ from host_agent.shell.libvirt.disk_copy_jobs import (
 )
 from host_agent.shell.libvirt.jobs import CHECKPOINT, OPERATION, current_job
 from host_agent.shell.libvirt.merge_jobs import abort_merges, merge_job
-from host_agent.shell.libvirt.saved_domains import is_image_of, remove_console_log
+from host_agent.shell.libvirt.saved_domains import is_image_of
 from host_agent.shell.ports.hypervisor import (
     AbortJob,
     CopyDisks,
@@ -141,11 +141,6 @@ def _snapshot_with_memory(domain: Any, overlays: tuple[DiskConfig, ...], memory:
     devices = [disk.device for disk in read_disks(xml)]
     flags = _FLAGS | libvirt.VIR_DOMAIN_SNAPSHOT_CREATE_LIVE
     domain.snapshotCreateXML(overlays_xml(overlays, devices, memory), flags & ~_DISKS_ONLY)
-    try:
-        remove_console_log(domain.connect(), memory)
-    except libvirt.libvirtError as error:
-        # The guest already uses the overlays, and updated hosts can resume the image.
-        log.warning("snapshot.names_console_log", domain=domain.name(), why=str(error))
 
 
 def _uses_all_overlays(xml: str, overlays: tuple[DiskConfig, ...]) -> bool:

@@ -8,7 +8,7 @@ from xml.sax.saxutils import escape
 
 import libvirt
 
-from host_agent.core.domains.graphics import with_tcp_vnc
+from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.migration_xml import (
     has_only_shared_disks,
     pool_disks,
@@ -96,8 +96,8 @@ def migration_parameters(
     # The destination determines the backing chains itself.
     target_xml = xml_for_migration(live_xml, disks, target.nics)
     if target.has_proxy:
-        # An updated destination's proxy changes this back to a socket.
-        target_xml = with_tcp_vnc(target_xml)
+        # The proxy refuses a definition that names a socket path of this host.
+        target_xml = with_graphics_sockets(target_xml)
     parameters: dict[str, Any] = {
         libvirt.VIR_MIGRATE_PARAM_DEST_XML: target_xml,
         # By default, libvirt sends the definition with which the guest was started. The destination

@@ -6,7 +6,7 @@ The conventions of actions.py apply. libvirt rejects incomplete images.
 from pathlib import Path
 from typing import Any, Final
 
-from host_agent.core.domains.graphics import has_vnc_socket, with_graphics_sockets, with_tcp_vnc
+from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.migration_xml import with_console, xml_for_resume
 from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata, vnc_path
 from host_agent.core.incoming_migration.calls import NotAllowed
@@ -23,10 +23,6 @@ _PAUSED: Final = 4
 # virDomainCoreDumpFormat and virDomainCoreDumpFlags
 _ELF: Final = 0
 _MEMORY_ONLY: Final = 16
-# VIR_DOMAIN_SAVE_IMAGE_XML_SECURE
-_SECURE: Final = 1
-# VIR_DOMAIN_XML_SECURE and VIR_DOMAIN_XML_MIGRATABLE
-_IMAGE_XML_FLAGS: Final = 1 | 8
 
 
 def image_path(image: Image, settings: LibvirtSettings) -> Path:
@@ -43,23 +39,9 @@ def image_path(image: Image, settings: LibvirtSettings) -> Path:
 
 
 def save(domain: Any, path: Path) -> None:
-    """Save the domain to a memory image, which stops it. Running merges are aborted first.
-
-    In the stored XML, a VNC socket is replaced with a TCP port and the console log is removed, so
-    that a host with an older version can resume the guest.
-    """
+    """Save the domain to a memory image, which stops it. Running merges are aborted first."""
     abort_merges(domain)
-    xml = domain.XMLDesc(_IMAGE_XML_FLAGS)
-    # A host that is not updated yet may resume the guest. Only QEMU's driver accepts a definition.
-    portable = with_console(with_tcp_vnc(xml) if has_vnc_socket(xml) else xml, "")
-    domain.saveFlags(str(path), portable if has_vnc_socket(xml) or "<log " in xml else None, 0)
-
-
-def remove_console_log(connection: Any, path: Path) -> None:
-    """Remove the console log from a memory image's XML, because older hosts would reject it."""
-    xml = str(connection.saveImageGetXMLDesc(str(path), _SECURE))
-    if "<log " in xml:
-        connection.saveImageDefineXML(str(path), with_console(xml, ""), 0)
+    domain.saveFlags(str(path), None, 0)
 
 
 def dump(domain: Any, path: Path) -> None:

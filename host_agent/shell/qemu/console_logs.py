@@ -48,7 +48,7 @@ class ConsoleLogs:
     def prepare(self, vm_uuid: str, owner: str) -> bool:
         """Create a VM's log before its guest runs here, and return whether it can be used.
 
-        Output of another owner is hidden from now on. An empty `owner` keeps the current one.
+        Output of another owner is hidden from now on.
         """
         if not self.directory:
             return False
@@ -56,8 +56,8 @@ class ConsoleLogs:
             with self._lock:
                 Path(self.directory).mkdir(parents=True, exist_ok=True, mode=0o700)
                 known, hidden = self._owner_of(vm_uuid)
-                owner = owner if _OWNER.fullmatch(owner) else known
-                if known not in {"", owner}:
+                owner = owner if _OWNER.fullmatch(owner) else ""
+                if known != owner:
                     hidden = sum(part.stat().st_size for part in self._parts(vm_uuid))
                 self._set_owner(vm_uuid, owner, hidden)
                 os.close(_open_private(self.path(vm_uuid), os.O_WRONLY | os.O_CREAT))
@@ -69,7 +69,7 @@ class ConsoleLogs:
     def read(self, vm_uuid: str, owner: str) -> ConsoleLogTail:
         """Return the end of `owner`'s output. It is empty if there is none, or none is readable."""
         with self._lock, suppress(OSError):
-            if self.directory and self._owner_of(vm_uuid)[0] in {"", owner}:
+            if self.directory and self._owner_of(vm_uuid)[0] == owner:
                 return self._tail(vm_uuid)
         return ConsoleLogTail()
 
@@ -103,9 +103,8 @@ class ConsoleLogs:
                 if obsolete.get(vm_uuid) != owner and len(owners) < UNUSED_LOGS_MAX:
                     owners[vm_uuid] = owner
                     continue
-                # The owner goes last, because output without an owner would be shown to any VM.
                 with suppress(OSError):
-                    for file in sorted(found[vm_uuid], key=lambda x: x.suffix == ".owner"):
+                    for file in found[vm_uuid]:
                         file.unlink(missing_ok=True)
         return owners
 

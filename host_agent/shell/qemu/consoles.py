@@ -1,7 +1,8 @@
 """Connects to local guests' consoles: VNC on Unix sockets, serial on pseudo-terminals.
 
 Only root and QEMU's user can open them, so the pool controls who may access a guest. A guest that
-an older version started uses a loopback port for VNC until it migrates, resumes or restarts.
+was adopted while running may use a loopback port for VNC until it migrates, resumes or
+restarts.
 """
 
 import asyncio

@@ -88,5 +88,5 @@ def obsolete_logs(pool: Pool, owners: Mapping[str, str]) -> dict[str, str]:
     return {
         vm_uuid: owner
         for vm_uuid, owner in owners.items()
-        if (vm := pool.vm_of_uuid(vm_uuid)) is None or owner not in {"", vm.ref}
+        if (vm := pool.vm_of_uuid(vm_uuid)) is None or owner != vm.ref
     }

@@ -1,7 +1,6 @@
 """The masters' requests for the serial console logs that hosts keep (ADR 80).
 
-A log belongs to a VM's reference, its `owner`, because another VM can reuse the UUID later. A log
-whose owner is "" was written for an older master, and belongs to the VM with its UUID.
+A log belongs to a VM's reference, its `owner`, because another VM can reuse the UUID later.
 """
 
 import re

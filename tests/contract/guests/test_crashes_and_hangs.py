@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from host_agent.shell.libvirt.saved_domains import image_xml
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.qemu import console_logs
 from host_agent.shell.simulated.fabric import SimulatedFabric
@@ -123,8 +122,6 @@ async def test_a_real_console_log_continues_after_a_trim_and_never_prevents_a_st
         hypervisor.console_logs.trim()
         await guest.says(r"tick \d+ ")
         await hypervisor.suspend(vm_uuid, 1, "image")
-        image = guest.console.parent / "images/image.save"
-        assert "<log " not in await hypervisor.on_libvirt(lambda link: image_xml(link, image))
         before = guest.said
         await hypervisor.resume(vm_uuid, 2, "image")
         await hypervisor.unpause(vm_uuid, 2)

@@ -49,7 +49,7 @@ def test_a_vm_that_reuses_a_uuid_sees_only_its_own_output(logs: ConsoleLogs) -> 
     run_guest(logs, b"secret " * LOG_BYTES_MAX)
     assert logs.read(VM, BEN).data == b""
     run_guest(logs, b"one ", owner=BEN)
-    run_guest(logs, b"two", owner="")  # An older master names no owner.
+    run_guest(logs, b"two", owner=BEN)
     for _ in range(2):
         assert (logs.read(VM, BEN).data, logs.read(VM, ANNA).data) == (b"one two", b"")
         logs.trim()

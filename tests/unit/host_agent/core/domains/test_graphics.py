@@ -7,7 +7,7 @@ from typing import Final
 import defusedxml.ElementTree
 import pytest
 
-from host_agent.core.domains.graphics import with_tcp_vnc
+from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.xml import read_consoles
 from host_agent.core.incoming_migration.calls import NotAllowed, Procedure, read_call
 from host_agent.core.incoming_migration.definitions import validate_definition, with_local_consoles
@@ -62,11 +62,11 @@ def test_a_definition_from_another_host_cannot_name_a_socket(graphics: str) -> N
 
 
 @pytest.mark.parametrize("graphics", SOCKETS)
-def test_an_older_host_receives_the_listener_that_it_supports(graphics: str) -> None:
-    xml = with_tcp_vnc(with_device(graphics))
+def test_a_definition_that_leaves_the_host_names_no_socket_path(graphics: str) -> None:
+    xml = with_graphics_sockets(with_device(graphics))
 
     assert "socket=" not in xml
-    assert '<listen type="address" address="127.0.0.1" />' in xml
+    assert '<listen type="socket" />' in xml
     validate_definition(xml, ARRIVAL, CONSOLE)
 
 
