@@ -1,6 +1,5 @@
 """The module names that an update depends on (ADR 76), and the packages that the wheel installs."""
 
-import pickle
 import re
 import subprocess
 import tomllib
@@ -9,11 +8,6 @@ from typing import Final
 
 import pytest
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks, Extent
-from host_agent.core.images.raw import RawLayout
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.streams.packing import JobUnpickler, PackingJob
-from host_agent.shell.streams.stream import ExportStream
 from shared.process.own_python import PYTHON_COMMAND
 from tests.test_house_rules import ROOT
 
@@ -55,20 +49,6 @@ def test_the_cli_accepts_the_command_of_an_old_machine_service() -> None:
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert "work" in done.stdout
-
-
-def test_the_packing_process_reads_the_job_of_an_old_agent() -> None:
-    """Equal pickles show that no class or attribute has changed without a conversion."""
-    blocks, stored = Blocks(1 << 20), StoredData()
-    blocks.add(0, BLOCK_BYTES)
-    stored.add([Extent(start=0, length=BLOCK_BYTES, depth=0, data=True, offset=5 * BLOCK_BYTES)])
-    disk = ExportStream("/run/nbd", 1 << 20, RawLayout(blocks), stored, ("/sr/disk.qcow2",))
-    expected = PackingJob(b"<value/>", {"Ref:1": disk}, "", is_chunked=True, progress=7)
-
-    with (ROOT / "tests/golden/packing_job_0.1.0.pickle").open("rb") as file:
-        job = JobUnpickler(file).load()
-
-    assert pickle.dumps(job) == pickle.dumps(expected)
 
 
 def test_units_and_maintainer_scripts_start_modules_that_exist() -> None:

@@ -123,7 +123,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.libvirt.meter import LibvirtMeter  # noqa: PLC0415
     from host_agent.shell.libvirt.migration_checks import MigrationChecker  # noqa: PLC0415
     from host_agent.shell.libvirt.taps import list_taps  # noqa: PLC0415
-    from host_agent.shell.storage.drivers import machine_storage, remove_obsolete_pools  # noqa: PLC0415
+    from host_agent.shell.storage.drivers import machine_storage  # noqa: PLC0415
 
     settings = _libvirt_settings(config)
     hypervisor, luns, lvm = LibvirtHypervisor(settings), MachineLuns(), LvmCommands()
@@ -151,7 +151,6 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
             hypervisor.vtpms.run,
             hypervisor.quiescer.run,
             *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
-            *[partial(remove_obsolete_pools, hypervisor)] * (uri == SYSTEM_URI),
         ),
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),

@@ -12,9 +12,6 @@ from shared.storage.sr_locations import RbdAccess, sr_location
 from shared.storage.sr_types import SrType, type_named
 from shared.xenapi.enums import Quiescence
 
-# The capability of hosts that know all fields of MergeImages, and fence their offline merges.
-COALESCING: Final = "coalescing"
-
 
 class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An SR as one host accesses it: XenAPI's SR.type and PBD.device_config.
@@ -294,7 +291,7 @@ class MergeImages(Action, frozen=True, kw_only=True):
     """Remove the image `top` from its chain, so that `above` and `siblings` are based on `base`.
 
     The data of `top` is committed into `base`, or with `is_pull` copied into `above`. `top` itself
-    does not change. Only hosts with the capability COALESCING know the fields that have defaults.
+    does not change.
 
     Attributes:
         vm_uuid: The VM whose running incarnation has `above` in the chain of its disk `device`, or

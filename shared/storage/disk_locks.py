@@ -1,8 +1,7 @@
 """Recognises the errors with which QEMU and libvirt refuse a disk that is locked.
 
 Neither has an error code for this case, only a message. The agent uses this module to classify
-errors. The master uses it for errors from agents of version 0.1.0, which pass the message on under
-other codes.
+errors.
 """
 
 import re

@@ -34,8 +34,6 @@ QCOW2, RAW = "qcow2", "raw"
 # already sees, and on a LUN that needs an iSCSI login.
 HBA_CAPABILITY: Final = "sr-lvmohba"
 ISCSI_CAPABILITY: Final = "sr-lvmoiscsi"
-# The capability of hosts that can store qcow2 images in a local volume group.
-LVM_OVERLAYS_CAPABILITY: Final = "lvm-overlays"
 
 
 class SrDriver(Enum):

@@ -14,7 +14,7 @@ from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY, LIVE_TASKS
 from pool_master.core.vm.reverting import decide_reverts
 from shared.protocol.messages import AttachedDisk, CommandFailed, CommandSucceeded
-from shared.protocol.storage import COALESCING, CopyLiveDisks, MakeDisks, SnapshotLiveDisks
+from shared.protocol.storage import CopyLiveDisks, MakeDisks, SnapshotLiveDisks
 from shared.xenapi.enums import PowerState, VbdMode
 from shared.xenapi.refs import NULL
 from tests.support.facts import (
@@ -68,7 +68,7 @@ class World:
     """A pool with one host and two VMs that have one disk; clients pick from what is there."""
 
     def __init__(self) -> None:
-        able = host_described(1, capabilities=(LIVE_SNAPSHOT_CAPABILITY, COALESCING))
+        able = host_described(1, capabilities=(LIVE_SNAPSHOT_CAPABILITY,))
         self.example: Example = a_disk(vbd_created(OTHER_VBD, vm=OTHER_VM), able, hosts=1)
 
     @property

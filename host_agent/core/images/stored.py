@@ -24,11 +24,6 @@ class StoredData:
         self._files = array("I")
         self.files = 0
 
-    def __setstate__(self, state: dict[str, object]) -> None:
-        """Restore a pickled map. Agents of version 0.1.0 pickle `_offsets` as `_places`."""
-        for name, value in state.items():
-            setattr(self, "_offsets" if name == "_places" else name, value)
-
     def add(self, extents: Iterable[Extent]) -> None:
         """Add extents from `qemu-img map`, which must arrive in the order of the disk.
 

@@ -20,7 +20,6 @@ from host_agent.core.domains.storage_pool_xml import (
 from host_agent.shell.libvirt.process import ignoring
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import LVM
 from shared.xenapi.errors import SrBackendFailure, SrOperationNotSupported, VdiInUse
 
 _UNSUPPORTED: Final = (libvirt.VIR_ERR_NO_SUPPORT, libvirt.VIR_ERR_OPERATION_UNSUPPORTED)
@@ -47,23 +46,6 @@ class Volume:
     name: str
     size: int
     allocated: int
-
-
-def retire_logical_pools(connection: Any) -> None:
-    """Remove the storage pools through which earlier releases used LVM SRs.
-
-    libvirt undefines only an inactive pool, and stopping one would deactivate its whole volume
-    group. An active pool therefore only loses its autostart, and is undefined after the next boot.
-    """
-    # libvirt may have no storage driver. After any other failure, the next agent tries again.
-    with contextlib.suppress(libvirt.libvirtError):
-        for pool in connection.listAllStoragePools(libvirt.VIR_CONNECT_LIST_STORAGE_POOLS_LOGICAL):
-            if pool.name() != pool_name(StorageConfig(sr_uuid=pool.UUIDString(), type=LVM)):
-                continue
-            if pool.isActive():
-                pool.setAutostart(0)
-            else:
-                pool.undefine()
 
 
 class Pool:

@@ -36,9 +36,8 @@ from shared.limits.names import is_device
 from shared.protocol.hotplug import HOTPLUG
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
 from shared.protocol.requests.migration_checks import MIGRATION_CHECKS
-from shared.protocol.storage import COALESCING, DiskConfig
+from shared.protocol.storage import DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
-from shared.storage.sr_types import LVM_OVERLAYS_CAPABILITY
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 
@@ -333,8 +332,6 @@ def build_host_description(
         },
         capabilities=(
             "pause",
-            COALESCING,
-            LVM_OVERLAYS_CAPABILITY,
             CURRENT_HARDWARE_CAPABILITY,
             *(("live-migration", "cross-pool-migration", MIGRATION_CHECKS) if migrate_uri else ()),
             *((*QEMU_CAPABILITIES, *hardware) if emulation.driver == "qemu" else ()),

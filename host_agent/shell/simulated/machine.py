@@ -50,7 +50,6 @@ class SimulatedMachine:
         "cross-pool-migration",
         "live-snapshots",
         "live-resize",
-        "coalescing",
         "checkpoints",
         "storage-migration",
         "memory-hotplug",

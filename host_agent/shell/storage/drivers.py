@@ -1,10 +1,7 @@
 """The table of a real host's storage drivers."""
 
-from contextlib import suppress
 from functools import partial
 
-from host_agent.shell.libvirt.pools import retire_logical_pools
-from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.lvm.driver import LvmStorage
 from host_agent.shell.storage.lvm.images import QemuVolumeImages
@@ -23,9 +20,3 @@ def machine_storage(libvirt: LibvirtCalls, groups: VolumeGroups) -> StorageRoute
             SrDriver.LVM: partial(LvmStorage, groups, QemuVolumeImages()),
         }
     )
-
-
-async def remove_obsolete_pools(libvirt: LibvirtCalls) -> None:
-    """Remove libvirt's storage pools for LVM SRs, unless libvirt is unavailable."""
-    with suppress(HypervisorUnavailable):
-        await libvirt.on_libvirt(retire_logical_pools)

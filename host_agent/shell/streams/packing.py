@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
 
 from host_agent.core.images.raw import RawLayout
 from host_agent.shell.streams.stream import ExportStream, Stream
@@ -28,8 +28,6 @@ _PROGRESS_BYTES: Final = 8
 # This gives a third of the CPU share of any other session, so that exports still make progress when
 # guests use all CPUs.
 _SESSION_NICENESS: Final = 5
-# The current name of each class that version 0.1.0 pickles under another name.
-_RENAMED_CLASSES: Final = {"Packing": "PackingJob", "Sending": "ExportStream"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,14 +108,6 @@ class PackingJob:
             output.write(part)
 
 
-class JobUnpickler(pickle.Unpickler):
-    """Reads a `PackingJob` that an agent of this version or of an older version has pickled."""
-
-    def find_class(self, module_name: str, global_name: str, /) -> Any:
-        """Return the class that has, or once had, this name."""
-        return super().find_class(module_name, _RENAMED_CLASSES.get(global_name, global_name))
-
-
 def _lower_priority() -> None:
     """Restrict this process to half of the CPUs, and lower its priority on those.
 
@@ -137,7 +127,7 @@ def _lower_priority() -> None:
 if __name__ == "__main__":
     die_with_parent()
     _lower_priority()
-    job: PackingJob = JobUnpickler(sys.stdin.buffer).load()
+    job: PackingJob = pickle.load(sys.stdin.buffer)  # noqa: S301 - the agent wrote it
     try:
         job.write(sys.stdout.buffer)
     except (OSError, XenApiError) as error:

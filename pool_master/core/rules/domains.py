@@ -16,7 +16,6 @@ from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.fields import struct_from
 from shared.protocol.messages import CommandFailed, DomainObservation, DomainState
-from shared.storage.disk_locks import lock_error
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, VmMigrateFailed
 from shared.xenapi.refs import HostRef
@@ -165,8 +164,7 @@ def translate_error(
 
     Hosts know objects by UUID and file name. These are replaced by references. A cancellation
     becomes the operation's `cancel_reason`, if it has one. VM_MIGRATE_FAILED gets the VM and both
-    hosts as parameters, and the hypervisor's text about a locked disk becomes the error from
-    `lock_error`.
+    hosts as parameters.
     """
     if operation.cancel_reason and failure.code == TaskCancelled.code:
         return operation.cancel_reason
@@ -174,10 +172,6 @@ def translate_error(
         text = failure.parameters[-1] if failure.parameters else ""
         failed = VmMigrateFailed(vm.ref, vm.resident_on, operation.destination, text)
         return tuple(failed.description)
-    # Agents of version 0.1.0 report a locked disk under other codes, with the hypervisor's text as
-    # the last parameter.
-    if failure.parameters and (locked := lock_error(failure.parameters[-1])):
-        return tuple(locked.description)
     refs: dict[str, str] = {vm.uuid: vm.ref}
     refs |= {host.uuid: host.ref for host in pool.hosts.values()}
     refs |= {sr.uuid: sr.ref for sr in pool.srs.values()}

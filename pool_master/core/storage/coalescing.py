@@ -60,7 +60,6 @@ from pool_master.core.storage.operations import begin_storage
 from pool_master.core.storage.suspend_images import delete_images
 from pool_master.core.storage.vdi_copies import snapshot
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.protocol.storage import COALESCING
 from shared.xenapi.enums import StorageOperation, VbdMode
 from shared.xenapi.errors import VdiInUse, XenApiError
 from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef, VmRef
@@ -271,7 +270,7 @@ def _start_merge(
         kind, vm = StorageTask.MERGE_AT_REST, NULL_VM
     else:
         guest = pool.vms[vbd.config.VM]
-        host = guest.resident_on if _can_merge_live(pool, guest, plan) else None
+        host = guest.resident_on if _can_merge_live(pool, guest) else None
         arguments = args.Merge(place=vbd.device, incarnation=guest.incarnation, disk=vbd.config.VDI)
         kind, vm = StorageTask.MERGE, guest.ref
     if host is None:
@@ -318,14 +317,10 @@ def _awaits_scan(pool: Pool, sr: SrRef) -> bool:
     return any(EPOCH < pbd.scan_due <= now and pbd.host in hosts for pbd in pbds)
 
 
-def _can_merge_live(pool: Pool, vm: Vm, plan: MergePlan) -> bool:
+def _can_merge_live(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM's host is responsive and capable, and the VM has no other merge."""
     host = pool.hosts[vm.resident_on]
-    # An agent of version 0.1.0 can only commit an image that has one child.
-    is_simple = not plan.is_pull and len(children_of(pool, plan.upper.ref)) == 1
-    is_supported = LIVE_SNAPSHOT_CAPABILITY in host.capabilities and (
-        is_simple or COALESCING in host.capabilities
-    )
+    is_supported = LIVE_SNAPSHOT_CAPABILITY in host.capabilities
     is_idle = all(merge.vm != vm.ref for merge in merges_in_flight(pool))
     return is_supported and is_idle and not host.is_unresponsive
 
@@ -342,8 +337,7 @@ def _offline_host(pool: Pool, merge: _MergeCandidate) -> tuple[HostRef | None, f
     hosts = [
         host
         for host in (pool.hosts[x] for x in hosts_with_access(pool, [merge.plan.lower.config.SR]))
-        if COALESCING in host.capabilities
-        and (is_urgent or load[host.ref] < OFFLINE_MERGES_PER_HOST_MAX)
+        if is_urgent or load[host.ref] < OFFLINE_MERGES_PER_HOST_MAX
         if not (host.is_unresponsive or host.stops_for or _is_being_evacuated(pool, host.ref))
     ]
     best = min(hosts, key=lambda host: (not host.enabled, load[host.ref]), default=None)

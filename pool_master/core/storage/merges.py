@@ -35,18 +35,10 @@ from shared.protocol.storage import MergeImages, StorageObservation
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.refs import NULL_VDI, VdiRef, derive
 
-# Version 0.1.0 logged offline merges without arguments, and named the image above the merged one.
-_OLD_OFFLINE: Final = args.Merge(place="", incarnation=0)
-
 
 def _arguments(operation: StorageOperationRecord) -> args.Merge:
-    return operation.arguments if isinstance(operation.arguments, args.Merge) else _OLD_OFFLINE
-
-
-def _merged_image(pool: Pool, operation: StorageOperationRecord) -> Vdi | None:
-    """Return the image that the merge removes, or None if it no longer exists."""
-    named = pool.vdis.get(operation.vdi)
-    return pool.vdis.get(named.parent) if named and operation.arguments is None else named
+    assert isinstance(operation.arguments, args.Merge)
+    return operation.arguments
 
 
 def _merge_action(pool: Pool, operation: StorageOperationRecord) -> MergeImages | None:
@@ -69,7 +61,7 @@ def _merge_action(pool: Pool, operation: StorageOperationRecord) -> MergeImages 
         top="",
         base="",
     )
-    top = _merged_image(pool, operation)
+    top = pool.vdis.get(operation.vdi)
     if top is None or not _is_safe(pool, top, arguments):
         return empty_action
     guest_chain = layers_of(pool, pool.vdis[arguments.disk]) if arguments.disk in pool.vdis else []
@@ -90,10 +82,7 @@ def _merge_action(pool: Pool, operation: StorageOperationRecord) -> MergeImages 
 
 def _is_safe(pool: Pool, top: Vdi, arguments: args.Merge) -> bool:
     """Return whether the image `top` can still be merged, and only locked disks depend on it."""
-    if arguments.locked:
-        is_locked = all(x.ref in arguments.locked for x in images_above(pool, top) if x.managed)
-    else:  # Version 0.1.0 started this merge, for an image with one child.
-        is_locked = len(children_of(pool, top.ref)) == 1
+    is_locked = all(x.ref in arguments.locked for x in images_above(pool, top) if x.managed)
     lower = top if arguments.is_pull else pool.vdis.get(top.parent)
     has_children = bool(children_of(pool, top.ref)) and not may_have_unknown_child(pool, top)
     return is_locked and has_children and bool(lower and only_child(pool, lower))
@@ -107,7 +96,7 @@ def _record_new_chain(
     A live merge fails if the guest was restarted in the meantime, because its host has then
     restored the old chain.
     """
-    top, vm = _merged_image(pool, operation), pool.vms.get(operation.vm)
+    top, vm = pool.vdis.get(operation.vdi), pool.vms.get(operation.vm)
     merged_by = _arguments(operation).incarnation
     is_restarted = operation.kind is StorageTask.MERGE and (
         vm is None

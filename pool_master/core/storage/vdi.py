@@ -17,7 +17,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vdi,
     writers_of,
 )
-from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks, formats_of, type_of
+from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks, type_of
 from pool_master.core.schema.datamodel import command, operation, record_of
 from pool_master.core.schema.ranges import validate_number
 from pool_master.core.state import arguments as args
@@ -71,9 +71,9 @@ def created_vdi(context: Context, number: int = 0) -> VdiRef:
     return VdiRef(derive_ref(context.command_id, f"VDI/{number}"))
 
 
-def check_format(pool: Pool, sr: Sr, config: VdiConfig) -> None:
+def check_format(sr: Sr, config: VdiConfig) -> None:
     """Raise ValueNotSupported if the SR does not support the format that `config` requests."""
-    formats = formats_of(pool, sr)
+    formats = type_of(sr).formats
     wanted = config.sm_config.get(FORMAT_KEY, formats[0])
     if wanted not in formats:
         raise ValueNotSupported("sm_config:type", wanted, " or ".join(formats))
@@ -153,7 +153,7 @@ def create(
     """
     config = args
     sr = sr_of(pool, config.SR)
-    check_format(pool, sr, config)
+    check_format(sr, config)
     guard_sr(pool, sr, StorageOperation.VDI_CREATE)
     config = with_changes(config, virtual_size=validate_disk_size(sr, config.virtual_size))
     planned = new_disk(context, config)

@@ -554,11 +554,12 @@ async def test_a_change_lasts_until_its_process_has_exited(host: GroupHost) -> N
 
 
 @only_on(LOCAL)
-async def test_the_volumes_of_earlier_releases_keep_working(host: GroupHost) -> None:
+async def test_only_the_disks_of_a_local_group_are_listed_and_activated(host: GroupHost) -> None:
     group, disk, draft = host.sr.device_config["vg"], new_name("raw"), host.spec("raw", 4 * MIB)
     run("vgchange", "--setautoactivation", "n", group)
-    for name in (disk, draft.name, f"{draft.name}.tmp", "root"):
+    for name in (disk, "root"):
         run("lvcreate", "--size", "4m", "--name", name, group)
+    run("lvcreate", "--size", "4m", "--addtag", "vmpool.draft", "--name", draft.name, group)
     for name in (disk, draft.name):
         await asyncio.to_thread(host.path(name).write_bytes, b"\7" * MIB)
     run("vgchange", "--activate", "n", group)
@@ -566,7 +567,6 @@ async def test_the_volumes_of_earlier_releases_keep_working(host: GroupHost) -> 
     await host.storage.create_disks((draft,), calm())
 
     assert await names_in(host.storage, host.sr) == sorted([disk, draft.name])
-    # A leader of an earlier release does not ask for the activation of a guest's disks.
     assert host.path(disk).read_bytes()[:MIB] == b"\7" * MIB
     assert host.path(draft.name).read_bytes() == bytes(4 * MIB)
     assert not host.path("root").exists()

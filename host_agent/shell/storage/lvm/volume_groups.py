@@ -36,8 +36,6 @@ from shared.storage.sr_locations import volume_group
 from shared.xenapi.errors import DiskLocked, SrBackendFailure, VdiInUse, XenApiError
 
 DRAFT_TAG: Final = "vmpool.draft"
-# Earlier releases flagged a draft with a second volume, whose name has this suffix.
-_DRAFT_MARKER_SUFFIX: Final = ".tmp"
 # The prefix of the tag with a raw volume's previous size, until its added extents are zeroed.
 _PREVIOUS_SIZE_TAG: Final = "vmpool.had."
 # The prefix of the volume that identifies a local SR. A shared group is named after its SR.
@@ -366,9 +364,8 @@ class VolumeGroups:
             if name in complete_volumes(metadata):
                 return  # Another host has removed the draft, and has created the disk again.
             await self._require_inactive(storage, name)
-            for each in (name, name + _DRAFT_MARKER_SUFFIX):
-                if each in metadata.volumes:
-                    await self.lvm.remove(group, each)
+            if name in metadata.volumes:
+                await self.lvm.remove(group, name)
 
     async def _require_inactive(self, storage: StorageConfig, name: str) -> None:
         async with self._deactivation_locks[storage.sr_uuid]:
@@ -382,16 +379,13 @@ class VolumeGroups:
 def complete_volumes(metadata: GroupMetadata) -> dict[str, Volume]:
     """Return the volumes that are not drafts, by name."""
     return {
-        name: volume
-        for name, volume in metadata.volumes.items()
-        if DRAFT_TAG not in volume.tags and name + _DRAFT_MARKER_SUFFIX not in metadata.volumes
+        name: volume for name, volume in metadata.volumes.items() if DRAFT_TAG not in volume.tags
     }
 
 
 def draft_images(metadata: GroupMetadata) -> list[str]:
     """Return the names of the images that are drafts."""
-    names = {name.removesuffix(_DRAFT_MARKER_SUFFIX) for name in metadata.volumes}
-    return sorted(filter(is_image_name, names - complete_volumes(metadata).keys()))
+    return sorted(filter(is_image_name, metadata.volumes.keys() - complete_volumes(metadata)))
 
 
 def require_volume(metadata: GroupMetadata, storage: StorageConfig, name: str) -> Volume:

@@ -14,7 +14,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.replica_queries import choose_replica_sr, is_replica, replica_error
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
-from pool_master.core.rules.storage.sr_types import formats_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.replication import (
@@ -245,4 +245,4 @@ def _full_copy_side(pool: Pool, vm: Vm, sr: Sr | None) -> str:
     """
     if any(vdi_in(pool, vbd).format != QCOW2 for vbd in disks_of(pool, vm)):
         return "own"
-    return "" if QCOW2 in formats_of(pool, sr) else "copies"
+    return "" if QCOW2 in type_of(sr).formats else "copies"

@@ -30,7 +30,6 @@ from shared.storage.sr_locations import (
     nfs_share_of,
 )
 from shared.storage.sr_types import (
-    LVM_OVERLAYS_CAPABILITY,
     RAW,
     LunTransport,
     SrDriver,
@@ -39,7 +38,7 @@ from shared.storage.sr_types import (
     type_or_default,
 )
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, SrOperationNotSupported
-from shared.xenapi.refs import PbdRef, SrRef
+from shared.xenapi.refs import SrRef
 
 _CONFIG: Final = "device_config:"
 # XenServer's keys for how a share is mounted.
@@ -56,20 +55,6 @@ def type_of(sr: Sr | None) -> SrType:
     return type_or_default("" if sr is None else sr.type)
 
 
-def formats_of(pool: Pool, sr: Sr | None) -> tuple[str, ...]:
-    """Return the formats of new disks in an SR, the default first.
-
-    Hosts of earlier releases store only raw disks in a local volume group.
-    """
-    kind = type_of(sr)
-    if sr is not None and kind.has_block_devices and not kind.host_capability:
-        for pbd in pool.linked_refs("SR.PBDs", sr.ref):
-            host = pool.hosts.get(pool.pbds[PbdRef(pbd)].host)
-            if host is not None and LVM_OVERLAYS_CAPABILITY not in host.capabilities:
-                return (RAW,)
-    return kind.formats
-
-
 def new_disk_format(pool: Pool, new_disk: NewDisk) -> str:
     """Return the format in which a new disk is created.
 
@@ -77,7 +62,7 @@ def new_disk_format(pool: Pool, new_disk: NewDisk) -> str:
     support it, the SR's default format is used.
     """
     source = pool.vdis.get(new_disk.source)
-    formats = formats_of(pool, pool.srs.get(new_disk.config.SR))
+    formats = type_of(pool.srs.get(new_disk.config.SR)).formats
     wanted = new_disk.config.sm_config.get("type", formats[0]) if source is None else source.format
     return wanted if wanted in formats else formats[0]
 

@@ -18,9 +18,9 @@ from pool_master.core.recovery.restarts import BEST_EFFORT_ATTEMPTS_MAX, STORM_S
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import CommandFailed, DomainChange, DomainChanged, DomainState
 from shared.storage.disk_locks import lock_error
-from shared.xenapi.errors import DiskLocked, FailedToStartEmulator, InternalError, XenApiError
+from shared.xenapi.errors import DiskLocked, InternalError, XenApiError
 from shared.xenapi.refs import VmRef
-from tests.support.facts import HOST_2, VM, VM_UUID, a_pool, domain_observation, running
+from tests.support.facts import HOST_2, VM, a_pool, domain_observation, running
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha.test_restart import (
     BEST_EFFORT,
@@ -74,14 +74,13 @@ def test_only_conflicting_image_locks_are_recognised(text: str, image: str | Non
 
 
 @pytest.mark.parametrize("priority", [PROTECTED, BEST_EFFORT])
-@pytest.mark.parametrize("error", [LOCKED, FailedToStartEmulator(VM_UUID, "qemu", QEMU_TEXT)])
 def test_a_locked_disk_is_retried_without_counting_attempts_or_keeping_tasks(
-    priority: dict[str, Any], error: XenApiError
+    priority: dict[str, Any],
 ) -> None:
     example = a_loss(*running(**priority))
     for _ in range(15):
         assert VM in begun(look(example))
-        fail_start(example, error=error)
+        fail_start(example)
         assert look(example) == []
         example.after(RETRY_DELAY_S)
     assert (example.pool.restarts[VM].tries, len(example.pool.tasks)) == (0, 0)

@@ -15,11 +15,10 @@ from pool_master.core.rules.storage.merges import (
     MERGE_FAILED,
     cancel_blocking_merges,
 )
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
-from pool_master.core.storage.operations import begin_storage
-from shared.protocol.storage import COALESCING, DeleteDisk
+from shared.protocol.storage import DeleteDisk
 from shared.xenapi.refs import VdiRef
 from tests.support.facts import GIB, HOST, MASTER, OTHER_VM, VM, host_described, vm_started
 from tests.support.merges import an_image, coalesce, next_action, report_result, running_merge
@@ -30,9 +29,9 @@ MIB: Final = 1 << 20
 CLONE: Final = VdiRef("clone")
 
 
-def chain(*sizes: int, is_written: bool = False, is_old: bool = False) -> Example:
+def chain(*sizes: int, is_written: bool = False) -> Example:
     """Return a halted VM whose disk is based on images of these sizes: "0" is the lowest."""
-    capabilities = (LIVE_SNAPSHOT_CAPABILITY,) if is_old else (LIVE_SNAPSHOT_CAPABILITY, COALESCING)
+    capabilities = (LIVE_SNAPSHOT_CAPABILITY,)
     return a_disk(
         *(host_described(number, capabilities=capabilities) for number in (1, 2)),
         *(an_image(str(n), str(n - 1) if n else "", size=size) for n, size in enumerate(sizes)),
@@ -154,21 +153,6 @@ def test_a_large_base_is_copied_only_if_that_may_free_enough(
 ) -> None:
     grown = sev.VdiMeasured(vdi=VDI, virtual_size=GIB, physical_utilisation=written)
     assert settle(chain(100 * GIB, is_written=True).and_given(grown)) == left
-
-
-def test_an_old_agent_gets_only_live_commits_of_an_image_with_one_child() -> None:
-    example = chain(0, 0, 0, is_written=True, is_old=True)
-    assert is_idle(example.and_given(an_image("snapshot", "2", managed=True)))
-    assert settle(example.and_given(vm_started())) == ("2", "0")
-    example.and_given(sev.VdiDestroyed(vdi=VdiRef("snapshot")))
-    assert settle(example) == ("0",)
-
-
-def test_an_offline_merge_that_an_old_master_started_is_finished() -> None:
-    old = begin_storage("old", "VDI.merge", StorageTask.MERGE_AT_REST, host=HOST, sr=SR, vdi=VDI)
-    example = chain(0, 0).and_given(old)
-    assert (next_action(example).top, next_action(example).base) == ("1", "0")
-    assert settle(example) == ("0",)
 
 
 @pytest.mark.parametrize(

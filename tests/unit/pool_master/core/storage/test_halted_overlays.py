@@ -3,23 +3,16 @@
 from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import VdiCreated
 from pool_master.core.reconciler.storage.sagas import decide_storage_host_lost
-from pool_master.core.rules.storage.sr_types import formats_of
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.storage import DiskObservation
-from shared.storage.sr_types import LVM_OVERLAYS_CAPABILITY
 from tests.support.facts import HOST, a_pool, task
 from tests.support.spec import Example, given
 from tests.support.storage import SR, VDI, action_of, an_sr, host_succeeded, vdi_created
 
 
 def a_disk_on_lvm() -> Example:
-    example = given(*a_pool(1), *an_sr(1, type="lvm", device_config={"vg": "a"}), vdi_created())
-    host = example.pool.hosts[HOST]
-    assert formats_of(example.pool, example.pool.srs[SR]) == ("raw",), "an earlier release"
-    capabilities = (*host.capabilities, LVM_OVERLAYS_CAPABILITY)
-    example.pool.put(with_changes(host, capabilities=capabilities))
-    return example
+    return given(*a_pool(1), *an_sr(1, type="lvm", device_config={"vg": "a"}), vdi_created())
 
 
 def test_a_halted_disk_moves_to_an_overlay_and_its_image_becomes_the_base() -> None:

@@ -20,7 +20,7 @@ from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.transfers.access import TransferCaller
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import CommandSucceeded
-from shared.protocol.storage import COALESCING, DeleteDisk, MergeImages
+from shared.protocol.storage import DeleteDisk, MergeImages
 from shared.xenapi.enums import HostOperation
 from shared.xenapi.refs import SrRef, VbdRef, VdiRef, VmRef, VtpmRef, derive_ref
 from tests.support.facts import (
@@ -30,7 +30,6 @@ from tests.support.facts import (
     POOL,
     VM,
     a_pool,
-    host_described,
     live_host,
     vm_created,
     vm_started,
@@ -258,7 +257,7 @@ def merging(*, is_snapshot: bool) -> tuple[Example, list[str]]:
     example = example.when_called("VDI.destroy", other).then_apply()
     names = [example.pool.vdis[x].location for x in (COPY, top, base)]
     example = host_succeeded(example, example._commands, host=2).then_apply()
-    return coalesce(example.and_given(host_described(2, capabilities=(COALESCING,)))), names
+    return coalesce(example), names
 
 
 @pytest.mark.parametrize("is_stopped_in_order", [False, True])

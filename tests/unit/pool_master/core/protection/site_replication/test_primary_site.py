@@ -12,10 +12,10 @@ from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord
 from shared.protocol.messages import CommandSucceeded
-from shared.protocol.storage import COALESCING, DeleteDisk, MergeImages
+from shared.protocol.storage import DeleteDisk, MergeImages
 from shared.xenapi.jobs import FailoverJob, SiteReplicationJob
 from shared.xenapi.refs import VdiRef
-from tests.support.facts import HOST, VM, a_pool, host_described, vm_created, vm_started
+from tests.support.facts import HOST, VM, a_pool, vm_created, vm_started
 from tests.support.jobs import queued_jobs
 from tests.support.merges import an_image, coalesce
 from tests.support.spec import Example, given
@@ -143,7 +143,7 @@ def test_images_of_old_replicas_are_merged_though_newer_ones_are_built_on_them(
     )
     example = example.when_called("VDI.destroy", "old replica").then_apply()
     example = host_succeeded(example, example._commands).then_apply()
-    coalesce(example.and_given(host_described(1, capabilities=(COALESCING,))))
+    coalesce(example)
     action = merging(example)
     assert isinstance(action, MergeImages)
     assert bool(action.delay_s) != is_copy, "only a VM that can start is likely to be used soon"
