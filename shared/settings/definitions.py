@@ -394,9 +394,6 @@ BACKUPS_WITH_SECRETS: Final = _internal_key(
     "pool",
     doc="the backup schedules that have secrets; `-` is the unnamed schedule",
 )
-TEMPLATE_SET: Final = _internal_key(
-    "default-templates", "pool", doc="the set of default templates that the pool has received"
-)
 RESTARTS_UNTIL: Final = Setting(
     key="restarts-until",
     values=ValueType("a Unix time", int),
@@ -471,7 +468,6 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     COUNTERPART,
     ALERT_SECRETS,
     BACKUPS_WITH_SECRETS,
-    TEMPLATE_SET,
     RESTARTS_UNTIL,
     EVACUATED_FOR_UPDATE,
     RESTORES,

@@ -87,8 +87,6 @@ CERTIFICATE_UPDATE_WARNING: Final = (
 HARDWARE_VERSION: Final = "hardware-version"
 FIRST_HARDWARE_VERSION: Final = "1"
 CURRENT_HARDWARE_VERSION: Final = "2"
-# The capability of a host whose agent implements the current version.
-CURRENT_HARDWARE_CAPABILITY: Final = "hardware-version-2"
 # The differences between version 1 and the current version, which `vmpool vm upgrade-hardware`
 # lists. Each is a sentence.
 HARDWARE_CHANGES: Final[tuple[str, ...]] = (

@@ -37,7 +37,6 @@ from shared.protocol import messages as msg
 from shared.protocol.fields import struct_from
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import NULL, NetworkRef, VdiRef, VmRef, derive, derive_ref
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 from tests.contract.hypervisors import embedded_root_folder
 from tests.support.facts import VM, a_pool, domain_observation, vm_created
 from tests.support.spec import given
@@ -75,7 +74,7 @@ class DefinedGuest:
         shared = {"assume_network_is_shared": "true"}
         network = NetworkConfig(name_label="lan", bridge="lan", other_config=shared)
         self.example = given(
-            *a_pool(1, capabilities=("hvm", CURRENT_HARDWARE_CAPABILITY)),
+            *a_pool(1, capabilities=("hvm",)),
             *an_sr(1),
             NetworkCreated(network=NETWORK, uuid=derive("lan", "network"), config=network),
             vm_created(platform=platform, other_config={"mac_seed": "seed"}),

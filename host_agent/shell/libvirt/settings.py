@@ -39,7 +39,6 @@ from shared.protocol.requests.migration_checks import MIGRATION_CHECKS
 from shared.protocol.storage import DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 
 # The directory for the guests' sockets under an embedded driver. libvirt's own directory is nested
 # too deeply, because a socket path is limited to 107 characters.
@@ -332,7 +331,6 @@ def build_host_description(
         },
         capabilities=(
             "pause",
-            CURRENT_HARDWARE_CAPABILITY,
             *(("live-migration", "cross-pool-migration", MIGRATION_CHECKS) if migrate_uri else ()),
             *((*QEMU_CAPABILITIES, *hardware) if emulation.driver == "qemu" else ()),
             *(("internal-networks",) if can_create_bridges() else ()),

@@ -6,7 +6,6 @@ from typing import Final
 from host_agent.shell.networks.interfaces import MachineNetworks
 from shared.protocol.devices import HostNetwork
 from shared.protocol.usb import UsbDevice
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +57,6 @@ class SimulatedMachine:
         "uefi",
         "secure-boot",
         "internal-networks",
-        CURRENT_HARDWARE_CAPABILITY,
     )
     guests_have_agents: bool = False
     real_networks: MachineNetworks | None = None

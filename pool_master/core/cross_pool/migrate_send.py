@@ -10,7 +10,6 @@ either side continues the migration. The guest arrives paused, and runs only aft
 has recorded that it has left. ADR 35 has the full argument.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import sha256
@@ -65,14 +64,8 @@ from shared.xenapi.refs import (
     VmRef,
     derive_ref,
 )
-from shared.xenapi.virtual_hardware import (
-    CURRENT_HARDWARE_VERSION,
-    HARDWARE_VERSION,
-    has_current_hardware,
-)
 
-# The keys of the map that host.migrate_receive returns, in addition to HOST and
-# HARDWARE_VERSION, the latest version that the pool knows.
+# The keys of the map that host.migrate_receive returns, in addition to HOST.
 TICKET: Final = "ticket"
 MASTERS: Final = "masters"
 AUTHORITY: Final = "authority"
@@ -309,15 +302,6 @@ def assert_can_migrate(
     return [accept(guest, kind, context, host=NULL_HOST, arguments=arguments)]
 
 
-def _assert_hardware_known(vm: Vm, dest: Mapping[str, str]) -> None:
-    """Raise OperationNotAllowed if the other pool would boot the VM with older hardware."""
-    if has_current_hardware(vm.config.platform) and HARDWARE_VERSION not in dest:
-        raise OperationNotAllowed(
-            f"{vm.config.name_label} has hardware version {CURRENT_HARDWARE_VERSION}, which the "
-            "destination pool does not support: update vmpool there first"
-        )
-
-
 def _validate_outgoing(
     pool: Pool, request: Relocation, *, is_check: bool
 ) -> tuple[Vm, args.Outgoing]:
@@ -333,7 +317,6 @@ def _validate_outgoing(
     kind = VmOperation.MIGRATE_SEND
     if error := operation_error(vm, kind, is_host_offline=is_host_offline, is_forced=force):
         raise error
-    _assert_hardware_known(vm, request.dest)
     is_halted = vm.power_state is PowerState.HALTED
     if not is_halted and CROSS_POOL_CAPABILITY not in pool.hosts[vm.resident_on].capabilities:
         raise OperationNotAllowed(f"host {vm.resident_on} does not support cross-pool migration")

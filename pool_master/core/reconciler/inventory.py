@@ -46,7 +46,7 @@ from pool_master.core.state.pool import Pool, stale_key
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.suspend_images import delete_unused_memory_images
-from pool_master.core.vm.hardware_identity import record_existing_vms, record_observed
+from pool_master.core.vm.hardware_identity import record_observed
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.fields import matching_fields, struct_from
 from shared.protocol.messages import (
@@ -233,8 +233,6 @@ def reconcile_inventory(
     its next boot is enabled after that boot.
     """
     events = [
-        # These come first, so that the observed addresses replace the computed ones.
-        *(record_existing_vms(pool) if inventory.is_first else ()),
         *_update_description(pool, host, inventory),
         *_enable_after_boot(pool, pool.hosts[host], inventory),
     ]

@@ -158,7 +158,7 @@ def _slots(addresses: Addresses, *, is_emulated: bool) -> list[str]:
     return [format_pci(bus, 0) for bus in range(1, last_port(addresses) + 1) if bus not in bridges]
 
 
-# --- VMs that were booted before addresses were recorded
+# --- Imported and restored VMs without recorded addresses
 
 
 def first_version_addresses(pool: Pool, vm: Vm) -> dict[str, str]:

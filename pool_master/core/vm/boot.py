@@ -23,7 +23,6 @@ from pool_master.core.rules.hardware.compatibility import (
     machine_version,
     with_offered_machine_type,
 )
-from pool_master.core.rules.hardware.hardware_version import hardware_version_error
 from pool_master.core.rules.hardware.rtc import platform_at_boot
 from pool_master.core.rules.hardware.sizes import memory_limit, resized, vcpus_limit
 from pool_master.core.rules.hardware.usb import usb_devices_of, usb_error
@@ -196,7 +195,6 @@ def _accept_reboot(pool: Pool, vm: Vm, kind: VmOperation, context: Context) -> l
         or media_error(pool, vm)
         or network_error(pool, vm, host)
         or usb_error(pool, vm, host)
-        or hardware_version_error(vm, pool.hosts[host])
     ):
         raise error
     for vbd in disks_of(pool, vm):

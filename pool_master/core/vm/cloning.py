@@ -24,7 +24,6 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.adjustments import label_with_device, report_adjustments
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.copying.inheritance import cloned_settings, current_vm, inherited_vifs
-from pool_master.core.rules.hardware.hardware_version import cloned_platform
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.networks.vifs import copies_of_vifs
 from pool_master.core.rules.state_keys import job_of_clone, set_state
@@ -215,7 +214,6 @@ def _clone_events(
     config, adjustments = cloned_settings(
         pool, vm, _clone_config(pool, vm, identity, new_name), role
     )
-    config = with_changes(config, platform=cloned_platform(pool, vm, config.platform))
     created, configs = new_vm(identity, config), []
     for vif in inherited_vifs(pool, vm, role):
         permitted, dropped = drop_privileges(role, vif.config)

@@ -106,7 +106,7 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
         ha_always_run=False,
     )
     if not _describes_existing_vm(args):
-        config = with_changes(config, platform=new_vm_platform(pool, config.platform))
+        config = with_changes(config, platform=new_vm_platform(config.platform))
     config = with_changes(config, generation_id=new_generation_id(config, context.command_id))
     created = new_vm(context.command_id, config)
     was_suspended = args.power_state is PowerState.SUSPENDED

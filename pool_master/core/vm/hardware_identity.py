@@ -23,7 +23,6 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import NO_GENERATION_ID, Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.hardware.machine_types import parse_machine_type
-from shared.protocol.codec import encode
 from shared.protocol.messages import DomainObservation
 from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.enums import MessageClass
@@ -37,8 +36,6 @@ from shared.xenapi.virtual_hardware import (
 
 MACHINE_TYPE_UNAVAILABLE: Final = "VM_MACHINE_TYPE_UNAVAILABLE"
 _ALERT_PRIORITY: Final = 3
-# The share of one log record that `record_existing_vms` may use, enough for about 2,000 VMs.
-BATCH_BYTES_MAX: Final = 1024 * 1024
 
 
 def record_after_command(
@@ -70,28 +67,9 @@ def record_observed(pool: Pool, vm: Vm, observed: DomainObservation) -> list[ev.
     """Return the events that record the hardware of the VM's current domain, if it has changed."""
     if not (machine := observed.cpu_flags.get(MACHINE, "")):
         return []
-    if not observed.addresses:  # An older agent reports none.
-        return record_existing_vm(pool, vm, observed.cpu_flags)
+    if not observed.addresses:
+        return _pin(vm, machine)
     return [*_pin(vm, machine), *record_addresses(vm, merge_observed(pool, vm, observed.addresses))]
-
-
-def record_existing_vms(pool: Pool) -> list[ev.Event]:
-    """Return the events that record the hardware of VMs from before hardware was recorded.
-
-    The result is limited to about BATCH_BYTES_MAX. VMs without a domain come first, because no
-    host will report them. A snapshot gets the machine type of its VM.
-    """
-    events: list[ev.Event] = []
-    size = 0
-    unrecorded = [vm for vm in pool.vms.values() if DEVICE_ADDRESSES not in vm.config.platform]
-    for vm in sorted(unrecorded, key=lambda vm: (vm.incarnation > 0, vm.is_a_snapshot)):
-        if size > BATCH_BYTES_MAX:
-            break
-        booted = vm.last_boot_CPU_flags or pool.vms.get(vm.snapshot_of, vm).last_boot_CPU_flags
-        recorded = record_existing_vm(pool, vm, booted)
-        size += sum(len(encode(event)) for event in recorded)
-        events += recorded
-    return events
 
 
 def record_existing_vm(pool: Pool, vm: Vm, booted: Mapping[str, str]) -> list[ev.Event]:

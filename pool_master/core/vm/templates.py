@@ -1,11 +1,7 @@
 """The default templates of a pool, from which its first VMs can be cloned.
 
-The templates are created once, by the first leader whose version includes them. Older pools
-therefore get them too, and a removed template is not recreated. Their UUIDs are derived from the
-pool's UUID.
-
-When a later version gives the templates new `platform` keys, its first leader adds them to the
-existing templates. An administrator's values are never overwritten.
+The templates are created with the pool, so a removed template is not recreated. Their UUIDs are
+derived from the pool's UUID.
 """
 
 from collections.abc import Mapping
@@ -14,21 +10,17 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.schema.datamodel import command
-from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import PLAIN_CONFIG, Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import new_vm
 from shared.hardware.rtc import LOCAL_TIME
-from shared.settings.definitions import TEMPLATE_SET
 from shared.xenapi.enums import OnCrashBehaviour, Role
-from shared.xenapi.refs import PoolRef, VmRef
+from shared.xenapi.refs import VmRef
 from shared.xenapi.virtual_hardware import CRASH_BACKOFF, CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
 MIB: Final = 2**20
 GIB: Final = 2**30
-TEMPLATE_SET_VERSION: Final = "2"
 DEFAULT_TEMPLATE_KEY: Final = "default_template"
 
 
@@ -36,8 +28,7 @@ DEFAULT_TEMPLATE_KEY: Final = "default_template"
 class TemplateSpec:
     """The name, description and distinguishing settings of a default template.
 
-    `memory` and `disk_size` are in bytes. A `disk_size` of 0 means no disk. `added_platform` holds
-    the `platform` keys that are new in set 2, which existing templates receive too.
+    `memory` and `disk_size` are in bytes. A `disk_size` of 0 means no disk.
     """
 
     name: str
@@ -46,7 +37,6 @@ class TemplateSpec:
     vcpus: int = 1
     firmware: str = ""
     platform: Mapping[str, str] = field(default_factory=dict)
-    added_platform: Mapping[str, str] = field(default_factory=dict)
     boot_policy: str = "BIOS order"
     kernel: str = ""
     ramdisk: str = ""
@@ -78,8 +68,9 @@ TEMPLATES: Final = (
             "vtpm": "true",
             "disk_type": "sata",
             "nic_type": "e1000",
+            "viridian": "true",
+            LOCAL_TIME: "true",
         },
-        added_platform={"viridian": "true", LOCAL_TIME: "true"},
         disk_size=64 * GIB,
     ),
     TemplateSpec(
@@ -101,54 +92,13 @@ TEMPLATES: Final = (
 )
 
 
-def create_default_templates(pool: Pool, ref: PoolRef, uuid: str) -> list[ev.Event]:
-    """Return the events that create or update the default templates, unless that was done before.
-
-    `ref` and `uuid` identify the pool, whose record may not exist yet.
-    """
-    record = pool.pools.get(ref)
-    received = None if record is None else record.other_config.get(TEMPLATE_SET.key)
-    if received not in {None, "1"}:
-        return []
+def create_default_templates(pool_uuid: str) -> list[ev.Event]:
+    """Return the events that create the default templates of a new pool."""
     events: list[ev.Event] = []
     for spec in TEMPLATES:
-        created = new_vm(f"{uuid}/template/{spec.name}", _config(spec))
-        if received is None:
-            events += [created, _set_default_flag(created.vm, is_default=True)]
-        elif created.vm in pool.vms:
-            events += _update_events(pool, pool.vms[created.vm], spec)
-    mark = ev.MapKeySet(
-        object_class="pool",
-        ref=ref,
-        field="other_config",
-        key=TEMPLATE_SET.key,
-        value=TEMPLATE_SET_VERSION,
-    )
-    return [*events, mark]
-
-
-def _update_events(pool: Pool, template: Vm, spec: TemplateSpec) -> list[ev.Event]:
-    """Return the events that add the missing keys of set 2 to a template of set 1.
-
-    A template is left alone if it has become a VM or an ordinary template, or if it has a disk,
-    which may hold a system that was installed on the old hardware.
-    """
-    is_default = template.is_default_template and template.config.is_a_template
-    if not is_default or disks_of(pool, template):
-        return []
-    return [
-        ev.MapKeySet(object_class="VM", ref=template.ref, field="platform", key=key, value=value)
-        for key, value in _added_platform(spec).items()
-        if key not in template.config.platform
-    ]
-
-
-def _added_platform(spec: TemplateSpec) -> dict[str, str]:
-    return {
-        HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
-        CRASH_BACKOFF: "true",
-        **spec.added_platform,
-    }
+        created = new_vm(f"{pool_uuid}/template/{spec.name}", _config(spec))
+        events += [created, _set_default_flag(created.vm, is_default=True)]
+    return events
 
 
 def _config(spec: TemplateSpec) -> VmConfig:
@@ -169,7 +119,11 @@ def _config(spec: TemplateSpec) -> VmConfig:
         PV_args=spec.kernel_args,
         HVM_boot_policy=spec.boot_policy,
         HVM_boot_params=_boot_params(spec),
-        platform={**spec.platform, **_added_platform(spec)},
+        platform={
+            HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
+            CRASH_BACKOFF: "true",
+            **spec.platform,
+        },
         other_config={DEFAULT_TEMPLATE_KEY: "true"} | _disks(spec),
     )
 

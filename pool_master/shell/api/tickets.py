@@ -24,7 +24,6 @@ from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.process.sources import REAL_SOURCES
 from shared.limits.quotas import TICKETS
 from shared.xenapi.refs import NULL, HostRef, SubjectRef
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
 TICKET_LIFETIME_S: Final = 3_600.0
 
@@ -90,7 +89,6 @@ class Tickets:
             TICKET: ticket,
             MASTERS: masters,
             AUTHORITY: self.authority(),
-            HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
         }
 
     def find(self, ticket: str) -> Ticket | None:

@@ -41,7 +41,6 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
-from pool_master.core.vm.hardware_identity import record_existing_vms
 from pool_master.core.vm.templates import create_default_templates
 from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.dispatch import Api
@@ -578,11 +577,7 @@ class Master:
             raise Deposed(str(error)) from error
 
     def _election_events(self, pool: Pool, election: Election) -> list[ev.Event]:
-        """Return the first events of a term, which also create the pool if the log is empty.
-
-        Besides `MasterElected`, they create missing default templates, and any alerts about
-        unreserved memory.
-        """
+        """Return the first events of a term, which create the pool and its templates if necessary."""
         elected = ev.MasterElected(
             term=election.term,
             master=self._parts.name,
@@ -591,21 +586,15 @@ class Master:
             certificate=self._parts.certificate(),
             is_takeover=election.is_takeover,
         )
-        for record in pool.pools.values():
-            templates = create_default_templates(pool, record.ref, record.uuid)
-            return [
-                elected,
-                *templates,
-                *record_existing_vms(pool),
-            ]
+        if pool.pools:
+            return [elected]
         pool_id = self._parts.sources.new_id()
         created = ev.PoolCreated(
             pool=PoolRef(derive_ref(pool_id, "pool")),
             uuid=derive(pool_id, "pool"),
             name_label=self._parts.pool_name,
         )
-        templates = create_default_templates(pool, created.pool, created.uuid)
-        return [created, elected, *templates]
+        return [created, elected, *create_default_templates(created.uuid)]
 
 
 async def _run_until_first_ends(*awaitables: Awaitable[object]) -> None:

@@ -96,7 +96,7 @@ async def _attach_seed_disk(
     name, call, context = vm.config.name_label, caller.call, caller.new_context()
     await task.begin(created_vdi(context))
     host = host_name(name, vm.uuid)
-    # A VM from an earlier version keeps its DHCP identity, and thus its address.
+    # A VM of hardware version 1 keeps its DHCP identity, and thus its address.
     is_new = has_current_hardware(vm.config.platform)
     files = seed_files(settings, vm.uuid, host, identifies_by_mac=is_new)
     image = await asyncio.to_thread(build_seed_image, files)

@@ -21,13 +21,12 @@ from pool_master.core.log.events import HostCameAlive
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.rules.device_addresses import first_version_addresses, recorded_addresses
 from pool_master.core.state.network import Vif
-from pool_master.core.vm.hardware_identity import record_existing_vms
+from pool_master.core.vm.hardware_identity import record_existing_vm
 from shared.hardware.device_addresses import bridges_of
 from shared.protocol.messages import AttachDisk, AttachNic, NicConfig
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import VmRef, derive_ref
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 from tests.contract.guests.test_disk_hotplug import a_disk
 from tests.contract.guests.test_internal_networks import nic as internal_nic
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
@@ -216,12 +215,14 @@ def test_the_addresses_of_an_existing_vm_are_computed_as_libvirt_assigned_them(
 
 
 @pytest.mark.parametrize("platform", [PC, Q35], ids=str)
-def test_a_halted_vm_of_an_older_version_can_lose_its_first_nic(platform: dict[str, str]) -> None:
+def test_an_imported_vm_without_a_record_can_lose_its_first_nic(platform: dict[str, str]) -> None:
     history = History(platform)
     history.stop()
     for key in ("machine-type", "device-addresses"):
         history.guest.call("VM.remove_from_platform", history.guest.vm, key)
-    history.guest.example.and_given(*record_existing_vms(history.guest.example.pool))
+    example = history.guest.example
+    vm = example.vm(history.guest.vm)
+    example.and_given(*record_existing_vm(example.pool, vm, vm.last_boot_CPU_flags))
     history.take("remove", 0)
     history.restart()
 
@@ -237,7 +238,7 @@ def test_an_upgrade_keeps_the_nic_addresses_of_a_vm_without_a_record(
     history.stop()
     history.known = {name: x for name, x in history.known.items() if name.startswith("vif")}
     history.guest.call("VM.remove_from_platform", history.guest.vm, "device-addresses")
-    host = host_described(1, capabilities=("hvm", CURRENT_HARDWARE_CAPABILITY))
+    host = host_described(1, capabilities=("hvm",))
     history.guest.example.and_given(replace(host, hypervisor="qemu"))
     history.guest.call(f"VM.{method}", history.guest.vm, *arguments)
     history.restart()

@@ -11,7 +11,6 @@ import { isRemoteReplica } from "./site-replication";
 // As in shared/xenapi/virtual_hardware.py.
 const KEY = "hardware-version";
 const CURRENT = "2";
-const CAPABILITY = "hardware-version-2";
 
 export function HardwareVersion({ vm }: { vm: Vm }) {
   const version = vm.platform[KEY] || "1";
@@ -25,13 +24,6 @@ export function HardwareVersion({ vm }: { vm: Vm }) {
 
 async function upgrade(vm: Vm): Promise<void> {
   const title = `Upgrade the hardware of ${vm.name_label}`;
-  const hosts = Object.values(await call<Record<string, { name_label: string; capabilities: string[] }>>("host.get_all_records"));
-  const outdated = hosts.filter(({ capabilities }) => capabilities.length > 0 && !capabilities.includes(CAPABILITY));
-  if (outdated.length > 0) {
-    const detail = `These hosts could no longer run the VM: ${outdated.map((host) => host.name_label).join(", ")}. Update them first.`;
-    await showDialog({ title, detail, confirmLabel: "Close", isNotice: true });
-    return;
-  }
   const detail =
     "At its next start, the VM gets the devices of a new VM, including a USB tablet, a random number generator, a watchdog, multiqueue NICs and disk serial numbers. " +
     "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier snapshot.";

@@ -6,7 +6,6 @@ import typer
 
 from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.virtual_hardware import (
-    CURRENT_HARDWARE_CAPABILITY,
     CURRENT_HARDWARE_VERSION,
     HARDWARE_CHANGES,
     HARDWARE_VERSION,
@@ -17,7 +16,6 @@ from vmpool.client.errors import OperationError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
-from vmpool.client.pool_client import PoolClient
 
 _WARNING: Final = (
     "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier snapshot."
@@ -44,7 +42,7 @@ def upgrade_hardware(
         record = client.call("VM.get_record", ref)
         name, is_needed = record["name_label"], not has_current_hardware(record["platform"])
         if is_needed:
-            _assert_upgradable(client, record)
+            _assert_upgradable(record)
             typer.echo(_describe_upgrade(record), err=True)
             confirm(_WARNING, is_confirmed=yes)
             if HARDWARE_VERSION in record["platform"]:
@@ -58,24 +56,14 @@ def upgrade_hardware(
     terminal.print_text(f"{name} {verb} hardware version {CURRENT_HARDWARE_VERSION}.", "green")
 
 
-def _assert_upgradable(client: PoolClient, record: dict[str, Any]) -> None:
-    """Raise OperationError if the VM is a snapshot or is not halted, or if a host is too old."""
+def _assert_upgradable(record: dict[str, Any]) -> None:
+    """Raise OperationError if the VM is a snapshot or is not halted."""
     failure = f"the hardware of {record['name_label']} cannot be upgraded"
     if record["is_a_snapshot"]:
         raise OperationError(f"{failure}, because it is a snapshot. Upgrade its VM instead.")
     if record["power_state"] != "Halted":
         state = record["power_state"].lower()
         raise OperationError(f"{failure} while it is {state}. Shut the VM down first.")
-    outdated = [
-        host["name_label"]
-        for host in client.call("host.get_all_records").values()
-        if host["capabilities"] and CURRENT_HARDWARE_CAPABILITY not in host["capabilities"]
-    ]
-    if outdated:
-        raise OperationError(
-            f"{failure}, because these hosts could no longer run it: {', '.join(sorted(outdated))}."
-            " Update them first with `vmpool pool update`."
-        )
 
 
 def _describe_upgrade(record: dict[str, Any]) -> str:

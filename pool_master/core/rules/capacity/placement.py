@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from pool_master.core.rules.hardware.compatibility import hosts_without_machine_type
-from pool_master.core.rules.hardware.hardware_version import hardware_version_error
 from pool_master.core.rules.hardware.usb import usb_error
 from pool_master.core.rules.hardware.video_memory import extra_video_memory
 from pool_master.core.rules.hardware.virtual_hardware import (
@@ -305,7 +304,6 @@ def host_error(
         needs.config_error
         or _host_error(pool, vm, host)
         or (None if needs.is_plain else constraint_error(pool, needs, host))
-        or hardware_version_error(vm, pool.hosts[host])
         or _storage_error(pool, needs, host)
         or _network_error(pool, needs, host)
         or (None if needs.is_plain else vtpm_error(pool, vm, host, needs.srs))

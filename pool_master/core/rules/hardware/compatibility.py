@@ -97,7 +97,7 @@ def _nearest(wanted: MachineType, host: Host) -> MachineType:
 def _offered(host: Host, chipset: str) -> tuple[Version, Version] | None:
     """Return the host's oldest and newest version of a chipset, or None if it reports no QEMU.
 
-    An older agent reports only QEMU's version, so the oldest version is then ().
+    If the host lists no machine types, QEMU's version is the newest, and the oldest is ().
     """
     if found := parse_range(host.software_version.get(MACHINE_TYPES, ""), chipset):
         return found

@@ -23,7 +23,6 @@ from shared.protocol.requests.found_domains import HARDWARE
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.golden.domains import SAMPLES
-from tests.support.facts import POOL
 from tests.support.lab.libvirt_calls import migration_call
 from tests.support.spec import given
 from tests.unit.host_agent.core.domains.test_domain_xml import KVM, TCG, VM, config, tree
@@ -130,7 +129,7 @@ def test_io_uring_is_not_used_where_it_is_restricted_or_on_nfs(
 
 def test_the_windows_template_gets_the_hyper_v_clock_and_timers() -> None:
     example = given()
-    example.and_given(*create_default_templates(example.pool, POOL, VM)[:-1])
+    example.and_given(*create_default_templates(VM))
     (ref,) = example.answer("VM.get_by_name_label", "Windows 11 or Server")
     wanted = config(platform=example.vm(ref).config.platform)
 

@@ -1,7 +1,6 @@
 """A new pool's default templates, and references that resolve to existing objects."""
 
 from pool_master.core.vm.templates import TEMPLATES, create_default_templates
-from shared.settings.definitions import TEMPLATE_SET
 from shared.xenapi.refs import NULL, VmRef, derive, derive_ref
 from tests.support.facts import GIB, HOST, POOL, a_pool, vm_created
 from tests.support.spec import Example, given
@@ -12,25 +11,19 @@ UUID = derive("pool", "pool")
 
 def begun() -> Example:
     example = given(*a_pool(1))
-    return example.and_given(*create_default_templates(example.pool, POOL, UUID))
+    return example.and_given(*create_default_templates(UUID))
 
 
 def other_media() -> VmRef:
     return VmRef(derive_ref(f"{UUID}/template/{TEMPLATES[0].name}", "VM"))
 
 
-def test_a_pool_has_its_templates_once_whoever_is_elected() -> None:
+def test_a_new_pool_has_the_default_templates() -> None:
     example = begun()
     assert [vm.config.name_label for vm in example.guests.values()] == [
         each.name for each in TEMPLATES
     ]
     assert all(vm.is_default_template for vm in example.guests.values())
-    assert example.pool.record.other_config[TEMPLATE_SET.key]
-    assert create_default_templates(example.pool, POOL, UUID) == []
-    again = given(*a_pool(1))
-    assert create_default_templates(again.pool, POOL, UUID) == create_default_templates(
-        given(*a_pool(1)).pool, POOL, UUID
-    )
 
 
 def test_a_default_template_is_cloned_and_provisioned_and_never_started_or_destroyed() -> None:
@@ -59,7 +52,7 @@ def test_a_default_template_is_cloned_and_provisioned_and_never_started_or_destr
 def test_a_vm_for_windows_gets_its_tpm_with_its_disk_and_says_if_no_host_has_any() -> None:
     for capabilities in ((), ("vtpm",)):
         example = given(*a_pool(1, capabilities=capabilities), *an_sr(1))
-        example.and_given(*create_default_templates(example.pool, POOL, UUID))
+        example.and_given(*create_default_templates(UUID))
         example.when_called("pool.set_default_SR", POOL, SR).then_apply()
         template = VmRef(derive_ref(f"{UUID}/template/Windows 11 or Server", "VM"))
         example.skip_commands(0).when_called("VM.clone", template, "desk").then_apply()
@@ -72,11 +65,11 @@ def test_a_vm_for_windows_gets_its_tpm_with_its_disk_and_says_if_no_host_has_any
             provisioned.then_refused("FEATURE_RESTRICTED", "restrict_vtpm")
 
 
-def test_a_template_that_is_no_default_any_more_can_go_and_stays_away() -> None:
+def test_a_template_that_is_no_default_any_more_can_be_destroyed() -> None:
     template, example = other_media(), begun()
     example.when_called("VM.set_is_default_template", template, False).then_apply()
     example.when_called("VM.destroy", template).then_apply()
-    assert create_default_templates(example.pool, POOL, UUID) == []
+    assert template not in example.pool.vms
 
 
 def test_a_reference_field_accepts_only_existing_objects() -> None:

@@ -6,13 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.core.domains.capabilities import read_machine_types
-from pool_master.core.log import events as ev
 from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.rules.hardware.compatibility import compatibility_error
 from pool_master.core.state.alert import AlertRaised
-from pool_master.core.vm import hardware_identity
-from pool_master.core.vm.hardware_identity import record_existing_vms
-from shared.xenapi.refs import VmRef, derive, derive_ref
+from pool_master.core.vm.hardware_identity import record_existing_vm
+from shared.xenapi.refs import VmRef, derive_ref
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -117,7 +115,7 @@ def test_a_guest_cannot_migrate_to_a_qemu_that_has_removed_its_machine_type() ->
 
 def test_a_running_guest_corrects_the_computed_addresses_once() -> None:
     example = pool_with(DEBIAN_12).and_given(vm_started(cpu_flags={"machine": OLD_TYPE}))
-    example.and_given(*record_existing_vms(example.pool))
+    example.and_given(*record_existing_vm(example.pool, example.vm(), {"machine": OLD_TYPE}))
     observed = booted_with(OLD_TYPE, chipset="i440fx", **{"rng.0": "00:09", "bad key": "x"})
     example.when_host_reports(inventory(1, observed)).then_apply()
     assert example.vm().config.platform == {
@@ -128,22 +126,7 @@ def test_a_running_guest_corrects_the_computed_addresses_once() -> None:
     example.when_host_reports(inventory(1, booted_with(OLD_TYPE))).then_nothing_new()
 
 
-def test_a_large_pool_is_recorded_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hardware_identity, "BATCH_BYTES_MAX", 1)
-    example, other = pool_with(DEBIAN_12), VmRef(derive_ref("second", "VM"))
-    example.and_given(vm_created(other, derive("second", "VM")))
-    for vm in (VM, other):
-        example.and_given(
-            vm_started(vm, cpu_flags={"machine": OLD_TYPE}), ev.VmHalted(vm=vm, reason="")
-        )
-    example.and_given(*record_existing_vms(example.pool))
-    assert example.vm(other).config.platform == {}
-    example.when_host_reports(inventory(1, is_first=True)).then_apply()
-    assert example.vm(other).config.platform["machine-type"] == OLD_TYPE
-    assert record_existing_vms(example.pool) == []
-
-
-def test_a_backup_of_an_older_version_restores_with_its_last_machine_type() -> None:
+def test_a_backup_of_an_earlier_build_restores_with_its_last_machine_type() -> None:
     example = pool_with(DEBIAN_13).and_given(vm_started(cpu_flags={"machine": OLD_TYPE}))
     example.when_called("VM.import_record", record(example, "VM", VM), [], [], {}).then_apply()
     assert example.vm(VmRef(derive_ref("c1", "VM"))).config.platform["machine-type"] == OLD_TYPE

@@ -24,7 +24,6 @@ from shared.protocol.hotplug import ADDRESS_BITS, HOTPLUG
 from shared.protocol.messages import GrowDomain, RestartDomain, SetDomainVcpus, StartDomain
 from shared.xenapi.enums import PowerState, Role, VmOperation
 from shared.xenapi.errors import PermissionDenied
-from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_CAPABILITY
 from tests.support.facts import (
     GIB,
     HOST,
@@ -43,7 +42,7 @@ from tests.support.facts import (
 from tests.support.spec import Example, bind, given
 from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, begun, look, memory
 
-CAPABILITIES: Final = (CURRENT_HARDWARE_CAPABILITY, HOTPLUG)
+CAPABILITIES: Final = (HOTPLUG,)
 PLATFORM: Final = {"hardware-version": "2"}
 OLD: Final[dict[str, Any]] = {**memory(2), "VCPUs_max": 1}
 NEW: Final[dict[str, Any]] = {**OLD, "platform": PLATFORM}
