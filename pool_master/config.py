@@ -19,9 +19,6 @@ RECORDS_KEPT_MIN: Final = 10_000
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 
 _TIMES: Final = LeaseTimes()
-_REMOVED_KEYS: Final = dict.fromkeys(
-    ("lease_s", "short_lease_s"), "set the HA timeout with `vmpool pool enable-ha --timeout`"
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -244,7 +241,6 @@ def load_config(path: Path | None, environment: Mapping[str, str] = os.environ) 
         path,
         prefix=ENVIRONMENT_PREFIX,
         environment=environment,
-        removed=_REMOVED_KEYS,
     )
     if not config.nats_urls:
         raise ConfigError(

@@ -95,11 +95,8 @@ def parse_restore_points(
 
 
 def restore_points_of(record: Mapping[str, Any]) -> list[RestorePoint]:
-    """Return the restore points in a VM_backup record, oldest first.
-
-    Records from older masters have no `details`.
-    """
-    return parse_restore_points(record["backups"], record.get("details", {}))
+    """Return the restore points in a VM_backup record, oldest first."""
+    return parse_restore_points(record["backups"], record["details"])
 
 
 def last_usable(points: Sequence[RestorePoint], now: datetime) -> RestorePoint | None:

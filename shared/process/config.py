@@ -2,7 +2,7 @@
 
 Values come from a TOML file and from environment variables, which override the file. A variable's
 name is a prefix followed by the key in upper case. An unknown or invalid key stops the service at
-startup with a one-line error. A key that an earlier version accepted is ignored with a warning.
+startup with a one-line error.
 """
 
 import json
@@ -36,22 +36,15 @@ def load_settings(
     *,
     prefix: str,
     environment: Mapping[str, str] = os.environ,
-    removed: Mapping[str, str] | None = None,
 ) -> T:
     """Return the `settings` dataclass filled from the TOML file, if any, and the environment.
 
-    `prefix` starts the names of the environment variables. `removed` maps the keys of earlier
-    versions to advice on what replaces them.
-
-    Such a key is ignored with a logged warning. Environment variables override the file.
+    `prefix` starts the names of the environment variables. Environment variables override the file.
 
     Raises:
         ConfigError: The file is unreadable, a key is unknown, or a value is invalid.
     """
     values = _from_file(path) if path else {}
-    for name, advice in (removed or {}).items():
-        if values.pop(name, None) is not None or prefix + name.upper() in environment:
-            log.warning("config.removed_key_ignored", key=name, advice=advice)
     known: dict[str, Field[Any]] = {each.name: each for each in fields(settings)}  # type: ignore[arg-type]
     for name in values:
         if name not in known:

@@ -70,7 +70,6 @@ IN_WEB_UI: Final = (
 # Public constants of sentences that have a decoder, with the files that define, write or decode
 # them. The constants of the other decoders are private to their modules.
 ONLY_IN: Final = {
-    "CHECK_SUFFIX": {"vm_keys.py", "verify.py", "state_keys.py"},
     "TEST_FAILOVER_SUFFIX": {"vm_keys.py", "test_failover.py", "state_keys.py"},
     "RATE_LIMITED": {"guest_limits.py", "crashes.py", "restart.py"},
     "HELD_BACK": {"restart.py", "restarts.py", "reasons.py"},

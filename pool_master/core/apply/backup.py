@@ -133,8 +133,7 @@ def _(pool: Pool, event: bev.VmBackupsSeen, recorded: RecordedEvent) -> Touched:
         return pool.drop("VM_backup", ref)
     known = pool.vm_backups.get(ref)
     scrub_due = known.scrub_due if known else EPOCH
-    # Events of older versions have no details. Their backups are not overdue right after an update.
-    if scrub_due == EPOCH and event.details:
+    if scrub_due == EPOCH:
         scrub_due = datetime_from_us(recorded.time_us) + SCRUB_INTERVAL
     seen = VmBackup(
         ref=ref,

@@ -35,7 +35,6 @@ from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.forecast.summary import ForecastSummary
-from shared.limits.ranges import POSTPONEMENT_RANGE
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fencing_exemptions import ALL_VMS
@@ -99,9 +98,7 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
 
 @applies_placement_neutral
 def _(pool: Pool, event: ev.HaRestartsHeld, recorded: ev.RecordedEvent) -> Touched:
-    # Earlier versions accepted any duration.
-    latest_us = recorded.time_us + POSTPONEMENT_RANGE.maximum * 1_000_000
-    until = datetime_from_us(min(event.until_us, latest_us))
+    until = datetime_from_us(event.until_us)
     return _update_pool_record(pool, event.pool, ha_restarts_held_until=until)
 
 

@@ -1,15 +1,14 @@
 """Moves the pool's own state from keys of `other_config` and from names into typed fields (I36).
 
-Logs of version 0.1.0 hold this state as keys that any vm-admin could write, and trusted clients
-still send it in that form. A value counts only if its event came from the pool itself, from a role
-that cannot have a scope, or from the API method that maintains the value. The log records the actor
-and the method of every event, so each master computes the same state.
+Trusted clients send this state as keys, which any vm-admin could write too. A value counts only if
+its event came from the pool itself, or from a role that cannot have a scope. The log records the
+actor and the method of every event, so each master computes the same state.
 
 An untrusted key stays in the stored map, where it has no effect. If a trusted client later writes
 the whole map back, that key is unchanged and still does not count.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final, TypeVar
 
 from pool_master.core.log import events as ev
@@ -32,15 +31,12 @@ from pool_master.core.state.with_changes import with_changes
 from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.vm_keys import (
-    BACKUP_CHECK,
-    CHECK_SUFFIX,
     JOB_KEYS,
     REPLICA_OF,
     REPLICATES,
     SITE_FAILOVER_REQUEST,
     SITE_RETAINED_UNTIL,
     SITE_SEQUENCE_NUMBER,
-    SITE_SOURCE_SNAPSHOT,
     SITE_TIMESTAMP,
     is_state_key,
     job_id,
@@ -49,18 +45,6 @@ from shared.xenapi.vm_keys import (
 Record = TypeVar("Record", bound=Stateful)
 Created = TypeVar("Created", Vdi, Network)
 
-# The keys whose values these API methods compute, whatever the caller's role is.
-_MAINTAINED: Final = {
-    "VM.hold_replica": (REPLICA_OF,),
-    "VM.complete_replica": (
-        SITE_SOURCE_SNAPSHOT,
-        SITE_TIMESTAMP,
-        SITE_SEQUENCE_NUMBER,
-        SITE_RETAINED_UNTIL,
-    ),
-}
-# The API methods that replace the whole map, and so remove the keys that the new map lacks.
-_REPLACING: Final = ("set_other_config", "release_replica")
 # Removing these keys needs a trusted actor, unless the replica is released too. Anyone may remove
 # the other keys, because that only makes the pool do less.
 _RETENTION_KEYS: Final = (SITE_TIMESTAMP, SITE_SEQUENCE_NUMBER, SITE_RETAINED_UNTIL)
@@ -80,24 +64,22 @@ def update_state_after_edit(
     """Return `new` with the edited state keys of `other_config` moved into its typed fields.
 
     State keys are the entries that represent state that the pool manages, such as `held_replica`.
-    Only values from a trusted actor, or from the API method that maintains the key, take effect,
-    and an edit never sets `job`. Any actor can remove a key, but an untrusted one removes the
-    retention keys only together with REPLICA_OF. `old` and `new` are the object before and after
-    the event changed the stored map.
+    Only values from a trusted actor take effect, and an edit never sets `job`. Any actor can remove
+    a key, but an untrusted one removes the retention keys only together with REPLICA_OF. `old` and
+    `new` are the object before and after the event changed the stored map.
     """
     shown, trusted = state_keys(old), is_trusted(recorded.actor)
     method, stored = method_of(recorded.cause), new.config.other_config
     if isinstance(event, ev.FieldSet):
-        known = old.config.other_config
+        known, is_replaced = old.config.other_config, method.endswith("set_other_config")
         given = {k: v for k, v in stored.items() if v not in {known.get(k), shown.get(k)}}
-        removed = [k for k in shown if k not in stored] if method.endswith(_REPLACING) else []
+        removed = [k for k in shown if k not in stored] if is_replaced else []
     elif isinstance(event, ev.MapKeySet):
         given, removed = {event.key: event.value}, []
     else:
         given, removed = {}, [event.key] if event.key in shown else []
     # An object belongs to a job only from its creation.
     keys = {k: v for k, v in given.items() if trusted and is_state_key(k) and k not in JOB_KEYS}
-    keys |= {key: stored[key] for key in _MAINTAINED.get(method, ()) if key in stored}
     is_released = trusted or REPLICA_OF in removed
     keys |= {key: "" for key in removed if is_released or key not in _RETENTION_KEYS}
     return _with_keys(new, keys, recorded) if keys or shown else new
@@ -136,22 +118,11 @@ def update_state_after_revert(vm: Vm, snapshot: Vm | None) -> Vm:
 
 
 def new_vm_state(pool: Pool, vm: Vm, recorded: ev.RecordedEvent) -> Vm:
-    """Return a new VM with `held_replica` or `job` set according to the call that created it.
-
-    VM.hold_replica makes the VM a replica. A trusted caller's VM.import_record or VM.clone can link
-    it to a backup check, restore or test failover. Any other VM is returned unchanged.
-    """
-    stored, name = vm.config.other_config, vm.config.name_label
+    """Return a new VM, with `job` set if it is a clone for a test failover."""
     operation = _operation_creating(pool, vm.ref)
     method, actor = _caller(pool, operation, recorded)
-    if method == "VM.hold_replica" and REPLICA_OF in stored:
-        return _with_keys(vm, {REPLICA_OF: stored[REPLICA_OF]}, recorded)
-    if method == "VM.import_record" and is_trusted(actor):
-        # Only 0.1.0 logged such keys. A backup's own record can hold a forged one.
-        keys = [key for key in JOB_KEYS if key != BACKUP_CHECK or name.endswith(CHECK_SUFFIX)]
-        return _with_job(vm, keys)
     if method == "VM.clone" and operation and (source := pool.vms.get(operation.vm)):
-        return with_changes(vm, job=job_of_clone(pool, source, name, actor))
+        return with_changes(vm, job=job_of_clone(pool, source, vm.config.name_label, actor))
     return vm
 
 
@@ -182,7 +153,7 @@ def new_object_state(pool: Pool, record: Created, recorded: ev.RecordedEvent) ->
         return record
     method, actor = _caller(pool, _operation_creating(pool, record.ref), recorded)
     is_named = method in {"VDI.create", "network.create"} and is_trusted(actor)
-    return _with_job(record, JOB_KEYS) if is_named else record
+    return _with_job(record) if is_named else record
 
 
 def _operation_creating(pool: Pool, ref: str) -> StorageOperationRecord | None:
@@ -224,9 +195,9 @@ def _is_working_snapshot(pool: Pool, name: str, actor: Actor) -> bool:
     return working.purpose is SnapshotPurpose.BACKUP and not is_scheduled
 
 
-def _with_job(record: Record, keys: Iterable[str]) -> Record:
+def _with_job(record: Record) -> Record:
     stored = record.config.other_config
-    job = next((job_id(key, stored[key]) for key in keys if stored.get(key)), "")
+    job = next((job_id(key, stored[key]) for key in JOB_KEYS if stored.get(key)), "")
     return _without_redundant_keys(with_changes(record, job=job)) if job else record
 
 

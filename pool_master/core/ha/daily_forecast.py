@@ -132,8 +132,8 @@ def _has_restart_priority(vm: Vm) -> bool:
 
 def _postponement(pool: Pool) -> str:
     """Return why a forecast must not run now, or "" if it may."""
-    if _has_mixed_versions(pool):
-        return "the machines are not all updated to the same version"
+    if pool.record.software_update:
+        return "the pool is being updated"
     if down := [x.name_label for x in pool.hosts.values() if not pool.is_reachable(x.ref)]:
         return f"these hosts are not live: {join_truncated(down, LISTED_VMS_MAX)}"
     if not pool.record.is_ha_active:
@@ -141,22 +141,15 @@ def _postponement(pool: Pool) -> str:
     return "" if len(pool.hosts) > 1 else "the pool has only one host"
 
 
-def _has_mixed_versions(pool: Pool) -> bool:
-    """Return whether an older service may be running, which knows neither the job nor its events."""
-    live = (host for host in pool.hosts.values() if pool.is_reachable(host.ref))
-    versions = {host.software_version.get("vmpool") for host in live}
-    return bool(pool.record.software_update) or len(versions) > 1
-
-
 def decide_overdue_forecast(pool: Pool, context: Context) -> list[Event]:
     """Return a request for a forecast that is late, or a failure if a requested one is overdue.
 
     The failure counts from the request, because the due time can be long past when the job first
     enters the queue: for example, after an update, or when an old VM becomes protected. The result
-    is empty while the clock or the versions are in doubt.
+    is empty while the clock is in doubt, or the pool is being updated.
     """
     due_at = _due_at(pool)
-    if due_at is None or pool.record.retention_hold or _has_mixed_versions(pool):
+    if due_at is None or pool.record.retention_hold or pool.record.software_update:
         return []
     if pool.record.forecast.requested_at == EPOCH:
         is_late = context.now >= due_at + REQUEST_AFTER

@@ -55,17 +55,10 @@ OTHER_STARTS: Final = "other starts"
 RESERVED_MEMORY: Final = "reserved memory"
 BOOT: Final = "boot"
 
-# Both patterns also match the wording of version 0.1.0.
-_SILENCE: Final = re.compile(rf"(?:{LEASE_EVIDENCE}|no lease since) (\d{{1,9}}(?:\.\d+)?) s")
+_SILENCE: Final = re.compile(rf"{LEASE_EVIDENCE} (\d{{1,9}}(?:\.\d+)?) s")
 _HOST_FAILURE_REASON: Final = re.compile(
     "|".join(
-        reason.format(".*")
-        for reason in (
-            *(HOST_REBOOTED, HOST_WAS_UNREACHABLE, HOST_SELF_FENCED),
-            "{} had lost its power, or was restarted",
-            "it ended while {} did not respond",
-            "its host could not reach the pool, and had to stop it",
-        )
+        reason.format(".*") for reason in (HOST_REBOOTED, HOST_WAS_UNREACHABLE, HOST_SELF_FENCED)
     )
 )
 _NO_TIMES: Final[Mapping[HostRef, int]] = MappingProxyType({})

@@ -1,8 +1,8 @@
 """Shows the pool's own state as keys of `other_config`, and reads such keys (I36, ADR 69).
 
-Version 0.1.0 stored this state in `other_config`, which every vm-admin can write. It is now in
-typed fields: `job`, `held_replica`, `failover_request` and `replicates`. Clients, and recovery sites
-that run 0.1.0, still see the old keys, because `other_config` is computed from those fields.
+Every vm-admin can write `other_config`, so this state is in typed fields: `job`, `held_replica`,
+`failover_request` and `replicates`. Clients see it as keys, because `other_config` is computed from
+those fields.
 
 A stored key with one of these names has no effect and is never shown.
 """

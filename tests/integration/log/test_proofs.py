@@ -25,7 +25,7 @@ from pool_master.shell.log.integrity.proofs import (
 from pool_master.shell.log.integrity.tree_builder import TREE_FILE_NAME, LogTree, TreeIncomplete
 from pool_master.shell.log.replica import LogReplica, LogReplicaDamaged
 from shared.messaging.bus import BusUnavailable
-from shared.messaging.nkeys import Nkey, is_signed
+from shared.messaging.nkeys import Nkey
 from shared.messaging.topics import Topics
 from shared.xenapi.errors import InvalidValue, ValueNotSupported
 from tests.support.signed_logs import (
@@ -233,15 +233,13 @@ async def checkpoint_of(replica: LogReplica, directory: Path) -> Checkpoint:
     return loop.stored_checkpoints().checkpoints[-1]
 
 
-async def test_a_checkpoint_has_a_note_that_older_masters_ignore(tmp_path: Path) -> None:
+async def test_a_checkpoint_has_a_note_that_its_signature_covers(tmp_path: Path) -> None:
     async with open_tree(tmp_path, LOG) as (_, replica):
         checkpoint = await checkpoint_of(replica, tmp_path)
     head, _ = verify_note(checkpoint.note, [TRUSTED])
     assert (head.size, head.root) == (checkpoint.event, reference_root(LEAVES))
-    stored = msgspec.json.decode(msgspec.json.encode(checkpoint))
-    signed_in_0_1_0 = ("pool", "master", "time", "record", "event", "hash", "key")
-    signed = msgspec.json.encode({name: stored[name] for name in signed_in_0_1_0})
-    assert is_signed(signed, checkpoint.signature.encode(), KEY.public)
+    assert checkpoint.has_valid_signature
+    assert not msgspec.structs.replace(checkpoint, note="").has_valid_signature
 
 
 async def test_a_damaged_record_prevents_notes_but_not_checkpoints(tmp_path: Path) -> None:

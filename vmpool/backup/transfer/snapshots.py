@@ -119,9 +119,9 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
             SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
         )
     # This check must follow the reading of the disks. The pool marks a working snapshot before it
-    # deletes the snapshot's first disk. Without a `job`, as in 0.1.0, only the name has the mark.
+    # deletes the snapshot's first disk.
     latest = client.call("VM.get_record", snapshot)
-    working = WorkingSnapshot.decode(latest.get("job") or latest["name_label"])
+    working = WorkingSnapshot.decode(latest["job"])
     if working is not None and working.is_deleting:
         raise BackupError(
             f"{record['name_label']} was not transferred, because its backups or replication were "

@@ -46,10 +46,9 @@ class Checkpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         hash: the record's hash, in hexadecimal.
         key: the master's public nkey.
         is_export: whether `vmpool log export` signed this as the end of an export.
+        note: the signed size and root of the Merkle tree up to `event` (proofs.py), or "".
         signature: the signature of all fields above.
         time_stamp: an authority's proof of when the signature existed (time_stamps.py), or "".
-        note: the signed size and root of the Merkle tree up to `event` (proofs.py), or "". It is
-            not in `signed_bytes`, because older masters would then reject the checkpoint.
     """
 
     pool: str
@@ -60,14 +59,14 @@ class Checkpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     hash: str
     key: str
     is_export: bool = False
+    note: str = ""
     signature: str = ""
     time_stamp: str = ""
-    note: str = ""
 
     @property
     def signed_bytes(self) -> bytes:
         """The bytes that the signature covers."""
-        return msgspec.json.encode(replace(self, signature="", time_stamp="", note=""))
+        return msgspec.json.encode(replace(self, signature="", time_stamp=""))
 
     @property
     def has_valid_signature(self) -> bool:

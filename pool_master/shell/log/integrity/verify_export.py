@@ -155,8 +155,8 @@ def _final_signature(
 ) -> Checkpoint:
     """Return the trusted checkpoint that shows that the export is complete.
 
-    That is `signature`, from the last line. An export from an older version has none, and must end
-    exactly at the newest of the given checkpoints.
+    That is `signature`, from the last line. An export that was made without a master's key has
+    none, and must end exactly at the newest of the given checkpoints.
     """
     if signature is not None and all(key.public != signature.key for key in keys):
         raise InvalidExport(

@@ -10,14 +10,13 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.ha_events import FailoverForecastFailed, FailoverForecastMade, HostSilent
 from pool_master.core.schema.sizes import VALUE_BYTES_MAX
-from pool_master.core.state.with_changes import with_changes
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
 from shared.forecast.summary import summarize
 from shared.protocol.codec import encode
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.jobs import ForecastJob
 from tests.support.controllers import context_of
-from tests.support.facts import HOST_2, POOL, a_pool, host_described
+from tests.support.facts import HOST_2, POOL, a_pool
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha.test_restart import ENABLED, guest, vm_ref
@@ -192,20 +191,16 @@ def test_a_forecast_that_never_runs_is_reported_as_failed(
     assert reason in last_text(example)
 
 
-@pytest.mark.parametrize(
-    "fact",
-    [
-        with_changes(host_described(2), software_version={"vmpool": "0.1.0"}),
-        ev.FieldSet(object_class="pool", ref=POOL, field="software_update", value={"problem": "x"}),
-    ],
-)
-def test_a_pool_with_mixed_versions_gets_no_forecast_job_and_no_new_events(fact: ev.Event) -> None:
+def test_a_pool_that_is_being_updated_gets_no_forecast() -> None:
+    fact = ev.FieldSet(
+        object_class="pool", ref=POOL, field="software_update", value={"problem": "x"}
+    )
     example = a_protected_pool()
     next_day(example)
     example.and_given(fact).after(3 * DAY_S)
     assert queued_jobs(example, ForecastJob) == []
     assert daily.decide_overdue_forecast(example.pool, context_of(example)) == []
-    with pytest.raises(OperationNotAllowed, match="same version"):
+    with pytest.raises(OperationNotAllowed, match="being updated"):
         daily.ha_request_forecast(example.pool)
 
 

@@ -1,13 +1,11 @@
 """No split brain: the leader never declares a host dead that may still hold a lease."""
 
 import math
-from pathlib import Path
 from typing import Final
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from structlog.testing import capture_logs
 
 from pool_master.config import load_config
 from pool_master.core.leases.authority import Predecessor
@@ -47,16 +45,6 @@ def test_a_master_with_times_that_are_not_safe_does_not_start_and_gives_the_numb
         ConfigError, match=r"authority_s \(20.0\) must be at least as long as a lease \(21.0 s"
     ):
         load_config(None, {"VMPOOL_MASTER_HEARTBEAT_S": "7"})
-
-
-def test_removed_lease_keys_cause_a_warning_and_have_no_effect(tmp_path: Path) -> None:
-    file = tmp_path / "master.toml"
-    file.write_text('nats_urls = ["nats://n"]\nlease_s = 30.0\n')
-    with capture_logs() as lines:
-        config = load_config(file, {"VMPOOL_MASTER_SHORT_LEASE_S": "20"})
-    assert config.lease_times == LeaseTimes()
-    warnings = [line["key"] for line in lines if line["log_level"] == "warning"]
-    assert warnings == ["lease_s", "short_lease_s"]
 
 
 def test_a_host_is_dead_once_lease_fence_and_margin_are_over() -> None:

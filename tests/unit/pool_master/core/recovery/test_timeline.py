@@ -117,12 +117,3 @@ def test_a_clock_step_does_not_change_the_downtime() -> None:
     failover.example.after(3_600).record([ClockStepped(by_us=3_600_000_000)])
     started_there(failover.example.after(5), DB)
     assert failover.outage().downtime_s == 35
-
-
-def test_the_wording_of_the_first_release_is_understood() -> None:
-    failover = Failover(*guest("db"), *guest("web", HOST_2))
-    failover.example.after(10).when_lost(HOST, "no lease since 10.0 s").then_apply()
-    look(failover.example)
-    reason = "host-2 had lost its power, or was restarted"
-    failover.example.record([ev.VmHalted(vm=WEB, reason=reason)])
-    assert (failover.outage().down_us, failover.outage(WEB).host) == (failover.began_us, "host-2")

@@ -21,10 +21,8 @@ from tests.support.storage import an_sr, pbd_ref, vbd_created, vdi_created
 from tests.unit.pool_master.core.ha.test_restart import (
     ENABLED,
     PROTECTED,
-    a_loss,
     guest,
     started_there,
-    vm_ref,
 )
 
 
@@ -91,14 +89,6 @@ def test_a_guest_that_its_host_cannot_restart_starts_elsewhere(
     example = given(*a_pool(3), ENABLED, *an_sr(1, 2, 3), *vm, PbdDetached(pbd=pbd_ref(1)))
     after(example.when_host_reports(domain_changed(change)).then_apply(), 0)
     assert bool(example.vm().current_operations) == (action is OnNormalExit.RESTART)
-
-
-def test_a_stored_hold_on_restarts_ends_after_a_week() -> None:
-    example = a_loss(*guest("erp"), ev.HaRestartsHeld(pool=POOL, until_us=2**62))
-    after(example, 6 * 86_400)
-    assert not example.vm(vm_ref("erp")).current_operations
-    after(example, 86_400)
-    assert example.vm(vm_ref("erp")).current_operations
 
 
 def test_a_lower_number_of_failures_to_tolerate_raises_no_alert() -> None:

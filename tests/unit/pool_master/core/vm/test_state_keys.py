@@ -1,13 +1,11 @@
-"""A log of 0.1.0 yields the pool's own state from trusted values only, and copies never carry it
-(I36).
-"""
+"""The pool's own state comes from trusted values only, and copies never carry it (I36)."""
 
 from typing import Any, Final
 
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.state_keys import state_keys
+from pool_master.core.rules.state_keys import set_state, state_keys
 from pool_master.core.state.protection.replication import HeldReplica
 from shared.xenapi import vm_keys as keys
 from shared.xenapi.jobs import FailoverJob
@@ -53,44 +51,24 @@ def one_key(key: str, value: str) -> ev.MapKeySet:
     return ev.MapKeySet(object_class="VM", ref=VM, field="other_config", key=key, value=value)
 
 
-def old_replica() -> Example:
-    made = vm_created(other_config=REPLICA)
-    return logged(given(*a_pool(1)), "replicator", "VM.hold_replica", made)
+def a_replica() -> Example:
+    mark = set_state(VM, "held_replica", HeldReplica(source="home"))
+    return logged(given(*a_pool(1)), "replicator", "VM.ha_replica", vm_created(), mark)
 
 
-def old_snapshot(name: str, **config: Any) -> ev.VmCreated:
+def a_snapshot(name: str, **config: Any) -> ev.VmCreated:
     made = vm_created(VmRef("snapshot"), UUID, name_label=name, **config)
     return ev.VmCreated(
         vm=made.vm, uuid=UUID, config=made.config, metrics="m", metrics_uuid="m", snapshot_of=VM
     )
 
 
-def test_replicas_of_an_old_log_keep_their_state() -> None:
-    example, holds = old_replica(), {f"{keys.SITE_DISK_CONTENT_PREFIX}0": UUID}
-    logged(
-        example,
-        "replicator",
-        "VM.add_to_other_config",
-        one_key(f"{keys.SITE_DISK_CONTENT_PREFIX}0", UUID),
-    )
-    state = REPLICA | holds | COMPLETE
-    snapshot = old_snapshot("db", other_config=state)
-    logged(example, "replicator", "VM.complete_replica", whole_map(state), snapshot)
-    for vm in (example.vm(), example.vm(snapshot.vm)):
-        assert (state_keys(vm), vm.config.other_config) == (state, {})
-        assert record(example, "VM", vm.ref)["other_config"] == state
-    logged(example, "vm-admin", "VM.release_replica", whole_map({}))
-    assert example.vm().held_replica is None
-
-
 @pytest.mark.parametrize(("role", "count"), [("pool-operator", 1), ("vm-power-admin", 0)])
-def test_an_old_request_counts_only_if_an_operator_made_it(role: str, count: int) -> None:
-    example = logged(
-        old_replica(), role, "VM.add_to_other_config", one_key(*WANTED.copy().popitem())
-    )
+def test_a_request_counts_only_if_an_operator_made_it(role: str, count: int) -> None:
+    example = logged(a_replica(), role, "VM.add_to_other_config", one_key(*WANTED.copy().popitem()))
     # An administrator and the other pool later wrote the whole map back.
     logged(example, "pool-admin", "VM.set_other_config", whole_map(REPLICA | WANTED | {"a": "b"}))
-    logged(example, "replicator", "VM.hold_replica", whole_map(REPLICA | WANTED))
+    logged(example, "replicator", "VM.ha_replica", whole_map(REPLICA | WANTED))
     assert [(x.action, x.made) for x in queued_jobs(example, FailoverJob)] == count * [
         ("test-failover", "2026")
     ]
@@ -98,30 +76,22 @@ def test_an_old_request_counts_only_if_an_operator_made_it(role: str, count: int
 
 
 def test_a_vm_that_a_user_stopped_being_a_replica_is_not_overwritten_as_one() -> None:
-    example = logged(old_replica(), "vm-admin", "VM.set_other_config", whole_map({}))
+    example = logged(a_replica(), "vm-admin", "VM.set_other_config", whole_map({}))
     assert example.vm().held_replica is None
 
 
-@pytest.mark.parametrize(
-    ("role", "cause", "name", "job"),
-    [
-        ("pool-admin", "VM.import_record", "db (backup check)", "backup-check store"),
-        ("pool-admin", "VM.import_record", "db restored", ""),
-        ("vm-admin", "VM.import_record", "db (backup check)", ""),
-        ("pool-admin", "VM.create", "db (backup check)", ""),
-    ],
-)
-def test_an_old_boot_check_is_recognised_by_its_author(
-    role: str, cause: str, name: str, job: str
-) -> None:
+@pytest.mark.parametrize("role", ["pool-admin", "vm-admin"])
+@pytest.mark.parametrize("cause", ["VM.import_record", "VM.create"])
+def test_a_stored_key_does_not_make_a_new_vm_a_boot_check(role: str, cause: str) -> None:
+    name = "db (backup check)"
     made = vm_created(name_label=name, other_config={keys.BACKUP_CHECK: "store"})
-    assert logged(given(*a_pool(1)), role, cause, made).vm().job == job
+    assert logged(given(*a_pool(1)), role, cause, made).vm().job == ""
 
 
 def test_a_working_snapshot_that_a_user_has_renamed_is_not_the_jobs_any_more() -> None:
     label = FOR_SITE
     example = logged(
-        given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", old_snapshot(label)
+        given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", a_snapshot(label)
     )
     assert example.vm(VmRef("snapshot")).job == label
     for name in ("keep this", label):
@@ -146,9 +116,7 @@ def test_a_working_snapshot_that_a_user_has_renamed_is_not_the_jobs_any_more() -
 def test_a_rename_neither_changes_the_target_nor_hides_a_deletion(
     old: str, new: str, job: str
 ) -> None:
-    example = logged(
-        given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", old_snapshot(old)
-    )
+    example = logged(given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", a_snapshot(old))
     renamed = ev.FieldSet(object_class="VM", ref="snapshot", field="name_label", value=new)
     assert (
         logged(example, "pool-admin", "VM.set_name_label", renamed).vm(VmRef("snapshot")).job == job
@@ -167,14 +135,14 @@ def test_a_rename_neither_changes_the_target_nor_hides_a_deletion(
 def test_clients_see_the_purpose_of_working_snapshots_only(
     role: str, name: str, purpose: str
 ) -> None:
-    example = logged(given(*a_pool(1), vm_created()), role, "VM.snapshot", old_snapshot(name))
+    example = logged(given(*a_pool(1), vm_created()), role, "VM.snapshot", a_snapshot(name))
     assert record(example, "VM", "snapshot")["snapshot_purpose"] == purpose
 
 
 @pytest.mark.parametrize("method", ["VM.clone", "VM.snapshot", "import", "restore", "preserve"])
 def test_no_copy_of_a_vm_has_the_pools_state(method: str) -> None:
     state = REPLICA | COMPLETE | WANTED | {keys.REPLICATES: UUID}
-    example = logged(old_replica(), "pool-admin", "VM.set_other_config", whole_map(state))
+    example = logged(a_replica(), "pool-admin", "VM.set_other_config", whole_map(state))
     assert state_keys(example.vm()) == state
     if method.startswith("VM."):
         example.when_called(method, VM, "copy").then_apply()
