@@ -32,8 +32,8 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         made: Its name, which is the time in UTC according to the clock that made it.
-        sequence: Higher for each later backup of the VM, across schedules. 0 for backups of older
-            versions.
+        sequence: Higher for each later backup of the VM, across schedules. 0 for backups of earlier
+            builds.
         utc_offset_s: The offset of the time zone in which retention counts its day.
         damage: Why it cannot be restored; empty if no damage is known.
         unreadable: Whether its description is unreadable, so that its dependencies are unknown.

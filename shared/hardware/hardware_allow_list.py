@@ -3,8 +3,8 @@
 The key holds the virtual hardware of an adopted domain as libvirt XML, and a VM's administrator can
 write it. libvirt XML can name host files and devices, and can allocate host memory that the pool
 does not count (I8). Everything that this module does not list is therefore refused by setters,
-removed by imports, and ignored by the host that defines the domain, because an older log can hold
-any value.
+removed by imports, and ignored by the host that defines the domain, which does not rely on the
+leader's checks.
 
 Video memory is the only listed setting with a significant cost, and the pool counts it.
 """

@@ -4,8 +4,8 @@ Users, other machines and imported files supply such names, which must not allow
 Each kind of name has its own type, and only the functions here produce it. Code that builds a path
 or a command requires that type, so mypy finds any unvalidated string.
 
-A name is validated where it enters the pool, and again on the host, because an old event log may
-predate the check.
+A name is validated where it enters the pool, and again on the host, which does not rely on the
+leader's checks.
 """
 
 import re

@@ -23,8 +23,7 @@ from shared.xenapi.errors import OperationNotAllowed
 
 K = TypeVar("K", bound=Hashable)
 
-# The owner for the pool's jobs and for root on the leader's machine. It is also the default in
-# requests to hosts, because an older master names no owner.
+# The owner for the pool's jobs and for root on the leader's machine.
 POOL: Final = ""
 
 
@@ -170,7 +169,7 @@ TRANSFERS: Final = Quota(
     resource="uploads and downloads", total_max=128, per_user_max=32, reserved=32
 )
 CONSOLES: Final = Quota(resource="open consoles", total_max=400, per_user_max=100, reserved=8)
-# The leader enforces this one too, so that it also protects a host with an older agent.
+# Both the leader and the host enforce this one.
 HOST_CONSOLES: Final = Quota(
     resource="open consoles on this host", total_max=104, per_user_max=32, reserved=8
 )

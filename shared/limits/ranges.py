@@ -1,7 +1,7 @@
 """Ranges of the numbers that clients set.
 
 A range is enforced where a value enters the pool: setters and constructors refuse other values, and
-imports clamp them. Replay never checks ranges, so an older log can hold any value. Code that
+imports clamp them. Replay never checks ranges, so that a range can be narrowed later. Code that
 computes with a stored number must therefore clamp it first.
 """
 

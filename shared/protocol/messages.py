@@ -344,8 +344,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         memory_size: Its boot memory plus its DIMMs, or 0 if it has no DIMM slots.
         nics: The MAC addresses of its NICs, in lower case.
         disks: Its disks, or None if they were not read.
-        addresses: The addresses of its devices (hardware/device_addresses.py). Older agents report
-            none.
+        addresses: The addresses of its devices (hardware/device_addresses.py).
         ended: How a stopped domain ended, if the host knows.
         disk_error: The disks that caused the domain to pause, and the reason. With `ended` FENCED,
             it is set if the domain was killed because its disk locks were revoked.

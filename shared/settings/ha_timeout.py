@@ -33,6 +33,6 @@ def parse_timeout(text: str) -> int | None:
 def timeout_of(ha_configuration: Mapping[str, str]) -> int:
     """Return the timeout in `pool.ha_configuration` (seconds), or the default if it has none.
 
-    Version 0.1.0 stored the value without checking it, so an invalid value also means the default.
+    Replay checks no values, so an invalid value also means the default.
     """
     return parse_timeout(ha_configuration.get(TIMEOUT_KEY, "")) or TIMEOUT_S_DEFAULT

@@ -148,8 +148,7 @@ class VmQueues:
         existing = self._pending.get(command.command_id)
         if existing is not None:
             if command.term > existing.command.term:
-                # Keep the owner that holds the quota slot. A leader of an older version sends no
-                # owner.
+                # Keep the owner that holds the quota slot.
                 existing.command = structs.replace(command, owner=existing.command.owner)
             return
         if _uses_slot(command):

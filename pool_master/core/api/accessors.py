@@ -363,7 +363,7 @@ def _check_settings(
     """Raise InvalidValue for an invalid setting, or a key that looks like a misspelled one.
 
     `requested` holds the map entries that the call sets. Entries that equal those in `current` are
-    not checked, because they may predate the validation. An empty value in `other_config` is not
+    not checked, because an import may have stored them. An empty value in `other_config` is not
     checked either.
     """
     if field.keys:

@@ -1,7 +1,7 @@
 """The queue entries for failovers of replicas from other pools (I36).
 
 VMs fail over one after another in their start order. A VM's owner controls how long its failover
-takes: the guest may never boot or shut down, and an old event log may contain any `start_delay`.
+takes: the guest may never boot or shut down, and its `start_delay` may be long.
 The waits are therefore limited:
 
 - Test failovers, planned failovers and unplanned failovers do not wait for each other.

@@ -56,7 +56,7 @@ def decide_guest_report(
         return []
     match report:
         case GuestChanged(guest=guest):
-            # Older host agents forward the guest's strings without sanitizing them.
+            # The host sanitizes the guest's strings too, but it may be compromised.
             return _record_guest_info(pool, vm, sanitize(guest))
         case GuestLoaded(vcpus=vcpus):
             return _record_load(pool, vm, vcpus)

@@ -5,8 +5,8 @@ Sizes are in bytes, as encoded in the event log. A class can override the defaul
 
 The limits ensure that the largest VM, with the maximum number of devices, fits into every message
 that carries it: to the log when it is cloned or reverted, to the host that starts it, and to the
-pool to which it migrates (test_size.py). An older log may contain larger objects. They can still be
-read and made smaller.
+pool to which it migrates (test_size.py). Replay checks no limits, so an object that exceeds a
+lowered limit can still be read and made smaller.
 """
 
 from typing import Final

@@ -34,7 +34,7 @@ from shared.xenapi.refs import (
 )
 
 # The key of an entry of `PoolRecord.machines` that gives the machine's number of nats-servers: 0
-# for a host alone, 1 for a master, and 2 for a master with the arbiter. Older versions omit it.
+# for a host alone, 1 for a master, and 2 for a master with the arbiter.
 NATS_SERVERS_KEY: Final = "nats_servers"
 
 

@@ -27,8 +27,8 @@ class Actor(Struct, frozen=True, omit_defaults=True, gc=False):
     For a user, `session` is the session's UUID, `role` the role in effect, and `address` the
     client's address. They are empty for local root.
 
-    The machine service is stored as the user MACHINE_NAME, so that older masters can read it. The
-    `session` of a job worker is followed by a slash and the job's ID.
+    The machine service is stored as the user MACHINE_NAME. The `session` of a job worker is
+    followed by a slash and the job's ID.
     """
 
     kind: ActorKind

@@ -186,7 +186,7 @@ def _must_be_unique(address: str) -> bool:
     try:
         parsed = ip_address(address)
     except ValueError:
-        return False  # Older versions recorded addresses without validation.
+        return False
     is_local = parsed.is_link_local or parsed.is_loopback
     return not (is_local or parsed.is_unspecified or parsed.is_multicast)
 

@@ -19,7 +19,7 @@ from shared.xenapi.errors import CannotContactHost
 _CONCURRENT_QUERIES_MAX: Final = 20
 _UNRESPONSIVE_FINDING: Final = {
     "level": "wrong",
-    "text": "this host does not respond, or runs an older version of vmpool than the masters",
+    "text": "this host does not respond",
     "advice": "run `vmpool doctor` on the machine itself",
 }
 

@@ -2,7 +2,6 @@
 
 No event marks the beginning or the end of a failover. One scan of the replica's index finds the
 events that show a host failure. Such events belong to the same failover if they are close in time.
-Only event types that all versions write are needed, so old logs work too.
 
 The replay starts from the last usable savepoint before the failover.
 """

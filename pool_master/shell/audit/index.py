@@ -1,7 +1,7 @@
 """The audit index: an SQLite file with the catalog, and the events of each VM, category and action.
 
 Problem: an event contains references, but an auditor asks about VMs, and needs the names and values
-of that time. Old logs must answer too, and a log can have more events than memory can hold.
+of that time. A log can have more events than memory can hold.
 
 Mechanism: the index is derived from log records alone, one batch per transaction, by the pure
 functions in actions.py. A master feeds it from its log replica in the background, and before each

@@ -1,9 +1,9 @@
 """Compares the leader's wall clock with those of the other machines (ADR 65).
 
 Hosts send their time with each lease request, and standby masters with each update of the registry.
-Version 0.1.0 sends none, and does not take part. A result is recorded only after two consecutive
-rounds agree, because a reading can be delayed. Readings from before a step of the leader's clock
-are ignored, because the other clocks may have made the same step.
+A result is recorded only after two consecutive rounds agree, because a reading can be delayed.
+Readings from before a step of the leader's clock are ignored, because the other clocks may have
+made the same step.
 """
 
 import math

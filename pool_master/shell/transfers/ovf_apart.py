@@ -1,6 +1,6 @@
 """Parses OVF files in a sandboxed process, for a master or the CLI.
 
-The sandboxed process runs this module. Older versions start it by name, so it cannot be renamed.
+The sandboxed process runs this module.
 """
 
 from pool_master.shell.transfers.ovf import OvfError, OvfVm

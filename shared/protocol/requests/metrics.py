@@ -32,7 +32,7 @@ class ReadMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="Re
         vm_uuids: The guests to include, or None for all.
         has_host: Include the host's own metrics.
         is_latest: Return only the last sample, with the current usage of each file system.
-        only_filesystems: With `is_latest`, omit all other metrics. Older agents ignore this.
+        only_filesystems: With `is_latest`, omit all other metrics.
     """
 
     step_s: int = SAMPLE_INTERVAL_S

@@ -190,7 +190,7 @@ def test_a_prune_that_is_killed_or_lacks_space_leaves_the_rest_intact(
     assert vm.restored_blocks(last) == vm.expected_blocks(last)
 
 
-def test_checksums_survive_a_prune_and_a_boot_check_by_version_0_1_0(vm: BackedUpVm) -> None:
+def test_checksums_survive_a_prune_and_a_boot_check_by_an_earlier_build(vm: BackedUpVm) -> None:
     first, second, third = backups_of(vm)
     commit_to_backing(vm.image(third))
     vm.image(second).replace(vm.image(third))
@@ -239,7 +239,7 @@ def test_a_backup_without_checksums_is_restored_but_not_built_on(vm: BackedUpVm)
 
 
 def remove_checksums(vm: BackedUpVm, backup: Backup) -> Backup:
-    """Convert a backup to the format of version 0.1.0, and return its new description."""
+    """Convert a backup to the format of earlier builds, and return its new description."""
     directory = vm.store.path(backup)
     for path in (directory / MANIFEST, *directory.glob("*.sums")):
         path.unlink()

@@ -83,7 +83,7 @@ def test_the_report_has_the_measured_times_beside_the_preceding_forecast(log: Pa
 
 def test_each_failover_is_found_by_its_id_or_time_and_a_planned_stop_is_none(log: Path) -> None:
     example = a_protected_pool().after(DAY_S)
-    fail_over(example, is_detected=False)  # Version 0.1.0 has no `HostUnresponsive`.
+    fail_over(example, is_detected=False)
     between = len(example.log)
     fail_over(example.after(200))
     example.after(DAY_S).when_lost(HOST).then_apply()

@@ -150,7 +150,7 @@ def test_an_unsigned_export_is_valid_up_to_a_checkpoint_without_a_note() -> None
 
 
 def test_a_readable_event_may_lack_only_fields_that_have_their_default() -> None:
-    """An earlier version did not know the fields that were added since."""
+    """An export stays valid when a later version adds fields to its events."""
     sample = next(event for event in SAMPLES if isinstance(event, VmReverted))
     (line,) = exported(records([*events(1), sample], sizes=[2]))
     accepted = []

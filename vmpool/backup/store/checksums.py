@@ -8,8 +8,7 @@ A table has an XXH3-64 checksum for each block of 64 KiB, or eight zero bytes fo
 It is a sorted sequence of records, one for each segment of 256 blocks that holds data: the
 segment's number as a big-endian 64-bit integer, and then its 256 checksums.
 
-The manifest (checksums.json) has the checksums of the tables and of the backup's description. It
-is a separate file because version 0.1.0 drops unknown fields when it rewrites backup.json.
+The manifest (checksums.json) has the checksums of the tables and of the backup's description.
 """
 
 import os

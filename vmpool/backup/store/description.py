@@ -16,7 +16,7 @@ from vmpool.client.pool_client import NULL, PoolClient
 
 DESCRIPTION: Final = "backup.json"
 FORMAT: Final = 1
-# Version 0.1.0 reads this format too, and preserves the number when it rewrites a description.
+# Earlier builds wrote FORMAT, without checksums.
 FORMAT_WITH_CHECKSUMS: Final = 2
 DAY_S: Final = 86_400
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
@@ -62,7 +62,7 @@ class Backup(Struct, frozen=True, kw_only=True):
         made: The creation time in UTC, which is also the name of the backup.
         record: The VM's record.
         sequence: A number that increases with each backup of the VM, regardless of the clock. It is
-            0 in the backups of older versions.
+            0 in the backups of earlier builds.
         task: The UUID of the pool's task that created the backup, if any.
         utc_offset_s: The UTC offset of the schedule's time zone at the creation time. Retention
             uses it to determine the backup's day.

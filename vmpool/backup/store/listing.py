@@ -5,7 +5,7 @@ stays in the listing, at its position, so that a restore cannot mistake an older
 newest.
 
 The backups of a VM are ordered by their sequence numbers, which do not depend on any clock. Only a
-backup without a number, which an older version has written, is positioned by its timestamp.
+backup without a number, which an earlier build has written, is positioned by its timestamp.
 """
 
 from collections.abc import Iterable

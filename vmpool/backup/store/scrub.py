@@ -148,7 +148,7 @@ class Verifier:
     def inherited_damage(self, image: Path) -> list[Damage]:
         """Return the damage that an image without checksums inherits from one with checksums.
 
-        Version 0.1.0 writes such images during a rolling update.
+        Earlier builds wrote such images.
 
         Raises:
             DamagedFile: The metadata of an image cannot be read.

@@ -143,7 +143,7 @@ def derive_config(
     """Return the settings of a VM that is derived from a VM with the settings `old`.
 
     `TABLE` determines which settings are preserved, regenerated, filtered or cleared, and the
-    pool's state keys are removed from `other_config`. Numbers are clamped, because an older log or
+    pool's state keys are removed from `other_config`. Numbers are clamped, because a backup or
     another pool can hold values outside their ranges.
 
     Args:

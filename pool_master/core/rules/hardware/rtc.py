@@ -59,6 +59,6 @@ def _has_offset(config: VmConfig, offset_s: int) -> bool:
     """Return whether every later start would give the RTC this offset."""
     try:
         stored_s = int(config.platform.get(TIME_OFFSET) or 0)
-    except ValueError:  # Version 0.1.0 accepted any text.
+    except ValueError:  # An imported VM can have any text.
         return False
     return is_same_offset(stored_s, offset_s) and not _follows_pool_zone(config)

@@ -122,7 +122,7 @@ def test_a_guest_cannot_fill_an_sr_with_crash_dumps() -> None:
     assert example.vm().power_state is PowerState.HALTED
 
 
-def test_the_leader_sanitizes_what_an_older_agent_reports() -> None:
+def test_the_leader_sanitizes_what_a_host_reports() -> None:
     example = given(*a_pool(1), *running())
     report = says.GuestChanged(vm_uuid=VM_UUID, incarnation=1, guest=says.GuestInfo())
     hostile = replace(report, guest=says.GuestInfo(hostname="a\0b"))
