@@ -24,7 +24,7 @@ FROZEN: Final = (
     # Names of working snapshots and of test VMs. The master infers `VM.job` from them.
     *("backup for store ", "for the replica in pool "),
     *(", which is being made", ", which is being deleted"),
-    *(" (backup check)", " (test failover)"),
+    " (test failover)",
     # The name of a base image, as in XenAPI.
     "base copy",
     # Prefixes of entries in `blocked_operations`.

@@ -384,7 +384,7 @@ class EventSentence:
 def sentence_of(event: Mapping[str, str]) -> EventSentence:
     """Return the display form of one entry from `event.get_log`.
 
-    The entries of an older master have no names, and are shown with references.
+    An entry without names is shown with references.
     """
     return EventSentence(
         sequence=int(event["sequence"]),

@@ -44,7 +44,6 @@ from pool_master.core.vm.checkpoints import memory_image_owner
 from pool_master.core.vm.cloning import complete_clone, complete_provision
 from pool_master.core.vm.reverting import complete_revert
 from pool_master.core.vm.snapshots import complete_snapshot
-from shared.limits.names import is_image_name
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import (
     CopyLiveDisks,
@@ -271,9 +270,6 @@ def _record_disk(
         events = _split_off_base(new_disk, source, disks.get(new_disk.base))
     sr_type = type_of(pool.srs.get(new_disk.config.SR))
     location, image_format = new_disk_location(pool, new_disk), new_disk_format(pool, new_disk)
-    # An update of the host during the operation changes the default format of a volume group.
-    if disk is not None and sr_type.has_block_devices and is_image_name(disk.location):
-        location, image_format = disk.location, disk.location.rpartition(".")[2]
     created = sev.VdiCreated(
         vdi=new_disk.vdi,
         uuid=new_disk.uuid,

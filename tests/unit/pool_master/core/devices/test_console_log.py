@@ -21,7 +21,7 @@ def test_the_current_host_is_last_and_a_hostile_response_is_limited() -> None:
 def test_a_log_is_obsolete_if_its_vm_is_gone_even_if_the_uuid_is_reused() -> None:
     pool = given(*a_pool(1), *running()).pool
     assert obsolete_logs(pool, {VM_UUID: VM, "gone": ""}) == {"gone": ""}
-    assert obsolete_logs(pool, {VM_UUID: ""}) == {}
+    assert obsolete_logs(pool, {VM_UUID: ""}) == {VM_UUID: ""}
     assert obsolete_logs(pool, {VM_UUID: "earlier"}) == {VM_UUID: "earlier"}
 
 

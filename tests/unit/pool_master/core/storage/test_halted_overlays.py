@@ -4,11 +4,9 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import VdiCreated
 from pool_master.core.reconciler.storage.sagas import decide_storage_host_lost
 from pool_master.core.state.storage import StorageOperationRecord
-from pool_master.core.state.with_changes import with_changes
-from shared.protocol.storage import DiskObservation
-from tests.support.facts import HOST, a_pool, task
+from tests.support.facts import a_pool, task
 from tests.support.spec import Example, given
-from tests.support.storage import SR, VDI, action_of, an_sr, host_succeeded, vdi_created
+from tests.support.storage import VDI, action_of, an_sr, host_succeeded, vdi_created
 
 
 def a_disk_on_lvm() -> Example:
@@ -43,20 +41,3 @@ def test_the_images_of_a_lost_host_are_recorded_for_deletion() -> None:
     assert [(x.location, x.managed) for x in created if isinstance(x, VdiCreated)] == [
         (name, False) for name in names
     ]
-
-
-def test_a_disk_that_was_ordered_before_the_update_of_its_host_stays_raw() -> None:
-    example = a_disk_on_lvm()
-    updated = example.pool.hosts[HOST]
-    example.pool.put(with_changes(updated, capabilities=()))
-    example.when_called("VDI.copy", VDI, SR).then_apply()
-    (copy,) = action_of(example, 1).orders
-    example.pool.put(updated)
-
-    disk = DiskObservation(
-        location=copy.name, virtual_size=copy.size, physical_utilisation=0, format="raw"
-    )
-    host_succeeded(example, 1, disk).then_apply()
-
-    assert copy.format == "raw"
-    assert (copy.name, "raw") in {(x.location, x.format) for x in example.pool.vdis.values()}

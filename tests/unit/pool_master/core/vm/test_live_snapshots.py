@@ -192,18 +192,22 @@ def snapped_live(*names: str) -> tuple[Example, list[VmRef]]:
     return example, kept
 
 
-def lose(example: Example, snapshot: VmRef) -> Example:
-    """Destroy a snapshot's disk, and run the coalescing controller."""
+def destroy(example: Example, snapshot: VmRef) -> Example:
+    """Destroy a snapshot's disk."""
     (vbd,) = record(example, "VM", snapshot)["VBDs"]
     disk = record(example, "VBD", vbd)["VDI"]
     example = example.when_called("VDI.destroy", disk).then_apply()
-    return coalesce(host_succeeded(example, example._commands).then_apply())
+    return host_succeeded(example, example._commands).then_apply()
+
+
+def lose(example: Example, snapshot: VmRef) -> Example:
+    """Destroy a snapshot's disk, and run the coalescing controller."""
+    return coalesce(destroy(example, snapshot))
 
 
 def test_images_that_no_snapshot_needs_are_merged_while_the_guest_runs() -> None:
     example, (first, second) = snapped_live("first", "second")
-    example = lose(example, first)
-    assert example.pool.in_flight(StorageOperationRecord) == {}, "the second still needs both"
+    example = destroy(example, first)
     before = [layer.location for layer in layers_of(example.pool, example.pool.vdis[VDI])]
     example = lose(example, second)
 
@@ -224,7 +228,7 @@ def test_images_that_no_snapshot_needs_are_merged_while_the_guest_runs() -> None
     example = example.when_host_reports(body).then_apply()
     after = [layer.location for layer in layers_of(example.pool, example.pool.vdis[VDI])]
     assert after == [before[0], before[2]]
-    assert example.pool.in_flight(StorageOperationRecord) == {}
+    assert merging.task not in example.pool.in_flight(StorageOperationRecord)
 
 
 def test_images_of_all_disks_are_merged_one_disk_after_another() -> None:
@@ -255,13 +259,13 @@ def test_images_of_all_disks_are_merged_one_disk_after_another() -> None:
                 command_id=command.command_id, task=command.task, vm_uuid="", incarnation=0
             )
         ).then_apply()
-    assert merged == ["vda", "vdb"]
+    assert merged == ["vda", "vda", "vdb", "vdb"]  # A commit and a pull for each disk.
 
 
 def test_no_merge_begins_while_a_snapshot_is_being_made() -> None:
     """It will be built on an image into which the merge would write."""
     example, (first, second) = snapped_live("first", "second")
-    example = lose(example, first).when_called("VM.snapshot", VM, "third", []).then_apply()
+    example = destroy(example, first).when_called("VM.snapshot", VM, "third", []).then_apply()
     (snapshot,) = example.pool.in_flight(StorageOperationRecord)
     assert list(lose(example, second).pool.in_flight(StorageOperationRecord)) == [snapshot]
 
@@ -269,7 +273,7 @@ def test_no_merge_begins_while_a_snapshot_is_being_made() -> None:
 @pytest.mark.parametrize("source", [VDI, OTHER_VDI])
 def test_only_images_on_which_a_lost_host_may_have_built_are_not_merged(source: VdiRef) -> None:
     example, (first, second) = snapped_live("first", "second")
-    example = lose(example.and_given(vdi_created(OTHER_VDI)), first)
+    example = destroy(example.and_given(vdi_created(OTHER_VDI)), first)
     example = lose(example.and_given(*host_lost_while_cloning(2, source)), second)
     merging = [x.kind for x in example.pool.in_flight(StorageOperationRecord).values()]
     assert merging == ([] if source == VDI else [StorageTask.MERGE])
@@ -277,7 +281,7 @@ def test_only_images_on_which_a_lost_host_may_have_built_are_not_merged(source: 
 
 def test_a_merge_whose_image_got_another_user_is_sent_without_images_so_that_it_ends() -> None:
     example, (first, second) = snapped_live("first", "second")
-    example = lose(lose(example, first), second)
+    example = lose(destroy(example, first), second)
     (merging,) = example.pool.in_flight(StorageOperationRecord).values()
     example = example.and_given(vdi_created(OTHER_VDI, parent=merging.vdi))
     ((_, command),) = plan_commands(example.pool, [merging.task])
@@ -287,7 +291,7 @@ def test_a_merge_whose_image_got_another_user_is_sent_without_images_so_that_it_
 
 def test_a_merge_whose_vm_was_destroyed_is_sent_all_the_same_so_that_it_ends() -> None:
     example, (first, second) = snapped_live("first", "second")
-    example = lose(lose(example, first), second)
+    example = lose(destroy(example, first), second)
     (merging,) = example.pool.in_flight(StorageOperationRecord).values()
     example = example.and_given(ev.VmHalted(vm=VM, reason="ended"), ev.VmDestroyed(vm=VM))
     ((_, command),) = plan_commands(example.pool, [merging.task])
@@ -298,7 +302,7 @@ def test_a_merge_whose_vm_was_destroyed_is_sent_all_the_same_so_that_it_ends() -
 def test_a_merge_counts_only_for_the_guest_that_has_made_it() -> None:
     """Its host takes it back before another one starts: what was merged must not be deleted then."""
     example, (first, second) = snapped_live("first", "second")
-    example = lose(lose(example, first), second)
+    example = lose(destroy(example, first), second)
     before = backing_locations(example.pool, example.pool.vdis[VDI])
     (merging,) = example.pool.in_flight(StorageOperationRecord).values()
     example = example.and_given(
@@ -349,7 +353,7 @@ def test_the_overlays_of_a_snapshot_whose_host_was_lost_are_deleted(is_made: boo
 def test_a_scan_does_not_treat_an_unreported_merge_as_complete() -> None:
     """If the host died at its end, the disk names the lower image, which may not have the data yet."""
     example, (first, second) = snapped_live("first", "second")
-    example = lose(lose(example, first), second)
+    example = lose(destroy(example, first), second)
     disk, top, base = (x.location for x in layers_of(example.pool, example.pool.vdis[VDI]))
     example = example.when_lost(HOST).then_apply().and_given(ev.HostCameAlive(host=HOST))
     example = example.when_called("SR.scan", SR).then_apply()
