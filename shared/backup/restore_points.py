@@ -32,8 +32,8 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         made: Its name, which is the time in UTC according to the clock that made it.
-        sequence: Higher for each later backup of the VM, across schedules. 0 for backups of older
-            versions.
+        sequence: Higher for each later backup of the VM, across schedules. 0 for backups of earlier
+            builds.
         utc_offset_s: The offset of the time zone in which retention counts its day.
         damage: Why it cannot be restored; empty if no damage is known.
         unreadable: Whether its description is unreadable, so that its dependencies are unknown.
@@ -95,11 +95,8 @@ def parse_restore_points(
 
 
 def restore_points_of(record: Mapping[str, Any]) -> list[RestorePoint]:
-    """Return the restore points in a VM_backup record, oldest first.
-
-    Records from older masters have no `details`.
-    """
-    return parse_restore_points(record["backups"], record.get("details", {}))
+    """Return the restore points in a VM_backup record, oldest first."""
+    return parse_restore_points(record["backups"], record["details"])
 
 
 def last_usable(points: Sequence[RestorePoint], now: datetime) -> RestorePoint | None:

@@ -66,8 +66,7 @@ from shared.xenapi.refs import (
     derive_ref,
 )
 
-# The keys of the map that host.migrate_receive returns, in addition to HOST and
-# HARDWARE_VERSION, the latest version that the pool knows.
+# The keys of the map that host.migrate_receive returns, in addition to HOST.
 PROTOCOL: Final = "protocol"
 TICKET: Final = "ticket"
 MASTERS: Final = "masters"

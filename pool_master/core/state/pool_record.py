@@ -34,7 +34,7 @@ from shared.xenapi.refs import (
 )
 
 # The key of an entry of `PoolRecord.machines` that gives the machine's number of nats-servers: 0
-# for a host alone, 1 for a master, and 2 for a master with the arbiter. Older versions omit it.
+# for a host alone, 1 for a master, and 2 for a master with the arbiter.
 NATS_SERVERS_KEY: Final = "nats_servers"
 
 
@@ -58,8 +58,6 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     is_pause_ending: bool = False
     # The longest HA timeout that the pool has ever had; 0 if HA was never enabled.
     ha_longest_timeout_s: int = 0
-    # False until the first master that reserves `memory_static_max` is elected (ADR 75).
-    reserves_static_max: bool = False
     forgotten_hosts: dict[str, int] = field(default_factory=dict)
     alerts_sent: dict[str, int] = field(default_factory=dict)
     alerts_due: dict[str, int] = field(default_factory=dict)

@@ -98,6 +98,7 @@ class Tickets:
             PROTOCOL: str(PROTOCOL_VERSION),
             MASTERS: masters,
             AUTHORITY: self.authority(),
+            # Without this key, a pool of an earlier build would advise updating this pool.
             HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
         }
 
