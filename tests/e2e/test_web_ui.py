@@ -623,7 +623,7 @@ def test_replication_to_another_host_is_enabled_changed_and_disabled(
     changed = xenapi.VM.get_replication(vm)
     assert (changed["sr"], changed["every"], changed["max_loss"]) == (order["sr"], "300", "600")
     until(
-        lambda: xenapi.VM.get_replication(vm)["is_as_ordered"] == "true",
+        lambda: xenapi.VM.get_replication(vm)["is_config_applied"] == "true",
         what="the replication matches its new settings",
     )
 
@@ -682,7 +682,7 @@ def test_a_vm_is_backed_up_and_restored(
     form.get_by_role("button", name="Save").click()
 
     until(
-        lambda: any("place" in x for x in xenapi.VM.get_all_copies()),
+        lambda: any("location" in x for x in xenapi.VM.get_all_protection_statuses()),
         what="the VM's backup is scheduled",
     )
     page.get_by_role("link", name="Pool", exact=True).click()
@@ -767,7 +767,7 @@ def test_logging_in_at_a_provider_returns_to_the_open_view(
     done = session_handoff_page(simulated_pool.log_in())
     context = new_context(browser)
     page = context.new_page()
-    health = {"is_leader": True, "has_sign_in": True}
+    health = {"is_leader": True, "has_sso": True}
     page.route("**/health", lambda route: route.fulfill(json=health))
     page.route(
         "**/sign-in", lambda route: route.fulfill(body=done.body, headers=dict(done.headers))

@@ -166,7 +166,7 @@ def assert_log_replicated(masters: Mapping[str, Mapping[str, Any]]) -> None:
         OperationError: A log store is behind or its state is unknown, so no other master may be
             stopped.
     """
-    states = {name: each.get("log_copy") for name, each in sorted(masters.items())}
+    states = {name: each.get("log_store_state") for name, each in sorted(masters.items())}
     if behind := [name for name, state in states.items() if state == "behind"]:
         raise OperationError(f"the log store on {', '.join(behind)} is incomplete")
     if "unknown" in states.values():
@@ -185,5 +185,5 @@ def assert_in_service(host: str, client: PoolClient) -> None:
     record = client.call("host.get_record", host)
     if not record["enabled"]:
         raise OperationError(f"{record['name_label']} is not back in service")
-    if left := [client.call("VM.get_name_label", vm) for vm in record["returning_VMs"]]:
+    if left := [client.call("VM.get_name_label", vm) for vm in record["failback_VMs"]]:
         raise OperationError(f"{', '.join(left)} have not yet returned to {record['name_label']}")

@@ -214,7 +214,9 @@ def _with_keys(record: Record, keys: Mapping[str, str], recorded: ev.RecordedEve
         if SITE_FAILOVER_REQUEST in keys:
             action, _, made = keys[SITE_FAILOVER_REQUEST].partition(" ")
             at, identity = datetime_from_us(recorded.time_us), f"{record.uuid}/{recorded.sequence}"
-            request = FailoverRequest(id=identity, action=action, made=made, requested_at=at)
+            request = FailoverRequest(
+                id=identity, action=action, restore_point=made, requested_at=at
+            )
             fields["failover_request"] = request if action else None
     return _without_redundant_keys(with_changes(record, **fields))
 

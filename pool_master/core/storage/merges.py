@@ -56,7 +56,7 @@ def _merge_action(pool: Pool, operation: StorageOperationRecord) -> MergeImages 
         vm_uuid=vm_uuid if operation.kind is StorageTask.MERGE else "",
         incarnation=arguments.incarnation,
         storage=storage,
-        device=arguments.place,
+        device=arguments.device_name,
         above="",
         top="",
         base="",

@@ -75,7 +75,7 @@ class Pool:
     def leader(self) -> BootedMachine:
         """The machine whose master leads."""
         masters = self.calling(lambda x: x.pool.get_masters())
-        (name,) = (name for name, master in masters.items() if master["state"] == "leads")
+        (name,) = (name for name, master in masters.items() if master["state"] == "leader")
         return next(machine for machine in self.machines if machine.name == name)
 
 
@@ -287,5 +287,5 @@ def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_pack
 
 def has_ended(xenapi: Any) -> bool:
     (update,) = (pool["software_update"] for pool in xenapi.pool.get_all_records().values())
-    assert not update.get("problem"), update
+    assert not update.get("error"), update
     return not update

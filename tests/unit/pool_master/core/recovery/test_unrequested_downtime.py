@@ -43,7 +43,7 @@ def stopped_for_maintenance(**config: Any) -> Example:
     run_until_stable(example, decide_evacuations)
     (evacuation,) = example.pool.in_flight(Evacuation)
     example.record([ev.TaskSucceeded(task=evacuation)])
-    assert VM in example.host().away
+    assert VM in example.host().evacuated
     return example
 
 

@@ -69,7 +69,7 @@ def test_a_request_counts_only_if_an_operator_made_it(role: str, count: int) -> 
     # An administrator and the other pool later wrote the whole map back.
     logged(example, "pool-admin", "VM.set_other_config", whole_map(REPLICA | WANTED | {"a": "b"}))
     logged(example, "replicator", "VM.ha_replica", whole_map(REPLICA | WANTED))
-    assert [(x.action, x.made) for x in queued_jobs(example, FailoverJob)] == count * [
+    assert [(x.action, x.restore_point) for x in queued_jobs(example, FailoverJob)] == count * [
         ("test-failover", "2026")
     ]
     assert example.vm().held_replica == HeldReplica(source="home")

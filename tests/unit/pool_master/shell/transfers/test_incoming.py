@@ -50,7 +50,7 @@ async def test_a_large_request_must_start_with_its_credentials(
     rest = "x" * 2 * SMALL_BODY_BYTES
     response, recorded = await post(ticket, {"move": move, "protocol": 1, "rest": rest})
     assert response.status_code == status
-    assert recorded == ([(LOOPBACK, [ev.SignInRefused()])] if status == 403 else [])
+    assert recorded == ([(LOOPBACK, [ev.LoginFailed()])] if status == 403 else [])
 
 
 async def test_a_pool_of_an_earlier_build_is_refused_despite_its_ticket() -> None:

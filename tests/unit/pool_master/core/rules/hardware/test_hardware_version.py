@@ -99,7 +99,7 @@ def test_an_unknown_version_is_refused(value: str) -> None:
     assert "it takes 1 or 2" in str(outcome.refusal.parameters)
 
 
-def kvm_host(number: int, hyperv: str) -> ev.HostDescribed:
+def kvm_host(number: int, hyperv: str) -> ev.HostPropertiesChanged:
     described = host_described(number)
     return with_changes(described, cpu_info={**described.cpu_info, "hyperv": hyperv})
 
