@@ -74,7 +74,7 @@ def measure_forecast(directory: Path, *, events: int = 0) -> list[BenchmarkResul
 
 def _check(forecast: Forecast) -> None:
     """Assert that the forecast has done the work that is measured."""
-    assert not forecast.cases_left_out
+    assert not forecast.cases_skipped
     assert not (defects := [(x.name, x.defects) for x in forecast.cases if x.defects]), defects
     for case in forecast.cases[: len(HOSTS)]:
         assert sum(not vm.stays_down for vm in case.vms) == VMS // len(HOSTS), case

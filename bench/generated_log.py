@@ -57,7 +57,7 @@ def initial_events() -> list[ev.Event]:
             name_label="bench",
         ),
         ev.HostJoined(host=HOST, uuid="host1", name_label="host1"),
-        ev.HostCameAlive(host=HOST),
+        ev.HostBecameLive(host=HOST),
     ]
 
 
@@ -83,7 +83,7 @@ def life_cycle(number: int, cycle: int) -> list[ev.Event]:
             vm=vm, host=HOST, incarnation=cycle, domid=cycle, memory_actual=2**30, vcpus=1
         ),
         ev.TaskSucceeded(task=start),
-        ev.HostReportsSeen(host=HOST, journal="j", sequence=2 * cycle),
+        ev.HostReportsRecorded(host=HOST, journal="j", sequence=2 * cycle),
         _accepted_event(stop, vm, VmOperation.HARD_SHUTDOWN, cycle),
         ev.VmHalted(vm=vm, reason="hard_shutdown"),
         ev.TaskSucceeded(task=stop),

@@ -164,7 +164,7 @@ class _Round:
 
     def _replica_time(self) -> str:
         replication: dict[str, Any] = self._api.VM.get_replication(self._replicated.vm)
-        return str(replication.get("moment", ""))
+        return str(replication.get("snapshot_time", ""))
 
 
 def _read_int(file: Path) -> int:

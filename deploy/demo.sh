@@ -77,7 +77,7 @@ run vmpool vm start demo --on host1
 run vmpool vm migrate demo --to host2
 
 heading "Protect the VM. This demo sets the shortest HA timeout, 10 s; the default is 60 s"
-run vmpool pool enable-ha --tolerate 1 --timeout 10
+run vmpool ha enable --tolerate 1 --timeout 10
 run vmpool vm protect demo
 
 heading "host2 stops responding. After 24 s the VM has certainly stopped there, and restarts elsewhere"

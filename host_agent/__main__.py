@@ -174,8 +174,8 @@ def heartbeat_store_of(config: AgentConfig) -> HeartbeatStore | None:
 
     The result is None for a simulated host without a shared directory.
     """
-    if config.storage_shared and config.storage_folder:
-        return DirectoryHeartbeatStore(Path(config.storage_folder) / "hosts", config.host_uuid)
+    if config.storage_shared and config.storage_directory:
+        return DirectoryHeartbeatStore(Path(config.storage_directory) / "hosts", config.host_uuid)
     is_real = config.hypervisor_uri.startswith(QEMU)
     return VolumeHeartbeatStore(Path("/dev"), config.host_uuid) if is_real else None
 

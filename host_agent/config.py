@@ -25,7 +25,7 @@ HYPERVISOR_URI: Final = re.compile(r"(qemu|test|xen|simulated)(\+[a-z]+)?:.+")
 
 PEER_PORT: Final = 7463
 # A relative path would resolve to a different directory in each process that reads it.
-ABSOLUTE_PATH_KEYS: Final = ("storage_folder", "iso_folder")
+ABSOLUTE_PATH_KEYS: Final = ("storage_directory", "iso_directory")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class AgentConfig:
         "qemu+tls and a certificate, the agent listens at this URI and accepts only incoming "
         "migrations, so libvirt must not listen there",
     )
-    kernel_folder: str = setting(
+    kernel_directory: str = setting(
         "/var/lib/vmpool/kernel",
         "directory of kernels and ramdisks for VMs (PV_kernel, PV_ramdisk); any user who may "
         "modify VMs can read them",
@@ -69,43 +69,43 @@ class AgentConfig:
         "login program for this host's own console, which a pool-admin can open; empty: the "
         "console is disabled",
     )
-    leave_s_max: float = setting(
+    evacuation_timeout_s: float = setting(
         600.0,
         "how long a shutdown or reboot of this machine waits for its guests to be evacuated "
         "(seconds)",
     )
     accelerator: str = setting("", "kvm or tcg; empty: detected automatically")
-    console_folder: str = setting(
+    console_directory: str = setting(
         "", "directory for the guests' serial console logs; empty: consoles in data_dir"
     )
-    suspend_folder: str = setting(
+    suspend_directory: str = setting(
         "/var/lib/vmpool/suspend",
         "directory for the memory images of suspended VMs that have no suspend SR; preferably "
         "shared by all hosts",
     )
-    storage_folder: str = setting(
+    storage_directory: str = setting(
         "",
         "directory for disks, from which the pool creates an SR when this host joins; empty: none",
     )
-    iso_folder: str = setting(
+    iso_directory: str = setting(
         "",
         "directory for .iso files, from which the pool creates an ISO library; empty: none",
     )
     storage_shared: bool = setting(
         False,
-        "whether all hosts share storage_folder, iso_folder and vtpm_folder under the same paths",
+        "whether all hosts share storage_directory, iso_directory and vtpm_directory under the same paths",
     )
     storage_share: str = setting(
         "",
         "NFS share that holds these directories, as SERVER:/PATH, which this host mounts below "
         "/run/vmpool/srs; empty: none",
     )
-    vtpm_folder: str = setting(
+    vtpm_directory: str = setting(
         "",
         "directory for copies of VTPM state, so that a VM can start on any host; empty: vtpm in "
-        "storage_folder",
+        "storage_directory",
     )
-    postinstall_folder: str = setting(
+    postinstall_directory: str = setting(
         "",
         "directory of the post-install scripts that VM.provision may run on this host, as the "
         "agent's user; empty: none",

@@ -262,7 +262,7 @@ def _replica_path(config: MasterConfig) -> Path:
 
 
 def _savepoint_runner(config: MasterConfig) -> Callable[[], Awaitable[None]]:
-    return savepoint_runner(_replica_path(config), retained=config.log_records_kept)
+    return savepoint_runner(_replica_path(config), retained=config.log_records_retained)
 
 
 def _known_host_uuids(leader: LeaderTracker) -> list[str]:

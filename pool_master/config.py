@@ -20,7 +20,7 @@ POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 
 _TIMES: Final = LeaseTimes()
 _REMOVED_KEYS: Final = dict.fromkeys(
-    ("lease_s", "short_lease_s"), "set the HA timeout with `vmpool pool enable-ha --timeout`"
+    ("lease_s", "short_lease_s"), "set the HA timeout with `vmpool ha enable --timeout`"
 )
 
 
@@ -122,7 +122,7 @@ class MasterConfig:
         "not isolated (seconds)",
     )
 
-    log_records_kept: int = setting(
+    log_records_retained: int = setting(
         500_000,
         "number of recent log records that are not moved to the masters' archives; 0: never "
         "archive",
@@ -164,8 +164,8 @@ class MasterConfig:
         self._check_identity_providers()
         if self.body_bytes_max < 1:
             raise ConfigError("body_bytes_max: must be at least 1")
-        if 0 < self.log_records_kept < RECORDS_KEPT_MIN or self.log_records_kept < 0:
-            raise ConfigError(f"log_records_kept: must be 0 or at least {RECORDS_KEPT_MIN}")
+        if 0 < self.log_records_retained < RECORDS_KEPT_MIN or self.log_records_retained < 0:
+            raise ConfigError(f"log_records_retained: must be 0 or at least {RECORDS_KEPT_MIN}")
         if not self.checkpoint_s > 0:
             raise ConfigError("checkpoint_s: must be above 0")
         if self.checkpoint_url and not self.checkpoint_url.startswith(("https://", "http://127.")):

@@ -82,7 +82,7 @@ class Machines(Loopback):
         if self.lab is None:
             uri = f"simulated:{data / 'fabric'}?host={machine}&migrate_s={MIGRATE_S}"
             return {"hypervisor_uri": uri}
-        return {"watchdog_device": "", "console_folder": str(self.lab.shared / "consoles")}
+        return {"watchdog_device": "", "console_directory": str(self.lab.shared / "consoles")}
 
     def renew_boot_id(self, part: str) -> None:
         """Give the machine a new boot ID, as a reboot does."""

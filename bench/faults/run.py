@@ -227,7 +227,9 @@ class InjectionRunner:
             for each in self._checks.events_since(began - PREDECESSOR_AUTHORITY_S)
         )
         lost = [
-            each.time_us / 1e6 - began for each in events if isinstance(each.event, ev.HostLost)
+            each.time_us / 1e6 - began
+            for each in events
+            if isinstance(each.event, ev.HostDeclaredDead)
         ]
         row.hosts_lost = len(lost)
         row.detected_s = _round_or_none(min(lost, default=None))

@@ -101,7 +101,7 @@ def fill_with_typical(xenapi: Any) -> None:
     xenapi.pool.set_backup_schedule(pool, {**schedule, "VMs": ",".join(backed_up)})
     for number, (uuid, name) in enumerate(backed_up.items()):
         states = {
-            day: "unproven" if (age + number) % 3 else "booted" for age, day in enumerate(days)
+            day: "untested" if (age + number) % 3 else "booted" for age, day in enumerate(days)
         }
         sizes = {day: str((number + 2 + age % 3) * 190 << 20) for age, day in enumerate(days)}
         details = {day: {"checksums": "true", "stored": size} for day, size in sizes.items()}
@@ -251,7 +251,7 @@ def create_backup_records(xenapi: Any, vms: list[str]) -> None:
     """
     (pool,) = xenapi.pool.get_all()
     xenapi.pool.set_backup_schedule(pool, {"target": "/srv/backups/of/all/vms", "time": "01:00"})
-    states = cycle(("booted", "unproven", "failed"))
+    states = cycle(("booted", "untested", "failed"))
     for vm, state in zip(vms[::2], states, strict=False):
         restore_points = {f"2026-12-{day:02}T01-00-00Z": state for day in range(1, 20)}
         xenapi.VM_backup.introduce(

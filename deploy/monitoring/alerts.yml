@@ -52,18 +52,18 @@ groups:
         annotations:
           summary: The guest of VM {{ $labels.vm }} uses {{ $value | humanizePercentage }} of its memory
           description: The page cache is not counted. Give the VM more memory, or reduce its load.
-      - alert: VmpoolCopyLate
-        expr: vmpool_vm_copy_late > 0
+      - alert: VmpoolRestorePointOverdue
+        expr: vmpool_vm_restore_point_overdue > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: A replica or backup of VM {{ $labels.vm }} is too old to protect it
           description: "Run `vmpool vm show` for the reason."
-      - alert: VmpoolCopyMissing
-        expr: vmpool_vm_copy_missing > 0
+      - alert: VmpoolRestorePointMissing
+        expr: vmpool_vm_restore_point_missing > 0
         # A new VM waits up to a day for its first backup.
         for: 30h
         labels: {severity: warning}
         annotations:
-          summary: VM {{ $labels.vm }} has no usable restore point ({{ $labels.place }})
+          summary: VM {{ $labels.vm }} has no usable restore point ({{ $labels.location }})
           description: "`vmpool vm restore-points` shows the state of its replicas and backups."

@@ -75,13 +75,13 @@ from shared.protocol.messages import (
     DomainChanged,
     DomainObservation,
     DomainState,
-    EfiVariablesSeen,
+    EfiVariablesChanged,
     FreeMemoryChanged,
     HostCommand,
     LeaderReply,
     LeaseGranted,
     LeaseRefused,
-    MachineStops,
+    MachineStopping,
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
@@ -153,7 +153,7 @@ class Agent:
         self._config, self._bus, self._journal, self._machine = config, bus, journal, machine
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
-        self.capabilities = ["post-install"] if config.postinstall_folder else []
+        self.capabilities = ["post-install"] if config.postinstall_directory else []
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
@@ -306,8 +306,8 @@ class Agent:
     async def _prepare_to_exit(self) -> None:
         """Request an evacuation if the machine is stopping, or else a restart grace period.
 
-        To request the evacuation, the agent reports MachineStops every STOP_REPORT_INTERVAL_S until
-        the leader sends StopMachine. It waits for at most `leave_s_max` seconds, and gives up if it
+        To request the evacuation, the agent reports MachineStopping every STOP_REPORT_INTERVAL_S until
+        the leader sends StopMachine. It waits for at most `evacuation_timeout_s` seconds, and gives up if it
         gets no lease. Self-fencing during an evacuation kills the guests instead of freezing them.
         """
         if not self._may_stop.is_set() and not await self._power.is_stopping():
@@ -316,9 +316,9 @@ class Agent:
         log.info("agent.evacuating")
         # systemd sends SIGCONT to the processes that it stops, which would thaw frozen guests.
         await self.lease.disable_freezing()
-        with anyio.move_on_after(self._config.leave_s_max):
+        with anyio.move_on_after(self._config.evacuation_timeout_s):
             while not self._may_stop.is_set() and await self._regains_lease():
-                await self._reporter.report(MachineStops())
+                await self._reporter.report(MachineStopping())
                 with anyio.move_on_after(STOP_REPORT_INTERVAL_S):
                     await self._may_stop.wait()
 
@@ -385,7 +385,7 @@ class Agent:
             fencing=SelfFencing(
                 self._hypervisor,
                 responding_storage=self._responding_shared_storage,
-                heartbeat_directory=self._config.storage_folder,
+                heartbeat_directory=self._config.storage_directory,
             ),
             on_reply=self._on_lease_reply,
             heartbeat_store=heartbeat_store,
@@ -411,7 +411,7 @@ class Agent:
             start_slots=StartSlots(config.starts_max),
             storage=storage,
             scripts=PostInstallScripts(
-                config.postinstall_folder, timeout_s=config.postinstall_s_max
+                config.postinstall_directory, timeout_s=config.postinstall_s_max
             ),
             report_firmware_state=self._report_firmware_state,
             transfers=self.transfers,
@@ -566,7 +566,7 @@ class Agent:
         await self._rtc_watch.report_now(vm_uuid, incarnation)
         if variables := await self._hypervisor.efi_variables(vm_uuid):
             await self._reporter.report(
-                EfiVariablesSeen(vm_uuid=vm_uuid, incarnation=incarnation, variables=variables)
+                EfiVariablesChanged(vm_uuid=vm_uuid, incarnation=incarnation, variables=variables)
             )
 
     async def _report_fencing(self) -> None:

@@ -5,7 +5,7 @@ import socket
 from pathlib import Path
 
 from host_agent.config import AgentConfig
-from shared.protocol.certificate import CertificateShown, ShowCertificate
+from shared.protocol.certificate import CertificateResponse, GetCertificate
 from shared.tls.certificates import ensure_certificate
 from shared.tls.contexts import TlsSettings
 
@@ -27,7 +27,7 @@ class HostCertificate:
             certificate, key = str(generated.certificate), str(generated.key)
         self.tls = TlsSettings(certificate=certificate, key=key)
 
-    async def show_certificate(self, _request: ShowCertificate) -> CertificateShown:
+    async def show_certificate(self, _request: GetCertificate) -> CertificateResponse:
         """Return the certificate in PEM format, in response to a master's request."""
         pem = await asyncio.to_thread(Path(self.tls.certificate).read_text)
-        return CertificateShown(certificate=pem)
+        return CertificateResponse(certificate=pem)

@@ -18,8 +18,8 @@ from shared.protocol.requests.diagnostics import (
     COLLECT_TIMEOUT_S,
     DIAGNOSTICS_TIMEOUT_S,
     CollectLogs,
+    DiagnosticsResult,
     LogsCollected,
-    ProblemsFound,
     RunDiagnostics,
 )
 from shared.xenapi.errors import OperationNotAllowed
@@ -38,9 +38,9 @@ class Diagnostics:
     def __init__(self, program: Sequence[str] = (VMPOOL_EXECUTABLE,)) -> None:
         self._program = program
         self._doctor_lock, self._bundle_lock = asyncio.Lock(), asyncio.Lock()
-        self._last_findings: ProblemsFound | None = None
+        self._last_findings: DiagnosticsResult | None = None
 
-    async def diagnose(self, _request: RunDiagnostics) -> ProblemsFound:
+    async def diagnose(self, _request: RunDiagnostics) -> DiagnosticsResult:
         """Run `vmpool doctor`, and return its findings.
 
         A request that arrives during a run shares that run's result, instead of waiting for a
@@ -56,10 +56,10 @@ class Diagnostics:
                 self._last_findings = await self._run_doctor()
             return self._last_findings
 
-    async def _run_doctor(self) -> ProblemsFound:
+    async def _run_doctor(self) -> DiagnosticsResult:
         output = await self._run("doctor", "--json", master_timeout_s=DIAGNOSTICS_TIMEOUT_S)
         try:
-            return ProblemsFound(
+            return DiagnosticsResult(
                 findings=msgspec.json.decode(output, type=tuple[dict[str, str], ...])
             )
         except msgspec.MsgspecError as error:

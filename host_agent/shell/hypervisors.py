@@ -56,7 +56,7 @@ from shared.process.extras import LIBVIRT_PYTHON
 from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 from shared.protocol.requests.migration_checks import MigrationCheckRequest, MigrationCheckResponse
-from shared.protocol.requests.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
 
 SIMULATED_POLL_INTERVAL_S: Final = 0.5
 QEMU: Final = "qemu"
@@ -80,7 +80,7 @@ class Backends:
     meter: Meter
     vtpms: VtpmStore
     shares: NfsMounts
-    probe_storage: Callable[[ProbeStorage], Awaitable[StorageFound]]
+    probe_storage: Callable[[ProbeStorage], Awaitable[StorageProbeResult]]
     probe_port: Callable[[ProbePort], Awaitable[PortProbeResult]]
     # Answers the masters' migration pre-checks. None if the backend has no such checks.
     migration_checks: (
@@ -105,7 +105,7 @@ def choose_backends(config: AgentConfig) -> Backends:
     A simulated host is also marked as powered on.
 
     Raises:
-        ConfigError: the URI or `vtpm_folder` is invalid, or libvirt's Python binding is missing.
+        ConfigError: the URI or `vtpm_directory` is invalid, or libvirt's Python binding is missing.
     """
     uri = config.hypervisor_uri
     parts = urlsplit(uri)
@@ -167,11 +167,11 @@ def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:
         migrate_tls=config.migrate_tls,
         has_migration_proxy=uses_migration_proxy(config),
         accelerator=config.accelerator,
-        kernel_directory=config.kernel_folder,
+        kernel_directory=config.kernel_directory,
         console_directory=console_directory(config),
-        suspend_directory=config.suspend_folder,
+        suspend_directory=config.suspend_directory,
         vtpm_directory=vtpm_directory(config),
-        vtpm_location_file=f"{config.data_dir}/vtpm_folder",
+        vtpm_location_file=f"{config.data_dir}/vtpm_directory",
         shares_vtpms=config.storage_shared,
     )
 
@@ -202,17 +202,17 @@ async def _no_taps() -> dict[str, Tap]:
 def vtpm_directory(config: AgentConfig) -> str:
     """Return the directory for copies of VTPM state, or "" if this host cannot run VTPMs.
 
-    It is `vtpm_folder`, or else `vtpm` in `storage_folder`.
+    It is `vtpm_directory`, or else `vtpm` in `storage_directory`.
 
     Raises:
         ConfigError: the configured directory is libvirt's own swtpm directory.
     """
-    if Path(config.vtpm_folder) == swtpm_directory(config.hypervisor_uri):
+    if Path(config.vtpm_directory) == swtpm_directory(config.hypervisor_uri):
         raise ConfigError(
-            "vtpm_folder: must not be libvirt's own swtpm directory, which is private to each host"
+            "vtpm_directory: must not be libvirt's own swtpm directory, which is private to each host"
         )
-    disks = config.storage_folder
-    return config.vtpm_folder or (f"{disks}/vtpm" if disks else "")
+    disks = config.storage_directory
+    return config.vtpm_directory or (f"{disks}/vtpm" if disks else "")
 
 
 def uses_migration_proxy(config: AgentConfig) -> bool:
@@ -230,13 +230,13 @@ def console_directory(config: AgentConfig) -> str:
     """Return the directory for the guests' serial console logs, or "" if there are none.
 
     A libvirt that accepts migrations directly keeps the source host's path of a log. Such a host
-    therefore has logs only if `console_folder` is set.
+    therefore has logs only if `console_directory` is set.
     """
     parts = urlsplit(config.hypervisor_uri)
     is_local = parts.scheme == "simulated" or embedded_root(config.hypervisor_uri) is not None
     has_default = is_local or uses_migration_proxy(config)
     default = str(Path(config.data_dir).absolute() / "consoles") if has_default else ""
-    return config.console_folder or default
+    return config.console_directory or default
 
 
 def _simulated_backends(path: str, options: Mapping[str, str], config: AgentConfig) -> Backends:

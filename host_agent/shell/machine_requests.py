@@ -42,21 +42,21 @@ class MachineRequests:
         """Configure rsyslog to forward all messages to a server over UDP, as XenServer does.
 
         An empty `request.server` turns forwarding off. In both cases rsyslog is restarted. An
-        invalid server, unavailable forwarding or a failed restart is returned as `problem`.
+        invalid server, unavailable forwarding or a failed restart is returned as `error`.
 
         Raises:
             OSError: the rules file cannot be written or removed.
         """
         if self._rules is None:
             return RequestOutcome(
-                problem="syslog forwarding is unavailable because this host shares its machine"
+                error="syslog forwarding is unavailable because this host shares its machine"
             )
         if request.server and not is_server(request.server):
             return RequestOutcome(
-                problem=f"syslog_destination: {request.server} is not a valid server address"
+                error=f"syslog_destination: {request.server} is not a valid server address"
             )
         if shutil.which(RSYSLOG) is None:
-            return RequestOutcome(problem="rsyslog is not installed on the host")
+            return RequestOutcome(error="rsyslog is not installed on the host")
         if request.server:
             self._rules.write_text(
                 f"# Written by vmpool: host.logging.\n*.* @{_netloc(request.server)}\n"
@@ -64,7 +64,7 @@ class MachineRequests:
         else:
             self._rules.unlink(missing_ok=True)
         status, output = await run_command([SYSTEMCTL, "restart", "rsyslog"])
-        return RequestOutcome(problem=output if status else "")
+        return RequestOutcome(error=output if status else "")
 
 
 def _netloc(server: str) -> str:

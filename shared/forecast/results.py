@@ -118,8 +118,8 @@ class Forecast(Struct, frozen=True, kw_only=True):
         pool: The reference of the simulated pool.
         sequence: The number of the last event of the simulated state.
         time_us: The time of that event, in microseconds since the Unix epoch.
-        cases_left_out: The number of cases that did not run because of the time limit.
-        tolerated_left_out: How many of those cases are within the tolerated failures.
+        cases_skipped: The number of cases that did not run because of the time limit.
+        tolerated_skipped: How many of those cases are within the tolerated failures.
         failures_to_tolerate: The pool's setting. No case has more than two failures, unless the
             request names them.
         vms_down: The protected VMs that are down before any failure, and so are in no case.
@@ -132,8 +132,8 @@ class Forecast(Struct, frozen=True, kw_only=True):
     time_us: int
     cases: tuple[CaseForecast, ...]
     pool: str = ""
-    cases_left_out: int = 0
-    tolerated_left_out: int = 0
+    cases_skipped: int = 0
+    tolerated_skipped: int = 0
     failures_to_tolerate: int = 0
     vms_down: tuple[VmForecast, ...] = ()
     assumptions: tuple[str, ...] = ()
@@ -183,11 +183,11 @@ class ForecastProgress(Struct, frozen=True, tag="progress"):
 class ForecastRefused(Struct, frozen=True, tag="refused"):
     """The last message from a process that cannot make the forecast.
 
-    `is_pointless` means that the input is valid, but that the pool has no failover to forecast.
+    `is_not_applicable` means that the input is valid, but that the pool has no failover to forecast.
     """
 
     reason: str
-    is_pointless: bool = False
+    is_not_applicable: bool = False
 
 
 class ForecastFinished(Struct, frozen=True, tag="finished"):

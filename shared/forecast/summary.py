@@ -59,29 +59,29 @@ class ForecastSummary(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
         risks: The protected VMs that stay down or miss their objective within the tolerated
             failures. Each VM is listed once, under its worst case.
         cases: The number of cases that were simulated.
-        cases_left_out: The number of tolerated cases that did not run because of the time limit.
+        cases_skipped: The number of tolerated cases that did not run because of the time limit.
     """
 
     machines: tuple[CaseSummary, ...] = ()
     risks: tuple[CaseSummary, ...] = ()
     cases: int = 0
-    cases_left_out: int = 0
+    cases_skipped: int = 0
 
 
 class ForecastReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of the forecast job, as JSON in the `result` of `task.end_work`.
+    """The result of the forecast job, as JSON in the `result` of `task.end_job`.
 
     Attributes:
         summary: Its `risks` also include the VMs that only just meet their objective. The leader
             selects the entries to store.
         checked_cases: The `case_checksum` of each tolerated case with a result, or None if all
             tolerated cases have one.
-        problem: The description of a violated invariant, or "".
+        error: The description of a violated invariant, or "".
     """
 
     summary: ForecastSummary = ForecastSummary()
     checked_cases: tuple[int, ...] | None = None
-    problem: str = ""
+    error: str = ""
 
 
 def summarize(forecast: Forecast, problem: str = "") -> ForecastReport:
@@ -99,16 +99,16 @@ def summarize(forecast: Forecast, problem: str = "") -> ForecastReport:
         if case.kind is CaseKind.MACHINE
     )
     checksums = tuple(case_checksum(case_label(x.name)) for x in tolerated[:CHECKED_CASES_MAX])
-    is_complete = not forecast.tolerated_left_out and len(valid) == len(forecast.cases)
+    is_complete = not forecast.tolerated_skipped and len(valid) == len(forecast.cases)
     return ForecastReport(
         summary=ForecastSummary(
             machines=truncate_cases(machines, PREDICTIONS_MAX),
             risks=truncate_cases(_worst_cases(tolerated), RISKS_MAX),
             cases=len(forecast.cases),
-            cases_left_out=forecast.tolerated_left_out,
+            cases_skipped=forecast.tolerated_skipped,
         ),
         checked_cases=None if is_complete else checksums,
-        problem=problem[:PROBLEM_CHARACTERS_MAX],
+        error=problem[:PROBLEM_CHARACTERS_MAX],
     )
 
 

@@ -49,13 +49,13 @@ class JobState(Struct, frozen=True, kw_only=True):
         ended_at: The event loop time at which the run ended, or before the first run, at which the
             job was scheduled. In the state file it is relative to the time of writing.
         took_s: The duration of the run.
-        problem: The error message, or "" if the run succeeded.
+        error: The error message, or "" if the run succeeded.
     """
 
     every_s: float
     ended_at: float
     took_s: float = 0.0
-    problem: str = ""
+    error: str = ""
 
 
 def periodic(
@@ -124,13 +124,13 @@ class PeriodicJobs:
                     delay_s = await function() or schedule.every_s
                 except schedule.expected as error:
                     delay_s, problem = schedule.first_s, str(error) or type(error).__name__
-                    if problem != state.problem:
+                    if problem != state.error:
                         log.warning("job.postponed", job=schedule.name, why=problem)
                 state = JobState(
                     every_s=max(schedule.every_s, delay_s),
                     ended_at=clock(),
                     took_s=clock() - started_at,
-                    problem=problem,
+                    error=problem,
                 )
         finally:
             self.states.pop(schedule.name, None)

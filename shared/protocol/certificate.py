@@ -13,11 +13,11 @@ class HostCa(Struct, frozen=True, kw_only=True, omit_defaults=True):
     revoked: str = ""
 
 
-class ShowCertificate(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class GetCertificate(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request for the TLS certificate that the host presents to clients."""
 
 
-class CertificateShown(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Response to ShowCertificate, with the certificate as PEM."""
+class CertificateResponse(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Response to GetCertificate, with the certificate as PEM."""
 
     certificate: str

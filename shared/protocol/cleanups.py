@@ -34,8 +34,8 @@ class Cleanup(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class CleanupChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """A report that a cleanup is overdue because of `problem`, or that it has ended."""
+    """A report that a cleanup is overdue because of `error`, or that it has ended."""
 
     cleanup: Cleanup
     is_overdue: bool
-    problem: str = ""
+    error: str = ""

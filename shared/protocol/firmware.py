@@ -15,7 +15,7 @@ class UefiConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     updates_certificates: bool = False
 
 
-class EfiVariablesSeen(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class EfiVariablesChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report of a guest's current UEFI variables, in the format of VM.NVRAM."""
 
     vm_uuid: str

@@ -42,7 +42,7 @@ class GuestsThawed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     frozen_s: float
 
 
-class GuestLoaded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class GuestLoadChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report of each VCPU's average load (0 to 1), sent on significant changes."""
 
     vm_uuid: str

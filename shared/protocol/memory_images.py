@@ -11,12 +11,12 @@ class SuspendDomain(Action, frozen=True, kw_only=True):
     """Save the running domain's memory as `image`, and stop the domain.
 
     The image is complete once the domain is gone. It is written to the SR `storage`, which must
-    have `room` bytes free, or without `storage` to the host's image directory.
+    have `required_bytes` bytes free, or without `storage` to the host's image directory.
     """
 
     image: str
     storage: StorageConfig | None = None
-    room: int = 0
+    required_bytes: int = 0
 
 
 class ResumeDomain(Action, frozen=True, kw_only=True):
@@ -39,7 +39,7 @@ class ResumeDomain(Action, frozen=True, kw_only=True):
     vtpm_sr: str = ""
 
 
-class CommitResume(Action, frozen=True, kw_only=True, tag="SettleResume"):
+class CommitResume(Action, frozen=True, kw_only=True):
     """Delete the memory image, unless it is in an SR, and unpause the guest unless `start_paused`.
 
     This is sent once the resumed domain is recorded in the event log.
@@ -54,12 +54,12 @@ class CommitResume(Action, frozen=True, kw_only=True, tag="SettleResume"):
 class DumpDomain(Action, frozen=True, kw_only=True):
     """Write the memory of a crashed, paused domain to an SR as an ELF core file.
 
-    The SR must have `room` bytes free. The domain is not destroyed.
+    The SR must have `required_bytes` bytes free. The domain is not destroyed.
     """
 
     image: str
     storage: StorageConfig
-    room: int
+    required_bytes: int
 
 
 class DiscardImage(Action, frozen=True, kw_only=True):

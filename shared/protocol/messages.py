@@ -31,11 +31,11 @@ from shared.protocol.devices import DisconnectNetwork as DisconnectNetwork
 from shared.protocol.devices import HostNetwork as HostNetwork
 from shared.protocol.devices import NicConfig as NicConfig
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
-from shared.protocol.firmware import EfiVariablesSeen as EfiVariablesSeen
+from shared.protocol.firmware import EfiVariablesChanged as EfiVariablesChanged
 from shared.protocol.firmware import UefiConfig as UefiConfig
 from shared.protocol.guest import GuestChanged as GuestChanged
 from shared.protocol.guest import GuestInfo as GuestInfo
-from shared.protocol.guest import GuestLoaded as GuestLoaded
+from shared.protocol.guest import GuestLoadChanged as GuestLoadChanged
 from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
 from shared.protocol.hotplug import GrowDomain as GrowDomain
@@ -50,7 +50,7 @@ from shared.protocol.migration import CommitMigration as CommitMigration
 from shared.protocol.migration import IncomingVmPermit as IncomingVmPermit
 from shared.protocol.migration import MigrateDomain as MigrateDomain
 from shared.protocol.migration import MoveDisk as MoveDisk
-from shared.protocol.power import MachineStops as MachineStops
+from shared.protocol.power import MachineStopping as MachineStopping
 from shared.protocol.power import StopMachine as StopMachine
 from shared.protocol.sr_access import SrRequest
 from shared.protocol.storage import (
@@ -242,11 +242,11 @@ class CancelCommand(Action, frozen=True, kw_only=True):
 class FailCommand(Action, frozen=True, kw_only=True):
     """Fail without changing anything, and report the domain's current state.
 
-    The master sends this when an internal error, given in `why`, prevents it from building the real
+    The master sends this when an internal error, given in `reason`, prevents it from building the real
     action. If the host has already executed the command, it repeats its earlier result.
     """
 
-    why: str
+    reason: str
 
 
 class SetDomainVcpus(Action, frozen=True, kw_only=True):
@@ -388,7 +388,7 @@ class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
 class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report that a command failed with the XenAPI error `code`.
 
-    `observation` is the domain's state afterwards, or None if there is no domain. If `was_begun` is
+    `observation` is the domain's state afterwards, or None if there is no domain. If `was_started` is
     False, nothing was changed and the domain was not read, so `observation` is meaningless.
     """
 
@@ -399,7 +399,7 @@ class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     code: str
     parameters: tuple[str, ...] = ()
     observation: DomainObservation | None = None
-    was_begun: bool = True
+    was_started: bool = True
 
 
 class CommandProgressed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -487,15 +487,15 @@ ReportBody = (
     | DomainChanged
     | HostInventory
     | GuestChanged
-    | GuestLoaded
+    | GuestLoadChanged
     | GuestsThawed
-    | EfiVariablesSeen
+    | EfiVariablesChanged
     | RtcOffsetSeen
     | FreeMemoryChanged
     | StorageStalled
     | DirectoryUsage
     | SpaceExhausted
-    | MachineStops
+    | MachineStopping
     | CleanupChanged
 )
 # A leader discards a whole batch if it cannot decode one report. An agent therefore sends a new type

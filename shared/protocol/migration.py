@@ -55,7 +55,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     qemu_version: tuple[int, ...] = ()
 
 
-class CommitMigration(Action, frozen=True, kw_only=True, tag="SettleMigration"):
+class CommitMigration(Action, frozen=True, kw_only=True):
     """Let the migrated guest run on the destination, once the source's success is in the log.
 
     The command succeeds with an observation if the guest runs here, or has run here and stopped.

@@ -15,5 +15,5 @@ class StopMachine(Action, frozen=True, kw_only=True):
     boot_id: str
 
 
-class MachineStops(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class MachineStopping(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report that the machine is shutting down, and its agent is waiting for guests to leave."""

@@ -203,8 +203,8 @@ class PostInstall(Struct, frozen=True, kw_only=True, omit_defaults=True):
     devices: tuple[str, ...] = ()
 
 
-class MakeDisks(Action, frozen=True, kw_only=True):
-    """Create all of the disks in `orders`, or none. An existing disk counts as created.
+class CreateDisks(Action, frozen=True, kw_only=True):
+    """Create all of the disks in `specs`, or none. An existing disk counts as created.
 
     Attributes:
         post_install: A script to run on the disks. Existing disks are then deleted first, because
@@ -216,7 +216,7 @@ class MakeDisks(Action, frozen=True, kw_only=True):
 
     needs_lease: ClassVar[bool] = True
 
-    orders: tuple[DiskSpec, ...]
+    specs: tuple[DiskSpec, ...]
     post_install: PostInstall | None = None
     vtpm: CopyVtpm | None = None
     authority: HostCa = HostCa()
@@ -253,9 +253,9 @@ class ResizeDisk(Action, frozen=True, kw_only=True):
 
 
 class CopyLiveDisks(Action, frozen=True, kw_only=True):
-    """Create all of the disks in `orders`, or none, as copies of disks that may be in use.
+    """Create all of the disks in `specs`, or none, as copies of disks that may be in use.
 
-    `places` maps the name of each new disk whose source the running incarnation uses to that
+    `device_names` maps the name of each new disk whose source the running incarnation uses to that
     source's device name. These disks are copied as of one point in time.
     """
 
@@ -263,13 +263,13 @@ class CopyLiveDisks(Action, frozen=True, kw_only=True):
 
     vm_uuid: str
     incarnation: int
-    orders: tuple[DiskSpec, ...]
-    places: dict[str, str]
+    specs: tuple[DiskSpec, ...]
+    device_names: dict[str, str]
     vtpm: CopyVtpm | None = None
 
 
 class SnapshotLiveDisks(Action, frozen=True, kw_only=True):
-    """Switch a running domain to `overlays` atomically, then create all of `orders` or none.
+    """Switch a running domain to `overlays` atomically, then create all of `specs` or none.
 
     Attributes:
         overlays: An empty overlay for each device, on top of the device's current image, which
@@ -284,7 +284,7 @@ class SnapshotLiveDisks(Action, frozen=True, kw_only=True):
     vm_uuid: str
     incarnation: int
     overlays: tuple[DiskConfig, ...]
-    orders: tuple[DiskSpec, ...]
+    specs: tuple[DiskSpec, ...]
     memory: DiskSpec | None = None
     vtpm: CopyVtpm | None = None
     quiesce: bool = False
@@ -328,7 +328,7 @@ class ImportDisk(Action, frozen=True, kw_only=True):
     """Replace a disk's content with the data of a transfer (see requests/transfer.py).
 
     If the data is shorter than the disk, the rest reads as zeros. A differencing VHD changes only
-    the blocks that it contains. A failure with `was_begun` False has not changed the disk.
+    the blocks that it contains. A failure with `was_started` False has not changed the disk.
 
     Attributes:
         format: The format of the disk in its SR.
@@ -396,7 +396,7 @@ StorageAction = (
     AttachStorage
     | DetachStorage
     | ScanStorage
-    | MakeDisks
+    | CreateDisks
     | CopyLiveDisks
     | SnapshotLiveDisks
     | MergeImages
@@ -407,7 +407,7 @@ StorageAction = (
 )
 
 
-class DirectoryUsage(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="FolderMeasured"):
+class DirectoryUsage(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report of the size and usage of a directory's file system, in bytes.
 
     `images` has the space that each guest image in the directory uses, by name.

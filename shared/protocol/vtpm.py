@@ -32,10 +32,10 @@ class WriteVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True)
 
 
 class VtpmResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The TPM's current state, which is empty if the VM has never run, or an error in `problem`."""
+    """The TPM's current state, which is empty if the VM has never run, or an error in `error`."""
 
     contents: bytes = b""
-    problem: str = ""
+    error: str = ""
 
 
 VtpmRequest = ReadVtpm | WriteVtpm

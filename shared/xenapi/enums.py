@@ -199,7 +199,7 @@ class ImportMode(StrEnum):
 class BackupState(StrEnum):
     """The result of the boot check of a backup (vmpool extension)."""
 
-    UNPROVEN = "unproven"
+    UNTESTED = "untested"
     BOOTED = "booted"
     FAILED = "failed"
 

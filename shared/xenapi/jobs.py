@@ -1,4 +1,4 @@
-"""The entries of the job queue, as returned by `task.get_work`.
+"""The entries of the job queue, as returned by `task.get_jobs`.
 
 The leader's machine runs these jobs outside the master process. On the wire, each entry is a map of
 strings whose `kind` selects one of the classes here.
@@ -40,7 +40,7 @@ class JobStatus(StrEnum):
     CANCELLING = "cancelling"  # The job's worker must be stopped.
 
 
-class QueuedJob(Struct, frozen=True, kw_only=True, tag_field="kind", tag="Work"):
+class QueuedJob(Struct, frozen=True, kw_only=True, tag_field="kind", tag=True):
     """The fields that all job queue entries share.
 
     Attributes:
@@ -67,8 +67,8 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
         target: The location of that schedule's backups.
         task: The task reference, or "" for a scan.
         vms: Comma-separated VM UUIDs.
-        at_once: The number of VMs that may be backed up concurrently.
-        made: Selects a restore point by its timestamp.
+        concurrency: The number of VMs that may be backed up concurrently.
+        restore_point: Selects a restore point by its timestamp.
         new_name: The name of a restored VM.
         path: The path in the guest from which files are listed or restored.
         is_disconnected: Whether the VIFs of a restored VM are disconnected.
@@ -80,8 +80,8 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
     target: str = ""
     task: str = ""
     vms: str = ""
-    at_once: int = 1
-    made: str = ""
+    concurrency: int = 1
+    restore_point: str = ""
     new_name: str = ""
     sr: str = NULL_SR
     network: str = NULL_NETWORK
@@ -100,10 +100,10 @@ class SiteReplicationJob(QueuedJob, frozen=True, kw_only=True, tag="replica"):
         pool: The name of the destination pool.
         takes_over: The destination may turn a VM that it has run itself into the replica.
         is_awaited: The destination is waiting for a switchover.
-        runs_there: The destination already runs the VM.
+        is_running_remotely: The destination already runs the VM.
         has_failed: The previous attempt failed.
         progress: The last reported progress of a long transfer.
-        at_rest: The VM's last incarnation if it is halted, otherwise -1. The worker reports this
+        halted_incarnation: The VM's last incarnation if it is halted, otherwise -1. The worker reports this
             value back with the result.
     """
 
@@ -111,10 +111,10 @@ class SiteReplicationJob(QueuedJob, frozen=True, kw_only=True, tag="replica"):
     pool: str
     takes_over: bool
     is_awaited: bool
-    runs_there: bool
+    is_running_remotely: bool
     has_failed: bool
     progress: str
-    at_rest: int
+    halted_incarnation: int
 
 
 class FailoverJob(QueuedJob, frozen=True, kw_only=True, tag="failover"):
@@ -123,14 +123,14 @@ class FailoverJob(QueuedJob, frozen=True, kw_only=True, tag="failover"):
     Attributes:
         vm: The replica.
         action: PLANNED_FAILOVER, UNPLANNED_FAILOVER or TEST_FAILOVER.
-        made: A prefix of the timestamp of the restore point to use, or "" for the latest.
+        restore_point: A prefix of the timestamp of the restore point to use, or "" for the latest.
         delay_s: The delay between this failover and the next one.
-        task: The task that task.begin_work creates for the job.
+        task: The task that task.begin_job creates for the job.
     """
 
     vm: str
     action: str
-    made: str
+    restore_point: str
     delay_s: int
     task: str = ""
 

@@ -76,11 +76,11 @@ def config(incarnation: int = 1, *, vm_uuid: str = "", **changes: Any) -> Domain
 
 @contextlib.asynccontextmanager
 async def running_hypervisor(
-    kind: str, *, suspend_folder: str | None = None
+    kind: str, *, suspend_directory: str | None = None
 ) -> AsyncIterator[Hypervisor]:
     """One host's hypervisor, open."""
     with tempfile.TemporaryDirectory() as folder:
-        images = f"{folder}/images" if suspend_folder is None else suspend_folder
+        images = f"{folder}/images" if suspend_directory is None else suspend_directory
         with patched_test_driver() if kind == TEST_DRIVER else contextlib.nullcontext():
             async with opened(_hypervisor(kind, Path(folder), images)) as hypervisor:
                 yield hypervisor

@@ -128,7 +128,7 @@ async def test_another_host_resumes_what_this_one_has_suspended(kind: str) -> No
 
 @pytest.mark.libvirt
 async def test_a_host_without_an_image_directory_reports_that() -> None:
-    async with running_hypervisor(TEST_DRIVER, suspend_folder="") as hypervisor:
+    async with running_hypervisor(TEST_DRIVER, suspend_directory="") as hypervisor:
         guest = config()
         running = await hypervisor.start(guest, paused=False)
 
@@ -141,7 +141,7 @@ async def test_a_host_without_an_image_directory_reports_that() -> None:
 @pytest.mark.libvirt
 async def test_no_image_is_stored_outside_the_directory(tmp_path: Path) -> None:
     folder = tmp_path / "images"
-    async with running_hypervisor(TEST_DRIVER, suspend_folder=str(folder)) as hypervisor:
+    async with running_hypervisor(TEST_DRIVER, suspend_directory=str(folder)) as hypervisor:
         guest = config()
         await hypervisor.start(guest, paused=False)
 

@@ -46,7 +46,7 @@ def test_a_click_lands_on_the_same_pixel_in_the_guest(browser: Any, machine: str
         pool.session() as xenapi,
     ):
         (config,) = Path(directory).rglob("agent.toml")
-        kernels = Path(tomllib.loads(config.read_text())["kernel_folder"])
+        kernels = Path(tomllib.loads(config.read_text())["kernel_directory"])
         shutil.copytree(image.kernel.parent, kernels, dirs_exist_ok=True)
         files = {
             "PV_kernel": kernels / image.kernel.name,

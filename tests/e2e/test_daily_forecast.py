@@ -24,7 +24,7 @@ def ha_pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningPool]:
             create_vm(pool, "web")
             vmpool(pool, "vm", "start", "web", "--on", "host2")
             vmpool(pool, "vm", "protect", "web")
-            vmpool(pool, "pool", "enable-ha", "--timeout", "10", "--tolerate", "1")
+            vmpool(pool, "ha", "enable", "--timeout", "10", "--tolerate", "1")
             assert refresh(pool)["status"] == "ok"
             yield pool
 

@@ -228,13 +228,13 @@ def test_a_vm_is_protected_and_the_effect_of_a_failure_is_predicted(pool: Runnin
     for name in ("db", "batch", "scratch"):
         json_output(pool, "vm", "start", name, "--on", "host1")
 
-    enabled = json_output(pool, "pool", "enable-ha", "--tolerate", "1")
+    enabled = json_output(pool, "ha", "enable", "--tolerate", "1")
     assert enabled["ha_enabled"] is True
     assert int(enabled["ha_plan_exists_for"]) == 1
-    assert "is enabled" in cli.refusal(pool, "pool", "enable-ha")
+    assert "is enabled" in cli.refusal(pool, "ha", "enable")
 
     plan = json_output(pool, "ha", "plan", "--kill", "host1")
-    assert plan["bears_host_failures"] == 1
+    assert plan["tolerated_host_failures"] == 1
     assert plan["moves"] == [
         {"vm": "db", "host": "host2", "reason": "no other host can take it", "error": ""}
     ]
@@ -251,4 +251,4 @@ def test_a_vm_is_protected_and_the_effect_of_a_failure_is_predicted(pool: Runnin
     assert (
         json_output(pool, "vm", "protect", "db", "--priority", "off")["ha_restart_priority"] == ""
     )
-    assert json_output(pool, "pool", "disable-ha")["ha_enabled"] is False
+    assert json_output(pool, "ha", "disable")["ha_enabled"] is False

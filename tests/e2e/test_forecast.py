@@ -52,7 +52,7 @@ def test_a_running_pool_is_forecast_with_its_replicas_and_scopes(tmp_path: Path)
             api.VM.start_on(vm, host, False, False)
         vmpool(pool, "vm", "replicate", "local", "--to", "host3", "--every", "1h", "--wait")
         vmpool(pool, "vm", "protect", "local", "shared")
-        vmpool(pool, "pool", "enable-ha")
+        vmpool(pool, "ha", "enable")
         scope = ("--role", "read-only", "--scope", "tag:team")
         vmpool(pool, "user", "add", "alice", *scope, stdin=PASSWORD)
 
@@ -72,6 +72,6 @@ def test_a_running_pool_is_forecast_with_its_replicas_and_scopes(tmp_path: Path)
 
     # The simulated pool creates the replica that is due, but does not repair a failing replication.
     assert outcome_later(savepoint, HOUR_S).data_loss_s == HOUR_S
-    failing = {"problem": "SR_FULL", "is_late": True}
+    failing = {"error": "SR_FULL", "is_overdue": True}
     assert (outcome_later(savepoint, 9 * HOUR_S, **failing).data_loss_s or 0) >= 9 * HOUR_S
     assert outcome_later(savepoint, 9 * HOUR_S, loss_s_max=2 * HOUR_S, **failing).stays_down

@@ -30,7 +30,7 @@ def own_pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningPool]:
 def ha_pool(own_pool: RunningPool) -> Iterator[RunningPool]:
     """A pool in which the test may enable high availability."""
     yield own_pool
-    json_output(own_pool, "pool", "disable-ha")
+    json_output(own_pool, "ha", "disable")
 
 
 def timeout_in(pool: RunningPool) -> int | None:
@@ -40,10 +40,10 @@ def timeout_in(pool: RunningPool) -> int | None:
 
 def test_the_cli_sets_the_timeout_and_changes_only_the_given_settings(ha_pool: RunningPool) -> None:
     def enable(*options: str) -> tuple[str, int]:
-        record = json_output(ha_pool, "pool", "enable-ha", *options)
+        record = json_output(ha_pool, "ha", "enable", *options)
         return record["ha_configuration"]["timeout"], int(record["ha_host_failures_to_tolerate"])
 
-    vmpool(ha_pool, "pool", "enable-ha", "--timeout", str(TIMEOUT_S_MIN - 1), code=2)
+    vmpool(ha_pool, "ha", "enable", "--timeout", str(TIMEOUT_S_MIN - 1), code=2)
     assert enable("--timeout", "120", "--tolerate", "1") == ("120", 1)
     assert enable("--timeout", "90") == ("90", 1)
     assert enable("--tolerate", "0") == ("90", 0)
@@ -103,7 +103,7 @@ def test_all_clients_count_down_to_the_failover(browser: Any, ha_pool: RunningPo
     create_vm(pool, "web")
     json_output(pool, "vm", "start", "web", "--on", "host2")
     json_output(pool, "vm", "protect", "web")
-    json_output(pool, "pool", "enable-ha", "--timeout", str(TIMEOUT_S_MAX), "--tolerate", "0")
+    json_output(pool, "ha", "enable", "--timeout", str(TIMEOUT_S_MAX), "--tolerate", "0")
 
     def seconds_in(text: str) -> int:
         found = COUNTDOWN.search(text)
@@ -125,10 +125,7 @@ def test_all_clients_count_down_to_the_failover(browser: Any, ha_pool: RunningPo
             )
             assert "Running? host unresponsive" in vmpool(pool, "vm", "list").stdout
             page.get_by_role("img", name="Running? host unresponsive").wait_for()
-            assert (
-                "host2 is unresponsive"
-                in vmpool(pool, "pool", "enable-ha", "--tolerate", "0").stdout
-            )
+            assert "host2 is unresponsive" in vmpool(pool, "ha", "enable", "--tolerate", "0").stdout
             page.get_by_role("link", name="host2").click()
             page.wait_for_timeout(1500)
         finally:

@@ -254,7 +254,7 @@ def test_the_web_ui_shows_a_removals_effects_progress_and_remaining_steps(
     client.call("pool.report_ejection", asked.task, 0.5, "waits until its lease ends")
     region(page, "Removing host2").get_by_text("until its lease ends").wait_for()
 
-    client.call("task.end_work", asked.id)
+    client.call("task.end_job", asked.id)
     done = page.get_by_role("dialog", name="Removed host2")
     done.get_by_text("apt-get purge vmpool").wait_for()
     client.call("pool.set_machines", record, {})
@@ -275,7 +275,7 @@ def test_a_removal_is_shown_also_if_its_caller_waits_for_the_end(
         try:
             region(page, "Removing host2").wait_for()
         finally:
-            client.call("task.end_work", asked.id)
+            client.call("task.end_job", asked.id)
         removing.result()
     client.call("pool.set_machines", record, {})
 
@@ -293,7 +293,7 @@ def test_a_master_only_machine_is_removed_from_the_web_uis_list_of_masters(
 
     (asked,) = until(lambda: removals(client), what="the removal is requested")
     assert asked.machine == UUID
-    client.call("task.end_work", asked.id)
+    client.call("task.end_job", asked.id)
     page.get_by_role("dialog", name=f"Removed {name}").wait_for()
     client.call("pool.set_machines", record, {})
 

@@ -25,7 +25,7 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
         assert put(pool, CONTENT, vdi=disk) == (200, b"")
     copied(pool, xenapi, there)
     assert put(pool, LATER, vdi=disks[1]) == (200, b"")
-    moment = copied(pool, xenapi, there)["moment"]
+    moment = copied(pool, xenapi, there)["snapshot_time"]
     assert put(pool, CONTENT, vdi=disks[1]) == (200, b"")
     shown = vmpool(pool, "vm", "show", "replicated").stdout
     assert f"replicated on {there}, as of {moment.removesuffix('Z')}" in shown
@@ -36,7 +36,10 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
     xenapi.VM.hard_shutdown(vm)
     # The pool starts the first replication automatically. The next one must not start while the
     # disks are read.
-    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="the first replica is complete")
+    until(
+        lambda: xenapi.VM.get_replication(vm).get("snapshot_time"),
+        what="the first replica is complete",
+    )
     copied(pool, xenapi, here)
     assert [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(vm)] == disks
     assert [xenapi.VDI.get_SR(disk) for disk in disks] == [new, new]
@@ -73,7 +76,7 @@ def test_a_running_vm_migrates_to_its_replica_on_a_host_that_does_not_reach_its_
         lambda: xenapi.VM.get_replication(vm).get("host") == here,
         what="the replication is reversed",
     )
-    orders = ("audit", "--vm", vm, "--type", "VmReplicationOrdered")
+    orders = ("audit", "--vm", vm, "--type", "VmReplicationConfigured")
     assert len(json_output(pool, *orders)) == 1, "it has not waited for another copy"
     xenapi.VM.hard_shutdown(vm)
     assert get(pool, vdi=xenapi.VBD.get_VDI(vbd))[1][: len(CONTENT)] == CONTENT

@@ -213,7 +213,7 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
         )
         assert xenapi.VM.get_resident_on(vm) != home.host
         assert store.read().member(order) == store.read().member(f"m{home.address.split('.')[-1]}")
-        failed = replace(store.read().installation, problem="no space")
+        failed = replace(store.read().installation, error="no space")
         store.change(lambda plan: with_installation_failure(plan, failed))
 
     with ThreadPoolExecutor() as machine:
@@ -221,7 +221,7 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
         carry_on()
         answered.result()
     held = xenapi.pool.get_software_update(record)
-    assert held["problem"] == f"{home.name}: no space"
+    assert held["error"] == f"{home.name}: no space"
     assert not store.read().installation.machine
     assert xenapi.VM.get_resident_on(vm) == home.host
     xenapi.pool.set_software_update(record, {**wanted, "version": PRODUCT["vmpool"]})

@@ -93,14 +93,14 @@ def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
         assert put(pool, content, vdi=disk_of(xenapi, vm)) == (200, b"")
         (backup,) = json_output(pool, "backup", "run", "--tag", "nightly", *where, *new)["backups"]
         made.append(backup)
-        (image,) = Path(backup["folder"]).glob("*.qcow2")
+        (image,) = Path(backup["location"]).glob("*.qcow2")
         raw = tmp_path / "raw"
         subprocess.run(["qemu-img", "convert", "-O", "raw", image, raw], check=True)
         assert raw.read_bytes() == content.ljust(SIZE, b"\0")
     assert len(xenapi.VM.get_snapshots(vm)) == 1, "the next backup is compared with it"
-    assert made[1]["folder"] in messages(xenapi, "VM_BACKED_UP")[-1]
+    assert made[1]["location"] in messages(xenapi, "VM_BACKED_UP")[-1]
 
-    first = ("--restore-point", made[0]["made"], "--name", "as before")
+    first = ("--restore-point", made[0]["restore_point"], "--name", "as before")
     copy = json_output(pool, "backup", "restore", "kept", "--from", str(store), *first)["ref"]
     assert get(pool, vdi=disk_of(xenapi, copy)) == (200, CONTENT.ljust(SIZE, b"\0"))
     record = xenapi.VM.get_record(copy)
@@ -115,10 +115,14 @@ def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
     assert (last["booted"], bool(last["failed"])) == ("", True)
     proven = ("--expect", "simulated guest", "--from", str(store))
     assert json_output(pool, "backup", "verify", "kept", *proven)["failed"] == []
-    assert made[1]["made"] in messages(xenapi, "VM_BACKUP_PROVEN")[-1]
+    assert made[1]["restore_point"] in messages(xenapi, "VM_BACKUP_BOOT_TEST_PASSED")[-1]
     vmpool(pool, "backup", "prune", "--keep-daily", "1", "--from", str(store))
     (left,) = json_output(pool, "backup", "list", "--from", str(store))
-    assert (left["made"], bool(left["booted"]), left["failed"]) == (made[1]["made"], True, "")
+    assert (left["restore_point"], bool(left["booted"]), left["failed"]) == (
+        made[1]["restore_point"],
+        True,
+        "",
+    )
     assert "backup check" not in json.dumps([*xenapi.VM.get_all_records().values()], default=str)
 
     vmpool(pool, "vm", "destroy", copy, "--yes")
@@ -187,7 +191,7 @@ def test_a_damaged_backup_is_restored_only_by_force_and_the_next_backup_is_full(
     assert any(named in text and "A full backup" in text for text in alerts)
     copy = json_output(pool, "backup", "restore", "kept", "--from", str(tmp_path))["ref"]
     assert get(pool, vdi=disk_of(xenapi, copy)) == (200, CONTENT.ljust(SIZE, b"\0"))
-    assert all(made["made"] not in damage.affected for damage in store.damage(first.vm))
+    assert all(made["restore_point"] not in damage.affected for damage in store.damage(first.vm))
     vmpool(pool, "vm", "destroy", copy, "--yes")
     xenapi.pool.set_backup_schedule(own, {})
 
@@ -420,7 +424,7 @@ def test_the_queue_shows_what_waits_and_a_backup_that_is_cancelled_there_ends(
     with store.backup_lock():
         first, second = (xenapi.Async.VM_backup.run([vm]) for _ in range(2))
         until(
-            lambda: [[x["name"], x["status"]] for x in xenapi.task.get_work()] == expected,
+            lambda: [[x["name"], x["status"]] for x in xenapi.task.get_jobs()] == expected,
             what="the job queue has the expected jobs",
         )
         assert "waiting" in vmpool(pool, "task", "queue").stdout
@@ -428,7 +432,7 @@ def test_the_queue_shows_what_waits_and_a_backup_that_is_cancelled_there_ends(
         until(
             lambda: xenapi.task.get_status(first) == "cancelled", what="the first task is cancelled"
         )
-    until(lambda: not xenapi.task.get_work(), what="the second job has finished")
+    until(lambda: not xenapi.task.get_jobs(), what="the second job has finished")
     assert (xenapi.task.get_status(second), len(store.backups())) == ("success", 1)
     xenapi.pool.set_backup_schedule(own, {})
 
@@ -538,7 +542,7 @@ def test_files_of_a_backup_come_through_the_pool(
         (made,) = record["backups"]
 
         def read(path: str, takes: str = "false") -> tuple[int, bytes]:
-            asked = {"backup": backup, "made": made, "path": path, "takes": takes}
+            asked = {"backup": backup, "restore_point": made, "path": path, "download": takes}
             query = urlencode(asked | {"session_id": pool.log_in()})
             return ask_at(f"{pool.server}{BACKUP_FILES_PATH}?{query}", "GET", None)
 
@@ -577,10 +581,10 @@ def test_an_edit_of_the_schedule_changes_only_what_it_names(
         settings |= change
         assert edited(*options) == settings
     vmpool(pool, "backup", "run")
-    until(lambda: not xenapi.task.get_work(), what="the backup is made")
+    until(lambda: not xenapi.task.get_jobs(), what="the backup is made")
     assert len(xenapi.VM.get_snapshots(vm)) == 1
 
-    days = {f"2020-01-{day}T02-00-00Z": "unproven" for day in range(10, 20)}
+    days = {f"2020-01-{day}T02-00-00Z": "untested" for day in range(10, 20)}
     xenapi.VM_backup.introduce(xenapi.VM.get_uuid(vm), "kept", days)
     shorter = ("--keep-daily", "3", "--keep-weekly", "0")
     assert "delete 7 of 10 backups" in vmpool(pool, "backup", "schedule", *shorter, code=1).stderr

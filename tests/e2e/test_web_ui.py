@@ -623,7 +623,7 @@ def test_replication_to_another_host_is_enabled_changed_and_disabled(
     changed = xenapi.VM.get_replication(vm)
     assert (changed["sr"], changed["every"], changed["max_loss"]) == (order["sr"], "300", "600")
     until(
-        lambda: xenapi.VM.get_replication(vm)["is_as_ordered"] == "true",
+        lambda: xenapi.VM.get_replication(vm)["is_config_applied"] == "true",
         what="the replication matches its new settings",
     )
 
@@ -682,7 +682,7 @@ def test_a_vm_is_backed_up_and_restored(
     form.get_by_role("button", name="Save").click()
 
     until(
-        lambda: any("place" in x for x in xenapi.VM.get_all_copies()),
+        lambda: any("location" in x for x in xenapi.VM.get_all_protection_statuses()),
         what="the VM's backup is scheduled",
     )
     page.get_by_role("link", name="Pool", exact=True).click()

@@ -177,7 +177,7 @@ def replicate(xenapi: Any, vm: str, homes: dict[str, str]) -> str:
     attach(xenapi, vm, new_disk(xenapi, sr=here))
     (host,) = xenapi.host.get_by_name_label(there)
     xenapi.VM.replicate(vm, host, "OpaqueRef:NULL", 0, 0)
-    until(lambda: xenapi.VM.get_replication(vm).get("moment"), what="the VM has a replica")
+    until(lambda: xenapi.VM.get_replication(vm).get("snapshot_time"), what="the VM has a replica")
     return str(host)
 
 
@@ -428,8 +428,8 @@ def test_an_alert_links_to_the_view_that_resolves_it(
     alert("VM_CRASHED", "VM", vm, "alarmed is halted: it crashed.")
     alert("HOST_WITHOUT_KVM", "Host", host, "host2 has no KVM.")
     alert("LOG_DAMAGED", "Pool", of_pool, "its copy of the log is damaged", "host3")
-    alert("STALE_DOMAIN_KEPT", "Host", host, "host2 could not remove an old domain.")
-    alert("VM_BACKUP_LATE", "Pool", of_pool, "No backup was made.")
+    alert("STALE_DOMAIN_REMOVAL_FAILED", "Host", host, "host2 could not remove an old domain.")
+    alert("VM_BACKUP_OVERDUE", "Pool", of_pool, "No backup was made.")
     alert("HA_POOL_DROP_IN_PLAN_EXISTS_FOR", "Pool", of_pool, "If another host fails now")
     ways = (
         ("alarmed is halted", "View serial log", "tab=output"),
@@ -468,11 +468,11 @@ def test_the_response_of_a_guest_agent_resolves_the_alert_about_its_silence(
 ) -> None:
     vm = halted_vm(xenapi, "silent")
     uuid = xenapi.VM.get_uuid(vm)
-    alert("VM_GUEST_AGENT_SILENT", "VM", uuid, "silent may hang")
+    alert("VM_GUEST_AGENT_UNRESPONSIVE", "VM", uuid, "silent may hang")
     page.get_by_role("link", name=re.compile(r"^\d+ alerts?$")).click()
     alerts = region(page, "Alerts").get_by_role("row")
     alerts.filter(has_text="silent may hang").wait_for()
-    alert("VM_GUEST_AGENT_RESPONDS", "VM", uuid, "silent responds again")
+    alert("VM_GUEST_AGENT_RECOVERED", "VM", uuid, "silent responds again")
     alerts.filter(has_text="silent may hang").wait_for(state="hidden")
     assert not alerts.filter(has_text="silent responds again").is_visible()
     xenapi.VM.destroy(vm)

@@ -57,7 +57,7 @@ def test_the_audit_log_looks_past_hidden_events_and_uses_labels_for_fields(
     xenapi.VM.set_ha_restart_priority(vm, "restart")
     uuid = xenapi.VM.get_uuid(vm)
     for number in range(60):  # The web UI hides these events, and they fill its first page.
-        backups = {f"2020-01-01T00-00-{number:02}Z": "unproven"}
+        backups = {f"2020-01-01T00-00-{number:02}Z": "untested"}
         xenapi.VM_backup.introduce(uuid, "audited", backups, "")
     xenapi.VM_backup.introduce(uuid, "audited", {}, "")
     xenapi.event.get_log({"limit": "1"})

@@ -16,7 +16,7 @@ from starlette.routing import Route
 from pool_master.core.api.accounts.roles import HTTP_PERMISSIONS, HttpPermission
 from pool_master.core.api.classes import method_table
 from pool_master.core.log import access_events as aev
-from pool_master.core.log.events import RecordedEvent, SignInRefused
+from pool_master.core.log.events import LoginFailed, RecordedEvent
 from pool_master.core.schema.datamodel import Audit, Kind, MethodKind, Parameter, secret_call
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.calls import Call, Failure, Success
@@ -51,7 +51,7 @@ METHOD_EVENTS: Final[dict[str, tuple[type, str]]] = {
     "event.get_log": (aev.AuditLogRead, ""),
     "event.get_proof": (aev.AuditLogRead, ""),
     "event.get_reasons": (aev.AuditLogRead, ""),
-    "session.look_back": (aev.AuditLogRead, ""),
+    "session.create_historical": (aev.AuditLogRead, ""),
     "VTPM.set_contents": (aev.ActionRequested, "VTPM"),
     "host.power_on": (aev.ActionRequested, "host"),
     "host.restart_agent": (aev.ActionRequested, "host"),
@@ -244,7 +244,7 @@ def test_every_method_records_exactly_its_declared_events_for_every_role(
             audited.replace_deleted_objects()
     disclosures = {name for name, (kind, _) in METHOD_EVENTS.items() if "Read" in kind.__name__}
     # These need a password, a time or a reference as their string parameter.
-    unreachable = {"session.begin_totp_enrolment", "session.look_back", "event.get_reasons"}
+    unreachable = {"session.begin_totp_enrolment", "session.create_historical", "event.get_reasons"}
     unreachable.add("event.get_proof")  # A simulated master has no Merkle tree.
     assert disclosures - succeeded == unreachable
 
@@ -327,7 +327,7 @@ def test_a_session_reference_as_an_argument_does_not_reach_the_log(audited: Audi
 
 def test_a_session_for_a_past_state_records_its_reads_of_the_log(audited: Audited) -> None:
     rita = audited.teams.user("rita", Role.READ_ONLY)
-    rita.session = rita.call("session.look_back", str(audited.writer.pool.sequence))
+    rita.session = rita.call("session.create_historical", str(audited.writer.pool.sequence))
     audited.take()
     rita.call("event.get_reasons", audited.teams.web)
     assert audited.take_events() == [aev.AuditLogRead(method="event.get_reasons")]
@@ -389,7 +389,7 @@ def test_logouts_and_pending_counts_are_written_when_the_leader_steps_down(
     assert master is not None
     master.step_down("")
     teams.pool.wait(2.0)
-    for kind in (aev.AccessDenied, aev.SignedOut):
+    for kind in (aev.AccessDenied, aev.LoggedOut):
         assert sum(x.event.count for x in audited.log if isinstance(x.event, kind)) == 3
 
 
@@ -401,8 +401,8 @@ def test_only_a_machine_of_the_pool_can_report_the_address_of_a_client(audited: 
         audited.teams.pool.run(api.call(call, Remote(address=sender, forwarded_for="203.0.113.5")))
     audited.teams.pool.wait(1.0)
     assert [(x.actor.address, x.event) for x in audited.log if x.actor.address] == [
-        ("203.0.113.5", SignInRefused(via=machine)),
-        (PEER.address, SignInRefused()),
+        ("203.0.113.5", LoginFailed(via=machine)),
+        (PEER.address, LoginFailed()),
     ]
 
 

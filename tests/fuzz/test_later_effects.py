@@ -167,9 +167,15 @@ def test_a_working_snapshot_is_deleted_without_the_disks_that_a_user_has_attache
 def a_replica(teams: Teams) -> str:
     """Return the replica of one of Anna's VMs in another pool; it has a complete replica."""
     call = teams.pool.call
-    call("VM.hold_replica", UUID, {**NEW_VM, "name_label": "shop", "tags": ["web"]}, "attic", False)
+    call(
+        "VM.prepare_replica",
+        UUID,
+        {**NEW_VM, "name_label": "shop", "tags": ["web"]},
+        "attic",
+        False,
+    )
     vm = str(call("VM.get_by_uuid", UUID))
-    call("VM.hold_disks", vm, {"0": {"size": NEW_DISK["virtual_size"]}})
+    call("VM.set_replica_disks", vm, {"0": {"size": NEW_DISK["virtual_size"]}})
     call("VM.complete_replica", vm, UUID, "20260101T00:00:00Z")
     return vm
 
@@ -201,7 +207,7 @@ def test_a_replica_loses_no_disk_of_others_and_no_user_takes_over_its_failover(
 ) -> None:
     anna, pool, vm = attack.anna, attack.teams.pool, a_replica(attack.teams)
     attack.attach_borrowed(vm)
-    pool.call("VM.hold_disks", vm, {"0": {"size": NEW_DISK["virtual_size"]}})
+    pool.call("VM.set_replica_disks", vm, {"0": {"size": NEW_DISK["virtual_size"]}})
     assert anna.refusal("VM.request_failover", vm, UNPLANNED_FAILOVER, "")[0].endswith("DENIED")
     forged = anna.call("task.create", "Failing over shop", UUID)
     pool.call("VM.request_failover", vm, UNPLANNED_FAILOVER, "")

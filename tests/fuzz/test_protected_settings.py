@@ -153,7 +153,7 @@ def call_with(teams: Teams, user: User, method: str, records: dict[str, Any]) ->
         "VM.create": [records["VM"]],
         "VIF.create": [{**records["VIF"], "VM": vm}],
         "VM.import_record": [records["VM"], [], [records["VIF"]], {}, "", "preserve"],
-        "VM.hold_replica": [uuid, records["VM"], "rome"],
+        "VM.prepare_replica": [uuid, records["VM"], "rome"],
     }[method]
     answer = user.try_call(method, *values)
     if not isinstance(answer, Success):
@@ -178,7 +178,7 @@ def test_a_record_parameter_gives_exactly_the_settings_of_the_role(
                     continue
                 assert vm is not None, case
                 # A replica has no affinity for any role.
-                if (method, setting.name) != ("VM.hold_replica", "affinity"):
+                if (method, setting.name) != ("VM.prepare_replica", "affinity"):
                     is_allowed = role.includes(setting.role)
                     assert (setting.name in settings_of(teams, vm)) == is_allowed, case
                     assert (setting.name in reported(teams, vm)) != is_allowed, case
@@ -221,8 +221,8 @@ def test_no_method_changes_the_protected_settings_of_an_existing_vm(teams: Teams
     expected, record = protect(teams, vm), teams.pool.record("VM", vm)
     network = teams.pool.call("network.create", {"name_label": "other"})
     own = {"VM": vm, "VIF": record["VIFs"][0], "snapshot": snapshot, "network": network}
-    user.call("VM.hold_replica", record["uuid"], NEW_VM, "rome", True)
-    user.call("VM.release_replica", vm)
+    user.call("VM.prepare_replica", record["uuid"], NEW_VM, "rome", True)
+    user.call("VM.promote_replica", vm)
     for method, (model, message) in method_table().items():
         is_callable = message.decide and Role.VM_ADMIN.includes(message.least_role)
         if is_callable and model.name in {"VM", "VIF"} and method != "VM.destroy":

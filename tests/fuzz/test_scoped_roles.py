@@ -196,7 +196,7 @@ def test_no_method_changes_or_discloses_foreign_objects(attack: Attack, prefix: 
     assert {"VM.start", "VM.clone", "VBD.destroy"} <= answered
     # Nor may her calls have ordered anything that the pool or a job does later.
     attack.teams.pool.wait(60.0)
-    assert attack.teams.pool.call("task.get_work") == []
+    assert attack.teams.pool.call("task.get_jobs") == []
     assert not any(record.get("job") for _, record in attack.objects().values())
     after = attack.of_others()
     assert after == attack.before

@@ -70,15 +70,15 @@ class Site(FuzzedPool):
         token = call("subject.create_token", *asked)
         self.session = self.ask_as("token", token, "2.21", "thief", method=LOGIN)
         vm = {**NEW_VM, "name_label": "db"}
-        self.replica = str(self.ask_as(UUID, vm, ACCOUNT, method="VM.hold_replica"))
+        self.replica = str(self.ask_as(UUID, vm, ACCOUNT, method="VM.prepare_replica"))
         self.replica = call("VM.get_by_uuid", UUID)
-        self.ask_as(self.replica, DISKS, method="VM.hold_disks")
+        self.ask_as(self.replica, DISKS, method="VM.set_replica_disks")
         moment = "2024-01-01T00:00:00Z"
         self.ask_as(self.replica, COPIED, moment, method="VM.complete_replica")
         (self.complete,) = call("VM.get_snapshots", self.replica)
         call("VM.set_name_description", self.complete, SECRET)
         other = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f12"
-        call("VM.hold_replica", other, {**NEW_VM, "name_label": SECRET}, "elsewhere", False)
+        call("VM.prepare_replica", other, {**NEW_VM, "name_label": SECRET}, "elsewhere", False)
         self.learn()
 
     def _own_vm(self, name: str) -> str:
@@ -256,7 +256,7 @@ async def asked(app: Starlette, method: str, path: str, query: dict[str, str]) -
 
 def test_the_account_cannot_exempt_a_replica_from_the_frame_filter(site: Site) -> None:
     uuid, network = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f13", next(iter(site.pool.records("network")))
-    site.ask_as(uuid, NEW_VM, ACCOUNT, method="VM.hold_replica")
+    site.ask_as(uuid, NEW_VM, ACCOUNT, method="VM.prepare_replica")
     record = {"VM": site.pool.call("VM.get_by_uuid", uuid), "network": network, "device": "0"}
     settings = {"MAC": "02:00:00:00:00:07", "locking_mode": "locked", "frame_filter_exempt": True}
     vif = site.pool.record("VIF", site.ask_as(record | settings, method="VIF.create"))

@@ -70,7 +70,10 @@ NEW_SR: Final = {"content_type": "user", "shared": True}
 # nothing else.
 FREE: Final = (
     "DomainConfig.name_label",  # a title in XML
-    *("DomainConfig.kernel", "DomainConfig.ramdisk"),  # opened only below the host's kernel_folder
+    *(
+        "DomainConfig.kernel",
+        "DomainConfig.ramdisk",
+    ),  # opened only below the host's kernel_directory
     *("DomainConfig.kernel_args", "DomainConfig.bootloader", "DomainConfig.bootloader_args"),
     *("DomainConfig.boot_order", "DomainConfig.platform", "DomainConfig.vcpus_params"),
     "DomainConfig.bios_strings",

@@ -22,7 +22,7 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Adoption(start_paused=False, vdis=(_VDI,)),
     args.Suspend(vdi=_VDI),
     args.Resume(start_paused=True, image="vm.1", vdi=_VDI),
-    args.Shutdown(asks=False),
+    args.Shutdown(tries_clean_shutdown=False),
     args.Crash(reason="the guest crashed", then=OnCrashBehaviour.RESTART, dump=_VDI),
     args.Migration(
         options={"live": "true"},
@@ -45,7 +45,7 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
         networks={VifRef("OpaqueRef:vif"): NetworkRef("OpaqueRef:network")},
         is_check=True,
         is_halted=True,
-        there=MigrateDomain(destination_host="h", destination_uri="u", migrate_uri="m"),
+        migrate_command=MigrateDomain(destination_host="h", destination_uri="u", migrate_uri="m"),
     ),
     args.Incoming(
         source="other pool",
@@ -83,7 +83,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
     ),
     args.Introduce(location="a.raw"),
     args.Resize(size=7),
-    args.LiveResize(size=7, place="vdb", incarnation=3),
+    args.LiveResize(size=7, device_name="vdb", incarnation=3),
     args.Transfer(
         content="qcow2",
         was_missing=True,
@@ -103,7 +103,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         new_name="copy",
         scope=("tag:web",),
         incarnation=3,
-        places={_VDI: "vdb"},
+        device_names={_VDI: "vdb"},
     ),
     args.Checkpoint(
         vm_operation=VmOperation.CHECKPOINT,
@@ -112,13 +112,15 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         new_name="copy",
         scope=("tag:web",),
         incarnation=3,
-        places={_VDI: "vdb"},
+        device_names={_VDI: "vdb"},
         memory=_NEW,
         cpu_flags={"vendor": "x"},
         devices={"0": "vda"},
     ),
-    args.LiveDisk(incarnation=3, places={_VDI: "vdb"}),
-    args.Merge(place="vdb", incarnation=3, disk=_VDI, is_pull=True, locked=(_VDI,), delay_s=2.0),
+    args.LiveDisk(incarnation=3, device_names={_VDI: "vdb"}),
+    args.Merge(
+        device_name="vdb", incarnation=3, disk=_VDI, is_pull=True, locked=(_VDI,), delay_s=2.0
+    ),
     args.Revert(vm_operation=VmOperation.REVERTING, snapshot=OTHER_VM, shutdown=task(2)),
     args.Provision(
         vm_operation=VmOperation.PROVISION,

@@ -41,7 +41,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
         sm_config={"k": "v"},
     ),
     sev.SrForgotten(sr=SR),
-    sev.SrPromised(sr=SR, growth=2_199_023_255_552, is_overcommitted=True),
+    sev.SrOvercommitChanged(sr=SR, growth=2_199_023_255_552, is_overcommitted=True),
     sev.VdiChainMeasured(vdi=VDI, depth=20, is_deep=True),
     sev.SrMeasured(sr=SR, physical_size=1_099_511_627_776, physical_utilisation=4_096),
     sev.PbdCreated(
@@ -87,7 +87,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     ),
     sev.VdiReplaced(vdi=VDI, by=BASE),
     sev.VdiMoved(vdi=VDI, to=BASE, left_by=VM),
-    sev.VdisExchanged(vdi=VDI, other=BASE),
+    sev.VdisSwapped(vdi=VDI, other=BASE),
     sev.VdiDestroyed(vdi=VDI),
     sev.VdiForgotten(vdi=VDI),
     sev.CrashdumpFailed(vm=VM, error_info=("SR_FULL", "2", "1")),

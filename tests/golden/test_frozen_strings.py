@@ -31,12 +31,12 @@ FROZEN: Final = (
     *("a replica: ", "it moves to pool "),
     # Separators in the resume point that the recovery site stores for each disk.
     *(" until ", " since "),
-    # Parts of `VmRestartDue.reason`.
+    # Parts of `VmRestartScheduled.reason`.
     "it crashed soon after its boot, so its restarts are delayed",
     *("it crashed", "its guest stops so often that its restarts are rate-limited"),
     "; no host can start it yet: ",
     "the free memory is reserved for protected VMs, in case another host fails",
-    # Parts of `HostLost.evidence` and `VmHalted.reason`, which the timeline of a failover reads.
+    # Parts of `HostDeclaredDead.evidence` and `VmHalted.reason`, which the timeline of a failover reads.
     *("no lease for", "{} lost power or was restarted", "it stopped while {} was unreachable"),
     "its host could not reach the pool, and stopped it by self-fencing",
     # Values of `Downtime.cause`.
@@ -51,7 +51,7 @@ FROZEN: Final = (
     *("failover {}", "failover task", "update to {}", "replica in {}", "scan {}"),
     *("until {}", " since {}", "failover forecast {:.6f} {:.6f}"),
     # Keys in the agent's command journal.
-    *("leased boot", "no watchdog"),
+    *("leased_boot_id", "no_watchdog"),
     # Responses that clients recognise.
     "wrong user or password",
     "a one-time code is required: append the code from your authenticator app to the password",

@@ -94,8 +94,8 @@ LOG: Final = (
     Mutant(
         rule="the stored fields of an event are never renamed",
         file="pool_master/core/log/ha_events.py",
-        old="    reason: str\n\n\nclass VmRestartGivenUp(",
-        new="    why: str\n\n\nclass VmRestartGivenUp(",
+        old="    reason: str\n\n\nclass VmRestartAbandoned(",
+        new="    why: str\n\n\nclass VmRestartAbandoned(",
         tests=("tests/golden/test_events.py",),
     ),
 )

@@ -75,7 +75,7 @@ def create_pool(guests: dict[str, Guest]) -> Example:
         changes = {"memory_static_max": each.gib * GIB, **settings.get(each.rule, {})}
         example.and_given(*guest(name, host_ref(each.host), each.percent, **changes))
         if each.rule in POLICIES:
-            example.and_given(gev.VmGrouped(vm=ref_of(name), groups=(VmGroupRef(each.rule),)))
+            example.and_given(gev.VmGroupsSet(vm=ref_of(name), groups=(VmGroupRef(each.rule),)))
         if each.rule == "placed":
             example.when_called(
                 "VM.pool_migrate", ref_of(name), host_ref(each.host), {}

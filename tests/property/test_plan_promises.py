@@ -12,7 +12,7 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from pool_master.core.log.ha_events import HostUnresponsive
-from pool_master.core.log.vm_group_events import VmGrouped
+from pool_master.core.log.vm_group_events import VmGroupsSet
 from pool_master.core.rules.capacity.placement import possible_hosts
 from pool_master.core.state.ha.restart import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
@@ -181,7 +181,7 @@ def create_vm(example: spec.Example, number: int, vm: VmSpec, hosts: list[HostRe
         "start_delay": vm.start_delay,
         "other_config": keys | {"auto_poweron": str(vm.starts_with_host).lower()},
     }
-    groups = VmGrouped(vm=ref, groups=tuple(map(VmGroupRef, vm.groups)))
+    groups = VmGroupsSet(vm=ref, groups=tuple(map(VmGroupRef, vm.groups)))
     example.record([vm_created(ref, derive(name, "VM"), **config), groups])
     if vm.is_on_internal_network:
         with_vif(example, vm=ref)
@@ -257,7 +257,7 @@ def assert_unprotected_vms_wait_for_a_reason(example: spec.Example, *, has_reser
     for restart in example.pool.restarts.values():
         vm = example.vm(restart.vm)
         is_blocked = VmOperation.START in vm.config.blocked_operations
-        is_down = vm.power_state is PowerState.HALTED and not restart.is_given_up
+        is_down = vm.power_state is PowerState.HALTED and not restart.is_abandoned
         if is_down and not is_blocked and possible_hosts(example.pool, vm):
             event("an unprotected VM is held back")
             assert has_reserve

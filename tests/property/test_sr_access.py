@@ -96,7 +96,7 @@ class World:
         await self.record(ev.PoolRestored(pool=POOL, hosts=tuple(self.pool.hosts)))
         for machine in self.machines.values():
             if machine.has_network:
-                await self.record(ev.HostConfirmed(host=machine.ref, lost_count=0))
+                await self.record(ev.HostConfirmedAfterRestore(host=machine.ref, lost_count=0))
                 await machine.reconnect()
             else:
                 await self.record(*decide_host_dead(self.pool, machine.ref, "restore"))
@@ -147,11 +147,11 @@ class Machine:
 
     async def isolate(self) -> None:
         self.has_network = False
-        await self.world.record(ev.HostLost(host=self.ref, evidence="no lease"))
+        await self.world.record(ev.HostDeclaredDead(host=self.ref, evidence="no lease"))
 
     async def reconnect(self) -> None:
         self.has_network = True
-        await self.world.record(ev.HostCameAlive(host=self.ref))
+        await self.world.record(ev.HostBecameLive(host=self.ref))
         self.coordinator.wake()
 
     # --- the driver

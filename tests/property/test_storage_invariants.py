@@ -14,7 +14,7 @@ from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY, LIVE_TASKS
 from pool_master.core.vm.reverting import decide_reverts
 from shared.protocol.messages import AttachedDisk, CommandFailed, CommandSucceeded
-from shared.protocol.storage import COALESCING, CopyLiveDisks, MakeDisks, SnapshotLiveDisks
+from shared.protocol.storage import COALESCING, CopyLiveDisks, CreateDisks, SnapshotLiveDisks
 from shared.xenapi.enums import PowerState, VbdMode
 from shared.xenapi.refs import NULL
 from tests.support.facts import (
@@ -157,7 +157,7 @@ class World:
             is_start = operation.kind == "start"
             body = CommandSucceeded(**about, observation=shown if is_start else None)
         else:
-            body = CommandFailed(**about, code="INTERNAL_ERROR", was_begun=False)
+            body = CommandFailed(**about, code="INTERNAL_ERROR", was_started=False)
         self._take(self.example.when_host_reports(body))
 
     def _answer_storage(self, operation: StorageOperationRecord, *, goes_well: bool) -> None:
@@ -203,8 +203,8 @@ class World:
 
     def _disks(self, task: Any) -> list[Any]:
         ((_, command), *_) = plan_commands(self.pool, [task])
-        if isinstance(command.action, MakeDisks | CopyLiveDisks | SnapshotLiveDisks):
-            names = [x for order in command.action.orders for x in (order.base, order.name) if x]
+        if isinstance(command.action, CreateDisks | CopyLiveDisks | SnapshotLiveDisks):
+            names = [x for order in command.action.specs for x in (order.base, order.name) if x]
             return [disk_observation(name) for name in names]
         return [disk_observation("any", 2 * GIB)]
 

@@ -37,13 +37,13 @@ def harm(thief: SitesClient, pool: Pool, uuid: str, *, account: str, seed: int) 
         ("VM.revert", chance.choice(vms)),
         ("VM.hard_shutdown", chance.choice(vms)),
         ("VM.start", copy, False, False),
-        ("VM.release_replica", copy),
+        ("VM.promote_replica", copy),
         ("VM.add_to_other_config", copy, "site-replica-wanted", "unplanned-failover"),
         ("VM.remove_from_other_config", chance.choice(vms), SITE_RETAINED_UNTIL),
         ("VM.replicate_to_pool", copy, account, 0, [1]),
         ("VM.complete_replica", copy, some_uuid(), "2001-01-01T00:00:00Z"),
         ("VM.complete_replica", copy, some_uuid(), "2999-01-01T00:00:00Z"),
-        ("VM.hold_disks", copy, {}),
+        ("VM.set_replica_disks", copy, {}),
         ("VDI.destroy", chance.choice(disks)),
     )
     for _ in range(TRIES):

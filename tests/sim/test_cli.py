@@ -57,7 +57,7 @@ def test_violation_is_reported_with_a_shrunk_set_of_faults(
     assert run(*short, "--json") == EXIT_REFUSED
     told = json.loads(capsys.readouterr().out)
     assert sum(told["faults"].values()) > 10
-    fewer = told["fewer_faults"]
+    fewer = told["reduced_run"]
     kinds = [fault.split("(")[0] for fault in fewer["faults"].values()]
     assert "PowerCut" in kinds
     assert len(kinds) <= 2

@@ -29,7 +29,7 @@ def next_day(example: Example) -> list[str]:
     forecast = make_forecast(Incident(example.pool), ForecastRequest(log="", time_limit_s=0))
     assert not any(case.defects for case in forecast.cases)
     result = msgspec.json.encode(summarize(forecast)).decode()
-    example.when_called("task.end_work", job.id, "", [], result).then_apply()
+    example.when_called("task.end_job", job.id, "", [], result).then_apply()
     return [x.name for x in example.pool.alerts.values() if x.name.startswith("HA_FORECAST")]
 
 

@@ -147,8 +147,8 @@ def test_the_time_limit_omits_only_pairs_and_counts_them(monkeypatch: pytest.Mon
     limited = make_forecast(pool(), ForecastRequest(log="", time_limit_s=0))
     assert [case.name for case in limited.cases] == [*HOSTS, "switch-outage", "power-failure"]
     whole = make_forecast(pool(), ForecastRequest(log=""))
-    assert len({case.name for case in whole.cases}) == len(limited.cases) + limited.cases_left_out
-    assert (limited.cases_left_out, whole.cases_left_out) == (9, 0)
+    assert len({case.name for case in whole.cases}) == len(limited.cases) + limited.cases_skipped
+    assert (limited.cases_skipped, whole.cases_skipped) == (9, 0)
     assert [find_case(pool(), x.name).kind for x in whole.cases] == [x.kind for x in whole.cases]
 
 
@@ -165,7 +165,7 @@ def test_a_case_opens_no_connection_and_starts_no_process(monkeypatch: pytest.Mo
         (events_of(vms=[("x", "a", UNPROTECTED)]), {}, NoFailover, "no running VM is protected"),
         ([x for x in events_of() if not isinstance(x, HaEnabled)], {}, NoFailover, "is off"),
         (
-            [*events_of(), ev.HostLost(host=pool().hosts[1].ref, evidence="test")],
+            [*events_of(), ev.HostDeclaredDead(host=pool().hosts[1].ref, evidence="test")],
             {},
             IncidentError,
             "declared dead: 'rack 2'",
@@ -241,7 +241,7 @@ def test_the_overview_names_the_vms_at_risk(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cases = (outcome("a"), outcome("rack 2"), outcome("a+rack 2"))
-    result = Forecast(sequence=1, time_us=0, cases=cases, cases_left_out=7)
+    result = Forecast(sequence=1, time_us=0, cases=cases, cases_skipped=7)
     monkeypatch.setattr(command, "run_forecast", lambda *_: result)
     assert run("ha", "forecast", "--from-log", "x") == 0
     printed = capsys.readouterr().out
@@ -261,7 +261,7 @@ def test_the_overview_names_the_vms_at_risk(
             ),
             "configured to tolerate 3",
         ),
-        (ev.VmReset(vm=pool().vm("big").ref, evidence="test"), "already down: big"),
+        (ev.VmPowerStateReset(vm=pool().vm("big").ref, evidence="test"), "already down: big"),
     ],
 )
 def test_the_verdict_is_not_ok_if_the_cases_do_not_cover_the_pool(

@@ -80,7 +80,7 @@ def test_a_violation_is_drawn_where_it_happened(
     words = ["--seed", "2", "--hosts", "2", "--hours", "0.002", "--faults", "agent-crash,power-cut"]
     with pytest.raises(SystemExit):
         main(["sim", *words, "--json", "--timeline", str(file)])
-    fewer = json.loads(capsys.readouterr().out)["fewer_faults"]
+    fewer = json.loads(capsys.readouterr().out)["reduced_run"]
     drawn = file.read_text()
     assert fewer["replay"] in texts_of(drawn)
     assert "violation" in texts_of(drawn)

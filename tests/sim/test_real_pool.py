@@ -15,8 +15,8 @@ import pytest
 
 from pool_master.core.cross_pool.migrate_send import MASTERS, TICKET
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import FenceDeviceVerified, HostWatchdogSeen
-from pool_master.core.log.live_events import VmAnswered
+from pool_master.core.log.ha_events import FenceDeviceVerified, HostWatchdogChanged
+from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.hosts.fencing import FenceAgent
 from pool_master.shell.leader.channels import Mail
@@ -101,7 +101,7 @@ def test_only_a_host_with_a_fence_device_fails_over_before_the_timeout() -> None
 
 
 def test_a_host_without_a_watchdog_does_not_fail_over() -> None:
-    unwatched = installed(HostWatchdogSeen(host=HOSTS["n2"].ref, has_watchdog=False))
+    unwatched = installed(HostWatchdogChanged(host=HOSTS["n2"].ref, has_watchdog=False))
     assert downtime_s(unwatched, "n2") is None
 
 
@@ -154,16 +154,16 @@ def test_a_host_reports_the_hardware_of_the_real_host() -> None:
         assert list(world.checks.pool.pifs.items()) == list(POOL.pool.pifs.items())
 
 
-@pytest.mark.parametrize("kind", [ev.VmGuestSeen, VmAnswered])
+@pytest.mark.parametrize("kind", [ev.VmGuestInfoReported, VmBecameReady])
 def test_a_guest_responds_after_its_boot_time_in_the_log(kind: type, tmp_path: Path) -> None:
     vm = POOL.vm("of-n2")
     assert POOL.boot_time(vm) == BootTime(ASSUMED_BOOT_TIME_S, is_assumed=True)
-    events: list[ev.Event] = [lock_time(0), ev.VmGuestSeen(vm=vm.ref, live=True)]
-    if kind is VmAnswered:
+    events: list[ev.Event] = [lock_time(0), ev.VmGuestInfoReported(vm=vm.ref, live=True)]
+    if kind is VmBecameReady:
         events[1:] = [
             key_set("VM", vm.ref, "ready-port", "22"),
             key_set("VM", POOL.vm("of-n1").ref, "needs", vm.uuid),
-            VmAnswered(vm=vm.ref, incarnation=vm.incarnation),
+            VmBecameReady(vm=vm.ref, incarnation=vm.incarnation),
         ]
     after_s = 43.0 - (POOL.pool.time_us / 1e6 - vm.booted_at.timestamp())
     incident = load_incident(write_export(tmp_path / "log", extended(*events, after_s=after_s)))
@@ -195,7 +195,7 @@ def test_a_simulation_contacts_nothing_that_the_state_names(
         world.wait(60)
         events = [x.event for x in world.checks.recorded]
     assert any("VM_MIGRATE_CONTACT_REMOTE_SERVICE_FAILED" in str(event) for event in events)
-    assert not any(type(event).__name__ == "AlertsDue" for event in events)
+    assert not any(type(event).__name__ == "AlertNotificationStarted" for event in events)
     assert calls == []
 
 

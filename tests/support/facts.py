@@ -120,9 +120,9 @@ def host_described(
     cpu_count: int = 8,
     vendor: str = "GenuineIntel",
     capabilities: tuple[str, ...] = ("hvm",),
-) -> ev.HostDescribed:
+) -> ev.HostPropertiesChanged:
     """Return the event that records a host's description. Its defaults match `inventory`."""
-    return ev.HostDescribed(
+    return ev.HostPropertiesChanged(
         host=host_ref(number),
         hostname=f"h{number}",
         address=f"192.0.2.{10 + number}",
@@ -145,7 +145,7 @@ def live_host(number: int, **described: Any) -> list[ev.Event]:
     return [
         host_joined(number),
         host_described(number, **described),
-        ev.HostCameAlive(host=host_ref(number)),
+        ev.HostBecameLive(host=host_ref(number)),
     ]
 
 

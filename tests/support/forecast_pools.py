@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from pool_master.core.apply.record import apply_record
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HaEnabled, HostWatchdogSeen
+from pool_master.core.log.ha_events import HaEnabled, HostWatchdogChanged
 from pool_master.core.state.pool import Pool
 from shared.settings.ha_timeout import TIMEOUT_KEY
 from vmpool.simulator.runs.generated_pool import ACTOR, BEGINNING_US, generate_events
@@ -30,9 +30,9 @@ def pool_events(
     for event in events:
         if isinstance(event, ev.HostJoined):
             yield replace(event, name_label=names[event.host])
-        elif isinstance(event, ev.HostDescribed):
+        elif isinstance(event, ev.HostPropertiesChanged):
             yield replace(event, memory_total=host_memory, memory_free=host_memory)
-            yield HostWatchdogSeen(host=event.host, has_watchdog=True)
+            yield HostWatchdogChanged(host=event.host, has_watchdog=True)
         elif not isinstance(event, ev.VmCreated | ev.VmStarted):
             yield event
     created = (event for event in events if isinstance(event, ev.VmCreated))

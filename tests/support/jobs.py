@@ -21,15 +21,15 @@ def end_first_job(
 ) -> Example:
     """End the first queued job of this kind, as failed if `problem` is given."""
     first = queued_jobs(example, kind)[0]
-    return example.when_called("task.end_work", first.id, problem, [*error_info]).then_apply()
+    return example.when_called("task.end_job", first.id, problem, [*error_info]).then_apply()
 
 
 def jobs_of(xenapi: Any, kind: str) -> list[dict[str, str]]:
     """Return the queued jobs of one kind in a running pool."""
-    return [job for job in xenapi.task.get_work() if job["kind"] == kind]
+    return [job for job in xenapi.task.get_jobs() if job["kind"] == kind]
 
 
 def fail_jobs(xenapi: Any, kind: str, problem: str) -> None:
     """Report all queued jobs of one kind as failed, as the leader's machine service would."""
     for job in jobs_of(xenapi, kind):
-        xenapi.task.end_work(job["id"], problem)
+        xenapi.task.end_job(job["id"], problem)

@@ -21,9 +21,9 @@ def ref_of(name: str) -> VmRef:
     return VmRef(derive_ref(name, "VM"))
 
 
-def load_seen(name: str, percent: float) -> ev.VmLoadSeen:
+def load_seen(name: str, percent: float) -> ev.VmLoadReported:
     """Return the event for a VM that uses this share of a host with 8 CPUs."""
-    return ev.VmLoadSeen(vm=ref_of(name), vcpus=(percent / 100,) * VCPUS)
+    return ev.VmLoadReported(vm=ref_of(name), vcpus=(percent / 100,) * VCPUS)
 
 
 def guest(name: str, host: HostRef, percent: float | None, **changes: Any) -> list[ev.Event]:
@@ -66,5 +66,5 @@ def finish_migrations(example: Example, *, is_measured: bool = True) -> None:
     for each in list(example.pool.in_flight(Operation).values()):
         load = example.pool.vm_metrics[example.vm(each.vm).metrics].load
         arrived = ev.VmMigrated(vm=each.vm, host=each.destination, domid=1)
-        measured = [ev.VmLoadSeen(vm=each.vm, vcpus=load)] if is_measured and load else []
+        measured = [ev.VmLoadReported(vm=each.vm, vcpus=load)] if is_measured and load else []
         example.record([arrived, ev.TaskSucceeded(task=each.task), *measured], MASTER)

@@ -92,7 +92,7 @@ def _report(example: Example, guest: _Guest, now_s: float) -> None:
     )
     if load:
         guest.reports += 1
-        example.record([ev.VmLoadSeen(vm=ref_of(guest.name), vcpus=load)], MASTER)
+        example.record([ev.VmLoadReported(vm=ref_of(guest.name), vcpus=load)], MASTER)
 
 
 def unmet_without_balancing(seed: int) -> float:

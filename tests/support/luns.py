@@ -24,7 +24,7 @@ def a_san_pool(hosts: int = 2) -> list[ev.Event]:
     return [*a_pool(hosts), *(san_host(number) for number in range(1, hosts + 1))]
 
 
-def san_host(number: int, **changes: Any) -> ev.HostDescribed:
+def san_host(number: int, **changes: Any) -> ev.HostPropertiesChanged:
     """Return the event that describes a host with support for shared LUNs."""
     described = host_described(number, capabilities=CAPABILITIES)
     return with_changes(described, **{"iscsi_iqn": initiator(number), **changes})

@@ -246,7 +246,7 @@ class Example:
         code: str = "INTERNAL_ERROR",
         *parameters: str,
         observation: DomainObservation | None = None,
-        was_begun: bool = True,
+        was_started: bool = True,
     ) -> "Outcome":
         """Decide a report that the current step of command `operation` has failed with `code`."""
         running = self.operation(operation)
@@ -259,7 +259,7 @@ class Example:
             code=code,
             parameters=parameters,
             observation=observation,
-            was_begun=was_begun,
+            was_started=was_started,
         )
         return self.when_host_reports(body, number=self._number_of(running.host))
 
@@ -321,11 +321,11 @@ class Outcome:
         return self.example
 
     def main_events(self) -> list[ev.Event]:
-        """Return the events without the bookkeeping events HostReportsSeen and HostAgentStarted."""
+        """Return the events without the bookkeeping events HostReportsRecorded and HostAgentStarted."""
         return [
             event
             for event in self.events
-            if not isinstance(event, ev.HostReportsSeen | ev.HostAgentStarted)
+            if not isinstance(event, ev.HostReportsRecorded | ev.HostAgentStarted)
         ]
 
 

@@ -83,7 +83,7 @@ def host_lost_while_cloning(number: int, source: VdiRef) -> list[ev.Event]:
         *live_host(number),
         *plugged_on(number),
         work,
-        ev.HostLost(host=host, evidence="no lease"),
+        ev.HostDeclaredDead(host=host, evidence="no lease"),
         ev.TaskFailed(task=work.task, error_info=("HOST_OFFLINE", host)),
     ]
 

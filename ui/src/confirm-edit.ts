@@ -41,7 +41,7 @@ const POLL_INTERVAL_MS = 250;
  */
 export async function confirmAdoption(pool: string, name: string, time: string): Promise<void> {
   const deadline = performance.now() + SCAN_TIMEOUT_MS;
-  while ((await call<{ lane: string }[]>("task.get_work")).some(({ lane }) => lane === `scan ${name}`)) {
+  while ((await call<{ lane: string }[]>("task.get_jobs")).some(({ lane }) => lane === `scan ${name}`)) {
     if (performance.now() > deadline) return;
     await sleep(POLL_INTERVAL_MS);
   }

@@ -16,8 +16,8 @@ from vmpool.client.pool_client import PoolClient, add_names
 from vmpool.client.progress import Notice, Progress
 
 BACKUPS_COPIED: Final = "VM_BACKUPS_COPIED"
-BACKUP_VERIFIED: Final = "VM_BACKUP_PROVEN"
-BACKUP_NOT_VERIFIED: Final = "VM_BACKUP_NOT_PROVEN"
+BACKUP_VERIFIED: Final = "VM_BACKUP_BOOT_TEST_PASSED"
+BACKUP_NOT_VERIFIED: Final = "VM_BACKUP_BOOT_TEST_FAILED"
 PRIORITY_INFO, PRIORITY_WARNING = 5, 3
 
 

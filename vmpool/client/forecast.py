@@ -72,8 +72,8 @@ def run_forecast(request: ForecastRequest, on_progress: OnProgress | None = None
                 match _decode(line):
                     case ForecastFinished(forecast):
                         return forecast
-                    case ForecastRefused(reason, is_pointless):
-                        raise (NothingToForecast if is_pointless else ForecastFailed)(reason)
+                    case ForecastRefused(reason, is_not_applicable):
+                        raise (NothingToForecast if is_not_applicable else ForecastFailed)(reason)
                     case ForecastProgress(done, total):
                         if on_progress is not None:
                             on_progress(done, total)

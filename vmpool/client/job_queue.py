@@ -19,7 +19,7 @@ JobT = TypeVar("JobT", bound=QueuedJob)
 
 def list_jobs(client: PoolClient) -> list[AnyJob]:
     """Return the running and waiting jobs of the pool's job queue."""
-    return [decode_job(each) for each in client.call("task.get_work")]
+    return [decode_job(each) for each in client.call("task.get_jobs")]
 
 
 def find_job(client: PoolClient, job_id: str) -> AnyJob | None:
@@ -46,7 +46,7 @@ def run_and_report(target: Target, job: JobT, run: Callable[[Target, JobT], str 
             raise Unreachable(str(error)) from error
         error_info = error.description if isinstance(error, ApiError) else []
         with open_client(target) as client:
-            client.call("task.end_work", job.id, describe_error(client, error), error_info)
+            client.call("task.end_job", job.id, describe_error(client, error), error_info)
     else:
         with open_client(target) as client:
-            client.call("task.end_work", job.id, "", [], result or "")
+            client.call("task.end_job", job.id, "", [], result or "")

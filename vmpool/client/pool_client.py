@@ -247,7 +247,7 @@ class PoolClient:
                 self._authenticate(session, server)
                 if self._target.at:
                     # Switch to a session that shows the pool's state at that time.
-                    session.login("session.look_back", (session.handle, self._target.at))
+                    session.login("session.create_historical", (session.handle, self._target.at))
         except ClientError:
             session.close()
             raise

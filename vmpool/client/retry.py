@@ -185,5 +185,5 @@ def assert_in_service(host: str, client: PoolClient) -> None:
     record = client.call("host.get_record", host)
     if not record["enabled"]:
         raise OperationError(f"{record['name_label']} is not back in service")
-    if left := [client.call("VM.get_name_label", vm) for vm in record["returning_VMs"]]:
+    if left := [client.call("VM.get_name_label", vm) for vm in record["failback_VMs"]]:
         raise OperationError(f"{', '.join(left)} have not yet returned to {record['name_label']}")

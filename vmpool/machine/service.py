@@ -391,7 +391,7 @@ class Member:
             problem = await install(plan, request)
         if problem:
             log.warning("machine.installation_failed", version=request.version, why=problem)
-            self._failed = structs.replace(request, problem=problem)
+            self._failed = structs.replace(request, error=problem)
             if plan.has_secrets:
                 await asyncio.to_thread(
                     self._store.change, partial(with_installation_failure, failed=self._failed)

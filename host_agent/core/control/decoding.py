@@ -72,5 +72,9 @@ def _not_implemented_report(item: Raw) -> CommandFailed | None:
         return None
     error = NotImplementedInPool("this host's agent does not support the command")
     return struct_from(
-        CommandFailed, envelope, code=error.wire_code, parameters=error.parameters, was_begun=False
+        CommandFailed,
+        envelope,
+        code=error.wire_code,
+        parameters=error.parameters,
+        was_started=False,
     )

@@ -37,13 +37,13 @@ class TermSeen(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     term: int
 
 
-class CommandBegun(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class CommandStarted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A command has begun, so it may have changed the hypervisor's state from this point on."""
 
     command_id: str
 
 
-class GuestReleased(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="GuestLetRun"):
+class GuestReleased(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """The guest that a command created may have run, so a resumed command must not restart it."""
 
     command_id: str
@@ -55,7 +55,7 @@ class CommandEnded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     outcome: CommandOutcome
 
 
-class ReportQueued(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="ReportMade"):
+class ReportQueued(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report has been assigned its sequence number, and is waiting to be sent."""
 
     report: HostReport
@@ -67,7 +67,7 @@ class ReportsDelivered(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
     sequence: int
 
 
-class ValueStored(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="NoteKept"):
+class ValueStored(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A key-value entry that the lease loop needs after a restart of the agent."""
 
     name: str
@@ -84,7 +84,7 @@ class IncarnationSeen(Struct, frozen=True, kw_only=True, omit_defaults=True, tag
 JournalChange = (
     AgentStarted
     | TermSeen
-    | CommandBegun
+    | CommandStarted
     | GuestReleased
     | CommandEnded
     | ReportQueued
@@ -132,7 +132,7 @@ class JournalState:
                 self.last_sequence = max(self.last_sequence, epoch * EPOCH_REPORTS)
             case TermSeen(term=term):
                 self.highest_term = max(self.highest_term, term)
-            case CommandBegun(command_id=command_id):
+            case CommandStarted(command_id=command_id):
                 self._begin(command_id)
             case GuestReleased(command_id=command_id):
                 self._mark_guest_released(command_id)
@@ -187,7 +187,7 @@ class JournalState:
             if entry.outcome is not None:
                 yield CommandEnded(outcome=entry.outcome)
         for command_id, entry in self.begun.items():
-            yield CommandBegun(command_id=command_id)
+            yield CommandStarted(command_id=command_id)
             if entry.was_guest_released:
                 yield GuestReleased(command_id=command_id)
         yield ReportsDelivered(sequence=self.delivered_sequence)

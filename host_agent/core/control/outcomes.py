@@ -40,7 +40,7 @@ def internal_error_report(activity: str, text: str) -> CommandFailed:
         incarnation=0,
         code=InternalError.code,
         parameters=(activity, text),
-        was_begun=False,
+        was_started=False,
     )
 
 

@@ -101,7 +101,7 @@ async def _(host: Host, pending: PendingCommand, _cancel: CancelCommand) -> Resu
 
 @command_handler
 async def _(_host: Host, _pending: PendingCommand, fail: FailCommand) -> Result:
-    raise InternalError(fail.why)
+    raise InternalError(fail.reason)
 
 
 @command_handler

@@ -38,8 +38,8 @@ async def copy_live(
         SrFull: the copies do not fit.
         Cancelled: the command was cancelled.
     """
-    in_use = tuple(spec for spec in action.orders if spec.name in action.places)
-    unused = tuple(spec for spec in action.orders if spec.name not in action.places)
+    in_use = tuple(spec for spec in action.specs if spec.name in action.device_names)
+    unused = tuple(spec for spec in action.specs if spec.name not in action.device_names)
     try:
         if not await storage.has_all(in_use):
             if is_resumed:  # A volume that the earlier job has open cannot be removed.
@@ -51,9 +51,9 @@ async def copy_live(
             )
         if unused:
             await storage.create_disks(unused, control)
-        return await storage.observe_disks(action.orders)
+        return await storage.observe_disks(action.specs)
     except Exception:  # Not if the agent stops: the next agent resumes the command.
-        await storage.roll_back_disks(action.orders)
+        await storage.roll_back_disks(action.specs)
         raise
 
 
@@ -71,7 +71,9 @@ async def _run_copy_job(
     await storage.roll_back_disks(specs)
     targets = [
         DiskConfig(
-            device=action.places[spec.name], source=await storage.stage(spec), format=spec.format
+            device=action.device_names[spec.name],
+            source=await storage.stage(spec),
+            format=spec.format,
         )
         for spec in specs
     ]

@@ -61,7 +61,7 @@ async def snapshot_live(
     except VmBadPowerState:
         # The disks may have been created before this host lost power, and the pool does not know of
         # them.
-        await storage.roll_back_disks(action.orders)
+        await storage.roll_back_disks(action.specs)
         raise
     except (XenApiError, OSError) as error:
         # The event log already records the overlays as the guest's disks. If the guest kept writing
@@ -154,16 +154,16 @@ async def _snapshot(
     memory = action.memory
     if memory is None:
         quiescence = await _use_overlays(storage, hypervisor, action)
-        return replace(await storage.create_disks(action.orders, control), quiescence=quiescence)
+        return replace(await storage.create_disks(action.specs, control), quiescence=quiescence)
     async with reserve_memory_image(
         storage, hypervisor, vm_uuid=action.vm_uuid, image=memory
     ) as path:
         try:
             await _use_overlays(storage, hypervisor, action, path)
             saved = await storage.commit_reserved(memory.storage, memory.name)
-            if not action.orders:
+            if not action.specs:
                 return saved
-            created = await storage.create_disks(action.orders, control)
+            created = await storage.create_disks(action.specs, control)
         except (XenApiError, OSError) as error:
             if not isinstance(error, HypervisorUnavailable):  # QEMU may still be writing.
                 await storage.delete(memory.storage, memory.name)

@@ -5,7 +5,7 @@ destination resumed its copy too, the guest would run on both hosts (split brain
 
 Mechanism: the guest arrives paused, and the event log decides where it continues.
 
-    destination     MakeDisks, if necessary: create disks, activate volumes
+    destination     CreateDisks, if necessary: create disks, activate volumes
     source          MigrateDomain: transfer the guest, report that its process is gone
     leader          append OperationAdvanced (the commit point)
     destination     CommitMigration: resume the guest

@@ -59,7 +59,7 @@ class PostInstallScripts:
         """
         if not self._directory:
             raise OperationNotAllowed(
-                "post-install scripts are disabled on this host: set postinstall_folder in its "
+                "post-install scripts are disabled on this host: set postinstall_directory in its "
                 "agent's configuration"
             )
         if not script.isprintable():

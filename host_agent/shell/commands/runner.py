@@ -102,7 +102,7 @@ class CommandRunner:
         """Execute a storage command once, and convert its errors into a failure.
 
         An OSError becomes SrBackendFailure, and Cancelled becomes TaskCancelled. DiskUntouched
-        gives a failure with `was_begun=False`. The command fails with HostNotLive if the lease was
+        gives a failure with `was_started=False`. The command fails with HostNotLive if the lease was
         lost since its admission, because the pool may then use the disks for a guest on another
         host.
         """
@@ -112,7 +112,7 @@ class CommandRunner:
                 raise HostNotLive
             return await self._call_handler(pending)
         except DiskUntouched as error:
-            return replace(failure_report(command, error), was_begun=False)
+            return replace(failure_report(command, error), was_started=False)
         except Cancelled:
             return failure_report(command, TaskCancelled(command.task))
         except XenApiError as error:

@@ -21,12 +21,12 @@ from shared.protocol.messages import HostCommand
 from shared.protocol.storage import (
     AttachStorage,
     CopyLiveDisks,
+    CreateDisks,
     DeleteDisk,
     DetachStorage,
     DiskSpec,
     ExportDisk,
     ImportDisk,
-    MakeDisks,
     PostInstall,
     ResizeDisk,
     ScanStorage,
@@ -81,33 +81,33 @@ def _assert_no_abandoned_creation(host: Host, scan: HostCommand, sr_uuid: str) -
         OtherOperationInProgress: there is such a command.
     """
     for command in host.creating_disks:
-        assert isinstance(command.action, MakeDisks | CopyLiveDisks | SnapshotLiveDisks)
-        srs = [spec.storage.sr_uuid for spec in command.action.orders]
+        assert isinstance(command.action, CreateDisks | CopyLiveDisks | SnapshotLiveDisks)
+        srs = [spec.storage.sr_uuid for spec in command.action.specs]
         if sr_uuid in srs and command.host_epoch < scan.host_epoch:
             operations = {TaskRef(command.task): StorageOperation.VDI_CREATE}
             raise OtherOperationInProgress("SR", sr_uuid, operations)
 
 
 @command_handler
-async def _(host: Host, pending: PendingCommand, make: MakeDisks) -> Result:
-    if make.orders and make.orders[0].storage.kind.has_isos:
-        return await host.libraries.create(make.orders[0])  # VDI.create requests one disk.
+async def _(host: Host, pending: PendingCommand, make: CreateDisks) -> Result:
+    if make.specs and make.specs[0].storage.kind.has_isos:
+        return await host.libraries.create(make.specs[0])  # VDI.create requests one disk.
     vm_uuid = pending.command.vm_uuid
-    make = replace(make, orders=tuple([await _pin_source_address(x, make) for x in make.orders]))
+    make = replace(make, specs=tuple([await _pin_source_address(x, make) for x in make.specs]))
     async with AsyncExitStack() as stack:
         control = stack.enter_context(_track_disk_creation(host, pending))
         await stack.enter_async_context(
             host.foreign_cas.trust(vm_uuid, make.authority, keep_trusted=True)
         )
         if make.post_install is not None:
-            return await _create_and_post_install(host, make.orders, make.post_install, control)
+            return await _create_and_post_install(host, make.specs, make.post_install, control)
         # An incoming guest needs no new disks if it has none, or only shared ones.
-        created = await _create_disks(host, pending, make.orders, control) if make.orders else None
+        created = await _create_disks(host, pending, make.specs, control) if make.specs else None
         await host.volumes.expect(vm_uuid, make.incoming)
         if created is None:
             return None
-        host.incoming_disks.expect(pending.command.task, make.orders)
-        await _copy_vtpm(host, pending, make.vtpm, make.orders)
+        host.incoming_disks.expect(pending.command.task, make.specs)
+        await _copy_vtpm(host, pending, make.vtpm, make.specs)
         return created
 
 
@@ -136,7 +136,7 @@ async def _create_disks(
         raise
 
 
-async def _pin_source_address(spec: DiskSpec, make: MakeDisks) -> DiskSpec:
+async def _pin_source_address(spec: DiskSpec, make: CreateDisks) -> DiskSpec:
     """Apply the address policy to the URL of a disk that is read from another pool.
 
     The returned spec has the checked IP address in its URL. Other specs are returned unchanged.
@@ -152,7 +152,7 @@ async def _(host: Host, pending: PendingCommand, copy: CopyLiveDisks) -> Result:
         made = await copy_live(
             host.storage, host.hypervisor, copy, control, is_resumed=pending.is_resumed
         )
-        await _copy_vtpm(host, pending, copy.vtpm, copy.orders)
+        await _copy_vtpm(host, pending, copy.vtpm, copy.specs)
         return made
 
 
@@ -160,7 +160,7 @@ async def _(host: Host, pending: PendingCommand, copy: CopyLiveDisks) -> Result:
 async def _(host: Host, pending: PendingCommand, snapshot: SnapshotLiveDisks) -> Result:
     with _track_disk_creation(host, pending) as control:
         seen = await snapshot_live(host.storage, host.hypervisor, snapshot, control)
-        created = (*snapshot.orders, *filter(None, [snapshot.memory]))
+        created = (*snapshot.specs, *filter(None, [snapshot.memory]))
         await _copy_vtpm(host, pending, snapshot.vtpm, created)
     await host.report_firmware_state(snapshot.vm_uuid, snapshot.incarnation)
     return seen

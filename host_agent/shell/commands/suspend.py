@@ -51,12 +51,14 @@ async def _(host: Host, pending: PendingCommand, suspend: SuspendDomain) -> Resu
         return None
     try:
         write = host.hypervisor.suspend
-        return await _write_image(host, pending, (sr, suspend.image, suspend.room), write)
+        return await _write_image(host, pending, (sr, suspend.image, suspend.required_bytes), write)
     except SrFull as error:
         raise SrSuspendSpaceInsufficient(sr.sr_uuid, *error.parameters) from error
     except XenApiError as error:
         if NO_SPACE in str(error):
-            raise SrSuspendSpaceInsufficient(sr.sr_uuid, str(suspend.room), "0") from error
+            raise SrSuspendSpaceInsufficient(
+                sr.sr_uuid, str(suspend.required_bytes), "0"
+            ) from error
         raise
 
 
@@ -75,11 +77,11 @@ async def _(host: Host, pending: PendingCommand, dump: DumpDomain) -> Result:
             await host.hypervisor.dump(vm_uuid, incarnation, path)
 
     try:
-        target = dump.storage, dump.image, dump.room
+        target = dump.storage, dump.image, dump.required_bytes
         dumped = await _write_image(host, pending, target, dump_once)
     except XenApiError as error:
         if NO_SPACE in str(error):
-            raise sr_full_error(dump.room, 0) from error
+            raise sr_full_error(dump.required_bytes, 0) from error
         raise
     seen = await host.hypervisor.observe(pending.command.vm_uuid)
     return success_report(pending.command, seen, storage=dumped)

@@ -44,7 +44,7 @@ from host_agent.core.control.admission import (
     overtakes,
 )
 from host_agent.core.control.journal_state import (
-    CommandBegun,
+    CommandStarted,
     GuestReleased,
     IncarnationSeen,
     JournalChange,
@@ -334,7 +334,7 @@ class VmQueues:
         """
         self._attach_journal(pending)
         command = pending.command
-        changes: list[JournalChange] = [CommandBegun(command_id=command.command_id)]
+        changes: list[JournalChange] = [CommandStarted(command_id=command.command_id)]
         if command.term > self._journal.state.highest_term:
             changes.append(TermSeen(term=command.term))
         if command.action.starts_guest:

@@ -12,7 +12,7 @@ from host_agent.shell.libvirt.settings import assert_safe_files, migration_targe
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.process.threads import directories_of, in_sr_thread
 from shared.protocol.requests.migration_checks import (
-    CheckArrival,
+    CheckIncomingMigration,
     DescribeGuest,
     MigrationCheckRequest,
     MigrationCheckResponse,
@@ -38,7 +38,7 @@ class MigrationChecker:
 
         An incoming XML must have valid chains of files on this host, and a migratable CPU. With a
         migration proxy, it must also match the permit. A refusal or an error is returned as
-        `problem`, and an empty response means that the guest is acceptable.
+        `error`, and an empty response means that the guest is acceptable.
         """
         try:
             if isinstance(request, DescribeGuest):
@@ -49,14 +49,14 @@ class MigrationChecker:
                 request,
             )
         except NotAllowed as error:
-            return MigrationCheckResponse(problem=f"{REFUSAL}: {error}")
+            return MigrationCheckResponse(error=f"{REFUSAL}: {error}")
         except (HypervisorUnavailable, OSError, XenApiError) as error:
-            return MigrationCheckResponse(problem=str(error))
+            return MigrationCheckResponse(error=str(error))
         return MigrationCheckResponse()
 
     async def _describe_outgoing(self, request: DescribeGuest) -> str:
         target = migration_target(
-            request.there, is_encrypted=False, has_proxy=self._console_of is not None
+            request.migrate_command, is_encrypted=False, has_proxy=self._console_of is not None
         )
 
         def describe(domain: Any) -> str:
@@ -64,7 +64,7 @@ class MigrationChecker:
 
         return await self._hypervisor.query_domain(request.vm_uuid, request.incarnation, describe)
 
-    def _check_incoming(self, request: CheckArrival) -> None:
+    def _check_incoming(self, request: CheckIncomingMigration) -> None:
         if self._console_of is not None:
             console = self._console_of(request.arrival.vm_uuid)
             definition = with_console(request.definition, console)

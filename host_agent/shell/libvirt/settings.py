@@ -201,7 +201,7 @@ def assert_bootable(config: DomainConfig, kernel_directory: str) -> None:
         if path and not config.adopts and not Path(path).resolve().is_relative_to(directory):
             raise BootloaderFailed(
                 config.vm_uuid,
-                f"{path}: not in {directory}, the kernel_folder of this host's agent",
+                f"{path}: not in {directory}, the kernel_directory of this host's agent",
             )
         if path and not Path(path).is_file():
             raise BootloaderFailed(config.vm_uuid, f"{path}: no such file on this host")

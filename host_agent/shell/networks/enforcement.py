@@ -27,12 +27,12 @@ class FilterStatus(Struct, frozen=True, kw_only=True):
 
     Attributes:
         digest: A hash of the rules as the kernel lists them.
-        problem: The reason why the rules could not be loaded, or "".
+        error: The reason why the rules could not be loaded, or "".
         protects_pool: False while only the host's own addresses are protected.
     """
 
     digest: str = ""
-    problem: str = ""
+    error: str = ""
     protects_pool: bool = False
 
 

@@ -277,17 +277,17 @@ class FrameFilter:
             enforcement.isolate_tap(tap)
         script, status = render_rules(ruleset), self._status
         digest, problem = enforcement.loaded_digest(), ""
-        if script != self._script or not digest or digest != status.digest or status.problem:
+        if script != self._script or not digest or digest != status.digest or status.error:
             problem = enforcement.load_rules(script)
             # Without nftables for bridges, guest-only bridges can still be closed. Each load wakes
             # `enforce`, so an unchanged table is not loaded again.
             if problem and (script != self._script or not enforcement.loaded_digest([INET_TABLE])):
                 enforcement.load_rules(render_rules(ruleset, [INET_TABLE]))
             self._script, digest = script, enforcement.loaded_digest()
-        if problem and problem != status.problem:
+        if problem and problem != status.error:
             log.warning("frame_filter.not_loaded", why=problem)
         self._isolate_interfaces(ruleset, links, state)
-        status = FilterStatus(digest=digest, problem=problem, protects_pool=state.protects_pool)
+        status = FilterStatus(digest=digest, error=problem, protects_pool=state.protects_pool)
         try:
             if status != self._status:
                 self._status = status

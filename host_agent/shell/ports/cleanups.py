@@ -37,7 +37,7 @@ log = structlog.get_logger(__name__)
 @dataclass(slots=True)
 class _OpenCleanup:
     overdue_at: float
-    problem: str = "the step has not finished"
+    error: str = "the step has not finished"
     is_reported: bool = False
 
 
@@ -58,9 +58,9 @@ class Cleanups:
             yield
         except (OSError, XenApiError) as error:
             state, problem = self._begin(cleanup), str(error)[:PROBLEM_LENGTH_MAX]
-            if problem != state.problem:
+            if problem != state.error:
                 log.warning("cleanup.failed", why=problem, **to_builtins(cleanup))
-            state.problem = problem
+            state.error = problem
         else:
             if (ended := self._open.pop(cleanup, None)) and ended.is_reported:
                 self._queue_end(cleanup)
@@ -74,9 +74,7 @@ class Cleanups:
         """Report a failed step immediately, because repeating it could undo a later command."""
         problem = str(error)[:PROBLEM_LENGTH_MAX]
         log.warning("cleanup.failed", why=problem, **to_builtins(cleanup))
-        self._unreported[cleanup] = CleanupChanged(
-            cleanup=cleanup, is_overdue=True, problem=problem
-        )
+        self._unreported[cleanup] = CleanupChanged(cleanup=cleanup, is_overdue=True, error=problem)
         self._changed.notify()
 
     async def run(self, report: Callable[[CleanupChanged], Awaitable[object]]) -> None:
@@ -125,5 +123,5 @@ class Cleanups:
         for cleanup, state in self._open.items():
             if not state.is_reported and state.overdue_at <= anyio.current_time():
                 state.is_reported = True
-                return CleanupChanged(cleanup=cleanup, is_overdue=True, problem=state.problem)
+                return CleanupChanged(cleanup=cleanup, is_overdue=True, error=state.error)
         return None

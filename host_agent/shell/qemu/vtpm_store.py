@@ -148,7 +148,7 @@ class VtpmStore:
         """Return a VM's TPM state to a master, after replacing it if this is a write request.
 
         A write creates a new generation. The contents are b"" if the VM has no state. An I/O error,
-        or the lack of a store on this host, is returned as `problem`.
+        or the lack of a store on this host, is returned as `error`.
         """
         return await in_sr_thread(
             request.sr_uuid or str(self._directory), self._handle_request, request
@@ -157,7 +157,7 @@ class VtpmStore:
     def _handle_request(self, request: VtpmRequest) -> VtpmResponse:
         vm_uuid, sr_uuid = request.vm_uuid, request.sr_uuid
         if self._directory is None and not sr_uuid:
-            return VtpmResponse(problem="this host has no directory for VTPM state")
+            return VtpmResponse(error="this host has no directory for VTPM state")
         try:
             if not isinstance(request, ReadVtpm):
                 self.write(vm_uuid, self.latest(vm_uuid, sr_uuid)[0] + 1, request.contents, sr_uuid)
@@ -165,7 +165,7 @@ class VtpmStore:
             return VtpmResponse(contents=self.latest(vm_uuid, sr_uuid)[1])
         except OSError as error:
             log.warning("vtpm.unavailable", vm=request.vm_uuid, why=str(error))
-            return VtpmResponse(problem=str(error))
+            return VtpmResponse(error=str(error))
 
     def prepare(self) -> None:
         """Create the directory if needed, and take over newer copies from the previous one.

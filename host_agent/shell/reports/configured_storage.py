@@ -25,27 +25,27 @@ class StorageLister:
         self._scan_thread = PartitionedThreads(1, "iso-scan")
 
     async def configured_srs(self) -> tuple[ConfiguredStorage, ...]:
-        """Return the SRs for `storage_folder` and `iso_folder`, where these are configured.
+        """Return the SRs for `storage_directory` and `iso_directory`, where these are configured.
 
         The ISO library includes its images, or none if the scan fails or times out. The pool
         creates or plugs the SRs that are missing.
         """
         config, found = self._config, []
-        if config.storage_folder:
+        if config.storage_directory:
             disks = ConfiguredStorage(
                 type=NFS if config.storage_share else FILE,
-                location=config.storage_folder,
+                location=config.storage_directory,
                 shared=config.storage_shared,
                 share=config.storage_share,
             )
             found.append(disks)
-        if config.iso_folder:
+        if config.iso_directory:
             library = ConfiguredStorage(
                 type=ISO,
-                location=config.iso_folder,
+                location=config.iso_directory,
                 shared=config.storage_shared,
                 share=config.storage_share,
-                disks=await self._list_isos(Path(config.iso_folder)),
+                disks=await self._list_isos(Path(config.iso_directory)),
             )
             found.append(library)
         return tuple(found)
@@ -57,7 +57,7 @@ class StorageLister:
         """
         with anyio.move_on_after(SCAN_TIMEOUT_S):
             found = await self._libraries.scan()
-            return tuple(each for each in found if each.location != self._config.iso_folder)
+            return tuple(each for each in found if each.location != self._config.iso_directory)
         return ()
 
     async def _list_isos(self, directory: Path) -> tuple[DiskObservation, ...]:

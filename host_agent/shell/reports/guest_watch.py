@@ -32,10 +32,10 @@ from shared.protocol.messages import (
     DomainChanged,
     DomainObservation,
     DomainState,
-    EfiVariablesSeen,
+    EfiVariablesChanged,
     GuestChanged,
     GuestInfo,
-    GuestLoaded,
+    GuestLoadChanged,
 )
 
 # The minimum time between reports of a running guest's UEFI variables. They can take 350 KB, and
@@ -53,7 +53,7 @@ SLOW_QUERIES_MAX: Final = 1
 SLOW_QUERY_THRESHOLD_S: Final = 2.0
 SLOW_LANE_DURATION_S: Final = 600.0
 
-Report = GuestChanged | GuestLoaded | EfiVariablesSeen | DomainChanged
+Report = GuestChanged | GuestLoadChanged | EfiVariablesChanged | DomainChanged
 
 log = structlog.get_logger(__name__)
 
@@ -222,10 +222,10 @@ class GuestWatch:
             return
         guest.variables_due_at = anyio.current_time() + VARIABLES_INTERVAL_S
         buckets = self._buckets_of(seen)
-        if buckets.take(EfiVariablesSeen, VARIABLE_REPORTS, byte_count=len(variables)):
+        if buckets.take(EfiVariablesChanged, VARIABLE_REPORTS, byte_count=len(variables)):
             guest.variables = variables
             await self._report(
-                EfiVariablesSeen(
+                EfiVariablesChanged(
                     vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, variables=variables
                 )
             )
@@ -279,11 +279,11 @@ class GuestWatch:
         if not times:
             return
         sample = LoadSample(at_s=anyio.current_time(), times=times)
-        full_at, kind = self._buckets_of(seen).full_at, GuestLoaded.__name__
+        full_at, kind = self._buckets_of(seen).full_at, GuestLoadChanged.__name__
         load, guest.load, full_at[kind] = update_load(
             guest.load, sample, full_at.get(kind, sample.at_s)
         )
         if load:
             await self._report(
-                GuestLoaded(vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, vcpus=load)
+                GuestLoadChanged(vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, vcpus=load)
             )

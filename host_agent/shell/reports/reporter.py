@@ -198,6 +198,6 @@ def _as_failure_report(report: HostReport, error: MessageTooLarge) -> HostReport
             report.body,
             code=failed.code,
             parameters=failed.parameters,
-            was_begun=True,
+            was_started=True,
         )
     return replace(report, body=failed)

@@ -14,18 +14,18 @@ from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.storage.shares import mount, run_nfs_command, unmount
 from shared.limits.names import Server, is_server, is_share, validate
 from shared.process.threads import in_sr_thread
-from shared.protocol.requests.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 
 _MOUNT_OPTIONS: Final = "vers=4,soft,timeo=50,retrans=1,retry=0,ro,nosymfollow,nodev,nosuid,noexec"
 _UUID: Final = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
-async def probe_storage(request: ProbeStorage) -> StorageFound:
+async def probe_storage(request: ProbeStorage) -> StorageProbeResult:
     """List the exports of `request.server`, or else inspect the given share or directory.
 
     The result for a location has its free space, and the UUID of the SR in it, if any. Errors are
-    returned in `problem`, not raised.
+    returned in `error`, not raised.
 
     A share is mounted read-only on a temporary directory during the probe.
     """
@@ -33,19 +33,19 @@ async def probe_storage(request: ProbeStorage) -> StorageFound:
         if request.server:
             server = validate(request.server, is_server, "server")
             return await in_sr_thread(server, _list_exports, server)
-        return await in_sr_thread(request.place, _probe_location, request)
+        return await in_sr_thread(request.location, _probe_location, request)
     except XenApiError as error:
-        return StorageFound(problem=error.parameters[-1])
+        return StorageProbeResult(error=error.parameters[-1])
     except OSError as error:
-        return StorageFound(problem=str(error))
+        return StorageProbeResult(error=str(error))
 
 
-def _probe_location(request: ProbeStorage) -> StorageFound:
-    if not is_share(request.place):
-        return _probe_directory(Path(request.place))
+def _probe_location(request: ProbeStorage) -> StorageProbeResult:
+    if not is_share(request.location):
+        return _probe_directory(Path(request.location))
     directory = Path(tempfile.mkdtemp(prefix="vmpool-probe-"))
     try:
-        mount(request.place, directory, _MOUNT_OPTIONS)
+        mount(request.location, directory, _MOUNT_OPTIONS)
         return _probe_directory(directory)
     finally:
         unmount(directory)
@@ -53,9 +53,9 @@ def _probe_location(request: ProbeStorage) -> StorageFound:
         directory.rmdir()
 
 
-def _probe_directory(directory: Path) -> StorageFound:
+def _probe_directory(directory: Path) -> StorageProbeResult:
     sr_uuid, space = _read_sr_uuid(directory), shutil.disk_usage(directory)
-    return StorageFound(sr_uuid=sr_uuid, free_bytes=space.free, total_bytes=space.total)
+    return StorageProbeResult(sr_uuid=sr_uuid, free_bytes=space.free, total_bytes=space.total)
 
 
 def _read_sr_uuid(directory: Path) -> str:
@@ -74,12 +74,12 @@ def _read_sr_uuid(directory: Path) -> str:
     return found[0].decode() if found else ""
 
 
-def _list_exports(server: Server) -> StorageFound:
+def _list_exports(server: Server) -> StorageProbeResult:
     if shutil.which("showmount") is None:
-        return StorageFound(problem="the package nfs-common is missing")
+        return StorageProbeResult(error="the package nfs-common is missing")
     result = run_nfs_command("showmount", "--no-headers", "--exports", server.strip("[]"))
     if result.returncode:
         reason = " ".join(result.stderr.split())
-        return StorageFound(problem=f"cannot list the NFS exports of {server}: {reason}")
+        return StorageProbeResult(error=f"cannot list the NFS exports of {server}: {reason}")
     lines = [line.rpartition(" ") for line in result.stdout.splitlines() if line.strip()]
-    return StorageFound(shares={path.strip(): clients for path, _, clients in lines})
+    return StorageProbeResult(shares={path.strip(): clients for path, _, clients in lines})

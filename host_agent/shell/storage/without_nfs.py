@@ -5,7 +5,7 @@ from typing import Final
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import NfsMounts
 from shared.limits.names import is_share
-from shared.protocol.requests.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
 from shared.protocol.storage import StorageConfig
 from shared.storage.sr_locations import nfs_share_of
 from shared.xenapi.errors import SrBackendFailure
@@ -26,8 +26,8 @@ class NoNfsMounts(NfsMounts):
         return ""
 
 
-async def probe_without_nfs(request: ProbeStorage) -> StorageFound:
+async def probe_without_nfs(request: ProbeStorage) -> StorageProbeResult:
     """Probe a directory as `probe_storage` does, but refuse a server or a share."""
-    if request.server or is_share(request.place):
-        return StorageFound(problem=REFUSAL)
+    if request.server or is_share(request.location):
+        return StorageProbeResult(error=REFUSAL)
     return await probe_storage(request)

@@ -67,10 +67,10 @@ from shared.protocol.requests.transfer import (
     OPEN_WAIT_S,
     AcceptUpload,
     EndTransfer,
-    ExpectClient,
+    ExpectUpload,
     FetchTransfer,
     FinishUpload,
-    OfferVm,
+    OfferVmExport,
     OpenTransfer,
     ReadChangedBlocks,
     ReadTransfer,
@@ -445,8 +445,8 @@ class DiskTransfers:
             # after it has been closed and reused for another file.
             while transfer.active_requests:
                 await transfer.request_finished.wait()
-        if transfer.problem is not None:
-            raise transfer.problem
+        if transfer.error is not None:
+            raise transfer.error
         if not transfer.is_complete:
             raise _interrupted_error()
 
@@ -463,11 +463,11 @@ class DiskTransfers:
                 return await self._handle_open(request)
             case ReadChangedBlocks():
                 return await self._blocks.handle(request)
-            case OfferVm():
+            case OfferVmExport():
                 return self._offer_vm(request)
             case AcceptUpload():
                 return self._accept_upload(request)
-            case ExpectClient() | ReadUploadHeader() | FinishUpload():
+            case ExpectUpload() | ReadUploadHeader() | FinishUpload():
                 return await self._uploads.handle(request)
             case _:
                 return await self._handle_relayed(request)
@@ -492,7 +492,7 @@ class DiskTransfers:
             return await self._relay(transfer, request)
         except (OSError, XenApiError) as error:
             log.warning("transfer.failed", transfer=request.transfer, why=str(error))
-            transfer.problem = error
+            transfer.error = error
             transfer.ended.set()
             return TransferEnded()
         finally:
@@ -542,24 +542,27 @@ class DiskTransfers:
         self.streams.fetch(stream, request.url)
         return TransferBytes()
 
-    def _offer_vm(self, request: OfferVm) -> TransferResponse:
+    def _offer_vm(self, request: OfferVmExport) -> TransferResponse:
         """Combine the open exports of a VM's disks into one XVA stream, and return its URL.
 
         If the request names no disks, the URL is only the server's base URL. It is "" if no server
         is listening. The response is `TransferEnded` if one of the exports is not open. A repeated
         request gets a new URL for the same stream.
         """
-        if not request.folders or not self.streams.url:
+        if not request.directories or not self.streams.url:
             return TransferOpened(url=self.streams.url)
-        if not request.folders.keys() <= self._open.keys():
+        if not request.directories.keys() <= self._open.keys():
             return TransferEnded()
-        offered = self._open[next(iter(request.folders))].stream
+        offered = self._open[next(iter(request.directories))].stream
         if isinstance(offered, VmExportStream):  # The previous response was lost.
             return TransferOpened(
-                url=self.streams.offer(offered, request.also_at, owner=request.owner)
+                url=self.streams.offer(offered, request.alternate_target, owner=request.owner)
             )
-        disks, size = dict[str, ExportStream](), sum(self._open[x].size for x in request.folders)
-        for name, directory in request.folders.items():
+        disks, size = (
+            dict[str, ExportStream](),
+            sum(self._open[x].size for x in request.directories),
+        )
+        for name, directory in request.directories.items():
             transfer = self._open[name]
             assert isinstance(transfer.stream, ExportStream), (
                 "the master offers a VM only for exports"
@@ -568,7 +571,10 @@ class DiskTransfers:
             transfer.length = size  # Each transfer reports the overall progress.
         stream = VmExportStream(request.index, disks, compression=request.compression)
         url = self._offer(
-            [*request.folders], stream, alias_target=request.also_at, owner=request.owner
+            [*request.directories],
+            stream,
+            alias_target=request.alternate_target,
+            owner=request.owner,
         )
         return TransferOpened(url=url)
 
@@ -581,7 +587,7 @@ class DiskTransfers:
         A VM upload gets one `VmImportStream` for all of its disks, and a disk upload uses the
         stream of its import. That stream becomes the upload's `destination`.
         """
-        upload, names = self._uploads.get(request.visit), [*request.transfers.values()]
+        upload, names = self._uploads.get(request.upload_id), [*request.transfers.values()]
         if upload is None or not {*names} <= self._open.keys():
             return TransferEnded()
         if upload.destination.done():  # The previous response was lost.
@@ -616,7 +622,7 @@ class DiskTransfers:
 
         def end(problem: TransferError, is_complete: bool) -> None:
             for transfer in transfers:
-                transfer.problem, transfer.is_complete = problem, is_complete
+                transfer.error, transfer.is_complete = problem, is_complete
                 transfer.length = stream.transferred_bytes
                 transfer.ended.set()
 

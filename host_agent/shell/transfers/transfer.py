@@ -52,7 +52,7 @@ class Transfer:
     active_requests: int = 0
     request_finished: Notifier = field(default_factory=Notifier)
     is_complete: bool = False
-    problem: OSError | XenApiError | None = None
+    error: OSError | XenApiError | None = None
 
     async def check_space(self, offset: int, data: bytes) -> None:
         """Check the space claim before a relayed write, and raise SrFull if it fails.

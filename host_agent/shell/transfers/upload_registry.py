@@ -14,7 +14,7 @@ from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     CONNECT_TIMEOUT_S,
     OPEN_WAIT_S,
-    ExpectClient,
+    ExpectUpload,
     FinishUpload,
     ReadUploadHeader,
     TransferBytes,
@@ -58,7 +58,7 @@ class UploadRegistry:
         return None if found is None else found.upload
 
     async def handle(
-        self, request: ExpectClient | ReadUploadHeader | FinishUpload
+        self, request: ExpectUpload | ReadUploadHeader | FinishUpload
     ) -> TransferResponse:
         """Handle the leader's request to expect an upload, to read its header, or to finish it.
 
@@ -70,14 +70,14 @@ class UploadRegistry:
         upload, and passes `request.error` or success to its waiting client. It also aborts an
         upload whose header has not been read yet.
         """
-        if isinstance(request, ExpectClient):
+        if isinstance(request, ExpectUpload):
             return self._expect(request)
-        expected = self._expected.get(request.visit)
+        expected = self._expected.get(request.upload_id)
         if expected is None:
             return TransferEnded()
         upload = expected.upload
         if isinstance(request, FinishUpload):
-            del self._expected[request.visit]
+            del self._expected[request.upload_id]
             upload.result.set_result(ReportedError(*request.error) if request.error else None)
             if not upload.destination.done():
                 upload.destination.set_result(None)
@@ -89,12 +89,12 @@ class UploadRegistry:
         if not header.done():
             if upload.has_client or asyncio.get_running_loop().time() < expected.deadline:
                 return TransferPending()
-            self._forget(request.visit)
+            self._forget(request.upload_id)
             return TransferEnded()
         part = header.result().index[request.offset : request.offset + CHUNK_BYTES_MAX]
         return replace(header.result(), index=part)
 
-    def _expect(self, request: ExpectClient) -> TransferResponse:
+    def _expect(self, request: ExpectUpload) -> TransferResponse:
         """Register a pending upload and return its URL, which is "" if no server is listening.
 
         Without a server, nothing is registered. Otherwise, abandoned uploads are removed first.
@@ -109,14 +109,18 @@ class UploadRegistry:
             name for name, each in self._expected.items() if self._is_abandoned(each, now)
         ]:
             self._forget(name)
-        upload, loop = PendingUpload(is_vm=request.brings_vm), asyncio.get_running_loop()
+        upload, loop = PendingUpload(is_vm=request.is_xva), asyncio.get_running_loop()
 
         def end(problem: TransferError, _is_complete: bool) -> None:
-            asyncio.run_coroutine_threadsafe(self._fail_task(request.visit, upload, problem), loop)
+            asyncio.run_coroutine_threadsafe(
+                self._fail_task(request.upload_id, upload, problem), loop
+            )
 
         upload.on_end = end
-        self._expected[request.visit] = _Entry(upload, now + CONNECT_TIMEOUT_S)
-        return TransferOpened(url=self._streams.offer(upload, request.also_at, owner=request.owner))
+        self._expected[request.upload_id] = _Entry(upload, now + CONNECT_TIMEOUT_S)
+        return TransferOpened(
+            url=self._streams.offer(upload, request.alternate_target, owner=request.owner)
+        )
 
     async def _fail_task(self, name: str, upload: PendingUpload, problem: TransferError) -> None:
         """Report to the leader that the task of an unassigned upload has failed with `problem`.

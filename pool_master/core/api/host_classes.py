@@ -166,18 +166,18 @@ HOST_FIELDS: Final[tuple[Field, ...]] = (
     ),
     current_operations_field(_current_host_operations),
     derived(
-        "returning_VMs",
+        "failback_VMs",
         tuple[VmRef, ...],
         "vmpool extension: the VMs that were evacuated for maintenance and return when the host is "
         "enabled",
-        lambda pool, host: tuple(vm for vm in host.away if vm in pool.vms),
+        lambda pool, host: tuple(vm for vm in host.evacuated if vm in pool.vms),
     ),
     derived(
-        "stops_for",
+        "pending_power_action",
         str,
         "vmpool extension: reboot or shutdown, from the request until the host is back; otherwise "
         "empty",
-        lambda _pool, host: host.stops_for or "",
+        lambda _pool, host: host.pending_power_action or "",
     ),
     derived(
         "host_CPUs",

@@ -48,11 +48,11 @@ class StepDownMaster:
     """vmpool extension: transfer the leadership to the named master, or to any other if "".
 
     Returns once the new master leads. The call waits up to 4 minutes for imports and exports that
-    pass through the leader, and then fails. With `cuts_transfers`, they are aborted instead.
+    pass through the leader, and then fails. With `interrupt_transfers`, they are aborted instead.
     """
 
     master: str = ""
-    cuts_transfers: bool = False
+    interrupt_transfers: bool = False
 
 
 @call(

@@ -11,7 +11,7 @@ from pool_master.core.rules.lookup import task_of
 from pool_master.core.schema.datamodel import ApiMethod, ClassModel, command
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupWork
+from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.task import Task
 from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, is_needed_for_cleanup
 from shared.limits.ranges import PROGRESS_RANGE
@@ -139,7 +139,7 @@ def set_status(pool: Pool, self: Task, value: TaskStatus) -> list[ev.Event]:
 
 def _is_backup_task(pool: Pool, task: Task) -> bool:
     """Return whether the task is a backup job's, whose worker updates it through the API."""
-    return isinstance(pool.operations.get(task.ref), BackupWork)
+    return isinstance(pool.operations.get(task.ref), BackupJobRecord)
 
 
 def _assert_client_managed(pool: Pool, task: Task) -> None:
@@ -152,14 +152,14 @@ def restrict_to_owners(model: ClassModel) -> ClassModel:
     """Return the class `task` with changes restricted to a task's owner and pool operators.
 
     The restriction is needed because users of every role may have tasks and change them. The
-    methods create, begin_work and end_work are not restricted in this way.
+    methods create, begin_job and end_job are not restricted in this way.
     """
     return replace(model, methods=tuple(map(_with_owner_check, model.methods)))
 
 
 def _with_owner_check(method: ApiMethod) -> ApiMethod:
     decide = method.decide
-    if decide is None or method.name in {"create", "begin_work", "end_work"}:
+    if decide is None or method.name in {"create", "begin_job", "end_job"}:
         return method
 
     def decide_for_owner(pool: Pool, request: Any, context: Context) -> list[ev.Event]:

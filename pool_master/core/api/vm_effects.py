@@ -38,7 +38,7 @@ EFFECTS: Final[dict[str, Effect]] = {
     "is_a_template": Effect(note="a template is never started"),
     "suspend_VDI": Effect(
         note="the saved memory, on the suspend SR; without such an SR, a file in the host's "
-        "suspend_folder is used instead"
+        "suspend_directory is used instead"
     ),
     "resident_on": Effect(note=f"{_MAINTAINED}, from host reports"),
     "affinity": Effect(note="the preferred host whenever the pool places the VM"),

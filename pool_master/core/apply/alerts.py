@@ -17,16 +17,21 @@ from typing import Any, Final, NamedTuple
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import FenceDeviceFailed, HaPaused, HostsAwaited, HostSilent
+from pool_master.core.log.ha_events import (
+    FenceDeviceFailed,
+    HaPaused,
+    HostBecameUnreachable,
+    RestartStormProtectionChanged,
+)
 from pool_master.core.log.live_events import (
-    VmGuestAgentResponded,
-    VmGuestAgentSilent,
+    VmGuestAgentResponsive,
+    VmGuestAgentUnresponsive,
     VmWatchdogExpired,
 )
 from pool_master.core.log.storage_events import (
     PbdPathsChanged,
     PbdPlugScheduled,
-    SrPromised,
+    SrOvercommitChanged,
     VdiChainMeasured,
 )
 from pool_master.core.rules.alerts import alerts_of, last_alert
@@ -45,10 +50,10 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.alert import (
     ALERTS_MAX,
     Alert,
+    AlertNotificationSent,
+    AlertNotificationStarted,
     AlertRaised,
     AlertsDismissed,
-    AlertsDue,
-    AlertsSent,
 )
 from pool_master.core.state.host import is_emulating
 from pool_master.core.state.pool import Pool, Touched
@@ -111,7 +116,7 @@ class AlertSpec(NamedTuple):
 MaybeAlert = AlertSpec | None
 
 
-def _host_lost_alert(pool: Pool, event: ev.HostLost) -> MaybeAlert:
+def _host_lost_alert(pool: Pool, event: ev.HostDeclaredDead) -> MaybeAlert:
     if not pool.may_run_guests(event.host):
         return None
     if _is_leaving(pool, event.host):
@@ -163,7 +168,7 @@ def _guests(pool: Pool, host: HostRef) -> list[VmRef]:
     return [ref for ref in pool.residents_of(host) if not pool.vms[ref].is_control_domain]
 
 
-def _host_silent_alert(pool: Pool, event: HostSilent) -> MaybeAlert:
+def _host_silent_alert(pool: Pool, event: HostBecameUnreachable) -> MaybeAlert:
     if not pool.is_reachable(event.host):
         return None
     return _unreachable_alert(pool, event.host, event.evidence, _guests(pool, event.host))
@@ -184,20 +189,20 @@ def _unreachable_alert(
     return _host_alert(pool, host, "HA_HOST_FAILED", 3, text)
 
 
-def _host_alive_alert(pool: Pool, event: ev.HostCameAlive) -> MaybeAlert:
+def _host_alive_alert(pool: Pool, event: ev.HostBecameLive) -> MaybeAlert:
     host = pool.hosts.get(event.host)
-    if host is None or pool.is_reachable(host.ref) or not host.has_lived:
+    if host is None or pool.is_reachable(host.ref) or not host.has_been_live:
         return None
-    if host.stops_for is not None:
-        return _host_alert(pool, host.ref, "HOST_RESPONDS", INFORMATION_PRIORITY, "is back")
+    if host.pending_power_action is not None:
+        return _host_alert(pool, host.ref, "HOST_REACHABLE", INFORMATION_PRIORITY, "is back")
     if pool.may_run_guests(host.ref):
-        return _host_alert(pool, host.ref, "HOST_RESPONDS", 4, "responds again")
+        return _host_alert(pool, host.ref, "HOST_REACHABLE", 4, "responds again")
     return _host_alert(
         pool, host.ref, "HA_HOST_WAS_FENCED", 4, "is live again after it was declared dead"
     )
 
 
-def _missing_kvm_alert(pool: Pool, event: ev.HostDescribed) -> MaybeAlert:
+def _missing_kvm_alert(pool: Pool, event: ev.HostPropertiesChanged) -> MaybeAlert:
     host = pool.hosts.get(event.host)
     if (
         host is None
@@ -230,7 +235,7 @@ def _fence_device_alert(pool: Pool, event: FenceDeviceFailed) -> MaybeAlert:
     return _host_fault_alert(pool, event.host, name, "", f"{text}; see docs/how-to/fence-agents.md")
 
 
-def _stale_domain_alert(pool: Pool, event: ev.StaleDomainKept) -> MaybeAlert:
+def _stale_domain_alert(pool: Pool, event: ev.StaleDomainRemovalFailed) -> MaybeAlert:
     """Return the alert for a stale domain that a host could not remove.
 
     The alert is deduplicated, because the host reports the same failure after each inventory for as
@@ -244,7 +249,7 @@ def _stale_domain_alert(pool: Pool, event: ev.StaleDomainKept) -> MaybeAlert:
         "docs/how-to/runbook/domain-kept.md"
     )
     about = f"{event.vm_uuid}.{event.incarnation}"
-    return _host_fault_alert(pool, event.host, "STALE_DOMAIN_KEPT", about, text)
+    return _host_fault_alert(pool, event.host, "STALE_DOMAIN_REMOVAL_FAILED", about, text)
 
 
 def _host_fault_alert(pool: Pool, ref: HostRef, name: str, about: str, text: str) -> AlertSpec:
@@ -277,7 +282,7 @@ def _vm_started_alert(pool: Pool, event: ev.VmStarted) -> MaybeAlert:
     if vm.power_state is not PowerState.HALTED:
         return _vm_alert(pool, vm.ref, "VM_REBOOTED", INFORMATION_PRIORITY, f"was rebooted {where}")
     restart = pool.restarts.get(vm.ref)
-    if restart is not None and restart.tries:
+    if restart is not None and restart.attempts:
         text = f"was restarted {where}: {restart.reason}"
         is_by_guest = restart.decoded_reason.is_by_guest
     else:
@@ -382,7 +387,7 @@ def _is_replication_snapshot(vm: Vm, event: ev.VmCreated) -> bool:
     return is_source or REPLICATES in event.config.other_config
 
 
-def _restart_failed_alert(pool: Pool, event: ev.VmRestartGivenUp) -> MaybeAlert:
+def _restart_failed_alert(pool: Pool, event: ev.VmRestartAbandoned) -> MaybeAlert:
     if event.vm not in pool.vms:
         return None
     text = f"could not be restarted: {' '.join(event.error_info)}"
@@ -566,7 +571,7 @@ def _failover_plan_alert(pool: Pool, event: ev.FailoverPlanned) -> MaybeAlert:
     return None
 
 
-def _sr_overcommit_alert(pool: Pool, event: SrPromised) -> MaybeAlert:
+def _sr_overcommit_alert(pool: Pool, event: SrOvercommitChanged) -> MaybeAlert:
     sr = pool.srs.get(event.sr)
     if sr is None or not event.is_overcommitted:
         return None
@@ -586,7 +591,7 @@ def _ha_pause_alert(pool: Pool, event: HaPaused) -> MaybeAlert:
     if event.until_us == 0:
         name, text = "HA_PAUSE_ENDED", "High availability is active again for all protected VMs."
     elif event.is_ending:
-        name = "HA_PAUSE_ENDS"
+        name = "HA_PAUSE_EXPIRING"
         text = (
             f"The pause of high availability ends at {until}. To extend it, run `vmpool ha "
             "pause --for 1h`."
@@ -600,7 +605,7 @@ def _ha_pause_alert(pool: Pool, event: HaPaused) -> MaybeAlert:
     return _pool_alert(pool, name, 3 if event.until_us else 4, text)
 
 
-def _hosts_awaited_alert(pool: Pool, event: HostsAwaited) -> MaybeAlert:
+def _hosts_awaited_alert(pool: Pool, event: RestartStormProtectionChanged) -> MaybeAlert:
     record = pool.pools.get(event.pool)
     if record is None or set(event.hosts) <= set(record.ha_awaited_hosts):
         return None
@@ -633,7 +638,7 @@ def _pool_restored_alert(pool: Pool, event: ev.PoolRestored) -> MaybeAlert:
     return _pool_alert(pool, "POOL_RESTORED", 2, text)
 
 
-def _failed_logins_alert(pool: Pool, event: ev.SignInRefused) -> MaybeAlert:
+def _failed_logins_alert(pool: Pool, event: ev.LoginFailed) -> MaybeAlert:
     """Return an alert if enough logins have failed to suggest password guessing; one per hour.
 
     The event counts the failures of one hour by user and address. The alert names neither, because
@@ -646,19 +651,19 @@ def _failed_logins_alert(pool: Pool, event: ev.SignInRefused) -> MaybeAlert:
         return None
     text = (
         f"{failures} logins from one address failed within an hour. This may be a "
-        "password-guessing attack. `vmpool audit --type SignInRefused` shows the address and the "
+        "password-guessing attack. `vmpool audit --type LoginFailed` shows the address and the "
         "user names."
     )
     return _pool_alert(pool, FAILED_LOGINS, 3, text)
 
 
 ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
-    ev.HostLost: _host_lost_alert,
-    HostSilent: _host_silent_alert,
-    ev.HostCameAlive: _host_alive_alert,
-    ev.HostDescribed: _missing_kvm_alert,
+    ev.HostDeclaredDead: _host_lost_alert,
+    HostBecameUnreachable: _host_silent_alert,
+    ev.HostBecameLive: _host_alive_alert,
+    ev.HostPropertiesChanged: _missing_kvm_alert,
     FenceDeviceFailed: _fence_device_alert,
-    ev.StaleDomainKept: _stale_domain_alert,
+    ev.StaleDomainRemovalFailed: _stale_domain_alert,
     ev.VmCreated: _snapshot_alert,
     ev.VmStarted: _vm_started_alert,
     ev.VmHalted: _vm_halted_alert,
@@ -668,29 +673,29 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
     VmWatchdogExpired: _fixed_guest_alert(
         "VM_WATCHDOG_RESET", 2, f"hung, and was reset by its watchdog{_LOG_HINT}"
     ),
-    VmGuestAgentSilent: _fixed_guest_alert(
-        "VM_GUEST_AGENT_SILENT",
+    VmGuestAgentUnresponsive: _fixed_guest_alert(
+        "VM_GUEST_AGENT_UNRESPONSIVE",
         3,
         "may hang: its guest agent has not responded for several minutes. Check its console",
     ),
-    VmGuestAgentResponded: _fixed_guest_alert(
-        "VM_GUEST_AGENT_RESPONDS", 4, "responds again through its guest agent"
+    VmGuestAgentResponsive: _fixed_guest_alert(
+        "VM_GUEST_AGENT_RECOVERED", 4, "responds again through its guest agent"
     ),
     ev.VmSuspended: _fixed_vm_alert("VM_SUSPENDED", "is suspended"),
     ev.VmResumed: _vm_moved_alert,
     ev.VmMigrated: _vm_moved_alert,
-    ev.VmRestartGivenUp: _restart_failed_alert,
+    ev.VmRestartAbandoned: _restart_failed_alert,
     ev.TaskFailed: _task_failed_alert,
     ev.FailoverPlanned: _failover_plan_alert,
-    HostsAwaited: _hosts_awaited_alert,
+    RestartStormProtectionChanged: _hosts_awaited_alert,
     HaPaused: _ha_pause_alert,
-    SrPromised: _sr_overcommit_alert,
+    SrOvercommitChanged: _sr_overcommit_alert,
     PbdPlugScheduled: _plug_obstacle_alert,
     PbdPathsChanged: _paths_alert,
     VdiChainMeasured: _deep_chain_alert,
     ev.MasterElected: _new_leader_alert,
     ev.PoolRestored: _pool_restored_alert,
-    ev.SignInRefused: _failed_logins_alert,
+    ev.LoginFailed: _failed_logins_alert,
 }
 
 
@@ -786,7 +791,7 @@ def _(pool: Pool, event: AlertsDismissed, _recorded: ev.RecordedEvent) -> Touche
 
 
 @applies
-def _(pool: Pool, event: AlertsDue, _recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: AlertNotificationStarted, _recorded: ev.RecordedEvent) -> Touched:
     for record in list(pool.pools.values()):
         pool.put(
             with_changes(record, alerts_due={**record.alerts_due, event.channel: event.sequence})
@@ -795,7 +800,7 @@ def _(pool: Pool, event: AlertsDue, _recorded: ev.RecordedEvent) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: AlertsSent, _recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: AlertNotificationSent, _recorded: ev.RecordedEvent) -> Touched:
     days = {event.channel: event.day} if event.day else {}
     for record in list(pool.pools.values()):
         sent = with_changes(

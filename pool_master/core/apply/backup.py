@@ -11,9 +11,9 @@ from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import (
     SCRUB_INTERVAL,
     BackupAction,
+    BackupJobRecord,
     BackupSchedule,
     BackupScheduleState,
-    BackupWork,
     VmBackup,
 )
 from pool_master.core.state.with_changes import with_changes
@@ -27,7 +27,7 @@ def vm_backup_ref(uuid: str, schedule: str) -> VmBackupRef:
 
 
 @applies
-def _(pool: Pool, event: bev.BackupsScheduled, recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: bev.BackupScheduleSet, recorded: RecordedEvent) -> Touched:
     touched: Touched = []
     for record in list(pool.pools.values()):
         since = datetime_from_us(recorded.time_us)
@@ -61,7 +61,7 @@ def _update_schedule(
 
 
 @applies
-def _(pool: Pool, event: bev.BackupsScanned, _recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: bev.BackupTargetScanned, _recorded: RecordedEvent) -> Touched:
     for record in list(pool.pools.values()):
         if known := record.schedules.get(event.name):
             scanned = {event.name: with_changes(known, scanned_in=pool.term)}
@@ -98,7 +98,7 @@ def server_of(target: str) -> str:
 
 
 @applies
-def _(pool: Pool, event: bev.BackupWorkAccepted, recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: bev.BackupJobAccepted, recorded: RecordedEvent) -> Touched:
     is_scheduled = event.due != EPOCH
     for record in list(pool.pools.values()):
         if is_scheduled and (known := record.schedules.get(event.schedule)):
@@ -106,15 +106,17 @@ def _(pool: Pool, event: bev.BackupWorkAccepted, recorded: RecordedEvent) -> Tou
             pool.put(with_changes(record, schedules={**record.schedules, **begun}))
         if event.action is BackupAction.SCRUB and (known := record.schedules.get(event.schedule)):
             begun = {
-                event.schedule: with_changes(known, scrub_begun=datetime_from_us(recorded.time_us))
+                event.schedule: with_changes(
+                    known, scrub_started=datetime_from_us(recorded.time_us)
+                )
             }
             pool.put(with_changes(record, schedules={**record.schedules, **begun}))
-    pool.operations[event.task] = BackupWork(
+    pool.operations[event.task] = BackupJobRecord(
         task=event.task,
         action=event.action,
         schedule=event.schedule,
         vms=event.vms,
-        made=event.made,
+        restore_point=event.restore_point,
         new_name=event.new_name,
         force=event.force,
         is_disconnected=event.is_disconnected,
@@ -127,7 +129,7 @@ def _(pool: Pool, event: bev.BackupWorkAccepted, recorded: RecordedEvent) -> Tou
 
 
 @applies
-def _(pool: Pool, event: bev.VmBackupsSeen, recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: bev.VmBackupsReported, recorded: RecordedEvent) -> Touched:
     ref = vm_backup_ref(event.uuid, event.schedule)
     if not event.backups:
         return pool.drop("VM_backup", ref)
@@ -152,7 +154,7 @@ def _(pool: Pool, event: bev.VmBackupsSeen, recorded: RecordedEvent) -> Touched:
 
 @applies
 def _(pool: Pool, event: bev.VmBackupsScrubbed, recorded: RecordedEvent) -> Touched:
-    for task, work in list(pool.in_flight(BackupWork).items()):
+    for task, work in list(pool.in_flight(BackupJobRecord).items()):
         if (work.schedule, work.action) == (event.schedule, BackupAction.SCRUB):
             pool.operations[task] = with_changes(
                 work, vms=tuple(x for x in work.vms if x != event.uuid)

@@ -37,7 +37,7 @@ from pool_master.core.state.protection.replication import (
     Replication,
     SiteReplication,
 )
-from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
+from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
 from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task
 from pool_master.core.state.vm import Vm
@@ -52,9 +52,9 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     ForecastState: ("attempted_at", "requested_at"),
     GuestAlerts: ("filesystem_bucket_full_at", "address_bucket_full_at"),
     Host: (
-        "well_since_us",
-        "lost_by_silence_at",
-        "returns_until",
+        "healthy_since_us",
+        "presumed_dead_at",
+        "failback_until",
         "busy_changed_us",
         "load_outdated_until_us",
     ),
@@ -71,11 +71,11 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
 }
 AGES: Final[dict[type, tuple[str, ...]]] = {
     HostMetrics: ("last_updated",),
-    Replication: ("ordered_at", "moment", "begun_at"),
-    SiteReplication: ("ordered_at", "moment"),
+    Replication: ("ordered_at", "snapshot_time", "started_at"),
+    SiteReplication: ("ordered_at", "snapshot_time"),
 }
 SCHEDULE_MARKS: Final[dict[type, tuple[str, ...]]] = {
-    PowerOrder: ("due",),
+    PowerScheduleState: ("due",),
     BackupScheduleState: ("since", "due"),
     Vmss: ("due",),
 }
@@ -164,8 +164,10 @@ class _Step:
         match record:
             case Vm() if record.is_a_snapshot and record.replicates:
                 moved["snapshot_time"] = self._move_age(record.snapshot_time)
-            case Host(kept_domains=kept):
-                moved["kept_domains"] = {x: (n, self.move_timer(at)) for x, (n, at) in kept.items()}
+            case Host(unremoved_domains=kept):
+                moved["unremoved_domains"] = {
+                    x: (n, self.move_timer(at)) for x, (n, at) in kept.items()
+                }
             case Replication(is_ending=True):
                 del moved["not_before"]  # The end of a retention period: see recovery/clock.py.
             case _:
@@ -217,8 +219,8 @@ class _Step:
 
 
 _NESTED: Final[dict[type, tuple[str, ...]]] = {
-    Evacuation: ("setbacks",),
-    Host: ("away",),
+    Evacuation: ("migration_failures",),
+    Host: ("evacuated",),
     PoolRecord: ("schedules", "forecast"),
     Vdi: ("merge_retry",),
     Vm: ("replication", "site_replication", "downtime", "guest_alerts", "failover_request"),

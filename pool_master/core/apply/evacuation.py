@@ -79,22 +79,26 @@ def end_evacuation_move(
             _record_failed_return(pool, operation, recorded)
         return []
     moves = {task: vm for task, vm in evacuation.moves.items() if task != event.task}
-    setbacks = evacuation.setbacks
+    migration_failures = evacuation.migration_failures
     touched: Touched = []
     if isinstance(event, ev.TaskFailed):
-        before = setbacks.get(operation.vm, MigrationFailures(destinations=(), error_info=()))
+        before = migration_failures.get(
+            operation.vm, MigrationFailures(destinations=(), error_info=())
+        )
         failures = MigrationFailures(
             destinations=(*before.destinations, operation.destination)[-DESTINATIONS_MAX:],
             error_info=event.error_info,
-            tries=before.tries + 1,
+            attempts=before.attempts + 1,
             failed_at=datetime_from_us(recorded.time_us),
         )
-        setbacks = {**setbacks, operation.vm: failures}
+        migration_failures = {**migration_failures, operation.vm: failures}
     else:
         touched = _record_return_host(
             pool, evacuation.host, operation, datetime_from_us(recorded.time_us)
         )
-    pool.operations[evacuation.task] = with_changes(evacuation, moves=moves, setbacks=setbacks)
+    pool.operations[evacuation.task] = with_changes(
+        evacuation, moves=moves, migration_failures=migration_failures
+    )
     return touched
 
 
@@ -105,32 +109,34 @@ def _record_return_host(pool: Pool, ref: HostRef, operation: Operation, now: dat
     another host. In that case it still returns to that other host. Pending returns of the guest to
     any other host are dropped.
     """
-    vm, away = operation.vm, EvacuatedGuest(place=operation.destination, left_at=now)
-    return_hosts = (x for x in pool.hosts.values() if vm in x.away and x.away[vm].place == ref)
+    vm, away = operation.vm, EvacuatedGuest(destination=operation.destination, left_at=now)
+    return_hosts = (
+        x for x in pool.hosts.values() if vm in x.evacuated and x.evacuated[vm].destination == ref
+    )
     return_host = next(return_hosts, pool.hosts.get(ref))
     touched: Touched = []
     for host in list(pool.hosts.values()):
         if host is return_host:
-            touched += pool.put(with_changes(host, away={**host.away, vm: away}))
-        elif vm in host.away:  # The guest has been started or moved since.
-            others = {x: place for x, place in host.away.items() if x != vm}
-            touched += pool.put(with_changes(host, away=others))
+            touched += pool.put(with_changes(host, evacuated={**host.evacuated, vm: away}))
+        elif vm in host.evacuated:  # The guest has been started or moved since.
+            others = {x: place for x, place in host.evacuated.items() if x != vm}
+            touched += pool.put(with_changes(host, evacuated=others))
     return touched
 
 
 def _record_failed_return(pool: Pool, operation: Operation, recorded: ev.RecordedEvent) -> None:
     to = operation.host if operation.destination == NULL_HOST else operation.destination
     host = pool.hosts.get(to)
-    if host is not None and (away := host.away.get(operation.vm)) is not None:
+    if host is not None and (away := host.evacuated.get(operation.vm)) is not None:
         now = datetime_from_us(recorded.time_us)
-        failed = with_changes(away, tries=away.tries + 1, failed_at=now)
-        pool.put(with_changes(host, away={**host.away, operation.vm: failed}))
+        failed = with_changes(away, attempts=away.attempts + 1, failed_at=now)
+        pool.put(with_changes(host, evacuated={**host.evacuated, operation.vm: failed}))
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.ReturnsEnded, _recorded: ev.RecordedEvent, host: Host) -> Touched:
-    away = {vm: place for vm, place in host.away.items() if vm not in event.vms}
-    return pool.put(with_changes(host, away=away))
+def _(pool: Pool, event: ev.FailbackEnded, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+    away = {vm: place for vm, place in host.evacuated.items() if vm not in event.vms}
+    return pool.put(with_changes(host, evacuated=away))
 
 
 def end_evacuation(pool: Pool, evacuation: Evacuation) -> Touched:

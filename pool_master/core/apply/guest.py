@@ -7,9 +7,9 @@ first report.
 from pool_master.core.apply.applies import applies_placement_neutral
 from pool_master.core.log import events as ev
 from pool_master.core.log.live_events import (
-    VmAnswered,
-    VmGuestAgentResponded,
-    VmGuestAgentSilent,
+    VmBecameReady,
+    VmGuestAgentResponsive,
+    VmGuestAgentUnresponsive,
     VmWatchdogExpired,
 )
 from pool_master.core.rules.capacity.placement import adjust_committed_cpu, cpu_used
@@ -26,7 +26,7 @@ BOOT_TIME_S_MAX = 900.0
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
+def _(pool: Pool, event: ev.VmGuestInfoReported, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     """Update the VM's guest metrics. The first report after a start gives its boot time."""
     touched: Touched = []
     if vm.guest_metrics not in pool.vm_guest_metrics:
@@ -48,9 +48,9 @@ def _(pool: Pool, event: ev.VmGuestSeen, recorded: ev.RecordedEvent, vm: Vm) -> 
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: VmAnswered, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
+def _(pool: Pool, event: VmBecameReady, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     boot_s = _boot_time_s(vm, recorded) or vm.port_boot_s
-    pool.put(with_changes(vm, answered_incarnation=event.incarnation, port_boot_s=boot_s))
+    pool.put(with_changes(vm, ready_incarnation=event.incarnation, port_boot_s=boot_s))
     return []
 
 
@@ -63,11 +63,11 @@ def _boot_time_s(vm: Vm, recorded: ev.RecordedEvent) -> float:
 @applies_placement_neutral
 def _(
     pool: Pool,
-    event: VmGuestAgentSilent | VmGuestAgentResponded,
+    event: VmGuestAgentUnresponsive | VmGuestAgentResponsive,
     _recorded: ev.RecordedEvent,
     vm: Vm,
 ) -> Touched:
-    pool.put(with_changes(vm, is_agent_silent=isinstance(event, VmGuestAgentSilent)))
+    pool.put(with_changes(vm, is_agent_unresponsive=isinstance(event, VmGuestAgentUnresponsive)))
     return []
 
 
@@ -98,7 +98,7 @@ def ensure_guest_metrics(pool: Pool, vm: Vm, recorded: ev.RecordedEvent) -> tupl
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.VmLoadSeen, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
+def _(pool: Pool, event: ev.VmLoadReported, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     """Record the VM's CPU load, as measured by its host."""
     metrics = pool.vm_metrics.get(vm.metrics)
     if metrics is None:

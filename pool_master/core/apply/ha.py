@@ -14,15 +14,15 @@ from pool_master.core.apply.applies import applies, applies_placement_neutral
 from pool_master.core.apply.host import mark_host_confirmed, touched_by_liveness
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
+    FailoverForecastCompleted,
     FailoverForecastFailed,
-    FailoverForecastMade,
     FailoverForecastRequested,
     FenceDeviceFailed,
     FenceDeviceVerified,
     HaPaused,
     HaTimeoutSet,
     HostBootAccepted,
-    HostsAwaited,
+    RestartStormProtectionChanged,
     VmDowntimeChanged,
     VmRestartWaitLimited,
 )
@@ -76,7 +76,7 @@ def _configure(record: PoolRecord, configuration: StringMap) -> PoolRecord:
 def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
     if event.pool not in pool.pools:
         return []
-    for restart in [x for x in pool.restarts.values() if not x.is_owed]:
+    for restart in [x for x in pool.restarts.values() if not x.is_unconditional]:
         del pool.restarts[restart.vm]
     # The risks and failures are retained, so that a later forecast can end their alerts.
     before = pool.record.forecast
@@ -98,7 +98,7 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.HaRestartsHeld, recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.HaRestartsSuspended, recorded: ev.RecordedEvent) -> Touched:
     # Earlier versions accepted any duration.
     latest_us = recorded.time_us + POSTPONEMENT_RANGE.maximum * 1_000_000
     until = datetime_from_us(min(event.until_us, latest_us))
@@ -114,7 +114,7 @@ def _(pool: Pool, event: HaPaused, _recorded: ev.RecordedEvent) -> Touched:
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: HostsAwaited, _recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: RestartStormProtectionChanged, _recorded: ev.RecordedEvent) -> Touched:
     return _update_pool_record(pool, event.pool, ha_awaited_hosts=event.hosts)
 
 
@@ -138,14 +138,14 @@ def _(
 @applies_placement_neutral
 def _(
     pool: Pool,
-    event: FailoverForecastMade | FailoverForecastFailed,
+    event: FailoverForecastCompleted | FailoverForecastFailed,
     recorded: ev.RecordedEvent,
     record: PoolRecord,
 ) -> Touched:
     now, before = datetime_from_us(recorded.time_us), record.forecast
     state = ForecastState(
         summary=before.summary if event.summary is None else event.summary,
-        made_at=before.made_at if event.summary is None else now,
+        completed_at=before.completed_at if event.summary is None else now,
         attempted_at=now,
         failures=before.failures + 1 if isinstance(event, FailoverForecastFailed) else 0,
     )
@@ -189,7 +189,7 @@ def _(pool: Pool, event: VmDowntimeChanged, _recorded: ev.RecordedEvent, vm: Vm)
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.VmRestartScheduled, recorded: ev.RecordedEvent) -> Touched:
     if event.keeps_attempts and (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(due, reason=event.reason)
     elif event.vm in pool.vms:
@@ -199,24 +199,24 @@ def _(pool: Pool, event: ev.VmRestartDue, recorded: ev.RecordedEvent) -> Touched
             due_at=datetime_from_us(recorded.time_us),
             not_before=datetime_from_us(event.not_before_us),
             host=event.host,
-            is_owed=event.is_owed,
+            is_unconditional=event.is_unconditional,
         )
     return []
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.VmRestartPlanned, _recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.VmRestartMemoryReserved, _recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(due, host=event.host)
     return []
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.VmRestartTried, recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.VmRestartAttempted, recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(
             due,
-            tries=due.tries + 1,
+            attempts=due.attempts + 1,
             tried=tuple(dict.fromkeys((*due.tried, event.host))),
             tried_at=datetime_from_us(recorded.time_us),
             task=event.task,
@@ -237,7 +237,7 @@ def _(pool: Pool, event: ev.VmRestartPostponed, recorded: ev.RecordedEvent) -> T
         is_first = due.locked_since == EPOCH
         pool.restarts[event.vm] = with_changes(
             due,
-            tries=max(0, due.tries - 1),
+            attempts=max(0, due.attempts - 1),
             tried=tuple(host for host in due.tried if host != event.host),
             tried_at=EPOCH,
             not_before=datetime_from_us(event.not_before_us),
@@ -255,14 +255,16 @@ def _(pool: Pool, event: ev.VmRestartEnded, _recorded: ev.RecordedEvent) -> Touc
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.VmRestartGivenUp, _recorded: ev.RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.VmRestartAbandoned, _recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
-        pool.restarts[event.vm] = with_changes(due, is_given_up=True)
+        pool.restarts[event.vm] = with_changes(due, is_abandoned=True)
     return []
 
 
 @applies
-def _(pool: Pool, event: ev.HostConfirmed, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+def _(
+    pool: Pool, event: ev.HostConfirmedAfterRestore, _recorded: ev.RecordedEvent, host: Host
+) -> Touched:
     pool.put(with_changes(host, lost_count=event.lost_count))
     return mark_host_confirmed(pool, host.ref)
 
@@ -284,7 +286,7 @@ def _(
     for host in hosts:
         # A host that is dead in the backup may have returned since, and may have been allowed to
         # keep any guest running without a lease.
-        silent = with_changes(host, is_silent=True, survivors=(), unbound=(ALL_VMS,))
+        silent = with_changes(host, is_unreachable=True, survivors=(), unbound=(ALL_VMS,))
         # The fence device may have been rewired since the backup.
         touched += pool.put(with_changes(silent, is_unresponsive=False, trusted_fence_device=""))
         touched += pool.put(with_changes(pool.host_metrics[host.metrics], live=False))
@@ -301,17 +303,19 @@ def _(pool: Pool, event: ev.StaleDomainFound, recorded: ev.RecordedEvent) -> Tou
 
 @applies_placement_neutral
 def _(
-    pool: Pool, event: ev.StaleDomainDropped | ev.StaleDomainKept, recorded: ev.RecordedEvent
+    pool: Pool,
+    event: ev.StaleDomainRemoved | ev.StaleDomainRemovalFailed,
+    recorded: ev.RecordedEvent,
 ) -> Touched:
     stale = stale_key(event.host, event.vm_uuid, event.incarnation)
     pool.stale_domains.pop(stale, None)
     if (host := pool.hosts.get(event.host)) is not None:
-        kept = {key: value for key, value in host.kept_domains.items() if key != stale}
-        if isinstance(event, ev.StaleDomainKept):
-            tries = host.kept_domains.get(stale, (0, 0))[0] + 1
+        kept = {key: value for key, value in host.unremoved_domains.items() if key != stale}
+        if isinstance(event, ev.StaleDomainRemovalFailed):
+            tries = host.unremoved_domains.get(stale, (0, 0))[0] + 1
             kept[stale] = tries, recorded.time_us + removal_backoff_s(tries) * 1_000_000
-        if kept != host.kept_domains:
-            pool.put(with_changes(host, kept_domains=kept))
+        if kept != host.unremoved_domains:
+            pool.put(with_changes(host, unremoved_domains=kept))
     return []
 
 

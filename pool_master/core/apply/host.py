@@ -16,13 +16,13 @@ from pool_master.core.apply.storage_operation import schedule_scans_for_dead_hos
 from pool_master.core.apply.usb import forget_usb_devices, sync_usb_devices
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
-    GuestsUnbound,
+    FencingExemptionsChanged,
     HostAdmitted,
+    HostBecameUnreachable,
     HostDeathConfirmed,
     HostResponsive,
-    HostSilent,
     HostUnresponsive,
-    HostWatchdogSeen,
+    HostWatchdogChanged,
 )
 from pool_master.core.rules.capacity.placement import invalidate_committed
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
@@ -95,7 +95,7 @@ def _(pool: Pool, event: ev.HostForgotten, _recorded: ev.RecordedEvent, gone: Ho
             del pool.stale_domains[stale.key]
     if task := pool.ejection_of(gone.uuid):  # The ejection continues.
         touched += move_task(pool, task, NULL_HOST)
-    if gone.has_lived:
+    if gone.has_been_live:
         _remember_removed_host(pool, gone)
     return [*touched, ("pool", pool.record.ref), *update_master_host(pool)]
 
@@ -107,9 +107,9 @@ def _(
     is_enabled = isinstance(event, ev.HostEnabled)
     until_boot = isinstance(event, ev.HostDisabled) and event.until_boot
     disabled = with_changes(host, enabled=is_enabled, is_disabled_until_boot=until_boot)
-    returns_until = datetime_from_us(recorded.time_us + RETURN_WINDOW_US)
+    failback_until = datetime_from_us(recorded.time_us + RETURN_WINDOW_US)
     return pool.put(
-        with_changes(disabled, well_since_us=recorded.time_us, returns_until=returns_until)
+        with_changes(disabled, healthy_since_us=recorded.time_us, failback_until=failback_until)
     )
 
 
@@ -156,7 +156,9 @@ def _pop_lost_count(pool: Pool, uuid: str) -> int:
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.HostReportsSeen, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+def _(
+    pool: Pool, event: ev.HostReportsRecorded, _recorded: ev.RecordedEvent, host: Host
+) -> Touched:
     pool.put(with_changes(host, journal=event.journal, report_sequence=event.sequence))
     return []
 
@@ -184,13 +186,17 @@ def _xenserver_time(time_s: int) -> str:
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: ev.HostMemorySeen, recorded: ev.RecordedEvent, host: Host) -> Touched:
+def _(
+    pool: Pool, event: ev.HostFreeMemoryReported, recorded: ev.RecordedEvent, host: Host
+) -> Touched:
     metrics, now = pool.host_metrics[host.metrics], datetime_from_us(recorded.time_us)
     return pool.put(with_changes(metrics, memory_free=event.memory_free, last_updated=now))
 
 
 @applies
-def _(pool: Pool, event: ev.HostDescribed, recorded: ev.RecordedEvent, host: Host) -> Touched:
+def _(
+    pool: Pool, event: ev.HostPropertiesChanged, recorded: ev.RecordedEvent, host: Host
+) -> Touched:
     has_same_cpus = (event.cpu_count, event.cpu_info) == (
         pool.host_metrics[host.metrics].cpu_count,
         host.cpu_info,
@@ -204,7 +210,9 @@ def _(pool: Pool, event: ev.HostDescribed, recorded: ev.RecordedEvent, host: Hos
         host, **matching_fields(Host, event), other_config=host.other_config | booted
     )
     if pool.is_reachable(host.ref) and event.boot_id != host.boot_id:
-        described = with_changes(described, stops_for=None)  # It rebooted before its lease expired.
+        described = with_changes(
+            described, pending_power_action=None
+        )  # It rebooted before its lease expired.
     metrics = with_changes(
         pool.host_metrics[host.metrics],
         memory_total=event.memory_total,
@@ -224,39 +232,39 @@ def _(pool: Pool, event: ev.HostDescribed, recorded: ev.RecordedEvent, host: Hos
 @applies
 def _(
     pool: Pool,
-    event: ev.HostCameAlive | ev.HostLost | HostSilent,
+    event: ev.HostBecameLive | ev.HostDeclaredDead | HostBecameUnreachable,
     recorded: ev.RecordedEvent,
     host: Host,
 ) -> Touched:
     """Record that a host is live, declared dead, or unreachable with guests that may still run.
 
-    `HostLost` also raises the host epoch, schedules SR scans, and ends a restored pool's wait for
+    `HostDeclaredDead` also raises the host epoch, schedules SR scans, and ends a restored pool's wait for
     the host.
     """
-    survivors = event.survivors if isinstance(event, ev.HostLost) else ()
+    survivors = event.survivors if isinstance(event, ev.HostDeclaredDead) else ()
     # A host that is declared dead with all its guests may not keep any of them running. If one
     # still runs, the host must stop it.
-    is_dead = isinstance(event, ev.HostLost) and not survivors
-    is_live, now = isinstance(event, ev.HostCameAlive), datetime_from_us(recorded.time_us)
+    is_dead = isinstance(event, ev.HostDeclaredDead) and not survivors
+    is_live, now = isinstance(event, ev.HostBecameLive), datetime_from_us(recorded.time_us)
     metrics = pool.host_metrics[host.metrics]
     seen = with_changes(
         host,
-        is_silent=bool(survivors)
-        or (isinstance(event, HostSilent) and (metrics.live or host.is_silent)),
+        is_unreachable=bool(survivors)
+        or (isinstance(event, HostBecameUnreachable) and (metrics.live or host.is_unreachable)),
         is_unresponsive=False,
         survivors=survivors,
         unbound=() if is_dead else host.unbound,
         lost_count=host.lost_count
-        + (1 + event.epochs_skipped if isinstance(event, ev.HostLost) else 0),
-        has_lived=host.has_lived or is_live,
-        well_since_us=recorded.time_us,
-        lost_by_silence_at=now
-        if isinstance(event, ev.HostLost) and not host.has_planned_stop
+        + (1 + event.epochs_skipped if isinstance(event, ev.HostDeclaredDead) else 0),
+        has_been_live=host.has_been_live or is_live,
+        healthy_since_us=recorded.time_us,
+        presumed_dead_at=now
+        if isinstance(event, ev.HostDeclaredDead) and not host.has_planned_stop
         else EPOCH,
-        stops_for=None if is_live else host.stops_for,
+        pending_power_action=None if is_live else host.pending_power_action,
     )
     touched = pool.put(seen) + pool.put(with_changes(metrics, live=is_live, last_updated=now))
-    if isinstance(event, ev.HostLost):
+    if isinstance(event, ev.HostDeclaredDead):
         schedule_scans_for_dead_host(pool, host.ref, now)
         touched += mark_host_confirmed(pool, host.ref)
     return [*touched, *touched_by_liveness(pool, host.ref), *update_master_host(pool)]
@@ -294,12 +302,14 @@ def touched_by_liveness(pool: Pool, host: HostRef) -> Touched:
 
 @applies_placement_neutral
 def _(pool: Pool, event: HostDeathConfirmed, _recorded: ev.RecordedEvent, host: Host) -> Touched:
-    pool.put(with_changes(host, lost_by_silence_at=EPOCH))
+    pool.put(with_changes(host, presumed_dead_at=EPOCH))
     return []
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: GuestsUnbound, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+def _(
+    pool: Pool, event: FencingExemptionsChanged, _recorded: ev.RecordedEvent, host: Host
+) -> Touched:
     kept = (vm for vm in host.unbound if vm not in event.removed)
     pool.put(with_changes(host, unbound=tuple(dict.fromkeys((*kept, *event.added)))))
     return []
@@ -312,7 +322,7 @@ def _(pool: Pool, event: HostAdmitted, _recorded: ev.RecordedEvent, host: Host) 
 
 
 @applies
-def _(pool: Pool, event: HostWatchdogSeen, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+def _(pool: Pool, event: HostWatchdogChanged, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     return pool.put(with_changes(host, has_watchdog=event.has_watchdog))
 
 

@@ -2,7 +2,7 @@
 
 from pool_master.core.log.device_events import DeviceOperationAccepted
 from pool_master.core.log.events import (
-    BackupWorkAccepted,
+    BackupJobAccepted,
     EjectionAccepted,
     EvacuationAccepted,
     OperationAccepted,
@@ -23,7 +23,7 @@ AcceptanceEvent = (
     | EvacuationAccepted
     | EjectionAccepted
     | StorageOperationAccepted
-    | BackupWorkAccepted
+    | BackupJobAccepted
     | SnapshotRunAccepted
 )
 # New tasks are copied from this one, which is faster than creating them.

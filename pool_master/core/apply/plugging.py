@@ -168,14 +168,14 @@ def pluggable_vifs(pool: Pool, touched: Touched) -> Touched:
 
 @applies
 def _(pool: Pool, event: DeviceOperationAccepted, recorded: RecordedEvent) -> Touched:
-    """Record an accepted device operation and its task. For a host, also set `stops_for`."""
+    """Record an accepted device operation and its task. For a host, also set `pending_power_action`."""
     touched = begin_task(pool, event, recorded, is_cancellable=False)
     pool.operations[event.task] = struct_from(DeviceOperation, event)
     pool.link(DEVICE_OPERATIONS_LINK, event.device, event.task)
     if event.vdi != NULL_VDI:
         pool.link(PENDING_INSERTS_LINK, event.vdi, event.device)
     if (host := pool.hosts.get(HostRef(event.device))) is not None:
-        pool.put(with_changes(host, stops_for=HostOperation(event.operation)))
+        pool.put(with_changes(host, pending_power_action=HostOperation(event.operation)))
     return [*touched, (event.object_class, event.device), *_touched_disks(pool, event)]
 
 
@@ -184,11 +184,11 @@ def end_device_operation(
 ) -> Touched:
     """Unlink a finished device operation, whether it succeeded or failed.
 
-    A failed reboot or shutdown of a host also clears the host's `stops_for`.
+    A failed reboot or shutdown of a host also clears the host's `pending_power_action`.
     """
     host = pool.hosts.get(HostRef(operation.device))
     if host is not None and isinstance(event, TaskFailed):
-        pool.put(with_changes(host, stops_for=None))
+        pool.put(with_changes(host, pending_power_action=None))
     pool.unlink(DEVICE_OPERATIONS_LINK, operation.device, operation.task)
     touched = [(operation.object_class, operation.device), *_touched_disks(pool, operation)]
     pool.unlink(PENDING_INSERTS_LINK, operation.vdi, operation.device)

@@ -38,18 +38,18 @@ def _(pool: Pool, event: cev.SnapshotRunAccepted, recorded: RecordedEvent) -> To
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: cev.SnapshotTurnAdvanced, _recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: cev.SnapshotRunVmAdvanced, _recorded: RecordedEvent) -> Touched:
     if isinstance(run := pool.operations.get(event.task), SnapshotRun):
-        pool.operations[event.task] = with_changes(run, turn=event.turn)
+        pool.operations[event.task] = with_changes(run, current_vm=event.current_vm)
     return []
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: cev.SnapshotTurnEnded, recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: cev.SnapshotRunVmFinished, recorded: RecordedEvent) -> Touched:
     if isinstance(run := pool.operations.get(event.task), SnapshotRun):
         pool.operations[event.task] = with_changes(
             run,
-            turn=None,
+            current_vm=None,
             done=(*run.done, event.vm),
             error_info=run.error_info or event.error_info,
             advanced_at=datetime_from_us(recorded.time_us),
@@ -65,9 +65,9 @@ def _(
 
 
 @applies_placement_neutral
-def _(pool: Pool, event: cev.PowerOrderAdvanced, _recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: cev.PowerScheduleAdvanced, _recorded: RecordedEvent) -> Touched:
     if event.order is None:
-        pool.power_orders.pop(event.vm, None)
+        pool.power_schedules.pop(event.vm, None)
     else:
-        pool.power_orders[event.vm] = event.order
+        pool.power_schedules[event.vm] = event.order
     return []

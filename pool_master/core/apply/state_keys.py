@@ -51,7 +51,7 @@ Created = TypeVar("Created", Vdi, Network)
 
 # The keys whose values these API methods compute, whatever the caller's role is.
 _MAINTAINED: Final = {
-    "VM.hold_replica": (REPLICA_OF,),
+    "VM.prepare_replica": (REPLICA_OF,),
     "VM.complete_replica": (
         SITE_SOURCE_SNAPSHOT,
         SITE_TIMESTAMP,
@@ -60,7 +60,7 @@ _MAINTAINED: Final = {
     ),
 }
 # The API methods that replace the whole map, and so remove the keys that the new map lacks.
-_REPLACING: Final = ("set_other_config", "release_replica")
+_REPLACING: Final = ("set_other_config", "promote_replica")
 # Removing these keys needs a trusted actor, unless the replica is released too. Anyone may remove
 # the other keys, because that only makes the pool do less.
 _RETENTION_KEYS: Final = (SITE_TIMESTAMP, SITE_SEQUENCE_NUMBER, SITE_RETAINED_UNTIL)
@@ -138,13 +138,13 @@ def update_state_after_revert(vm: Vm, snapshot: Vm | None) -> Vm:
 def new_vm_state(pool: Pool, vm: Vm, recorded: ev.RecordedEvent) -> Vm:
     """Return a new VM with `held_replica` or `job` set according to the call that created it.
 
-    VM.hold_replica makes the VM a replica. A trusted caller's VM.import_record or VM.clone can link
+    VM.prepare_replica makes the VM a replica. A trusted caller's VM.import_record or VM.clone can link
     it to a backup check, restore or test failover. Any other VM is returned unchanged.
     """
     stored, name = vm.config.other_config, vm.config.name_label
     operation = _operation_creating(pool, vm.ref)
     method, actor = _caller(pool, operation, recorded)
-    if method == "VM.hold_replica" and REPLICA_OF in stored:
+    if method == "VM.prepare_replica" and REPLICA_OF in stored:
         return _with_keys(vm, {REPLICA_OF: stored[REPLICA_OF]}, recorded)
     if method == "VM.import_record" and is_trusted(actor):
         # Only 0.1.0 logged such keys. A backup's own record can hold a forged one.
@@ -243,7 +243,9 @@ def _with_keys(record: Record, keys: Mapping[str, str], recorded: ev.RecordedEve
         if SITE_FAILOVER_REQUEST in keys:
             action, _, made = keys[SITE_FAILOVER_REQUEST].partition(" ")
             at, identity = datetime_from_us(recorded.time_us), f"{record.uuid}/{recorded.sequence}"
-            request = FailoverRequest(id=identity, action=action, made=made, requested_at=at)
+            request = FailoverRequest(
+                id=identity, action=action, restore_point=made, requested_at=at
+            )
             fields["failover_request"] = request if action else None
     return _without_redundant_keys(with_changes(record, **fields))
 

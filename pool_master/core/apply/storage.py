@@ -52,7 +52,7 @@ def _(pool: Pool, event: ev.SrMeasured, _recorded: RecordedEvent, sr: Sr) -> Tou
 
 
 @applies
-def _(pool: Pool, event: ev.SrPromised, _recorded: RecordedEvent, sr: Sr) -> Touched:
+def _(pool: Pool, event: ev.SrOvercommitChanged, _recorded: RecordedEvent, sr: Sr) -> Touched:
     over = [] if event.is_overcommitted else list(alerts_of(pool, OVERCOMMITTED, sr.uuid))
     touched = [touched for alert in over for touched in pool.drop("message", alert.ref)]
     return touched + pool.put(with_changes(sr, is_overcommitted=event.is_overcommitted))
@@ -234,7 +234,7 @@ _CONTENT_FIELDS: Final = (
 
 
 @applies
-def _(pool: Pool, event: ev.VdisExchanged, _recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.VdisSwapped, _recorded: RecordedEvent) -> Touched:
     vdi, other = pool.vdis.get(event.vdi), pool.vdis.get(event.other)
     if vdi is None or other is None:
         return []

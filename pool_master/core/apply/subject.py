@@ -58,9 +58,9 @@ def _(
 
 @applies
 def _(
-    pool: Pool, event: sev.SubjectProgramSet, _recorded: RecordedEvent, subject: Subject
+    pool: Pool, event: sev.SubjectServiceAccountSet, _recorded: RecordedEvent, subject: Subject
 ) -> Touched:
-    return pool.put(with_changes(subject, is_program=event.is_program))
+    return pool.put(with_changes(subject, is_service_account=event.is_service_account))
 
 
 @applies

@@ -28,7 +28,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.protection.backup import BackupWork
+from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.schedule import SnapshotRun
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation, Operation, Task
@@ -52,9 +52,9 @@ def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.RecordedEvent) -> T
         return []
     vm = pool.vms.get(old.vm)
     operation = with_changes(old, step=event.step, host=event.host)
-    if event.there is not None and isinstance(old.arguments, args.Outgoing):
+    if event.migrate_command is not None and isinstance(old.arguments, args.Outgoing):
         operation = with_changes(
-            operation, arguments=with_changes(old.arguments, there=event.there)
+            operation, arguments=with_changes(old.arguments, migrate_command=event.migrate_command)
         )
     if vm is not None and old.kind is VmOperation.HARD_SHUTDOWN:
         # The shutdown waited for a reboot or a migration, and now stops whichever domain remains.
@@ -120,7 +120,7 @@ def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> To
         current_operations=operations,
         last_incarnation=max(vm.last_incarnation, event.incarnation),
         scheduled_to_be_resident_on=scheduled,
-        memory_promised=promised,
+        reserved_memory=promised,
         placed_us=placed_us,
         chosen_host=chosen_host,
         chosen_us=chosen_us,
@@ -191,7 +191,7 @@ def _end_operation(
             return end_device_operation(pool, operation, event)
         case Evacuation():
             return end_evacuation(pool, operation)
-        case BackupWork() | Ejection() | SnapshotRun():
+        case BackupJobRecord() | Ejection() | SnapshotRun():
             return []
     assert_never(operation)
 
@@ -224,7 +224,7 @@ def _end_vm_operation(
         vm,
         current_operations=others,
         scheduled_to_be_resident_on=scheduled,
-        memory_promised=promised,
+        reserved_memory=promised,
     )
     return [*_held_vdis(operation), *put_vm(pool, vm), *touched_hosts]
 

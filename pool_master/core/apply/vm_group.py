@@ -28,7 +28,7 @@ def _(pool: Pool, event: gev.VmGroupDestroyed, _recorded: RecordedEvent) -> Touc
 
 
 @applies
-def _(pool: Pool, event: gev.VmGrouped, _recorded: RecordedEvent, vm: Vm) -> Touched:
+def _(pool: Pool, event: gev.VmGroupsSet, _recorded: RecordedEvent, vm: Vm) -> Touched:
     existing = tuple(group for group in event.groups if group in pool.vm_groups)
     # A new group rule overrides the host that a user chose earlier.
     return pool.put(with_changes(vm, groups=existing, chosen_host=NULL_HOST))

@@ -263,7 +263,7 @@ class Relief:
             Obstacle.UNSETTLED: is_new or vm.current_operations or vm.job,
             Obstacle.IMMOBILE: vm.VUSBs or error is not None,
             # A move would cancel the VM's return.
-            Obstacle.EVACUATED: any(vm.ref in host.away for host in pool.hosts.values()),
+            Obstacle.EVACUATED: any(vm.ref in host.evacuated for host in pool.hosts.values()),
             # Such VMs could only move one after another, and a failure would separate them.
             Obstacle.RULES: len(colocated_vms(pool, vm)) > 1,
         }

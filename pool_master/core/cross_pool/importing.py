@@ -16,7 +16,7 @@ from pool_master.core.devices.vif import create as create_vif
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.vm_group_events import VmGrouped
+from pool_master.core.log.vm_group_events import VmGroupsSet
 from pool_master.core.networks.networks import create as create_network
 from pool_master.core.networks.networks import created_network
 from pool_master.core.protection.snapshot_schedules.methods import set_snapshot_schedule
@@ -51,7 +51,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupWork
+from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.storage import VbdConfig
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
@@ -117,7 +117,7 @@ def import_record(
     draft.add(created, *_job_events(pool, context, args, mode))
     if part_policy("groups", derivation) is PartPolicy.HERE:
         groups = tuple(group for group in args.groups if group in pool.vm_groups)
-        draft.add(VmGrouped(vm=created.vm, groups=groups))
+        draft.add(VmGroupsSet(vm=created.vm, groups=groups))
     if (vmss := args.snapshot_schedule) in pool.snapshot_schedules:
         if part_policy("snapshot_schedule", derivation) is PartPolicy.HERE:
             adjustments += _restore_schedule(draft, draft.pool.vms[created.vm], vmss)
@@ -158,7 +158,7 @@ def _job_events(pool: Pool, context: Context, old: ImportedVm, mode: ImportMode)
     check, task = (old.other_config.get(key, "") for key in (BACKUP_CHECK, BACKUP_RESTORE))
     if mode is ImportMode.CHECK and check:
         job = job_id(BACKUP_CHECK, check)
-    elif mode is ImportMode.RESTORE and task in pool.in_flight(BackupWork):
+    elif mode is ImportMode.RESTORE and task in pool.in_flight(BackupJobRecord):
         job = job_id(BACKUP_RESTORE, task)
     else:
         return []

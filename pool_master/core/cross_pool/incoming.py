@@ -9,7 +9,7 @@ The migration has the phases of migration/hand_over.py:
 - PREPARE: the VM and its incomplete disks are recorded, and the destination host creates the disks.
   For a halted VM, the host also copies their contents.
 - MOVE: the source host sends the guest, which arrives paused. This pool waits.
-- SETTLE: the source pool has reported that nothing of the guest remains there. Entering this phase
+- COMMIT: the source pool has reported that nothing of the guest remains there. Entering this phase
   is the commit point, after which the destination host resumes the guest.
 
 Safety:
@@ -126,7 +126,7 @@ def decide_request(
 ) -> list[ev.Event]:
     """Return the events for a request of the source pool. A repeated request has no effect.
 
-    PREPARE creates the VM, SETTLE commits the migration, and ABANDON rolls it back. CHECK only
+    PREPARE creates the VM, COMMIT commits the migration, and ABANDON rolls it back. CHECK only
     validates the VM, and MOVE changes nothing. `context.task` identifies the migration.
 
     Args:
@@ -146,7 +146,7 @@ def decide_request(
         return created if is_new else []
     assert isinstance(operation, Operation)
     phase = phase_of(operation)
-    if request.stage is Stage.SETTLE and phase is Phase.MOVE:
+    if request.stage is Stage.COMMIT and phase is Phase.MOVE:
         if _is_halted(operation):
             end = ev.TaskSucceeded(task=operation.task, result=f"<value>{operation.vm}</value>")
             return [*_complete_disks(operation), end]
@@ -160,7 +160,7 @@ def uncommitted_migrations(pool: Pool) -> list[TaskRef]:
         task
         for task, operation in pool.in_flight(Operation).items()
         if isinstance(operation.arguments, args.Incoming)
-        and phase_of(operation) is not Phase.SETTLE
+        and phase_of(operation) is not Phase.COMMIT
     ]
 
 
@@ -394,21 +394,23 @@ def build_response(pool: Pool, request: MigrationRequest, task: TaskRef) -> Migr
     operation, task_record = pool.operations.get(task), pool.tasks.get(task)
     if isinstance(operation, Operation):
         phase = phase_of(operation)
-        if phase is Phase.SETTLE:
-            return MigrationResponse(state=MigrationState.SETTLING)
+        if phase is Phase.COMMIT:
+            return MigrationResponse(state=MigrationState.COMMITTING)
         if operation.is_cancelling:
             error = operation.cancel_reason or tuple(TaskCancelled(task).description)
             return MigrationResponse(state=MigrationState.ABSENT, error=error)
         if phase is Phase.PREPARE:
             progress = pool.tasks[task].progress
             return MigrationResponse(state=MigrationState.PREPARING, progress=progress)
-        return MigrationResponse(state=MigrationState.READY, there=_migrate_action(pool, operation))
+        return MigrationResponse(
+            state=MigrationState.READY, migrate_command=_migrate_action(pool, operation)
+        )
     error = () if task_record is None else task_record.error_info
     has_arrived = task_record is not None and task_record.status is TaskStatus.SUCCESS
     if request.vm not in pool.vms and not has_arrived:
         # The VM may have arrived and migrated to a third pool before the source pool could ask.
         # Only a rollback error rules that out.
-        is_known = request.stage is not Stage.SETTLE or error[:1] in ROLLBACK_ERRORS
+        is_known = request.stage is not Stage.COMMIT or error[:1] in ROLLBACK_ERRORS
         state = MigrationState.ABSENT if is_known else MigrationState.UNKNOWN
         return MigrationResponse(state=state, error=error)
     is_lost = error[:1] == (HostOffline.code,)
@@ -465,7 +467,7 @@ def _handle_result(
     pool: Pool, operation: Operation, vm: Vm, result: CommandResult
 ) -> list[ev.Event]:
     """Return the events for the destination host's result: next phase, rollback or completion."""
-    if phase_of(operation) is Phase.SETTLE:
+    if phase_of(operation) is Phase.COMMIT:
         return _handle_commit_result(pool, operation, vm, result)
     if isinstance(result, CommandFailed):
         return _roll_back(pool, operation, ReportedError(result.code, *result.parameters))
@@ -567,7 +569,7 @@ def _handle_host_loss(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event
     The task fails in both cases.
     """
     host = operation.host
-    if phase_of(operation) is not Phase.SETTLE:
+    if phase_of(operation) is not Phase.COMMIT:
         error = VmMigrateFailed(vm.ref, NULL_HOST, host, "the destination host was declared dead")
         return _roll_back(pool, operation, error, dead_host=host)
     failed = ev.TaskFailed(task=operation.task, error_info=tuple(HostOffline(host).description))

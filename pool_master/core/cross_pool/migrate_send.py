@@ -86,7 +86,7 @@ class Stage(StrEnum):
     CHECK = "check"  # check whether the VM would be accepted
     PREPARE = "prepare"  # create the VM with empty disks
     MOVE = "move"  # only report the state, while the guest is in transit
-    SETTLE = "settle"  # commit: resume the guest, which has left the source
+    COMMIT = "commit"  # resume the guest, which has left the source
     ABANDON = "abandon"  # roll back: remove the VM and its disks
 
 
@@ -178,7 +178,7 @@ class MigrationState(StrEnum):
 
     PREPARING = "preparing"
     READY = "ready"
-    SETTLING = "settling"
+    COMMITTING = "committing"
     # The destination pool owns the VM, whether or not it is running.
     ARRIVED = "arrived"
     # The destination pool owns the VM, but its host died before reporting whether the guest ran.
@@ -194,13 +194,13 @@ class MigrationResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         progress: the progress of the destination pool's preparation, from 0 to 1.
-        there: in the state READY, the action with which the source host sends the guest.
+        migrate_command: in the state READY, the action with which the source host sends the guest.
         error: the XenAPI error description if the VM was refused or the migration failed.
     """
 
     state: MigrationState
     progress: float = 0.0
-    there: MigrateDomain | None = None
+    migrate_command: MigrateDomain | None = None
     error: tuple[str, ...] = ()
 
 

@@ -8,12 +8,12 @@ The phases are those of a migration within the pool (migration/hand_over.py), bu
 pool decides two of them:
 
 - PREPARE: the destination pool creates the VM and its disks, or refuses the VM. A halted VM skips
-  to SETTLE, because there is no guest to send.
+  to COMMIT, because there is no guest to send.
 - MOVE: the source host sends the guest, and its result ends the phase. If the destination pool has
   rolled back, the host is ordered to cancel.
-- SETTLE: if the destination pool has the VM, the VM is destroyed here. If that pool has rolled
+- COMMIT: if the destination pool has the VM, the VM is destroyed here. If that pool has rolled
   back, the VM becomes Halted here. Without a definite response, the VM stays unchanged until an
-  operator calls VM.take_back.
+  operator calls VM.abandon_migration.
 
 Safety: this pool owns the guest until the event log records that nothing of it remains on the
 source host. From then on, the destination pool decides the outcome. This pool waits for that
@@ -72,7 +72,7 @@ from shared.xenapi.refs import NULL_HOST, TaskRef, VdiRef
 _STAGES: Final = {
     Phase.PREPARE: Stage.PREPARE,
     Phase.MOVE: Stage.MOVE,
-    Phase.SETTLE: Stage.SETTLE,
+    Phase.COMMIT: Stage.COMMIT,
 }
 
 
@@ -86,7 +86,7 @@ def _no_action(*_: object) -> None:
 def _send_action(_pool: Pool, operation: Operation, _vm: Vm) -> HostAction | None:
     """Return the action that sends the guest, which the destination pool has supplied."""
     assert isinstance(operation.arguments, args.Outgoing)
-    return operation.arguments.there
+    return operation.arguments.migrate_command
 
 
 def _handle_result(
@@ -212,7 +212,7 @@ def _handle_response(
     """Return the events for the destination pool's response in the migration's current phase.
 
     In PREPARE, they end the task, advance it to the next phase, or record progress. In MOVE, they
-    cancel the migration if the destination pool no longer has it. In SETTLE, they record the
+    cancel the migration if the destination pool no longer has it. In COMMIT, they record the
     outcome of the commit. The result is empty if nothing changes.
     """
     assert isinstance(operation.arguments, args.Outgoing)
@@ -225,21 +225,25 @@ def _handle_response(
                 _end_task(operation, response),
                 *release_waiting(pool, operation, vm, vm.resident_on),
             ]
-        case Phase.PREPARE if response.there is not None:
+        case Phase.PREPARE if response.migrate_command is not None:
             # `drives` and `above` name files on the source host, which the destination pool must
             # not choose.
             action = with_changes(
-                response.there, options=operation.arguments.options, drives=(), above={}
+                response.migrate_command, options=operation.arguments.options, drives=(), above={}
             )
             # For a halted VM, the destination pool now has all data, and there is no guest to send.
-            step = Phase.SETTLE if operation.arguments.is_halted else Phase.MOVE
-            return [ev.OperationAdvanced(task=task, step=step, host=vm.resident_on, there=action)]
+            step = Phase.COMMIT if operation.arguments.is_halted else Phase.MOVE
+            return [
+                ev.OperationAdvanced(
+                    task=task, step=step, host=vm.resident_on, migrate_command=action
+                )
+            ]
         case Phase.PREPARE if response.progress > pool.tasks[task].progress:
             return [ev.OperationProgressed(task=task, progress=response.progress)]
         case Phase.MOVE if response.state is MigrationState.ABSENT and not operation.is_cancelling:
             is_full = response.error[:1] == (SrFull.code,)
             return [ev.CancelRequested(task=task, error_info=response.error if is_full else ())]
-        case Phase.SETTLE:
+        case Phase.COMMIT:
             return _handle_commit_response(pool, operation, vm, response)
         case _:
             return []
@@ -276,7 +280,7 @@ def _handle_commit_response(
     match response.state:
         case MigrationState.ARRIVED | MigrationState.LOST:
             ticket = operation.arguments.ticket
-            new_ref = MigrationRequest(ticket=ticket, move=task, stage=Stage.SETTLE).vm
+            new_ref = MigrationRequest(ticket=ticket, move=task, stage=Stage.COMMIT).vm
             end: ev.Event = ev.TaskSucceeded(task=task, result=f"<value>{new_ref}</value>")
             if response.state is MigrationState.LOST:
                 text = (
@@ -305,7 +309,7 @@ def _handle_commit_response(
 def _fail_task(operation: Operation, host: str, text: str) -> ev.TaskFailed:
     """Return the event that fails the task with VM_MIGRATE_FAILED. `host` is the source host."""
     assert isinstance(operation.arguments, args.Outgoing)
-    action = operation.arguments.there
+    action = operation.arguments.migrate_command
     destination = "" if action is None else action.destination_host
     error = VmMigrateFailed(operation.vm, host, destination, text)
     return ev.TaskFailed(task=operation.task, error_info=tuple(error.description))
@@ -323,7 +327,7 @@ def _halt_at_source(pool: Pool, operation: Operation, vm: Vm, reason: str) -> li
 
 
 @call(command, role=Role.POOL_OPERATOR)
-def take_back(pool: Pool, context: Context, vm: Vm, reason: str) -> list[ev.Event]:
+def abandon_migration(pool: Pool, context: Context, vm: Vm, reason: str) -> list[ev.Event]:
     """vmpool extension: end a migration to a pool that is permanently lost. This is dangerous.
 
     The VM becomes Halted, with its disks as they were when the guest left. The caller confirms that

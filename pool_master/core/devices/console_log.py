@@ -67,7 +67,7 @@ def format_console_log(vm: Vm, tails: Sequence[tuple[Host, ConsoleLogTail | None
     missing = [host.name_label for host, tail in tails if tail is None]
     found = [(host, tail) for host, tail in tails if tail is not None and tail.data]
     found.sort(key=lambda each: (each[0].ref == vm.resident_on, each[1].written_at_s))
-    # Hosts that share their `console_folder` return the same output.
+    # Hosts that share their `console_directory` return the same output.
     found = list({tail.data: (host, tail) for host, tail in found}.values())
     sections = []
     if missing:

@@ -126,7 +126,7 @@ def vusb_action(pool: Pool, operation: DeviceOperation) -> DetachUsb | FailComma
     vusb = pool.vusbs.get(VusbRef(operation.device))
     for pusb in () if vusb is None else devices_in(pool, vusb.USB_group):
         return DetachUsb(device=usb_device_spec(pusb))
-    return FailCommand(why="the USB device no longer exists")
+    return FailCommand(reason="the USB device no longer exists")
 
 
 def handle_vusb_result(

@@ -46,9 +46,9 @@ def unavailability_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
         return
     stop_request: tuple[EventSelector, ...] = ()
     if host.has_planned_stop:
-        advice = f"A {host.stops_for} was requested. The host rejoins the pool when it has booted."
+        advice = f"A {host.pending_power_action} was requested. The host rejoins the pool when it has booted."
         stop_request = last_events(host.ref, "DeviceOperationAccepted")
-    elif host.is_silent:
+    elif host.is_unreachable:
         advice = (
             "The host is unreachable, but may still be running guests. To restart them "
             "elsewhere, make sure that its machine is powered off. Then confirm that with "
@@ -57,7 +57,7 @@ def unavailability_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
         )
     else:
         advice = "Check its power and network. The host rejoins the pool when its agent responds."
-    lost = last_events(host.ref, "HostLost", "HostSilent", "HostJoined")
+    lost = last_events(host.ref, "HostDeclaredDead", "HostBecameUnreachable", "HostJoined")
     topic = f"{Topic.HOST_UNAVAILABLE}:{host.name_label}"
     yield Reason(
         f"{host.name_label} is not available", advice, lost, related=stop_request, topic=topic
@@ -130,7 +130,7 @@ def _pending_update_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
         "Machines are updated one at a time. Each waits until the VMs of the previous one "
         "have returned."
     )
-    if step := update.get("problem") or update.get("doing"):
+    if step := update.get("error") or update.get("step"):
         advice += f" Current status: {step.rstrip('.')}."
     request = EventSelector("FieldSet", pool.record.ref, "set_software_update")
     yield Reason(

@@ -26,7 +26,13 @@ from shared.schedules.time_zones import format_time
 VMS_NAMED_MAX: Final = 10
 # The events that can reduce the failover capacity, or increase the need for it.
 _CAPACITY_EVENTS: Final = (
-    *("HostLost", "HostSilent", "HostDisabled", "HostForgotten", "HostDescribed"),
+    *(
+        "HostDeclaredDead",
+        "HostBecameUnreachable",
+        "HostDisabled",
+        "HostForgotten",
+        "HostPropertiesChanged",
+    ),
     *("VmStarted", "VmResumed", "VmMigrated", "FieldSet", "HaEnabled"),
 )
 
@@ -132,7 +138,7 @@ def _update_status(record: PoolRecord) -> Iterator[Reason]:
         "Machines are updated one at a time. Each waits until the VMs of the previous one "
         "have returned."
     )
-    if problem := update.get("problem"):
+    if problem := update.get("error"):
         advice = (
             f"The update has stopped: {problem.rstrip('.')}. Fix the cause, and then resume "
             "the update."

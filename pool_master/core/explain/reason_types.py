@@ -13,10 +13,18 @@ from pool_master.core.state.alert import Alert
 CHAIN_MAX: Final = 10
 # The events that create a VM, or change its power state or host.
 VM_TRANSITIONS: Final = (
-    *("VmStarted", "VmResumed", "VmMigrated", "VmHalted", "VmSuspended", "VmReset", "VmCreated"),
+    *(
+        "VmStarted",
+        "VmResumed",
+        "VmMigrated",
+        "VmHalted",
+        "VmSuspended",
+        "VmPowerStateReset",
+        "VmCreated",
+    ),
     *("VmPaused", "VmUnpaused"),
 )
-_RESTARTS: Final = ("VmRestartDue", "VmRestartTried", "VmRestartGivenUp")
+_RESTARTS: Final = ("VmRestartScheduled", "VmRestartAttempted", "VmRestartAbandoned")
 
 
 class Topic(StrEnum):

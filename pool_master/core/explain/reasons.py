@@ -46,7 +46,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
-from pool_master.core.state.protection.backup import BackupAction, BackupWork, VmBackup
+from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord, VmBackup
 from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
@@ -169,18 +169,18 @@ def _missing_backups(pool: Pool, vm: Vm) -> Iterator[Reason]:
 def _replication_problems(pool: Pool, vm: Vm) -> Iterator[Reason]:
     """Yield a reason for each replication of the VM that is overdue or failing."""
     for replication in active_replications(vm):
-        if not (replication.is_late or replication.problem):
+        if not (replication.is_overdue or replication.error):
             continue
         location = describe_location(pool, replication)
         is_in_pool = isinstance(replication, Replication)
-        status = "is overdue" if replication.is_late else "has a problem"
+        status = "is overdue" if replication.is_overdue else "has a problem"
         failure_advice = (
-            f"The last attempt failed, and will be retried: {replication.problem.rstrip('.')}."
+            f"The last attempt failed, and will be retried: {replication.error.rstrip('.')}."
         )
         delay_advice = "Replication takes longer than its interval. Increase the interval."
         yield Reason(
             f"The replica of {vm.config.name_label} {location} {status}",
-            failure_advice if replication.problem else delay_advice,
+            failure_advice if replication.error else delay_advice,
             alert_selector(
                 last_alert(pool, REPLICATION_LATE_ALERT, vm.uuid, destination_pool(replication))
             ),
@@ -221,7 +221,7 @@ def _schedule_change(schedule: str) -> EventSelector:
     The event refers to no object, and omits the name if it is empty, so it is matched by its text.
     """
     return EventSelector(
-        "BackupsScheduled", "", f'"name":"{schedule}"' if schedule else '{"schedule"'
+        "BackupScheduleSet", "", f'"name":"{schedule}"' if schedule else '{"schedule"'
     )
 
 
@@ -232,7 +232,7 @@ def _backup_advice(pool: Pool, uuid: str, name: str, failure: Alert | None) -> s
     """
     schedule = settings_of(pool.record, name)
     vm = next((vm for vm in pool.vms.values() if vm.uuid == uuid), None)
-    backup_tasks = pool.in_flight(BackupWork).values()
+    backup_tasks = pool.in_flight(BackupJobRecord).values()
     runs = [
         task for task in backup_tasks if (task.schedule, task.action) == (name, BackupAction.RUN)
     ]
@@ -282,7 +282,7 @@ def _vm_advice(pool: Pool, vm: Vm) -> str:
 
 
 def _restart_status(pool: Pool, vm: Vm, restart: Restart) -> str:
-    if restart.is_given_up:
+    if restart.is_abandoned:
         return "All restart attempts have failed. Remove the cause, and then start the VM."
     if error := restart_error(vm):
         return f"The pool does not restart it, because its start is refused with {error.code}."

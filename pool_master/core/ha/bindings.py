@@ -19,7 +19,7 @@ from typing import Final
 
 from pool_master.core.ha.planner import BEST_EFFORT, RESTART
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import GuestsUnbound
+from pool_master.core.log.ha_events import FencingExemptionsChanged
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.task import DeviceOperation, Operation
@@ -69,7 +69,11 @@ def decide_unbound(pool: Pool, ref: HostRef, confirmed: tuple[str, ...] | None) 
     added = tuple(vm for vm in wanted if vm not in known)
     needed = known if confirmed is None else (*wanted, *confirmed)
     removed = tuple(vm for vm in known if vm not in needed)
-    return [GuestsUnbound(host=ref, added=added, removed=removed)] if added or removed else []
+    return (
+        [FencingExemptionsChanged(host=ref, added=added, removed=removed)]
+        if added or removed
+        else []
+    )
 
 
 def are_bindings_current(pool: Pool) -> bool:

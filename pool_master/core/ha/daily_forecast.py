@@ -1,6 +1,6 @@
 """The daily failover forecast: when it is due, and which alerts its result causes (ADR 90).
 
-The forecast is an entry of the job queue, and its result is one `FailoverForecastMade` event. The
+The forecast is an entry of the job queue, and its result is one `FailoverForecastCompleted` event. The
 leader compares the VMs at risk with those of the previous result, and raises at most one alert
 about the difference. That alert concerns the pool, so scoped roles cannot read its names (I32).
 
@@ -18,8 +18,8 @@ from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import (
+    FailoverForecastCompleted,
     FailoverForecastFailed,
-    FailoverForecastMade,
     FailoverForecastRequested,
 )
 from pool_master.core.rules.calls import call
@@ -52,7 +52,7 @@ AT_RISK: Final = "HA_FORECAST_AT_RISK"
 IMPROVED: Final = "HA_FORECAST_IMPROVED"
 NO_RISK: Final = "HA_FORECAST_OK"
 FAILED: Final = "HA_FORECAST_FAILED"
-WORKS: Final = "HA_FORECAST_WORKS"
+WORKS: Final = "HA_FORECAST_RECOVERED"
 PRIORITIES: Final = {AT_RISK: 3, IMPROVED: 4, NO_RISK: 4, FAILED: 3, WORKS: 4}
 
 INTERVAL: Final = timedelta(days=1)
@@ -159,12 +159,12 @@ def decide_overdue_forecast(pool: Pool, context: Context) -> list[Event]:
     if due_at is None or pool.record.retention_hold or _has_mixed_versions(pool):
         return []
     if pool.record.forecast.requested_at == EPOCH:
-        is_late = context.now >= due_at + REQUEST_AFTER
-        return [FailoverForecastRequested(pool=pool.record.ref)] if is_late else []
+        is_overdue = context.now >= due_at + REQUEST_AFTER
+        return [FailoverForecastRequested(pool=pool.record.ref)] if is_overdue else []
     if context.now < due_at + OVERDUE_AFTER:
         return []
     reason = _postponement(pool) or "vmpool-machine on the leader's machine has not run the job"
-    return end_forecast(pool, context, problem=f"it is overdue, because {reason}")
+    return end_forecast(pool, context, error=f"it is overdue, because {reason}")
 
 
 @call(command, role=Role.POOL_OPERATOR, errors=(OperationNotAllowed.code,))
@@ -204,12 +204,12 @@ def end_forecast(pool: Pool, context: Context, *, problem: str, result: str = ""
             machines = truncate_cases(report.summary.machines, PREDICTIONS_MAX)
             summary = with_changes(report.summary, machines=machines, risks=_by_case(risks))
             events += _risk_alert(pool, context, known, outcomes_by_vm(summary.risks))
-            problem = report.problem
+            problem = report.error
     ref, has_failed = pool.record.ref, pool.record.forecast.failures > 0
     if summary is not None and not problem:
         if has_failed:
             events.append(_alert(pool, context, WORKS, "The daily failover forecast works again."))
-        return [FailoverForecastMade(pool=ref, summary=summary), *events]
+        return [FailoverForecastCompleted(pool=ref, summary=summary), *events]
     problem = problem[:PROBLEM_CHARACTERS_MAX]
     if not has_failed:
         text = (
@@ -217,7 +217,7 @@ def end_forecast(pool: Pool, context: Context, *, problem: str, result: str = ""
             "a change that puts a protected VM at risk may go unnoticed."
         )
         events.append(_alert(pool, context, FAILED, text))
-    return [FailoverForecastFailed(pool=ref, problem=problem, summary=summary), *events]
+    return [FailoverForecastFailed(pool=ref, error=problem, summary=summary), *events]
 
 
 def outcomes_by_vm(cases: tuple[CaseSummary, ...]) -> dict[str, CaseOutcome]:
@@ -322,7 +322,7 @@ def ha_get_forecast(pool: Pool) -> dict[str, dict[str, str]]:
     """vmpool extension: return the last daily failover forecast, by pool and VM reference.
 
     The pool's entry has `status` (none, ok, at-risk, or failed if the last run failed), `time`
-    (ISO 8601, of the last result), `is_requested`, `cases` and `cases_left_out`.
+    (ISO 8601, of the last result), `is_requested`, `cases` and `cases_skipped`.
 
     The entry of a protected or best-effort VM describes the failure of the machine `host`:
     `restart_s` and `downtime_s`, which are empty if the VM stays down, and `is_boot_assumed`. If the
@@ -330,15 +330,15 @@ def ha_get_forecast(pool: Pool) -> dict[str, dict[str, str]]:
     `risk_case` names the failure.
     """
     state = pool.record.forecast if pool.record.ha_enabled else NO_FORECAST
-    has_result, summary = state.made_at != EPOCH, state.summary
+    has_result, summary = state.completed_at != EPOCH, state.summary
     status = "at-risk" if summary.risks else "ok" if summary.cases else "none"
     entries: dict[str, dict[str, str]] = {
         pool.record.ref: {
             "status": "failed" if state.failures else status,
-            "time": state.made_at.isoformat(timespec="seconds") if has_result else "",
+            "time": state.completed_at.isoformat(timespec="seconds") if has_result else "",
             "is_requested": str(state.requested_at != EPOCH).lower(),
             "cases": str(summary.cases),
-            "cases_left_out": str(summary.cases_left_out),
+            "cases_skipped": str(summary.cases_skipped),
         }
     }
     times, risks = outcomes_by_vm(summary.machines), outcomes_by_vm(summary.risks)

@@ -40,7 +40,7 @@ def lost_host_count(pool: Pool) -> int:
 
     Hosts that have never been live do not count.
     """
-    candidates = (x for x in pool.hosts.values() if x.has_lived and not x.has_planned_stop)
+    candidates = (x for x in pool.hosts.values() if x.has_been_live and not x.has_planned_stop)
     return sum(pool.is_lost(host.ref) for host in candidates)
 
 

@@ -117,7 +117,9 @@ def ha_compute_vm_failover_plan(
     for vm in (vm for vm in others if vm.resident_on in layout.capacity.memory):
         layout.capacity.assign(guest_of(pool, vm), vm.resident_on, -1)
     placements = layout.choose_hosts()
-    lost: list[ev.Event] = [ev.HostLost(host=host, evidence="what if") for host in failed_hosts]
+    lost: list[ev.Event] = [
+        ev.HostDeclaredDead(host=host, evidence="what if") for host in failed_hosts
+    ]
     after = _simulate(pool, lost)
     # Unprotected VMs get only the capacity that protected ones leave.
     unprotected, held = _place_unprotected(after, layout.with_placements(placements), others)
@@ -201,6 +203,6 @@ def ha_get_pending_restarts(pool: Pool) -> dict[str, str]:
         for restart in pool.restarts.values()
         if (vm := pool.vms.get(restart.vm)) is not None
         and vm.power_state is PowerState.HALTED
-        and (restart.is_locked or not restart.is_given_up)
+        and (restart.is_locked or not restart.is_abandoned)
         and not isinstance(restart_error(vm), OperationBlocked)
     }

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Final
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostsAwaited
+from pool_master.core.log.ha_events import RestartStormProtectionChanged
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import EPOCH
 from shared.settings.definitions import HA_STORM_FRACTION
@@ -36,14 +36,14 @@ def is_storm(pool: Pool, lost_count: int) -> bool:
 
 def awaited_hosts(pool: Pool) -> tuple[HostRef, ...]:
     """Return the lost hosts for which restarts must wait; empty if there is no storm."""
-    unconfirmed = [host for host in pool.hosts.values() if host.lost_by_silence_at != EPOCH]
-    last = max((host.lost_by_silence_at for host in unconfirmed), default=EPOCH)
+    unconfirmed = [host for host in pool.hosts.values() if host.presumed_dead_at != EPOCH]
+    last = max((host.presumed_dead_at for host in unconfirmed), default=EPOCH)
     before = pool.record.ha_awaited_hosts
     found = tuple(
         host.ref
         for host in unconfirmed
         if host.ref in before
-        or last - host.lost_by_silence_at <= timedelta(seconds=SIMULTANEOUS_WINDOW_S)
+        or last - host.presumed_dead_at <= timedelta(seconds=SIMULTANEOUS_WINDOW_S)
     )
     return found if is_storm(pool, len(found)) else ()
 
@@ -53,4 +53,4 @@ def decide_awaited_hosts(pool: Pool) -> list[ev.Event]:
     hosts = awaited_hosts(pool)
     if hosts == pool.record.ha_awaited_hosts:
         return []
-    return [HostsAwaited(pool=pool.record.ref, hosts=hosts)]
+    return [RestartStormProtectionChanged(pool=pool.record.ref, hosts=hosts)]

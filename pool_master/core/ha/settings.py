@@ -124,7 +124,7 @@ def ha_prevent_restarts_for(
     # Restarts are compared with the log's time, which may be ahead of the clock.
     now_us = max(datetime_to_us(context.now), pool.time_us)
     until_us = now_us + seconds * 1_000_000
-    return [ev.HaRestartsHeld(pool=pool.record.ref, until_us=until_us)]
+    return [ev.HaRestartsSuspended(pool=pool.record.ref, until_us=until_us)]
 
 
 @call(command, role=Role.POOL_OPERATOR)

@@ -91,7 +91,7 @@ class GetUnknownDomains:
     The host is queried for its current domains. Each entry has name_label, power_state and
     `domain`, the description to pass to host.adopt. Three more keys contain one item per line:
     `obstacles` that prevent the adoption, `changes` that take effect at the next start, and
-    `folders`, the directories of its disks that are not SRs yet.
+    `directories`, the directories of its disks that are not SRs yet.
     """
 
     host: HostRef
@@ -114,7 +114,7 @@ def describe_unknown_domain(pool: Pool, host: HostRef, found: FoundDomain) -> di
         "power_state": _POWER_STATES.get(found.state, PowerState.HALTED).value,
         "obstacles": "\n".join(_obstacles(pool, host, found)),
         "changes": "\n".join(found.changes),
-        "folders": "\n".join(directories),
+        "directories": "\n".join(directories),
         "domain": msgspec.json.encode(found).decode(),
     }
 

@@ -14,7 +14,7 @@ from shared.protocol.messages import LeaseRequest
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 
-ALERT: Final = "HOST_IS_COPIED"
+ALERT: Final = "HOST_CLONE_DETECTED"
 PRIORITY: Final = 2
 
 

@@ -59,7 +59,7 @@ def failover_entries(pool: Pool, now: datetime) -> Iterator[tuple[FailoverJob, i
     delays = {ref: x for vms in members.values() for ref, x in _delays(pool, vms, now)}
     for vm in requested:
         request, lane = _request(vm), lanes[vm.ref]
-        description = f"{request.action} {request.made}".rstrip()
+        description = f"{request.action} {request.restore_point}".rstrip()
         is_not_test, waited_s = request.action != TEST_FAILOVER, _waited_s(vm, now)
         awaits_lower_order = (
             _rank(pool, members[lane][0]) < _rank(pool, vm) and waited_s < FAILOVER_WAIT_S_MAX
@@ -76,7 +76,7 @@ def failover_entries(pool: Pool, now: datetime) -> Iterator[tuple[FailoverJob, i
             note=description,
             vm=vm.ref,
             action=request.action,
-            made=request.made,
+            restore_point=request.restore_point,
             delay_s=delays.get(vm.ref, 0) if is_not_test else 0,
             task=derive_ref(request.id, _TASK_PURPOSE),
         )

@@ -4,7 +4,7 @@ The machine service on the leader's machine runs these jobs. The queue is derive
 state, so a new leader's machine finds the jobs that the previous one left unfinished.
 
 Each job belongs to a lane. The first jobs of each lane run, up to its concurrency limit, and the
-limits of the lanes are independent. A job stays in the queue until task.end_work reports its
+limits of the lanes are independent. A job stays in the queue until task.end_job reports its
 result.
 """
 
@@ -18,7 +18,7 @@ from pool_master.core.apply.backup import settings_of, target_of
 from pool_master.core.ha.daily_forecast import end_forecast, forecast_jobs
 from pool_master.core.jobs.failover_queue import failover_entries
 from pool_master.core.log import events as ev
-from pool_master.core.log.backup_events import BackupsScanned
+from pool_master.core.log.backup_events import BackupTargetScanned
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.ejection import fail_ejection
 from pool_master.core.maintenance.rolling_update import end_update
@@ -32,7 +32,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import STRING, command, map_of, set_of, shell_call
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupAction, BackupWork
+from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.quotas import owner_of
 from shared.protocol.codec import EPOCH
@@ -69,13 +69,13 @@ READERS_MAX: Final = 4
 # The share of READERS_MAX that one user may occupy. A restore whose client reads slowly must not
 # block all other users.
 READERS_PER_USER_MAX: Final = 3
-_READ_ONLY_ACTIONS: Final = (BackupAction.RESTORE, BackupAction.LIST, BackupAction.TAKE)
+_READ_ONLY_ACTIONS: Final = (BackupAction.RESTORE, BackupAction.LIST, BackupAction.DOWNLOAD)
 
 # Jobs, each with the concurrency limit of its lane.
 QueueEntries = Iterator[tuple[AnyJob, int]]
 
 
-@call(shell_call, name="get_work", role=Role.READ_ONLY, returns=set_of(map_of(STRING, STRING)))
+@call(shell_call, name="get_jobs", role=Role.READ_ONLY, returns=set_of(map_of(STRING, STRING)))
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetWork:
     """vmpool extension: return the running and pending jobs of the leader's machine.
@@ -107,10 +107,10 @@ def current_jobs(pool: Pool, now: datetime) -> list[AnyJob]:
 
 
 @call(command, role=Role.POOL_ADMIN)
-def end_work(  # noqa: PLR0911 - one return per kind of job
+def end_job(  # noqa: PLR0911 - one return per kind of job
     pool: Pool,
     context: Context,
-    work: str,
+    job: str,
     *,
     problem: str = "",
     error_info: tuple[str, ...] = (),
@@ -124,12 +124,12 @@ def end_work(  # noqa: PLR0911 - one return per kind of job
     requested again. A job that is no longer in the queue is ignored. XenAPI reference 4.5.
     """
     problem = problem or " ".join(error_info)
-    ended = next((each for each in current_jobs(pool, context.now) if each.id == work), None)
+    ended = next((each for each in current_jobs(pool, context.now) if each.id == job), None)
     match ended:
         case None:
             return []
         case BackupTargetJob(task=""):
-            return [BackupsScanned(name=ended.schedule)]
+            return [BackupTargetScanned(name=ended.schedule)]
         case BackupTargetJob() | RemovalJob() if not problem:
             return [ev.TaskSucceeded(task=TaskRef(ended.task), result=result)]
         case BackupTargetJob():
@@ -141,7 +141,7 @@ def end_work(  # noqa: PLR0911 - one return per kind of job
         case UpdateJob():
             return [end_update(pool.record, problem)]
         case ForecastJob():
-            return end_forecast(pool, context, problem=problem, result=result)
+            return end_forecast(pool, context, error=problem, result=result)
         case FailoverJob():
             return end_failover_request(context, pool.vms[VmRef(ended.vm)], ended.action, problem)
         case SiteReplicationJob():
@@ -160,13 +160,13 @@ def _failover_task(pool: Pool, context: Context, work: str) -> TaskRef:
 
 
 @call(command, role=Role.POOL_ADMIN, result=_failover_task, errors=(OperationNotAllowed.code,))
-def begin_work(pool: Pool, context: Context, work: str, label: str) -> list[ev.Event]:
-    """vmpool extension: return the task of the failover job whose id is `work`.
+def begin_job(pool: Pool, context: Context, job: str, label: str) -> list[ev.Event]:
+    """vmpool extension: return the task of the failover job whose id is `job`.
 
     The first call creates the task, with the name `label`. No user can create a task in its place.
     The call fails if the failover is no longer requested. XenAPI reference 4.5.
     """
-    task = _failover_task(pool, context, work)
+    task = _failover_task(pool, context, job)
     if task == NULL_TASK:
         raise OperationNotAllowed("the failover is no longer requested")
     if task in pool.tasks:
@@ -196,7 +196,7 @@ def _update_jobs(pool: Pool) -> QueueEntries:
             id=derive(update["packages"], _UPDATE_PURPOSE.format(update["version"])),
             name=f"Update to {update['version']}",
             lane="machines",
-            note=update.get("doing", ""),
+            note=update.get("step", ""),
             version=update["version"],
             packages=update["packages"],
             in_place=update.get("in_place") == "true",
@@ -223,15 +223,15 @@ def _site_replication_jobs(pool: Pool, now: datetime) -> QueueEntries:
             name=f"{name} to {replication.pool}",
             lane=f"handover of {vm.uuid}" if is_awaited else "replicas",
             status=JobStatus.RUNNING if is_due else JobStatus.SCHEDULED,
-            note="; ".join(filter(None, (until, replication.problem or replication.progress))),
+            note="; ".join(filter(None, (until, replication.error or replication.progress))),
             vm=vm.ref,
             pool=replication.pool,
             takes_over=replication.takes_over,
             is_awaited=is_awaited,
-            runs_there=replication.runs_there,
-            has_failed=bool(replication.problem),
+            is_running_remotely=replication.is_running_remotely,
+            has_failed=bool(replication.error),
             progress=replication.progress,
-            at_rest=vm.last_incarnation if vm.power_state is PowerState.HALTED else -1,
+            halted_incarnation=vm.last_incarnation if vm.power_state is PowerState.HALTED else -1,
         )
         yield job, concurrency
 
@@ -258,7 +258,7 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
         )
         yield scan, 1
     readers = Counter[tuple[str, str]]()
-    for ref, request in pool.in_flight(BackupWork).items():
+    for ref, request in pool.in_flight(BackupJobRecord).items():
         task, name = pool.tasks.get(ref), request.schedule
         if task is None:
             continue
@@ -273,8 +273,8 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
             target=target_of(settings_of(pool.record, name)),
             task=ref,
             vms=",".join(request.vms),
-            at_once=PARALLEL_COPIES.value_in(pool.record.other_config),
-            made=request.made,
+            concurrency=PARALLEL_COPIES.value_in(pool.record.other_config),
+            restore_point=request.restore_point,
             new_name=request.new_name,
             force=request.force,
             is_disconnected=request.is_disconnected,

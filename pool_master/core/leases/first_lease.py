@@ -30,7 +30,7 @@ def is_full_member(host: Host) -> bool:
 
     Every host that may rely on peer promises is then known to require one from this host.
     """
-    return host.has_lived and not host.is_provisional
+    return host.has_been_live and not host.is_provisional
 
 
 def may_be_full_member(
@@ -82,7 +82,7 @@ def decide_admission(
         return [HostAdmitted(host=ref, is_provisional=False)] if host.is_provisional else []
 
     def accepts(other: Host) -> bool:
-        is_overdue = other.is_unresponsive or other.is_silent
+        is_overdue = other.is_unresponsive or other.is_unreachable
         return knows_all(other.uuid) or (is_overdue and not pool.is_lost(other.ref))
 
     is_admitted = (
@@ -117,7 +117,7 @@ def _is_accepted(
     declared dead and another full member passes `is_steady`. A pool from which hosts were removed
     always needs such a member, unless it has no other hosts.
     """
-    others = [x for x in pool.hosts.values() if x.ref != newcomer.ref and x.has_lived]
+    others = [x for x in pool.hosts.values() if x.ref != newcomer.ref and x.has_been_live]
     if others and pool.record.forgotten_hosts and not _has_steady(others, is_steady):
         return False
     return all(

@@ -11,7 +11,7 @@ Attributes that the events share:
         counts is therefore the total.
 """
 
-from pool_master.core.log.subject_events import SignedIn, SignInRefused
+from pool_master.core.log.subject_events import LoginFailed, LoginSucceeded
 from pool_master.core.schema.event import Event
 from shared.xenapi.refs import NULL, NULL_VM, VmRef
 
@@ -74,14 +74,14 @@ class AccessDenied(Event, frozen=True, kw_only=True):
     count: int = 1
 
 
-class SignedOut(Event, frozen=True, kw_only=True):
+class LoggedOut(Event, frozen=True, kw_only=True):
     """The actor logged out."""
 
     count: int = 1
 
 
 # The events whose repeats are counted (shell/sessions/audit_counts.py).
-CountedEvent = SignedIn | SignInRefused | SignedOut | AuditLogRead | AccessDenied
+CountedEvent = LoginSucceeded | LoginFailed | LoggedOut | AuditLogRead | AccessDenied
 AccessEvent = (
-    DataRead | SecretRead | HostLogsRead | AuditLogRead | ActionRequested | AccessDenied | SignedOut
+    DataRead | SecretRead | HostLogsRead | AuditLogRead | ActionRequested | AccessDenied | LoggedOut
 )

@@ -10,18 +10,18 @@ from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import NULL_HOST, NULL_NETWORK, NULL_SR, HostRef, NetworkRef, SrRef, TaskRef
 
 
-class BackupsScheduled(Event, frozen=True, kw_only=True):
+class BackupScheduleSet(Event, frozen=True, kw_only=True):
     """The backup schedule `name` was created or replaced, or deleted if `schedule` is None."""
 
     name: str = ""
     schedule: BackupSchedule | None = None
 
 
-class BackupWorkAccepted(Event, frozen=True, kw_only=True):
+class BackupJobAccepted(Event, frozen=True, kw_only=True):
     """A backup job for a schedule's target was accepted; the leader's machine will run it.
 
     `due` is the scheduled time, or EPOCH for a job on demand. The job's parameters are described in
-    `BackupWork`.
+    `BackupJobRecord`.
     """
 
     task: TaskRef
@@ -31,7 +31,7 @@ class BackupWorkAccepted(Event, frozen=True, kw_only=True):
     schedule: str = ""
     host: HostRef = NULL_HOST
     vms: tuple[str, ...] = ()
-    made: str = ""
+    restore_point: str = ""
     new_name: str = ""
     sr: SrRef = NULL_SR
     network: NetworkRef = NULL_NETWORK
@@ -41,7 +41,7 @@ class BackupWorkAccepted(Event, frozen=True, kw_only=True):
     is_disconnected: bool = False
 
 
-class VmBackupsSeen(Event, frozen=True, kw_only=True):
+class VmBackupsReported(Event, frozen=True, kw_only=True):
     """The backups of the VM with this UUID in a schedule's target were reported.
 
     `backups` and `details` are keyed by the time at which each backup was created.
@@ -61,7 +61,7 @@ class VmBackupsScrubbed(Event, frozen=True, kw_only=True):
     schedule: str = ""
 
 
-class BackupsScanned(Event, frozen=True, kw_only=True):
+class BackupTargetScanned(Event, frozen=True, kw_only=True):
     """This leader's machine has scanned the target of schedule `name` for backups, or tried to."""
 
     name: str = ""

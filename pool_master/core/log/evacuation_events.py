@@ -38,7 +38,7 @@ class EvacuationForced(Event, frozen=True, kw_only=True):
     host: HostRef
 
 
-class ReturnsEnded(Event, frozen=True, kw_only=True):
+class FailbackEnded(Event, frozen=True, kw_only=True):
     """The failback of these evacuated VMs has ended: they have returned, or stay where they are."""
 
     host: HostRef

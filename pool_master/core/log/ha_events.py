@@ -30,7 +30,7 @@ class HaTimeoutSet(Event, frozen=True, kw_only=True):
     timeout_s: int
 
 
-class HaRestartsHeld(Event, frozen=True, kw_only=True):
+class HaRestartsSuspended(Event, frozen=True, kw_only=True):
     """Automatic restarts are suspended until `until_us` (UTC, microseconds)."""
 
     pool: PoolRef
@@ -66,7 +66,7 @@ class FailoverForecastRequested(Event, frozen=True, kw_only=True):
     pool: PoolRef
 
 
-class FailoverForecastMade(Event, frozen=True, kw_only=True):
+class FailoverForecastCompleted(Event, frozen=True, kw_only=True):
     """A run of the daily failover forecast succeeded, with this result."""
 
     pool: PoolRef
@@ -76,11 +76,11 @@ class FailoverForecastMade(Event, frozen=True, kw_only=True):
 class FailoverForecastFailed(Event, frozen=True, kw_only=True):
     """A run of the daily failover forecast failed, or is overdue.
 
-    If `problem` is an invariant that a simulated case violated, `summary` has the other cases.
+    If `error` is an invariant that a simulated case violated, `summary` has the other cases.
     """
 
     pool: PoolRef
-    problem: str
+    error: str
     summary: ForecastSummary | None = None
 
 
@@ -108,7 +108,7 @@ class HostLoadChanged(Event, frozen=True, kw_only=True):
     is_alerted: bool = False
 
 
-class HostSilent(Event, frozen=True, kw_only=True):
+class HostBecameUnreachable(Event, frozen=True, kw_only=True):
     """The host is unreachable: its timeout has expired, but it may still be running its guests.
 
     `evidence` explains why it cannot be declared dead.
@@ -128,7 +128,7 @@ class HostDeathConfirmed(Event, frozen=True, kw_only=True):
     evidence: str
 
 
-class HostsAwaited(Event, frozen=True, kw_only=True):
+class RestartStormProtectionChanged(Event, frozen=True, kw_only=True):
     """Restart storm protection now holds back the VMs of these hosts; empty if it has ended.
 
     It applies when too many hosts are lost simultaneously, with missing heartbeats as the only
@@ -139,7 +139,7 @@ class HostsAwaited(Event, frozen=True, kw_only=True):
     hosts: tuple[HostRef, ...] = ()
 
 
-class HostWatchdogSeen(Event, frozen=True, kw_only=True):
+class HostWatchdogChanged(Event, frozen=True, kw_only=True):
     """The host gained or lost the watchdog process that kills its guests if the agent hangs."""
 
     host: HostRef
@@ -186,7 +186,7 @@ class FenceDeviceFailed(Event, frozen=True, kw_only=True):
     is_miswired: bool = False
 
 
-class GuestsUnbound(Event, frozen=True, kw_only=True):
+class FencingExemptionsChanged(Event, frozen=True, kw_only=True):
     """The list of the host's guests that are exempt from self-fencing has changed.
 
     `added` and `removed` contain VM UUIDs, or "*" for all VMs.
@@ -207,13 +207,13 @@ class VmDowntimeChanged(Event, frozen=True, kw_only=True):
     downtime: Downtime | None = None
 
 
-class VmRestartDue(Event, frozen=True, kw_only=True):
+class VmRestartScheduled(Event, frozen=True, kw_only=True):
     """A restart of the VM was scheduled.
 
     Attributes:
         host: the host on which to restart the VM, if it still fits there.
         not_before_us: the earliest time of the restart (UTC, microseconds).
-        is_owed: the VM is started regardless of its restart priority, for example because the pool
+        is_unconditional: the VM is started regardless of its restart priority, for example because the pool
             itself stopped the guest.
         keeps_attempts: the restart was already scheduled, and only its reason changes.
     """
@@ -222,18 +222,18 @@ class VmRestartDue(Event, frozen=True, kw_only=True):
     reason: str
     host: HostRef = NULL_HOST
     not_before_us: int = 0
-    is_owed: bool = False
+    is_unconditional: bool = False
     keeps_attempts: bool = False
 
 
-class VmRestartPlanned(Event, frozen=True, kw_only=True):
+class VmRestartMemoryReserved(Event, frozen=True, kw_only=True):
     """Memory on `host` was reserved for a protected VM's restart. NULL_HOST releases it."""
 
     vm: VmRef
     host: HostRef = NULL_HOST
 
 
-class VmRestartTried(Event, frozen=True, kw_only=True):
+class VmRestartAttempted(Event, frozen=True, kw_only=True):
     """An attempt at the scheduled restart began on `host`, under `task`."""
 
     vm: VmRef
@@ -268,7 +268,7 @@ class VmRestartEnded(Event, frozen=True, kw_only=True):
     reason: str
 
 
-class VmRestartGivenUp(Event, frozen=True, kw_only=True):
+class VmRestartAbandoned(Event, frozen=True, kw_only=True):
     """The restart reached its limit of failed attempts, and is not retried until an operator acts."""
 
     vm: VmRef

@@ -39,7 +39,7 @@ class HostForgotten(Event, frozen=True, kw_only=True):
     host: HostRef
 
 
-class HostDescribed(Event, frozen=True, kw_only=True):
+class HostPropertiesChanged(Event, frozen=True, kw_only=True):
     """A host reported properties that differ from the recorded ones."""
 
     host: HostRef
@@ -75,13 +75,13 @@ class HostAgentStarted(Event, frozen=True, kw_only=True):
     epoch: int
 
 
-class HostCameAlive(Event, frozen=True, kw_only=True):
+class HostBecameLive(Event, frozen=True, kw_only=True):
     """The host became live: it holds a lease and has reported its guests."""
 
     host: HostRef
 
 
-class HostLost(Event, frozen=True, kw_only=True):
+class HostDeclaredDead(Event, frozen=True, kw_only=True):
     """The host was declared dead: none of the pool's guests run there, except `survivors`.
 
     Attributes:
@@ -96,7 +96,7 @@ class HostLost(Event, frozen=True, kw_only=True):
     epochs_skipped: int = 0
 
 
-class HostConfirmed(Event, frozen=True, kw_only=True):
+class HostConfirmedAfterRestore(Event, frozen=True, kw_only=True):
     """The host has reported all its guests since the pool was restored from a backup.
 
     `lost_count` is the host epoch. The host may have been declared dead more often than the backup
@@ -123,14 +123,14 @@ class HostDisabled(Event, frozen=True, kw_only=True):
     until_boot: bool = False
 
 
-class HostMemorySeen(Event, frozen=True, kw_only=True):
+class HostFreeMemoryReported(Event, frozen=True, kw_only=True):
     """The host reported a significant change in its free memory (bytes)."""
 
     host: HostRef
     memory_free: int
 
 
-class HostReportsSeen(Event, frozen=True, kw_only=True):
+class HostReportsRecorded(Event, frozen=True, kw_only=True):
     """The host's reports up to `sequence` in this journal are logged. Duplicates are ignored."""
 
     host: HostRef
@@ -146,7 +146,7 @@ class StaleDomainFound(Event, frozen=True, kw_only=True):
     incarnation: int
 
 
-class StaleDomainDropped(Event, frozen=True, kw_only=True):
+class StaleDomainRemoved(Event, frozen=True, kw_only=True):
     """The host has removed the stale domain."""
 
     host: HostRef
@@ -154,7 +154,7 @@ class StaleDomainDropped(Event, frozen=True, kw_only=True):
     incarnation: int
 
 
-class StaleDomainKept(Event, frozen=True, kw_only=True):
+class StaleDomainRemovalFailed(Event, frozen=True, kw_only=True):
     """The host failed to remove the stale domain.
 
     The command is sent again if the host's next inventory still lists the domain.

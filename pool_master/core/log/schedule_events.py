@@ -3,7 +3,7 @@
 from datetime import datetime
 
 from pool_master.core.schema.event import Event
-from pool_master.core.state.schedule import PowerOrder, SnapshotTurn, VmssConfig
+from pool_master.core.state.schedule import PowerScheduleState, SnapshotRunVm, VmssConfig
 from shared.protocol.codec import EPOCH
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef, VmssRef
 
@@ -43,14 +43,14 @@ class SnapshotRunAccepted(Event, frozen=True, kw_only=True):
     host: HostRef = NULL_HOST
 
 
-class SnapshotTurnAdvanced(Event, frozen=True, kw_only=True):
-    """The snapshot run under `task` made progress with one VM, whose state is now `turn`."""
+class SnapshotRunVmAdvanced(Event, frozen=True, kw_only=True):
+    """The snapshot run under `task` made progress with one VM, whose state is now `current_vm`."""
 
     task: TaskRef
-    turn: SnapshotTurn
+    current_vm: SnapshotRunVm
 
 
-class SnapshotTurnEnded(Event, frozen=True, kw_only=True):
+class SnapshotRunVmFinished(Event, frozen=True, kw_only=True):
     """The snapshot run under `task` finished with this VM; it failed if `error_info` is set."""
 
     task: TaskRef
@@ -65,8 +65,8 @@ class ScheduledSnapshotTaken(Event, frozen=True, kw_only=True):
     vmss: VmssRef
 
 
-class PowerOrderAdvanced(Event, frozen=True, kw_only=True):
+class PowerScheduleAdvanced(Event, frozen=True, kw_only=True):
     """The state of the VM's scheduled starts and stops changed; None if it no longer has any."""
 
     vm: VmRef
-    order: PowerOrder | None = None
+    order: PowerScheduleState | None = None

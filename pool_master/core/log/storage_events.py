@@ -48,7 +48,7 @@ class SrMeasured(Event, frozen=True, kw_only=True):
     physical_utilisation: int
 
 
-class SrPromised(Event, frozen=True, kw_only=True):
+class SrOvercommitChanged(Event, frozen=True, kw_only=True):
     """The SR became overcommitted, or is no longer overcommitted.
 
     `growth` is the total virtual size of the disks that can still grow (bytes). The SR is
@@ -194,7 +194,7 @@ class VdiMoved(Event, frozen=True, kw_only=True):
     left_by: VmRef = NULL_VM
 
 
-class VdisExchanged(Event, frozen=True, kw_only=True):
+class VdisSwapped(Event, frozen=True, kw_only=True):
     """Two disks swapped their content and storage location, but not their names, UUIDs or VBDs."""
 
     vdi: VdiRef

@@ -72,11 +72,11 @@ class SubjectRecoveryCodeUsed(Event, frozen=True, kw_only=True):
     remaining: int
 
 
-class SubjectProgramSet(Event, frozen=True, kw_only=True):
+class SubjectServiceAccountSet(Event, frozen=True, kw_only=True):
     """The account was marked as used by a program, or the mark was removed."""
 
     subject: SubjectRef
-    is_program: bool
+    is_service_account: bool
 
 
 class TotpPolicySet(Event, frozen=True, kw_only=True):
@@ -95,7 +95,7 @@ class DirectoryRemoved(Event, frozen=True, kw_only=True):
     """The pool's LDAP directory configuration was removed."""
 
 
-class SignedIn(Event, frozen=True, kw_only=True):
+class LoginSucceeded(Event, frozen=True, kw_only=True):
     """The actor logged in `count` times since the last such event for this user and address.
 
     `via` is the address of the pool's machine that forwarded the request, if any. The actor's
@@ -106,10 +106,10 @@ class SignedIn(Event, frozen=True, kw_only=True):
     via: str = ""
 
 
-class SignInRefused(Event, frozen=True, kw_only=True):
+class LoginFailed(Event, frozen=True, kw_only=True):
     """A login under the actor's name failed, or under unknown names if that name is empty.
 
-    `count` and `via` are the same as in `SignedIn`. `total` also includes the failures that earlier events of
+    `count` and `via` are the same as in `LoginSucceeded`. `total` also includes the failures that earlier events of
     the same hour have counted, and is 0 if there are no such events.
     """
 
@@ -118,4 +118,4 @@ class SignInRefused(Event, frozen=True, kw_only=True):
     via: str = ""
 
 
-SignInEvent = SignedIn | SignInRefused | SubjectRecoveryCodeUsed
+SignInEvent = LoginSucceeded | LoginFailed | SubjectRecoveryCodeUsed

@@ -1,6 +1,6 @@
 """Events about the USB devices of VMs. The rules in events.py apply.
 
-The USB devices of hosts are reported in `HostDescribed`.
+The USB devices of hosts are reported in `HostPropertiesChanged`.
 """
 
 from msgspec import field

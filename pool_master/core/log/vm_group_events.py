@@ -19,7 +19,7 @@ class VmGroupDestroyed(Event, frozen=True, kw_only=True):
     group: VmGroupRef
 
 
-class VmGrouped(Event, frozen=True, kw_only=True):
+class VmGroupsSet(Event, frozen=True, kw_only=True):
     """The VM is now in exactly these groups."""
 
     vm: VmRef

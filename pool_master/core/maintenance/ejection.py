@@ -136,14 +136,14 @@ def fail_ejection(pool: Pool, task: TaskRef, error_info: tuple[str, ...]) -> lis
 
 @call(command, role=Role.POOL_ADMIN, of="pool")
 def report_ejection(
-    pool: Pool, task: Task, progress: Annotated[float, PROGRESS_RANGE], doing: str
+    pool: Pool, task: Task, progress: Annotated[float, PROGRESS_RANGE], step: str
 ) -> list[ev.Event]:
     """vmpool extension: report the progress and the current step of a machine's removal."""
     if not isinstance(pool.operations.get(task.ref), Ejection):
         raise OperationNotAllowed("the task is not the removal of a machine")
-    if (task.progress, task.name_description) == (progress, doing):
+    if (task.progress, task.name_description) == (progress, step):
         return []
-    return [ev.OperationProgressed(task=task.ref, progress=progress, remark=doing)]
+    return [ev.OperationProgressed(task=task.ref, progress=progress, remark=step)]
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")

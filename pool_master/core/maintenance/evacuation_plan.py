@@ -144,7 +144,7 @@ def plan_evacuation(
 
 def has_exhausted_attempts(vm: Vm, failures: Mapping[VmRef, MigrationFailures]) -> bool:
     """Return whether a forced evacuation shuts the VM down because of its failures."""
-    has_failed = vm.ref in failures and failures[vm.ref].tries >= FORCED_ATTEMPTS_MAX
+    has_failed = vm.ref in failures and failures[vm.ref].attempts >= FORCED_ATTEMPTS_MAX
     return has_failed and VmOperation.SHUTDOWN not in vm.config.blocked_operations
 
 

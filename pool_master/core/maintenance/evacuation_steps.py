@@ -82,7 +82,7 @@ from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 ATTEMPTS_WITHOUT_BACKOFF: Final = 3
 BACKOFF_INITIAL_S: Final = 15.0
 BACKOFF_MAX_S: Final = 120.0
-# Half of the agent's default `leave_s_max`, so that the last guests still have time to shut down.
+# Half of the agent's default `evacuation_timeout_s`, so that the last guests still have time to shut down.
 FORCED_WAIT_MAX: Final = timedelta(minutes=5)
 # The maximum number of VMs that the task's description lists.
 VMS_LISTED_MAX: Final = 5
@@ -106,7 +106,7 @@ class _Plans:
             self._plans[evacuation.task] = plan_evacuation(
                 self._draft.pool,
                 evacuation.host,
-                evacuation.setbacks,
+                evacuation.migration_failures,
                 is_forced=evacuation.is_forced,
             )
         return self._plans[evacuation.task]
@@ -235,8 +235,8 @@ def _last_delaying_order(pool: Pool, context: Context) -> StartOrder | None:
     orders = (
         start_order(pool, pool.vms[ref])
         for host in pool.hosts.values()
-        for ref, away in host.away.items()
-        if away.place == NULL_HOST and ref in pool.vms
+        for ref, away in host.evacuated.items()
+        if away.destination == NULL_HOST and ref in pool.vms
         if context.now < away.left_at + shutdown_delay(pool.vms[ref])
     )
     return max(orders, default=None)
@@ -270,7 +270,7 @@ def _should_suspend(pool: Pool, evacuation: Evacuation, vm: Vm, context: Context
         suspend(pool, context, vm)
     except XenApiError as error:
         return isinstance(error, OtherOperationInProgress)
-    return not has_exhausted_attempts(vm, evacuation.setbacks)
+    return not has_exhausted_attempts(vm, evacuation.migration_failures)
 
 
 def _begin_migrations(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
@@ -280,7 +280,7 @@ def _begin_migrations(draft: Draft, evacuation: Evacuation, plans: _Plans) -> No
     """
     operations = draft.pool.in_flight(Operation)
     migrating = sum(operations[task].kind is VmOperation.POOL_MIGRATE for task in evacuation.moves)
-    failures, free_slots = evacuation.setbacks, evacuation.batch_size - migrating
+    failures, free_slots = evacuation.migration_failures, evacuation.batch_size - migrating
     plan = plans.of(evacuation)
     # Retry failed migrations last, because their cause may be gone by then.
     for ref in sorted(plan.destinations, key=lambda ref: ref in failures):
@@ -317,13 +317,13 @@ def _is_busy(pool: Pool, vm: Vm) -> bool:
 
 
 def _is_backing_off(evacuation: Evacuation, ref: VmRef, context: Context) -> bool:
-    failures = evacuation.setbacks.get(ref)
+    failures = evacuation.migration_failures.get(ref)
     # The shutdown that follows the last attempt of a forced evacuation must not be delayed.
     immediate = ATTEMPTS_WITHOUT_BACKOFF + (FORCED_ATTEMPTS_MAX if evacuation.is_forced else 0)
-    if failures is None or failures.tries < immediate:
+    if failures is None or failures.attempts < immediate:
         return False
     delay_s = backoff_delay_s(
-        failures.tries - immediate, initial_s=BACKOFF_INITIAL_S, max_s=BACKOFF_MAX_S
+        failures.attempts - immediate, initial_s=BACKOFF_INITIAL_S, max_s=BACKOFF_MAX_S
     )
     return context.now < failures.failed_at + timedelta(seconds=delay_s)
 
@@ -364,12 +364,12 @@ def _describe_blocked_guests(pool: Pool, evacuation: Evacuation, plans: _Plans) 
     errors = _obstacles(pool, evacuation, plans) if guests else {}
     blocked = []
     for vm in guests:
-        failures = evacuation.setbacks.get(vm.ref)
+        failures = evacuation.migration_failures.get(vm.ref)
         if vm.current_operations and not set(vm.current_operations) <= set(evacuation.moves):
             reason = f"its {next(iter(vm.current_operations.values()))} is in progress"
         elif error := errors.get(vm.ref):
             reason = _summarize_error(error.description)
-        elif failures is not None and failures.tries >= ATTEMPTS_WITHOUT_BACKOFF:
+        elif failures is not None and failures.attempts >= ATTEMPTS_WITHOUT_BACKOFF:
             is_stopping = VmOperation.SHUTDOWN in vm.current_operations.values()
             next_step = "shutting down" if is_stopping else "retrying"
             reason = f"{_summarize_error(failures.error_info)}; {next_step}"

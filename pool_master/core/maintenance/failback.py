@@ -1,6 +1,6 @@
 """Returns evacuated guests to their host when it is enabled again after maintenance.
 
-The host's record lists the guests that left it (`Host.away`). Within a return window of one hour,
+The host's record lists the guests that left it (`Host.evacuated`). Within a return window of one hour,
 each is migrated back, started or resumed, depending on its power state. The window allows for
 temporary obstacles, such as storage that becomes available later than the host.
 
@@ -65,7 +65,7 @@ def accepts_returns(pool: Pool, host: Host) -> bool:
 
     It is ready if it is enabled and reachable, and is not being evacuated.
     """
-    is_in_service = bool(host.away) and host.enabled and pool.is_reachable(host.ref)
+    is_in_service = bool(host.evacuated) and host.enabled and pool.is_reachable(host.ref)
     return is_in_service and pool.evacuation_of(host.ref) is None
 
 
@@ -82,11 +82,11 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
         if host.is_unresponsive and not _is_in_final_period(host, context):
             continue
         ended = tuple(
-            vm for vm in host.away if _is_return_finished(host, pool.vms.get(vm), context)
+            vm for vm in host.evacuated if _is_return_finished(host, pool.vms.get(vm), context)
         )
         if ended:
-            draft.add(ev.ReturnsEnded(host=host.ref, vms=ended))
-        pending += [(pool.vms[vm], host) for vm in host.away if vm not in ended]
+            draft.add(ev.FailbackEnded(host=host.ref, vms=ended))
+        pending += [(pool.vms[vm], host) for vm in host.evacuated if vm not in ended]
     _begin_returns(draft, [each for each in pending if not _was_stopped(*each)])
     order_key = partial(_order, pool)
     stopped = sorted(filter(lambda each: _was_stopped(*each), pending), key=order_key)
@@ -102,7 +102,7 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
 
 def enabled_at(host: Host) -> datetime:
     """Return when the host was enabled after maintenance. Valid only if `accepts_returns`."""
-    return host.returns_until - timedelta(microseconds=RETURN_WINDOW_US)
+    return host.failback_until - timedelta(microseconds=RETURN_WINDOW_US)
 
 
 def return_error(pool: Pool, context: Context, vm: Vm, host: Host) -> XenApiError | None:
@@ -118,7 +118,7 @@ def return_error(pool: Pool, context: Context, vm: Vm, host: Host) -> XenApiErro
 
 
 def _is_in_final_period(host: Host, context: Context) -> bool:
-    return context.now + FINAL_PERIOD > host.returns_until
+    return context.now + FINAL_PERIOD > host.failback_until
 
 
 def _step_name(vm: Vm) -> str:
@@ -177,7 +177,7 @@ def _begin_returns(draft: Draft, pending: list[tuple[Vm, Host]]) -> bool:
     for each, host in pending:
         vm = draft.pool.vms[each.ref]  # This draft may already have returned it to another host.
         if (
-            not _is_due(vm, host.away[vm.ref], draft.context)
+            not _is_due(vm, host.evacuated[vm.ref], draft.context)
             or busy[host.ref] >= CONCURRENT_RETURNS_MAX
         ):
             continue
@@ -201,7 +201,7 @@ def _is_returning(draft: Draft, vm: Vm, host: Host) -> bool:
 
 def _was_stopped(vm: Vm, host: Host) -> bool:
     """Return whether the host's evacuation shut down or suspended the VM instead of migrating it."""
-    return host.away[vm.ref].place == NULL_HOST
+    return host.evacuated[vm.ref].destination == NULL_HOST
 
 
 def _order(pool: Pool, each: tuple[Vm, Host]) -> StartOrder:
@@ -229,14 +229,14 @@ def _is_return_finished(host: Host, vm: Vm | None, context: Context) -> bool:
         return True
     if vm.current_operations:
         return False
-    is_at_evacuation_target = vm.resident_on == host.away[vm.ref].place != host.ref
+    is_at_evacuation_target = vm.resident_on == host.evacuated[vm.ref].destination != host.ref
     is_user_placed = NULL_HOST != vm.chosen_host == vm.resident_on
-    return is_user_placed or not is_at_evacuation_target or context.now > host.returns_until
+    return is_user_placed or not is_at_evacuation_target or context.now > host.failback_until
 
 
 def _is_due(vm: Vm, away: EvacuatedGuest, context: Context) -> bool:
     """Return whether the VM has no operation, and the delay after a failed return has passed."""
-    is_waiting_to_retry = away.tries and context.now < away.failed_at + timedelta(
+    is_waiting_to_retry = away.attempts and context.now < away.failed_at + timedelta(
         seconds=RETRY_DELAY_S
     )
     return not (vm.current_operations or is_waiting_to_retry)

@@ -55,15 +55,15 @@ def set_software_update(pool: Pool, self: PoolRecord, value: dict[str, str]) -> 
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")
-def report_software_update(self: PoolRecord, packages: str, doing: str) -> list[ev.Event]:
-    """vmpool extension: record `doing` as the current step of the rolling update.
+def report_software_update(self: PoolRecord, packages: str, step: str) -> list[ev.Event]:
+    """vmpool extension: record `step` as the current step of the rolling update.
 
     `packages` identifies the update. The call fails unless it equals the `packages` of the update
     in progress.
     """
     if self.software_update.get("packages") != packages:
         raise OperationNotAllowed("this update is no longer in progress")
-    return [_set_update_field(self, {**self.software_update, "doing": doing})]
+    return [_set_update_field(self, {**self.software_update, "step": step})]
 
 
 def end_update(record: PoolRecord, problem: str) -> ev.Event:
@@ -73,7 +73,7 @@ def end_update(record: PoolRecord, problem: str) -> ev.Event:
     is paused until it is set again.
     """
     return _set_update_field(
-        record, {**record.software_update, "problem": problem} if problem else {}
+        record, {**record.software_update, "error": problem} if problem else {}
     )
 
 

@@ -12,7 +12,7 @@ A host's result ends each phase:
   fails or is cancelled.
 - MOVE: the source sends the guest. The instance on the destination stays paused. Rollback is
   possible as long as any part of the guest remains on the source.
-- SETTLE: nothing remains on the source, and rollback is impossible. The command to resume the guest
+- COMMIT: nothing remains on the source, and rollback is impossible. The command to resume the guest
   is repeated until the destination runs the guest, reports that it has none, or is declared dead.
 
 Timeline:
@@ -23,7 +23,7 @@ Timeline:
 
 Safety:
 
-- The source owns the guest until the event that starts SETTLE is in the event log. This is the
+- The source owns the guest until the event that starts COMMIT is in the event log. This is the
   commit point, after which the destination owns the guest. The destination never resumes the guest
   before it (I1).
 - The VM switches to the new disks only when its guest has run, or may have run, on the destination.
@@ -85,7 +85,7 @@ from shared.protocol.messages import (
     MigrateDomain,
     MoveDisk,
 )
-from shared.protocol.storage import DiskConfig, DiskSpec, MakeDisks, SpaceExhausted
+from shared.protocol.storage import CreateDisks, DiskConfig, DiskSpec, SpaceExhausted
 from shared.storage.disk_images import RAW
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive, HostOffline, SrFull, VmMigrateFailed
@@ -96,11 +96,11 @@ MIGRATION_OPERATIONS: Final = operations_with(Trait.MIGRATES)
 
 
 class Phase(IntEnum):
-    """The phase of a migration. Entering SETTLE is the commit point."""
+    """The phase of a migration. Entering COMMIT is the commit point."""
 
     PREPARE = 0  # the destination creates and activates disks; another pool also creates the VM
     MOVE = 1  # the source migrates the guest
-    SETTLE = 2  # the destination resumes the guest
+    COMMIT = 2  # the destination resumes the guest
 
 
 def phase_of(operation: Operation) -> Phase:
@@ -114,12 +114,12 @@ def phase_of(operation: Operation) -> Phase:
         )
     )
     first = Phase.PREPARE if needs_preparation else Phase.MOVE
-    return Phase(min(first + operation.step, Phase.SETTLE))
+    return Phase(min(first + operation.step, Phase.COMMIT))
 
 
 def is_migration_committed(operation: Operation) -> bool:
     """Return whether the operation is a migration that has passed its commit point."""
-    return operation.kind in MIGRATION_OPERATIONS and phase_of(operation) is Phase.SETTLE
+    return operation.kind in MIGRATION_OPERATIONS and phase_of(operation) is Phase.COMMIT
 
 
 # --- Host actions
@@ -127,7 +127,7 @@ def is_migration_committed(operation: Operation) -> bool:
 
 def create_disks_action(
     pool: Pool, operation: Operation, vm: Vm, contents: Mapping[VdiRef, str] = EMPTY_MAP
-) -> MakeDisks | None:
+) -> CreateDisks | None:
     """Return the action with which the destination host creates and activates disks.
 
     The result is None if that host has no storage configuration for one of the SRs. `contents` maps
@@ -159,7 +159,7 @@ def create_disks_action(
             )
         specs.append(spec)
     incoming = () if contents else _disks_to_activate(pool, operation, vm)
-    return MakeDisks(orders=tuple(specs), incoming=incoming)
+    return CreateDisks(specs=tuple(specs), incoming=incoming)
 
 
 def _disks_to_activate(pool: Pool, operation: Operation, vm: Vm) -> tuple[DiskConfig, ...]:
@@ -333,7 +333,7 @@ def _handle_result(
             return [advance_operation(operation, vm.resident_on)]
         case Phase.MOVE:
             return _handle_send_result(pool, operation, vm, result)
-        case Phase.SETTLE:
+        case Phase.COMMIT:
             return _handle_commit_result(pool, operation, vm, result)
 
 
@@ -376,7 +376,7 @@ def has_left_source(result: CommandResult) -> bool:
     """
     if not isinstance(result, CommandFailed):
         return True
-    return result.was_begun and result.observation is None
+    return result.was_started and result.observation is None
 
 
 def roll_back_migration(
@@ -387,7 +387,7 @@ def roll_back_migration(
     The guest is either still on the source, or has stopped there. The new disks and any instance on
     the destination are removed.
     """
-    was_started = phase_of(operation) is Phase.MOVE and result.was_begun
+    was_started = phase_of(operation) is Phase.MOVE and result.was_started
     changes = events_after_failure(operation, vm, result.observation) if was_started else []
     if result.observation is not None and not is_halted(vm, changes):
         # The guest's CD media may have been ejected already.

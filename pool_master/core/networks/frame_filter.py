@@ -65,7 +65,7 @@ def filter_policy(
     hosts = sorted(pool.hosts.values(), key=lambda host: host.uuid)
     live = [host for host in hosts if pool.is_reachable(host.ref)]
     # A joining host may be a guest, and must be able to connect before it can be recognized.
-    joined = [(x.address, pool.is_reachable(x.ref)) for x in hosts if x.has_lived]
+    joined = [(x.address, pool.is_reachable(x.ref)) for x in hosts if x.has_been_live]
     machines, storage = [*masters.items(), *joined], list(_storage_servers(pool))
     servers = {name for name, is_in_use in (*machines, *storage) if is_in_use}
     offline = {name for name, _ in machines} - servers

@@ -1,6 +1,6 @@
 """The location and age of each VM's replicas and backups, and alerts for RPO violations.
 
-VM.get_all_copies returns one list for the web UI, the CLI and the metrics. Only this module decides
+VM.get_all_protection_statuses returns one list for the web UI, the CLI and the metrics. Only this module decides
 that a replica is overdue, and the decision is recorded in the event log.
 """
 
@@ -35,35 +35,35 @@ from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.xenapi.enums import MessageClass, Quiescence
 from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
 
-REPLICATION_LATE_ALERT: Final = "VM_REPLICATION_LATE"
+REPLICATION_LATE_ALERT: Final = "VM_REPLICATION_OVERDUE"
 
 
 class CopyStatus(NamedTuple):
     """The status of a VM's replicas or backups in one location.
 
     Attributes:
-        place: a description of the location, such as "on host2" or "in pool b".
-        moment: the time of the newest usable copy, or EPOCH if there is none.
+        location: a description of the location, such as "on host2" or "in pool b".
+        snapshot_time: the time of the newest usable copy, or EPOCH if there is none.
         next_at: the time at which the next copy is due, or EPOCH if none is scheduled.
         size: the size in bytes, or 0 if unknown.
         quiescence: whether the newest usable copy was quiesced. For a replica in another pool, only
             that pool knows.
     """
 
-    place: str
-    moment: datetime
+    location: str
+    snapshot_time: datetime
     next_at: datetime
-    is_late: bool
+    is_overdue: bool
     size: int = 0
-    problem: str = ""
+    error: str = ""
     quiescence: Quiescence = Quiescence.UNKNOWN
 
 
 @call(query, returns=set_of(map_of(STRING, STRING)))
-def get_all_copies(pool: Pool) -> list[dict[str, str]]:
+def get_all_protection_statuses(pool: Pool) -> list[dict[str, str]]:
     """vmpool extension: return the location, time and status of all replicas and backups.
 
-    A VM without replicas or backups has one entry without a `place`. XenAPI reference 6.9.
+    A VM without replicas or backups has one entry without a `location`. XenAPI reference 6.9.
     """
     return [
         {"name_label": vm.config.name_label, "uuid": vm.uuid, **copy}
@@ -75,12 +75,12 @@ def get_all_copies(pool: Pool) -> list[dict[str, str]]:
 
 def _as_map(copy: CopyStatus) -> dict[str, str]:
     fields = {
-        "place": copy.place,
-        "moment": format_timestamp(copy.moment),
+        "location": copy.location,
+        "snapshot_time": format_timestamp(copy.snapshot_time),
         "next": format_timestamp(copy.next_at),
-        "is_late": str(copy.is_late).lower(),
+        "is_overdue": str(copy.is_overdue).lower(),
         "size": str(copy.size or ""),
-        "problem": copy.problem,
+        "error": copy.error,
         "quiescence": "" if copy.quiescence is Quiescence.UNKNOWN else copy.quiescence.value,
     }
     return {key: value for key, value in fields.items() if value}
@@ -98,14 +98,14 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
             pool.vms.get(replication.replica) if isinstance(replication, Replication) else None
         )
         is_deleted = isinstance(replication, Replication) and replica is None
-        moment = EPOCH if is_deleted else replication.moment
+        moment = EPOCH if is_deleted else replication.snapshot_time
         yield CopyStatus(
             place,
             moment,
             next_replica_due(replication),
-            replication.is_late,
+            replication.is_overdue,
             replication.size,
-            replication.problem,
+            replication.error,
             replica.snapshot_quiescence if replica else Quiescence.UNKNOWN,
         )
     now = datetime_from_us(pool.time_us)
@@ -119,7 +119,7 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
                 usable.moment.astimezone(UTC) if usable else EPOCH,
                 due,
                 late,
-                problem=problem,
+                error=problem,
                 quiescence=usable.quiescence if usable else Quiescence.UNKNOWN,
             )
 
@@ -185,21 +185,21 @@ def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     for replication in active_replications(vm):
         if not _is_newly_overdue(replication, context.now) or is_unchanged(pool, vm, replication):
             continue
-        late = with_changes(replication, is_late=True)
+        late = with_changes(replication, is_overdue=True)
         if isinstance(late, Replication):
             events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=late))
         else:
             events.append(ev.VmSiteReplicationAdvanced(vm=vm.ref, replication=late))
         place = describe_location(pool, replication)
         when = (
-            f"is from {format_timestamp(replication.moment)}"
-            if replication.moment != EPOCH
+            f"is from {format_timestamp(replication.snapshot_time)}"
+            if replication.snapshot_time != EPOCH
             else "does not exist"
         )
         text = (
             f"Replication of {vm.config.name_label} is overdue: the latest replica {place} {when}"
         )
-        reason = replication.problem or getattr(replication, "progress", "")
+        reason = replication.error or getattr(replication, "progress", "")
         events.append(
             new_alert_event(
                 f"{context.command_id}/{vm.ref}/late {place}",
@@ -220,9 +220,9 @@ def _is_newly_overdue(replication: AnyReplication, now: datetime) -> bool:
     The limit is three intervals plus one minute, counted from the last replica or reconfiguration.
     A completed one-time replica is never overdue, nor is a first replica without a problem.
     """
-    is_first = replication.moment == EPOCH and not replication.problem
-    is_one_time = not replication.every_s and replication.moment != EPOCH
-    if replication.is_late or is_first or is_one_time:
+    is_first = replication.snapshot_time == EPOCH and not replication.error
+    is_one_time = not replication.every_s and replication.snapshot_time != EPOCH
+    if replication.is_overdue or is_first or is_one_time:
         return False
     limit = timedelta(seconds=overdue_after_s(replication.every_s))
-    return now - max(replication.moment, replication.ordered_at) > limit
+    return now - max(replication.snapshot_time, replication.ordered_at) > limit

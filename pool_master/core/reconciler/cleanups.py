@@ -50,7 +50,7 @@ _ALERTS: Final = {
     CleanupKind.DELETE_VTPM: (
         3,
         "delete the TPM state of {vm} after its migration",
-        "Delete the VM's files in this host's vtpm_folder, unless the VM has returned.",
+        "Delete the VM's files in this host's vtpm_directory, unless the VM has returned.",
     ),
     CleanupKind.RELEASE_VOLUMES: (
         3,
@@ -111,7 +111,7 @@ def decide_cleanup_alert(
         sr="an SR" if sr is None else sr.name_label,
     )
     if report.is_overdue:
-        name, text = OVERDUE, f"could not {step}: {printable(report.problem)}. {advice}"
+        name, text = OVERDUE, f"could not {step}: {printable(report.error)}. {advice}"
     else:
         name, text, priority = ENDED, f"no longer needs to {step}.", _ENDED_PRIORITY
     body = f"{reporter.name_label} {text}"

@@ -67,7 +67,7 @@ def plan_commands(pool: Pool, tasks: Iterable[TaskRef]) -> list[tuple[HostRef, H
 
 def _command(pool: Pool, operation: HostOperationRecord) -> HostCommand | None:
     target = KINDS[operation.object_class].target(pool, operation)
-    action = FailCommand(why=TARGET_GONE) if target is None else _action(pool, operation)
+    action = FailCommand(reason=TARGET_GONE) if target is None else _action(pool, operation)
     if action is None:
         return None
     uuid, incarnation = target or (derive(operation.task, "gone"), 0)
@@ -102,7 +102,7 @@ def _action(pool: Pool, operation: HostOperationRecord) -> HostAction | None:
     try:
         return KINDS[operation.object_class].action(pool, operation)
     except Exception as error:  # noqa: BLE001 - a bug must fail only this operation
-        return FailCommand(why=describe_exception(error))
+        return FailCommand(reason=describe_exception(error))
 
 
 def plan_all_commands(pool: Pool) -> list[tuple[HostRef, HostCommand]]:

@@ -13,7 +13,7 @@ from typing import Final, assert_never
 from pool_master.core.apply.alerts import INFORMATION_PRIORITY
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.live_events import VmGuestAgentResponded, VmGuestAgentSilent
+from pool_master.core.log.live_events import VmGuestAgentResponsive, VmGuestAgentUnresponsive
 from pool_master.core.rules.hardware.virtual_hardware import lacks_certificates
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
@@ -22,10 +22,10 @@ from shared.protocol.guest_limits import sanitize
 from shared.protocol.messages import (
     DomainObservation,
     DomainState,
-    EfiVariablesSeen,
+    EfiVariablesChanged,
     GuestChanged,
     GuestInfo,
-    GuestLoaded,
+    GuestLoadChanged,
     GuestsThawed,
     StorageStalled,
 )
@@ -39,7 +39,7 @@ NAMES_LISTED_MAX: Final = 20
 def decide_guest_report(
     pool: Pool,
     host: HostRef,
-    report: GuestChanged | GuestLoaded | EfiVariablesSeen | StorageStalled,
+    report: GuestChanged | GuestLoadChanged | EfiVariablesChanged | StorageStalled,
     context: Context,
 ) -> list[ev.Event]:
     """Return the events that record a guest's agent data, CPU load or UEFI variables.
@@ -58,9 +58,9 @@ def decide_guest_report(
         case GuestChanged(guest=guest):
             # Older host agents forward the guest's strings without sanitizing them.
             return _record_guest_info(pool, vm, sanitize(guest))
-        case GuestLoaded(vcpus=vcpus):
+        case GuestLoadChanged(vcpus=vcpus):
             return _record_load(pool, vm, vcpus)
-        case EfiVariablesSeen(variables=variables):
+        case EfiVariablesChanged(variables=variables):
             return _record_efi_variables(vm, variables)
     assert_never(report)
 
@@ -77,10 +77,14 @@ def decide_agent_silence(
     if is_responding is None or observed.state is not DomainState.RUNNING:
         return []
     if is_responding:
-        return [VmGuestAgentResponded(vm=vm.ref)] if vm.is_agent_silent else []
+        return [VmGuestAgentResponsive(vm=vm.ref)] if vm.is_agent_unresponsive else []
     metrics = pool.vm_guest_metrics.get(vm.guest_metrics)
     has_responded = metrics is not None and metrics.PV_drivers_detected
-    return [VmGuestAgentSilent(vm=vm.ref)] if has_responded and not vm.is_agent_silent else []
+    return (
+        [VmGuestAgentUnresponsive(vm=vm.ref)]
+        if has_responded and not vm.is_agent_unresponsive
+        else []
+    )
 
 
 def decide_thaw_alert(
@@ -123,7 +127,7 @@ def _storage_stall_alert(vm: Vm, mounts: str, context: Context) -> ev.Event:
     )
     return new_alert_event(
         context.command_id,
-        "VM_STORAGE_STALLED" if mounts else "VM_STORAGE_RESPONDS",
+        "VM_STORAGE_STALLED" if mounts else "VM_STORAGE_RECOVERED",
         f"{vm.config.name_label or vm.uuid} {text}.",
         priority=2 if mounts else INFORMATION_PRIORITY,
         cls=MessageClass.VM,
@@ -143,7 +147,7 @@ def _record_load(pool: Pool, vm: Vm, reported: tuple[float, ...]) -> list[ev.Eve
         return []
     vcpus = tuple(min(1.0, max(0.0, load)) for load in reported)
     is_known = (metrics.load, metrics.load_host) == (vcpus, vm.resident_on)
-    return [] if is_known else [ev.VmLoadSeen(vm=vm.ref, vcpus=vcpus)]
+    return [] if is_known else [ev.VmLoadReported(vm=vm.ref, vcpus=vcpus)]
 
 
 def _record_efi_variables(vm: Vm, variables: str) -> list[ev.Event]:
@@ -167,7 +171,7 @@ def _record_efi_variables(vm: Vm, variables: str) -> list[ev.Event]:
 
 def _record_guest_info(pool: Pool, vm: Vm, guest: GuestInfo) -> list[ev.Event]:
     """Return the event for a change in the guest agent's liveness or data, if any."""
-    event = ev.VmGuestSeen(
+    event = ev.VmGuestInfoReported(
         vm=vm.ref,
         live=guest.is_live,
         os_version=_os_version(guest),

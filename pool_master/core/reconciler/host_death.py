@@ -6,7 +6,7 @@ brain.
 
 There are two levels of evidence:
 - The host's lease and grace period have expired, so it has self-fenced. It is declared dead
-  (`HostLost`), but guests that self-fencing does not stop may still run. These are the survivors.
+  (`HostDeclaredDead`), but guests that self-fencing does not stop may still run. These are the survivors.
 - A fence agent or an operator (host.declare_dead) confirms that the machine is off. There are no
   survivors, and `HostDeathConfirmed` is logged too.
 
@@ -15,7 +15,7 @@ survivors.
 
 Safety: the callers establish the evidence (I12). A survivor is never reset, and its operations wait
 for the host. Migrations to the host that have not reached their commit point are cancelled, so no
-guest arrives on a host that counts as dead. `HostLost` raises the host's epoch, which invalidates
+guest arrives on a host that counts as dead. `HostDeclaredDead` raises the host's epoch, which invalidates
 the commands that were sent to it before.
 """
 
@@ -107,7 +107,9 @@ def decide_host_lost(
         return []
     skipped = EPOCHS_SKIPPED if host in pool.unconfirmed_hosts else 0
     events: list[ev.Event] = [
-        ev.HostLost(host=host, evidence=evidence, survivors=survivors, epochs_skipped=skipped)
+        ev.HostDeclaredDead(
+            host=host, evidence=evidence, survivors=survivors, epochs_skipped=skipped
+        )
     ]
     decided: set[TaskRef] = set()
     for operation in pool.operations.values():
@@ -171,7 +173,7 @@ def decide_host_dead(pool: Pool, ref: HostRef, evidence: str) -> list[ev.Event]:
     """
     events = decide_host_lost(pool, ref, evidence)
     host = pool.hosts.get(ref)
-    if events or (host is not None and host.lost_by_silence_at != EPOCH):
+    if events or (host is not None and host.presumed_dead_at != EPOCH):
         events.append(HostDeathConfirmed(host=ref, evidence=evidence))
     return [*events, *decide_fenced_without_key(pool, ref, evidence)]
 
@@ -190,7 +192,7 @@ def decide_power_fenced(
     reason = f"the pool has cut the power of {pool.hosts[ref].name_label}"
     for vm in _residents(draft.pool, ref):
         if not is_bound(draft.pool, vm) and (ends := _reset_if_safe(draft.pool, vm)):
-            draft.add(*ends, ev.VmRestartDue(vm=vm.ref, reason=reason, is_owed=True))
+            draft.add(*ends, ev.VmRestartScheduled(vm=vm.ref, reason=reason, is_unconditional=True))
     return draft.events
 
 

@@ -22,7 +22,7 @@ from typing import Final
 from pool_master.core.devices.running_disks import reconcile_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.ha_events import HostSilent, HostWatchdogSeen
+from pool_master.core.log.ha_events import HostBecameUnreachable, HostWatchdogChanged
 from pool_master.core.log.host_events import HOST_REBOOTED, HOST_SELF_FENCED, HOST_WAS_UNREACHABLE
 from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.networks.networks import decide_bridges
@@ -173,7 +173,9 @@ def _reconcile_size(pool: Pool, vm: Vm, observed: DomainObservation) -> list[ev.
         return grown
     return [
         *grown,
-        ev.VmTuned(vm=vm.ref, memory_actual=observed.memory_actual, vcpus=observed.vcpus),
+        ev.VmResourcesChanged(
+            vm=vm.ref, memory_actual=observed.memory_actual, vcpus=observed.vcpus
+        ),
     ]
 
 
@@ -204,7 +206,7 @@ def mark_stale(
     The result is empty if the removal is already pending, or is being delayed after a failure.
     """
     key = stale_key(host, observed.vm_uuid, observed.incarnation)
-    _, not_before_us = pool.hosts[host].kept_domains.get(key, (0, 0))
+    _, not_before_us = pool.hosts[host].unremoved_domains.get(key, (0, 0))
     if key in pool.stale_domains or datetime_to_us(context.now) < not_before_us:
         return []
     return [
@@ -259,7 +261,7 @@ def reconcile_inventory(
             drift = partial(_reconcile_unexpected_domain, pool, host, observed, context)
             events += contain_errors(pool, _error_subject(pool, host, observed), drift)
     if not pool.is_reachable(host):
-        events.append(ev.HostCameAlive(host=host))
+        events.append(ev.HostBecameLive(host=host))
         events += delete_unused_memory_images(pool, context.command_id, returned_host=host)
     is_back = inventory.is_first or not pool.is_reachable(host)
     events += decide_uplinks(pool, host, inventory, context, is_back=is_back)
@@ -350,7 +352,7 @@ def _update_description(pool: Pool, ref: HostRef, inventory: HostInventory) -> l
         observed.vm_uuid for observed in inventory.domains if _is_unknown(pool, observed)
     )
     described = struct_from(
-        ev.HostDescribed,
+        ev.HostPropertiesChanged,
         inventory,
         host=ref,
         unknown_domains=(*inventory.unknown_domains, *orphans),
@@ -358,7 +360,7 @@ def _update_description(pool: Pool, ref: HostRef, inventory: HostInventory) -> l
     # Free memory changes constantly, so it is ignored here. `FreeMemoryChanged` reports significant
     # changes.
     sizes = {"memory_total": metrics.memory_total, "cpu_count": metrics.cpu_count}
-    known = with_changes(described, **matching_fields(ev.HostDescribed, host), **sizes)
+    known = with_changes(described, **matching_fields(ev.HostPropertiesChanged, host), **sizes)
     return [] if known == described else [described]
 
 
@@ -370,7 +372,11 @@ def decide_host_report(
         return reconcile_inventory(pool, host, report, context)
     known = pool.host_metrics[pool.hosts[host].metrics]
     has_changed = known.memory_free != report.memory_free
-    return [ev.HostMemorySeen(host=host, memory_free=report.memory_free)] if has_changed else []
+    return (
+        [ev.HostFreeMemoryReported(host=host, memory_free=report.memory_free)]
+        if has_changed
+        else []
+    )
 
 
 def decide_host_unreachable(pool: Pool, host: HostRef, evidence: str) -> list[ev.Event]:
@@ -379,7 +385,7 @@ def decide_host_unreachable(pool: Pool, host: HostRef, evidence: str) -> list[ev
     The host may still run its guests, so its operations wait for it. `evidence` is a text for the
     event log.
     """
-    return [HostSilent(host=host, evidence=evidence)] if pool.is_reachable(host) else []
+    return [HostBecameUnreachable(host=host, evidence=evidence)] if pool.is_reachable(host) else []
 
 
 def decide_watchdog_seen(pool: Pool, host: HostRef, *, has_watchdog: bool) -> list[ev.Event]:
@@ -387,4 +393,4 @@ def decide_watchdog_seen(pool: Pool, host: HostRef, *, has_watchdog: bool) -> li
     known = pool.hosts.get(host)
     if known is None or known.has_watchdog == has_watchdog:
         return []
-    return [HostWatchdogSeen(host=host, has_watchdog=has_watchdog)]
+    return [HostWatchdogChanged(host=host, has_watchdog=has_watchdog)]

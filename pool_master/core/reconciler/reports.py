@@ -57,7 +57,7 @@ def decide_report(pool: Pool, report: msg.HostReport, context: Context) -> list[
 
     The result is empty if the report is a duplicate, is from an earlier run of the agent, or
     changes nothing. A new journal or epoch is always recorded, even if the report changes nothing
-    else. A non-empty result ends with `HostReportsSeen`. After a pool restore, only an inventory
+    else. A non-empty result ends with `HostReportsRecorded`. After a pool restore, only an inventory
     counts until the host is confirmed.
 
     Raises:
@@ -80,7 +80,7 @@ def decide_report(pool: Pool, report: msg.HostReport, context: Context) -> list[
     is_unconfirmed = host.ref in pool.unconfirmed_hosts
     decide = decide_host_confirmation if is_unconfirmed else _decide_body
     decided = decide(pool, host.ref, report.body, context)
-    acknowledged = ev.HostReportsSeen(
+    acknowledged = ev.HostReportsRecorded(
         host=host.ref, journal=report.journal, sequence=report.sequence
     )
     # A report that changes nothing is not logged.
@@ -98,7 +98,12 @@ def _decide_body(  # noqa: PLR0911 - one return per case
         case msg.DomainChanged():
             changed = reconcile_change(pool, host, body, context)
             return [*changed, *decide_restart_after_stop(pool, body, changed)]
-        case msg.GuestChanged() | msg.GuestLoaded() | msg.EfiVariablesSeen() | msg.StorageStalled():
+        case (
+            msg.GuestChanged()
+            | msg.GuestLoadChanged()
+            | msg.EfiVariablesChanged()
+            | msg.StorageStalled()
+        ):
             return decide_guest_report(pool, host, body, context)
         case msg.RtcOffsetSeen():
             return decide_rtc_offset(pool, host, body)
@@ -110,7 +115,7 @@ def _decide_body(  # noqa: PLR0911 - one return per case
             return decide_usage(pool, host, body)
         case msg.SpaceExhausted():
             return decide_space_exhausted(pool, host, body)
-        case msg.MachineStops():
+        case msg.MachineStopping():
             return decide_system_shutdown(pool, host, context)
         case msg.FreeMemoryChanged() | msg.HostInventory():
             return decide_host_report(pool, host, body, context)
@@ -155,7 +160,7 @@ def _end_after_internal_error(
     failed, vm = fail_with_internal_error(operation.task, subject), pool.vms.get(operation.vm)
     if not isinstance(operation, Operation) or vm is None:
         return failed
-    is_begun = isinstance(result, msg.CommandSucceeded) or result.was_begun
+    is_begun = isinstance(result, msg.CommandSucceeded) or result.was_started
     effect = events_after_failure(operation, vm, result.observation) if is_begun else []
     is_gone = is_halted(vm, effect)
     released = release_waiting(pool, operation, vm, operation.host, is_gone=is_gone)
@@ -171,7 +176,7 @@ def decide_unsendable_command(
         command,
         code=error.wire_code,
         parameters=error.parameters,
-        was_begun=False,
+        was_started=False,
     )
     return _decide_result(pool, host, refused, context)
 
@@ -226,5 +231,9 @@ def _decide_removal_result(
     uuid, number = stale.vm_uuid, stale.incarnation
     if isinstance(result, msg.CommandFailed):
         error = (result.code, *result.parameters)
-        return [ev.StaleDomainKept(host=host, vm_uuid=uuid, incarnation=number, error_info=error)]
-    return [ev.StaleDomainDropped(host=host, vm_uuid=uuid, incarnation=number)]
+        return [
+            ev.StaleDomainRemovalFailed(
+                host=host, vm_uuid=uuid, incarnation=number, error_info=error
+            )
+        ]
+    return [ev.StaleDomainRemoved(host=host, vm_uuid=uuid, incarnation=number)]

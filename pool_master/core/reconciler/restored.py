@@ -56,7 +56,7 @@ def decide_host_confirmation(
         return []
     lost_count = max(pool.hosts[host].lost_count, report.host_epoch)
     draft = Draft(pool, context)
-    draft.add(ev.HostConfirmed(host=host, lost_count=lost_count))
+    draft.add(ev.HostConfirmedAfterRestore(host=host, lost_count=lost_count))
     for observed in report.domains:
         vm = pool.vm_of_uuid(observed.vm_uuid)
         if vm is not None and is_domain_active(observed) and _is_newer(pool, host, vm, observed):

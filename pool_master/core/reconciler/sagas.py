@@ -93,7 +93,9 @@ def decide_vm_result(
         effect = by_guest[:1] or saga.effect(operation, vm, result.observation)
         end = ev.TaskSucceeded(task=operation.task, result=saga.result(operation))
     else:
-        effect = events_after_failure(operation, vm, result.observation) if result.was_begun else []
+        effect = (
+            events_after_failure(operation, vm, result.observation) if result.was_started else []
+        )
         end = ev.TaskFailed(
             task=operation.task, error_info=translate_error(pool, operation, vm, result)
         )

@@ -140,12 +140,12 @@ def _restart_on_same_host(
     if permitted_us <= datetime_to_us(context.now):
         return [accept_restart(vm, vm.resident_on, context)]
     return [
-        ev.VmRestartDue(
+        ev.VmRestartScheduled(
             vm=vm.ref,
             reason=reason,
             host=vm.resident_on,
             not_before_us=permitted_us,
-            is_owed=True,
+            is_unconditional=True,
         )
     ]
 
@@ -254,7 +254,7 @@ def _write_dump(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
     storage = None if vdi is None else storage_config(pool, vdi.config.SR, operation.host)
     if vdi is None or storage is None:
         return hard_shutdown_action(pool, operation, vm)
-    return DumpDomain(image=vdi.location, storage=storage, room=max_dump_size(vm))
+    return DumpDomain(image=vdi.location, storage=storage, required_bytes=max_dump_size(vm))
 
 
 def _on_dump_result(
@@ -359,7 +359,7 @@ def schedule_ha_crash_restart(pool: Pool, vm: Vm) -> list[ev.Event]:
         return []
     not_before_us = datetime_to_us(vm.booted_at + timedelta(seconds=CRASH_LOOP_WINDOW_S))
     not_before_us = max(not_before_us, _restart_permitted_us(vm))
-    return [ev.VmRestartDue(vm=vm.ref, reason=CRASHED, not_before_us=not_before_us)]
+    return [ev.VmRestartScheduled(vm=vm.ref, reason=CRASHED, not_before_us=not_before_us)]
 
 
 def restarts_after_crash(pool: Pool, vm: Vm) -> bool:

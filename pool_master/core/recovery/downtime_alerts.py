@@ -75,7 +75,7 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
     # VMs without an alert get the quota first.
     for vm in sorted(vms, key=lambda vm: vm.downtime.alerts if vm.downtime else 0):
         if host := overdue.get(vm.ref):
-            new_downtime = Downtime(since=host.away[vm.ref].left_at, cause=RETURN)
+            new_downtime = Downtime(since=host.evacuated[vm.ref].left_at, cause=RETURN)
             explain = partial(return_cause, pool, context, vm, host)
         else:
             new_downtime = Downtime(since=context.now)

@@ -194,10 +194,10 @@ def _start_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
 
 
 def _failure_causes(pool: Pool, restart: Restart, now: datetime) -> Iterator[Cause]:
-    if restart.tries:
+    if restart.attempts:
         task = pool.tasks.get(restart.task)
         error = " ".join(task.error_info if task else ())[:DETAIL_CHARACTERS_MAX]
-        text = f"Attempt {restart.tries} to start it has failed" + (
+        text = f"Attempt {restart.attempts} to start it has failed" + (
             f" with {error}." if error else "."
         )
         yield Cause(CauseKey.START_FAILED, f"{text} Remove the cause, and start it.")

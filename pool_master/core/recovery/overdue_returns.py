@@ -47,9 +47,13 @@ def overdue_returns(pool: Pool, now: datetime) -> dict[VmRef, Host]:
     found = {}
     for host in pool.hosts.values():
         is_back = accepts_returns(pool, host)
-        for ref, away in host.away.items():
+        for ref, away in host.evacuated.items():
             vm = pool.vms.get(ref)
-            if vm is None or away.place != NULL_HOST or not _stayed_down(pool, vm, away.left_at):
+            if (
+                vm is None
+                or away.destination != NULL_HOST
+                or not _stayed_down(pool, vm, away.left_at)
+            ):
                 continue
             due = (
                 enabled_at(host) + START_GRACE_PERIOD
@@ -80,7 +84,7 @@ def return_cause(pool: Pool, context: Context, vm: Vm, host: Host) -> Cause:
         return Cause(
             f"{RETURN} {error.code}", f"{refusal} Remove the cause, or start it elsewhere."
         )
-    if host.away[vm.ref].tries:
+    if host.evacuated[vm.ref].attempts:
         return Cause(_RETURN_FAILED, f"{text}, and its start failed: see `vmpool task list`.")
     return Cause(_RETURN_WAITS, f"{text}, and it waits for other VMs, or for the host to respond.")
 

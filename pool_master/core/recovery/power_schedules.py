@@ -1,6 +1,6 @@
 """Power schedules: starts VMs at their `start-at` time and stops them at `stop-at`.
 
-A `PowerOrder` in the pool state records each VM's schedule, its latest scheduled time, and the
+A `PowerScheduleState` in the pool state records each VM's schedule, its latest scheduled time, and the
 start or stop in progress.
 
 Rules:
@@ -28,7 +28,7 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.desired_state import STOPPING, decide_always_run
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.schedule_events import PowerOrderAdvanced
+from pool_master.core.log.schedule_events import PowerScheduleAdvanced
 from pool_master.core.protection.snapshot_schedules.methods import is_schedulable
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.clock import is_time_in_doubt
@@ -41,7 +41,7 @@ from pool_master.core.rules.scheduling.wait_limits import (
 )
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.schedule import PowerOrder
+from pool_master.core.state.schedule import PowerScheduleState
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -75,12 +75,14 @@ def decide_power_schedules(pool: Pool, context: Context) -> list[ev.Event]:
     The events also record new, changed and removed schedules, and raise an alert for each failed
     action.
     """
-    tracked = (pool.vms[ref] for ref in pool.power_orders if ref in pool.vms)
+    tracked = (pool.vms[ref] for ref in pool.power_schedules if ref in pool.vms)
     vms = [*vms_where(pool, _has_schedule), *(vm for vm in tracked if not _has_schedule(vm))]
-    if not (vms or pool.power_orders):
+    if not (vms or pool.power_schedules):
         return []
     draft = Draft(pool, context)
-    draft.add(*(PowerOrderAdvanced(vm=ref) for ref in pool.power_orders if ref not in pool.vms))
+    draft.add(
+        *(PowerScheduleAdvanced(vm=ref) for ref in pool.power_schedules if ref not in pool.vms)
+    )
     for vm in vms:
         vm_context = replace(context, command_id=f"{context.command_id}/{vm.uuid}")
         step = partial(_advance_schedule, draft.pool, vm, vm_context)
@@ -102,10 +104,10 @@ def _schedule_of(vm: Vm) -> tuple[str, str]:
 
 def _advance_schedule(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     """Return the events for a changed schedule, a newly due time, or an action's outcome."""
-    order, (start_at, stop_at) = pool.power_orders.get(vm.ref), _schedule_of(vm)
+    order, (start_at, stop_at) = pool.power_schedules.get(vm.ref), _schedule_of(vm)
     if order is None or (order.start_at, order.stop_at) != (start_at, stop_at):
-        new = PowerOrder(start_at=start_at, stop_at=stop_at, due=context.now)
-        recorded = PowerOrderAdvanced(vm=vm.ref, order=new if start_at or stop_at else None)
+        new = PowerScheduleState(start_at=start_at, stop_at=stop_at, due=context.now)
+        recorded = PowerScheduleAdvanced(vm=vm.ref, order=new if start_at or stop_at else None)
         return [*_cancel_scheduled_start(pool, vm), recorded]
     starts, stops = (x.value_in(vm.config.other_config) for x in (START_AT, STOP_AT))
     # Times that daylight saving skips are due at the same moment; the later wall time then wins.
@@ -123,7 +125,9 @@ def _advance_schedule(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     return _track_stop(pool, vm, order, context) if order.is_stopping else []
 
 
-def _begin_action(pool: Pool, vm: Vm, order: PowerOrder, context: Context) -> list[ev.Event]:
+def _begin_action(
+    pool: Pool, vm: Vm, order: PowerScheduleState, context: Context
+) -> list[ev.Event]:
     """Return the events that begin the scheduled start or stop that `order` describes.
 
     A start is queued as an automatic restart. A stop is only recorded here, and `_begin_stops`
@@ -137,10 +141,12 @@ def _begin_action(pool: Pool, vm: Vm, order: PowerOrder, context: Context) -> li
         failure = f"the pool had no leader at that time{clock}" if vm.power_state is state else ""
         return _finish_action(vm, order, context, failure)
     if order.is_stopping:
-        return [PowerOrderAdvanced(vm=vm.ref, order=order)]
+        return [PowerScheduleAdvanced(vm=vm.ref, order=order)]
     if vm.power_state is not PowerState.HALTED:
         return _finish_action(vm, order, context)
-    if (site := vm.site_replication) and (site.runs_there or site.handover_until > context.now):
+    if (site := vm.site_replication) and (
+        site.is_running_remotely or site.handover_until > context.now
+    ):
         return _finish_action(vm, order, context, f"the pool {site.pool} runs it, or is about to")
     try:
         start(pool, context, vm, start_paused=False, force=False)
@@ -148,11 +154,11 @@ def _begin_action(pool: Pool, vm: Vm, order: PowerOrder, context: Context) -> li
         return _finish_action(vm, order, context, " ".join(error.description))
     except XenApiError:
         pass  # The error may be temporary, and the restart waits for it to clear.
-    restart = ev.VmRestartDue(vm=vm.ref, reason=START_REASON, is_owed=True)
-    return [restart, PowerOrderAdvanced(vm=vm.ref, order=order)]
+    restart = ev.VmRestartScheduled(vm=vm.ref, reason=START_REASON, is_unconditional=True)
+    return [restart, PowerScheduleAdvanced(vm=vm.ref, order=order)]
 
 
-def _track_start(pool: Pool, vm: Vm, order: PowerOrder, context: Context) -> list[ev.Event]:
+def _track_start(pool: Pool, vm: Vm, order: PowerScheduleState, context: Context) -> list[ev.Event]:
     """Return the events that finish a scheduled start once it has succeeded or timed out.
 
     The start also finishes if its restart was cancelled. A running VM with the restart priority
@@ -175,13 +181,13 @@ def _track_start(pool: Pool, vm: Vm, order: PowerOrder, context: Context) -> lis
 
 def _cancel_scheduled_start(pool: Pool, vm: Vm) -> list[ev.Event]:
     """Return the event that cancels a pending scheduled start, if there is one."""
-    order = pool.power_orders.get(vm.ref)
+    order = pool.power_schedules.get(vm.ref)
     if order is None or not order.is_starting or vm.ref not in pool.restarts:
         return []
     return [ev.VmRestartEnded(vm=vm.ref, reason="its scheduled start was abandoned")]
 
 
-def _track_stop(pool: Pool, vm: Vm, order: PowerOrder, context: Context) -> list[ev.Event]:
+def _track_stop(pool: Pool, vm: Vm, order: PowerScheduleState, context: Context) -> list[ev.Event]:
     """Return the events that finish a scheduled stop, or none while it is in progress.
 
     A successful stop finishes only after the VM's `shutdown_delay`. A stop that fails, or has not
@@ -210,8 +216,8 @@ def _keep_halted(pool: Pool, vm: Vm) -> list[ev.Event]:
     if vm.power_state is not PowerState.HALTED:
         return []
     events = [*decide_always_run(vm, should_run=False), *_cancel_restart(pool, vm)]
-    hosts = (host for host in pool.hosts.values() if vm.ref in host.away)
-    return [*events, *(ev.ReturnsEnded(host=host.ref, vms=(vm.ref,)) for host in hosts)]
+    hosts = (host for host in pool.hosts.values() if vm.ref in host.evacuated)
+    return [*events, *(ev.FailbackEnded(host=host.ref, vms=(vm.ref,)) for host in hosts)]
 
 
 def _cancel_restart(pool: Pool, vm: Vm) -> list[ev.Event]:
@@ -230,12 +236,14 @@ def _begin_stops(draft: Draft) -> None:
     TOTAL_WAIT_MAX.
     """
     pool = draft.pool
-    vms = [pool.vms[ref] for ref, order in pool.power_orders.items() if order.is_stopping]
+    vms = [pool.vms[ref] for ref, order in pool.power_schedules.items() if order.is_stopping]
     order_key = partial(start_order, pool)
     is_blocked, overdue_since = False, draft.context.now - TOTAL_WAIT_MAX
     for _, group in groupby(sorted(vms, key=order_key, reverse=True), key=order_key):
         due = [
-            vm for vm in group if not is_blocked or pool.power_orders[vm.ref].due <= overdue_since
+            vm
+            for vm in group
+            if not is_blocked or pool.power_schedules[vm.ref].due <= overdue_since
         ]
         for vm in due:
             is_blocked |= isolate(
@@ -252,7 +260,7 @@ def _stop(draft: Draft, vm: Vm) -> bool:
     Returns:
         Whether VMs earlier in the start order, which stop later, must still wait for this VM.
     """
-    order, context = draft.pool.power_orders[vm.ref], draft.context
+    order, context = draft.pool.power_schedules[vm.ref], draft.context
     if order.task != NULL_TASK:
         task = draft.pool.tasks.get(order.task)
         return task is not None and (task.is_finished or _is_recent(task.created, context))
@@ -270,7 +278,7 @@ def _stop(draft: Draft, vm: Vm) -> bool:
     draft.add(*_cancel_restart(draft.pool, vm))
     draft.add(
         *shutdown_events,
-        PowerOrderAdvanced(vm=vm.ref, order=with_changes(order, task=vm_context.task)),
+        PowerScheduleAdvanced(vm=vm.ref, order=with_changes(order, task=vm_context.task)),
     )
     return True
 
@@ -280,11 +288,11 @@ def _is_recent(moment: datetime, context: Context) -> bool:
 
 
 def _finish_action(
-    vm: Vm, order: PowerOrder, context: Context, failure: str = ""
+    vm: Vm, order: PowerScheduleState, context: Context, failure: str = ""
 ) -> list[ev.Event]:
     """Return the event that ends a scheduled start or stop, and an alert if `failure` is given."""
     done = with_changes(order, is_starting=False, is_stopping=False, task=NULL_TASK)
-    events: list[ev.Event] = [PowerOrderAdvanced(vm=vm.ref, order=done)]
+    events: list[ev.Event] = [PowerScheduleAdvanced(vm=vm.ref, order=done)]
     if failure:
         action = "started" if order.is_starting else "shut down"
         due = format_time(

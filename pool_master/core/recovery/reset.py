@@ -53,7 +53,7 @@ def reset(pool: Pool, vm: Vm) -> list[ev.Event]:
     for operation in operations:
         if isinstance(operation.arguments, args.Outgoing) and is_migration_committed(operation):
             # The guest has left, and only the other pool knows whether it is running.
-            destination = operation.arguments.there
+            destination = operation.arguments.migrate_command
             raise HostIsLive("" if destination is None else destination.destination_host)
     hosts = dict.fromkeys((vm.resident_on, vm.scheduled_to_be_resident_on))
     # A host that executes an operation may already run a domain that is not in the event log yet.
@@ -74,4 +74,7 @@ def reset(pool: Pool, vm: Vm) -> list[ev.Event]:
         return []
     evidence = "; ".join(f"{pool.hosts[host].name_label} was declared dead" for host in hosts)
     evidence = evidence or "the VM has no host"
-    return [*ends, ev.VmReset(vm=vm.ref, evidence=evidence, incarnation_left=vm.incarnation)]
+    return [
+        *ends,
+        ev.VmPowerStateReset(vm=vm.ref, evidence=evidence, incarnation_left=vm.incarnation),
+    ]

@@ -30,7 +30,7 @@ Retries:
   take that long to return after a power failure.
 
 Safety:
-- A VM is reset only after its host was declared dead (HostLost), under the same rule as in
+- A VM is reset only after its host was declared dead (HostDeclaredDead), under the same rule as in
   VM.power_state_reset, which prevents split brain (I1). It is not reset while the pool waits for
   that host after many simultaneous failures (ha/restart_throttle.py).
 - All progress is in the event log, so a new leader continues where its predecessor stopped.
@@ -202,8 +202,12 @@ def reset_vms_of_dead_hosts(draft: Draft) -> None:
             f"{draft.pool.hosts[host].name_label} was declared dead",
             reservations.get(ref, NULL_HOST),
         )
-        is_owed = not _restarts_after_host_failure(draft.pool, draft.pool.vms[ref])
-        draft.add(ev.VmRestartDue(vm=ref, reason=reason, host=reserved, is_owed=is_owed))
+        is_unconditional = not _restarts_after_host_failure(draft.pool, draft.pool.vms[ref])
+        draft.add(
+            ev.VmRestartScheduled(
+                vm=ref, reason=reason, host=reserved, is_unconditional=is_unconditional
+            )
+        )
 
 
 def _reserve_hosts(draft: Draft, new: Sequence[VmRef] = ()) -> HostAssignments:
@@ -219,7 +223,7 @@ def _reserve_hosts(draft: Draft, new: Sequence[VmRef] = ()) -> HostAssignments:
     reservations = plan_restarts(pool, [*waiting, *new])
     for restart in idle:
         if (host := reservations.get(restart.vm, NULL_HOST)) != restart.host:
-            draft.add(ev.VmRestartPlanned(vm=restart.vm, host=host))
+            draft.add(ev.VmRestartMemoryReserved(vm=restart.vm, host=host))
     return reservations
 
 
@@ -241,7 +245,7 @@ def _reset(draft: Draft, vm: Vm, due: dict[VmRef, HostRef]) -> None:
     draft.add(*reset_events)
     # If the only evidence is the expired lease, the pool's own self-fencing may have stopped the
     # guest.
-    may_be_self_fenced = draft.pool.hosts[vm.resident_on].lost_by_silence_at != EPOCH
+    may_be_self_fenced = draft.pool.hosts[vm.resident_on].presumed_dead_at != EPOCH
     if _restarts_after_host_failure(draft.pool, vm) or may_be_self_fenced:
         due[vm.ref] = vm.resident_on
 
@@ -251,7 +255,7 @@ def _schedule_halted_protected_vms(draft: Draft) -> None:
     for vm in list(draft.pool.vms.values()):
         if _is_down(vm) and is_protected(vm) and vm.ref not in draft.pool.restarts:
             reason = "it stopped unexpectedly"
-            draft.add(ev.VmRestartDue(vm=vm.ref, reason=reason))
+            draft.add(ev.VmRestartScheduled(vm=vm.ref, reason=reason))
 
 
 def decide_restart_after_stop(
@@ -281,7 +285,9 @@ def decide_restart_after_stop(
             return schedule_ha_crash_restart(pool, vm)
         return decide_always_run(vm, should_run=False)
     if report.change is DomainChange.FENCED:
-        return [ev.VmRestartDue(vm=vm.ref, reason="its host self-fenced", is_owed=True)]
+        return [
+            ev.VmRestartScheduled(vm=vm.ref, reason="its host self-fenced", is_unconditional=True)
+        ]
     return schedule_ha_crash_restart(pool, vm) if report.change is DomainChange.CRASHED else []
 
 
@@ -325,10 +331,10 @@ def restarts_with_host(pool: Pool, events: list[ev.Event]) -> list[ev.Event]:
     among `events` is skipped.
     """
     reason = "its host was down"
-    due = {event.vm for event in events if isinstance(event, ev.VmRestartDue)}
+    due = {event.vm for event in events if isinstance(event, ev.VmRestartScheduled)}
     halted = [event.vm for event in events if isinstance(event, ev.VmHalted)]
     return [
-        ev.VmRestartDue(vm=vm, reason=reason)
+        ev.VmRestartScheduled(vm=vm, reason=reason)
         for vm in halted
         if vm not in due and starts_with_its_host(pool, pool.vms[vm])
     ]
@@ -338,14 +344,14 @@ def _obsolete_reason(pool: Pool, restart: Restart, vm: Vm | None, context: Conte
     """Return why the restart is no longer needed, or "" if it still is."""
     if vm is None:
         return "the VM no longer exists"
-    if not (restart.is_owed or _restarts_after_host_failure(pool, vm)):
+    if not (restart.is_unconditional or _restarts_after_host_failure(pool, vm)):
         return "it no longer has to be restarted"
     if restart.decoded_reason.is_crash_loop and not restarts_after_crash(pool, vm):
         return "it is no longer set to restart after a crash"
     if vm.power_state is PowerState.HALTED or vm.current_operations:
         # The pool has made its one start. If it had stopped the guest again, there would be a new
         # restart.
-        task = pool.tasks.get(restart.task) if restart.is_owed and _is_down(vm) else None
+        task = pool.tasks.get(restart.task) if restart.is_unconditional and _is_down(vm) else None
         is_done = task is not None and task.status is TaskStatus.SUCCESS
         return "it was started, and has stopped since" if is_done else ""
     is_complete = vm.power_state not in ALIVE or vm.booted_at + start_delay(vm) <= context.now
@@ -503,8 +509,8 @@ class _StartBatch:
         untried = [host for host in fitting if host not in restart.tried]
         if not fitting:
             return RestartStatus.NO_HOST, NULL_HOST
-        skips_backoff = untried and restart.tries < ATTEMPTS_WITHOUT_BACKOFF
-        if not skips_backoff and now < restart.tried_at + _retry_delay(restart.tries):
+        skips_backoff = untried and restart.attempts < ATTEMPTS_WITHOUT_BACKOFF
+        if not skips_backoff and now < restart.tried_at + _retry_delay(restart.attempts):
             return RestartStatus.LATER, NULL_HOST
         return RestartStatus.READY, self._choose(restart, untried or fitting)
 
@@ -539,7 +545,7 @@ class _StartBatch:
         # A protected VM that its schedule has stopped is protected again once it runs.
         if vm.config.ha_restart_priority == RESTART and not lost_host_count(self._draft.pool):
             return best
-        is_backing_off = self._draft.context.now < restart.tried_at + _retry_delay(restart.tries)
+        is_backing_off = self._draft.context.now < restart.tried_at + _retry_delay(restart.attempts)
         excluded = (best, *(restart.tried if is_backing_off else ()))
         others = (host for host in self._candidates(restart) if host not in excluded)
         admit = partial(self._headroom.admit, vm, [best, *others])
@@ -564,24 +570,24 @@ class _StartBatch:
         whose task has the error. It also does not replace an obstacle that is already recorded.
         """
         known = restart.decoded_reason.obstacle
-        if (restart.tries and not obstacle) or (known and obstacle in {"", known}):
+        if (restart.attempts and not obstacle) or (known and obstacle in {"", known}):
             return
         vm = self._draft.pool.vms[restart.vm]
         reason = restart.decoded_reason.encode_with(obstacle or _obstacle(self._draft.pool, vm))
         self._draft.add(
-            ev.VmRestartDue(
+            ev.VmRestartScheduled(
                 vm=vm.ref,
                 reason=reason,
                 host=restart.host,
-                is_owed=restart.is_owed,
-                keeps_attempts=restart.tries > 0,
+                is_unconditional=restart.is_unconditional,
+                keeps_attempts=restart.attempts > 0,
             )
         )
 
     def _is_exhausted(self, restart: Restart) -> bool:
         """Return whether the restart has used all its regular attempts, and must be abandoned."""
         vm = self._draft.pool.vms[restart.vm]
-        return _is_down(vm) and not restart.is_given_up and restart.tries >= _attempts_max(vm)
+        return _is_down(vm) and not restart.is_abandoned and restart.attempts >= _attempts_max(vm)
 
     def _choose(self, restart: Restart, hosts: list[HostRef]) -> HostRef:
         """Return the restart's reserved host if it is in `hosts`, or else the scheduler's choice.
@@ -601,7 +607,7 @@ class _StartBatch:
             self._apply_pending_size(self._draft.pool.vms[restart.vm], host)
         vm = self._draft.pool.vms[restart.vm]
         accepted = accept_restart(vm, host, self._draft.context)
-        tried = ev.VmRestartTried(vm=vm.ref, host=host, task=accepted.task)
+        tried = ev.VmRestartAttempted(vm=vm.ref, host=host, task=accepted.task)
         self._draft.add(accepted, tried)
 
     def _apply_pending_size(self, vm: Vm, host: HostRef) -> None:
@@ -624,7 +630,7 @@ class _StartBatch:
     def _give_up(self, restart: Restart) -> None:
         task = self._draft.pool.tasks.get(restart.task)
         error = task.error_info if task is not None else ()
-        self._draft.add(ev.VmRestartGivenUp(vm=restart.vm, error_info=error))
+        self._draft.add(ev.VmRestartAbandoned(vm=restart.vm, error_info=error))
 
 
 def _obstacle(pool: Pool, vm: Vm) -> str:
@@ -642,11 +648,13 @@ def _is_active(pool: Pool, restart: Restart) -> bool:
     """Return whether the pool still attempts this restart.
 
     A restart that was abandoned continues, for up to LATE_ATTEMPTS_MAX attempts in total, if the VM
-    is protected, the VM starts with its host, or the restart `is_owed`.
+    is protected, the VM starts with its host, or the restart `is_unconditional`.
     """
     vm = pool.vms[restart.vm]
-    has_late_attempts = restart.is_owed or is_protected(vm) or starts_with_its_host(pool, vm)
-    return not restart.is_given_up or (has_late_attempts and restart.tries < LATE_ATTEMPTS_MAX)
+    has_late_attempts = (
+        restart.is_unconditional or is_protected(vm) or starts_with_its_host(pool, vm)
+    )
+    return not restart.is_abandoned or (has_late_attempts and restart.attempts < LATE_ATTEMPTS_MAX)
 
 
 def _retry_delay(tries: int) -> timedelta:

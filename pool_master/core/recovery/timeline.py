@@ -5,10 +5,10 @@ so measured and predicted times have the same definition.
 
     failure      detection      fencing                  restart     first response
        |-----------|--------------|---- other waits ------|---- boot ----|
-           HostUnresponsive    HostLost               VmStarted    VmAnswered, VmGuestSeen
+           HostUnresponsive    HostDeclaredDead               VmStarted    VmBecameReady, VmGuestInfoReported
 
 The event log does not record the failure itself. Its time is the host's last lease renewal if the
-evidence of `HostLost` states it, and otherwise the time of the detection.
+evidence of `HostDeclaredDead` states it, and otherwise the time of the detection.
 
 Times are UTC microseconds on the clock that the pool had at the first event, so a clock step does
 not change a duration. None means that the step has not happened.
@@ -24,14 +24,14 @@ from pool_master.core.apply.record import apply
 from pool_master.core.ha.planner import ALIVE, BEST_EFFORT, RESTART, is_protected
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.log.ha_events import HostResponsive, HostSilent, HostUnresponsive
+from pool_master.core.log.ha_events import HostBecameUnreachable, HostResponsive, HostUnresponsive
 from pool_master.core.log.host_events import (
     HOST_REBOOTED,
     HOST_SELF_FENCED,
     HOST_WAS_UNREACHABLE,
     LEASE_EVIDENCE,
 )
-from pool_master.core.log.live_events import VmAnswered
+from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.recovery.downtime_causes import Cause, CauseKey, RestartQueue, cause_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -216,7 +216,7 @@ class TimelineBuilder:
     def has_pending_restarts(self) -> bool:
         """Whether the pool still intends to restart a VM that is down."""
         restarts = (self.pool.restarts.get(vm) for vm in self._down)
-        return any(restart and not restart.is_given_up for restart in restarts)
+        return any(restart and not restart.is_abandoned for restart in restarts)
 
     def time_of(self, recorded: ev.RecordedEvent) -> int:
         """Return the time of the next event on the timeline's clock."""
@@ -259,13 +259,13 @@ class TimelineBuilder:
                 self._elections.append(Election(master, self.now_us))
             case HostUnresponsive(host=host) if host in self.pool.hosts:
                 self._detect(host, "")
-            case HostSilent(host=host, evidence=evidence) if host in self.pool.hosts:
+            case HostBecameUnreachable(host=host, evidence=evidence) if host in self.pool.hosts:
                 self._detect(host, evidence)
-            case ev.HostLost(host=host, evidence=evidence) if host in self.pool.hosts:
+            case ev.HostDeclaredDead(host=host, evidence=evidence) if host in self.pool.hosts:
                 self._detect(host, evidence)
                 if self._failures[self._last_failure[host]].fenced_us is None:
                     self._update_failure(host, fenced_us=self.now_us, evidence=evidence)
-            case HostResponsive(host=host) | ev.HostCameAlive(host=host) if self._is_failed(host):
+            case HostResponsive(host=host) | ev.HostBecameLive(host=host) if self._is_failed(host):
                 self._update_failure(host, returned_us=self.now_us)
 
     def _is_failed(self, host: HostRef) -> bool:
@@ -310,7 +310,7 @@ class TimelineBuilder:
 
     def _record_vm_event(self, event: ev.Event) -> None:
         match event:
-            case ev.VmReset(vm=ref):
+            case ev.VmPowerStateReset(vm=ref):
                 self._record_halt(ref, is_host_failure=True)
             case ev.VmHalted(vm=ref, reason=reason):
                 self._record_halt(ref, is_host_failure=is_host_failure_reason(reason))
@@ -320,9 +320,9 @@ class TimelineBuilder:
                 outage.restarted_us, outage.obstacle = self.now_us, ""
                 self.last_restart_us = self.now_us
                 outage.restarted_on = self.pool.hosts[host].name_label
-            case VmAnswered(vm=ref) if ref in self._booting:
+            case VmBecameReady(vm=ref) if ref in self._booting:
                 self._booting.pop(ref).responded_us = self.now_us
-            case ev.VmGuestSeen(vm=ref, live=True) if ref in self._booting:
+            case ev.VmGuestInfoReported(vm=ref, live=True) if ref in self._booting:
                 outage = self._booting[ref]
                 outage.responded_us = outage.responded_us or self.now_us
                 if READY_PORT.value_in(outage.vm.config.other_config) is None:

@@ -79,7 +79,9 @@ def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
     stopped replication is excluded.
     """
     replication = vm.replication
-    if replication is not None and (replication.is_late or _may_exceed_max_loss(pool, replication)):
+    if replication is not None and (
+        replication.is_overdue or _may_exceed_max_loss(pool, replication)
+    ):
         return []
     return [each for each in replicas_of(pool, vm) if not is_stopped_replica(vm, each)]
 
@@ -132,7 +134,7 @@ def vtpm_failover_error(pool: Pool, vm: Vm) -> XenApiError | None:
     if not vm.VTPMs or has_shared_vtpm_state(pool, vm):
         return None
     return OperationNotAllowed(
-        "the VM's TPM state is stored only on its host; configure a shared vtpm_folder on the hosts"
+        "the VM's TPM state is stored only on its host; configure a shared vtpm_directory on the hosts"
     )
 
 
@@ -245,13 +247,11 @@ def is_replication_busy(pool: Pool, replication: Replication) -> bool:
     """Return whether a replica is in progress or due immediately, or `disks_to_preclone` remain.
 
     Until those disks are cloned, the last replica is not ready for the VM to move to it. The result
-    is false while the replication has a `problem`.
+    is false while the replication has a `error`.
     """
-    is_due_now = replication.begun_at < replication.ordered_at
+    is_due_now = replication.started_at < replication.ordered_at
     is_in_progress = replication.is_copying or replication.task in pool.operations or is_due_now
-    return not replication.problem and (
-        is_in_progress or bool(disks_to_preclone(pool, replication))
-    )
+    return not replication.error and (is_in_progress or bool(disks_to_preclone(pool, replication)))
 
 
 class MatchingBases(NamedTuple):
@@ -312,8 +312,8 @@ def is_unchanged(pool: Pool, vm: Vm, replication: AnyReplication) -> bool:
         return False
     if isinstance(replication, SiteReplication):
         return (
-            replication.at_rest == vm.last_incarnation
-            and replication.moment >= replication.ordered_at
+            replication.halted_incarnation == vm.last_incarnation
+            and replication.snapshot_time >= replication.ordered_at
         )
     if replication.base not in pool.vms:
         return False

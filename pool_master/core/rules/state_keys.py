@@ -82,7 +82,7 @@ def state_keys(record: Stateful) -> dict[str, str]:
     if record.replicates:
         keys[REPLICATES] = record.replicates
     if request := record.failover_request:
-        keys[SITE_FAILOVER_REQUEST] = f"{request.action} {request.made}".rstrip()
+        keys[SITE_FAILOVER_REQUEST] = f"{request.action} {request.restore_point}".rstrip()
     return keys | _replica_keys(record.held_replica) if record.held_replica else keys
 
 
@@ -90,7 +90,7 @@ def _replica_keys(replica: HeldReplica) -> dict[str, str]:
     keys = {
         REPLICA_OF: replica.source,
         SITE_SOURCE_SNAPSHOT: replica.copied,
-        SITE_TIMESTAMP: _format_time(replica.moment),
+        SITE_TIMESTAMP: _format_time(replica.snapshot_time),
         SITE_SEQUENCE_NUMBER: str(replica.number or ""),
         SITE_RETAINED_UNTIL: _format_time(replica.kept_until),
         **{SITE_DISK_CONTENT_PREFIX + device: content for device, content in replica.holds.items()},
@@ -109,7 +109,7 @@ def with_replica_keys(old: HeldReplica | None, keys: Mapping[str, str]) -> HeldR
     replica = HeldReplica(
         source=new.get(REPLICA_OF, ""),
         copied=new.get(SITE_SOURCE_SNAPSHOT, ""),
-        moment=_parse_time(new.get(SITE_TIMESTAMP, "")),
+        snapshot_time=_parse_time(new.get(SITE_TIMESTAMP, "")),
         number=int(number) if is_number else 0,
         kept_until=_parse_time(new.get(SITE_RETAINED_UNTIL, "")),
         holds={

@@ -53,7 +53,7 @@ class AlertsDismissed(Event, frozen=True, kw_only=True):
     messages: tuple[MessageRef, ...]
 
 
-class AlertsDue(Event, frozen=True, kw_only=True):
+class AlertNotificationStarted(Event, frozen=True, kw_only=True):
     """A notification channel is about to send all alerts up to `sequence` in one notification.
 
     A new leader sends the same batch.
@@ -63,7 +63,7 @@ class AlertsDue(Event, frozen=True, kw_only=True):
     sequence: int
 
 
-class AlertsSent(Event, frozen=True, kw_only=True):
+class AlertNotificationSent(Event, frozen=True, kw_only=True):
     """A channel has sent all alerts up to `sequence`, and its daily summary for `day` if set."""
 
     channel: str

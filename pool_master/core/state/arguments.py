@@ -60,9 +60,9 @@ class Resume(Arguments, frozen=True):
 
 
 class Shutdown(Arguments, frozen=True):
-    """Arguments of a shutdown. With `asks`, a clean shutdown is requested before a forced stop."""
+    """Arguments of a shutdown. With `tries_clean_shutdown`, a clean shutdown is requested before a forced stop."""
 
-    asks: bool = True
+    tries_clean_shutdown: bool = True
 
 
 class Crash(Arguments, frozen=True):
@@ -129,7 +129,7 @@ class Outgoing(Arguments, frozen=True):
         networks: the destination network of each VIF.
         is_check: the migration is only checked, not performed.
         is_halted: the VM was halted, so the destination pool copies its disks.
-        there: the command for the VM's host, once the destination pool has specified it.
+        migrate_command: the command for the VM's host, once the destination pool has specified it.
     """
 
     ticket: str
@@ -140,7 +140,7 @@ class Outgoing(Arguments, frozen=True):
     networks: dict[VifRef, NetworkRef] = field(default_factory=dict)
     is_check: bool = False
     is_halted: bool = False
-    there: MigrateDomain | None = None
+    migrate_command: MigrateDomain | None = None
 
 
 class TicketTerms(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -279,9 +279,9 @@ class Resize(Arguments, frozen=True):
 
 
 class LiveResize(Resize, frozen=True):
-    """Arguments for resizing a disk in use: device `place` of this incarnation of the guest."""
+    """Arguments for resizing a disk in use: device `device_name` of this incarnation of the guest."""
 
-    place: str
+    device_name: str
     incarnation: int
 
 
@@ -326,12 +326,12 @@ class Clone(Arguments, frozen=True):
 class Snapshot(Clone, frozen=True):
     """Arguments of a VM snapshot.
 
-    `places` maps each disk to which the running domain of `incarnation` writes to its device name.
+    `device_names` maps each disk to which the running domain of `incarnation` writes to its device name.
     `quiescence` applies unless the host reports the result of a freeze.
     """
 
     incarnation: int = 0
-    places: dict[VdiRef, str] = field(default_factory=dict)
+    device_names: dict[VdiRef, str] = field(default_factory=dict)
     quiescence: Quiescence = Quiescence.UNAVAILABLE
 
 
@@ -349,11 +349,11 @@ class Checkpoint(Snapshot, frozen=True):
 class LiveDisk(Arguments, frozen=True):
     """Arguments for copying one disk that a running VM uses.
 
-    `places` maps each disk to which the running domain of `incarnation` writes to its device name.
+    `device_names` maps each disk to which the running domain of `incarnation` writes to its device name.
     """
 
     incarnation: int
-    places: dict[VdiRef, str] = field(default_factory=dict)
+    device_names: dict[VdiRef, str] = field(default_factory=dict)
 
 
 class Revert(Arguments, frozen=True):
@@ -390,13 +390,13 @@ class Merge(Arguments, frozen=True):
     """Arguments for merging two images of a disk chain.
 
     Attributes:
-        place: in a live merge, the device name of `disk` in the guest's `incarnation`.
+        device_name: in a live merge, the device name of `disk` in the guest's `incarnation`.
         is_pull: the image is copied into its child instead of being committed into its parent.
         locked: all disks that depend on the images.
         delay_s: how long the host waits before it starts.
     """
 
-    place: str
+    device_name: str
     incarnation: int
     disk: VdiRef = NULL_VDI
     is_pull: bool = False

@@ -23,15 +23,15 @@ class EvacuatedGuest(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     """A guest that an evacuation has removed from its host, and that awaits failback.
 
     Attributes:
-        place: the host to which it migrated; null if it was suspended or shut down.
+        destination: the host to which it migrated; null if it was suspended or shut down.
         left_at: when it left its host.
-        tries: the number of failed attempts at failback.
+        attempts: the number of failed attempts at failback.
         failed_at: when the last attempt failed.
     """
 
-    place: HostRef = NULL_HOST
+    destination: HostRef = NULL_HOST
     left_at: datetime = EPOCH
-    tries: int = 0
+    attempts: int = 0
     failed_at: datetime = EPOCH
 
 
@@ -40,7 +40,7 @@ class MigrationFailures(Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
     destinations: tuple[HostRef, ...]
     error_info: tuple[str, ...]
-    tries: int = 0
+    attempts: int = 0
     failed_at: datetime = EPOCH
 
 
@@ -51,7 +51,7 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
         batch_size: how many guests may leave concurrently.
         guests: the VMs that were on the host at the start. Progress is measured against them.
         moves: the migrations in flight, by task.
-        setbacks: the failed migrations of each VM.
+        migration_failures: the failed migrations of each VM.
         by: whether the guests are migrated, suspended or shut down.
         then: the reboot or shutdown that follows when the host is empty, if any.
         boot_id: the host's boot ID at the start. If it changes, `then` is no longer needed.
@@ -63,7 +63,7 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     batch_size: int
     guests: tuple[VmRef, ...] = ()
     moves: dict[TaskRef, VmRef] = NO_ENTRIES
-    setbacks: dict[VmRef, MigrationFailures] = NO_ENTRIES
+    migration_failures: dict[VmRef, MigrationFailures] = NO_ENTRIES
     is_cancelling: bool = False
     by: EvacuationMethod = EvacuationMethod.MIGRATE
     then: HostOperation | None = None

@@ -46,26 +46,26 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         free_interfaces: the MAC address of each NIC that is in no bridge or bond, by name.
         lost_count: the host epoch, which counts how often the host was declared dead. Commands from
             an earlier epoch must not run. The count survives removing and rejoining the host.
-        has_lived: the host has been live at least once since it joined.
+        has_been_live: the host has been live at least once since it joined.
         is_provisional: the host joined while another was unresponsive, and is not yet a full member
             (leases/first_lease.py).
-        well_since_us: when the host's liveness last changed, or it was enabled or disabled (UTC,
+        healthy_since_us: when the host's liveness last changed, or it was enabled or disabled (UTC,
             microseconds).
         is_busy: the guests use more of the host's CPUs than `balance-above` allows.
         busy_changed_us: when `is_busy` last changed (UTC, microseconds).
         is_overload_alerted: an alert has reported the host's overload, and none its end.
         load_outdated_until_us: until then, the load of the host's guests may be outdated, because
             of a migration for load or a change of leader (UTC, microseconds).
-        lost_by_silence_at: when the host was declared dead, as long as missing heartbeats are the
+        presumed_dead_at: when the host was declared dead, as long as missing heartbeats are the
             only evidence; otherwise EPOCH.
-        kept_domains: the stale domains that the host failed to remove, each with the number of
+        unremoved_domains: the stale domains that the host failed to remove, each with the number of
             attempts and the time of the next one (UTC, microseconds).
         unbound: the UUIDs of the VMs that are exempt from self-fencing, or "*" for all
             (ha/bindings.py).
         survivors: the exempt VMs that may still run although the host was declared dead.
-        stops_for: the reboot or shutdown that the pool has ordered, if any.
-        away: the guests that were evacuated for maintenance, and return when the host is enabled.
-        returns_until: the deadline for their failback.
+        pending_power_action: the reboot or shutdown that the pool has ordered, if any.
+        evacuated: the guests that were evacuated for maintenance, and return when the host is enabled.
+        failback_until: the deadline for their failback.
         trusted_fence_device: the fingerprint of the verified fence device configuration. The next
             two fields have fingerprints too (ha/fence_devices.py).
     """
@@ -86,20 +86,20 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     usb_devices: tuple[UsbDevice, ...] = ()
     is_disabled_until_boot: bool = False
     lost_count: int = 0
-    has_lived: bool = False
+    has_been_live: bool = False
     is_provisional: bool = False
-    well_since_us: int = 0
+    healthy_since_us: int = 0
     is_busy: bool = False
     busy_changed_us: int = 0
     is_overload_alerted: bool = False
     load_outdated_until_us: int = 0
-    lost_by_silence_at: datetime = EPOCH
-    kept_domains: dict[str, tuple[int, int]] = field(default_factory=dict)
+    presumed_dead_at: datetime = EPOCH
+    unremoved_domains: dict[str, tuple[int, int]] = field(default_factory=dict)
     unbound: tuple[str, ...] = ()
     survivors: tuple[VmRef, ...] = ()
-    stops_for: HostOperation | None = None
-    away: dict[VmRef, EvacuatedGuest] = field(default_factory=dict)
-    returns_until: datetime = EPOCH
+    pending_power_action: HostOperation | None = None
+    evacuated: dict[VmRef, EvacuatedGuest] = field(default_factory=dict)
+    failback_until: datetime = EPOCH
     trusted_fence_device: str = ""
     failed_fence_device: str = ""
     miswired_fence_devices: tuple[str, ...] = ()
@@ -107,7 +107,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     name_label: Annotated[str, rw("a human-readable name")] = ""
     name_description: Annotated[str, rw("a notes field")] = ""
     enabled: Annotated[bool, runtime("true if the host may be given new VMs")] = True
-    is_silent: Annotated[
+    is_unreachable: Annotated[
         bool,
         runtime(
             "vmpool extension: unreachable; its timeout has expired, but it may still run its guests"
@@ -140,7 +140,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     @property
     def has_planned_stop(self) -> bool:
         """Whether the host is disabled and was ordered to stop, so its silence is no failure."""
-        return self.stops_for is not None and not self.enabled
+        return self.pending_power_action is not None and not self.enabled
 
     @property
     def can_migrate(self) -> bool:

@@ -28,8 +28,8 @@ from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostCpu, HostMetrics
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
 from pool_master.core.state.pool_record import Certificate, PoolRecord
-from pool_master.core.state.protection.backup import BackupWork, VmBackup
-from pool_master.core.state.schedule import PowerOrder, SnapshotRun, Vmss
+from pool_master.core.state.protection.backup import BackupJobRecord, VmBackup
+from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
 from pool_master.core.state.sr_access import SrAccess
 from pool_master.core.state.storage import Crashdump, Pbd, Sm, Sr, StorageOperationRecord, Vbd, Vdi
 from pool_master.core.state.subject import Subject
@@ -78,7 +78,7 @@ from shared.xenapi.refs import (
 # The types of operations in flight. A host executes a HostOperationRecord step by step, as defined
 # in `reconciler.kinds`.
 HostOperationRecord = Operation | StorageOperationRecord | DeviceOperation
-AnyOperation = HostOperationRecord | Evacuation | BackupWork | Ejection | SnapshotRun
+AnyOperation = HostOperationRecord | Evacuation | BackupJobRecord | Ejection | SnapshotRun
 Kind = TypeVar("Kind", bound=AnyOperation)
 
 # The classes and references of the objects that an event changed, created or deleted.
@@ -217,7 +217,7 @@ class Pool:
     # By the UUID of each SR on a shared LUN.
     sr_access: Records[str, tuple[SrAccess, ...]] = attribute(default_factory=Table)
     restarts: Records[VmRef, Restart] = attribute(default_factory=Table)
-    power_orders: Records[VmRef, PowerOrder] = attribute(default_factory=Table)
+    power_schedules: Records[VmRef, PowerScheduleState] = attribute(default_factory=Table)
     residents: Records[HostRef, tuple[VmRef, ...]] = attribute(default_factory=Table)
     uuids: Records[tuple[str, str], str] = attribute(default_factory=Table)
     stamps: Table[str, Stamp] = attribute(default_factory=Table)
@@ -437,7 +437,7 @@ class Pool:
     def may_run_guests(self, host: HostRef) -> bool:
         """Return whether the host is live, or unreachable and possibly still running guests."""
         record = self.hosts.get(host)
-        return record is not None and (record.is_silent or self.is_reachable(host))
+        return record is not None and (record.is_unreachable or self.is_reachable(host))
 
     def is_lost(self, host: HostRef) -> bool:
         """Return whether the host was declared dead, has never been live, or is unknown.

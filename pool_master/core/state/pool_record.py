@@ -172,7 +172,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     @property
     def is_updating(self) -> bool:
         """Whether a software update is in progress, and not stalled on a problem for an operator."""
-        return bool(self.software_update) and not self.software_update.get("problem")
+        return bool(self.software_update) and not self.software_update.get("error")
 
     @property
     def is_ha_active(self) -> bool:

@@ -54,7 +54,7 @@ class Vmss(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     last_run_time: Annotated[datetime, runtime("when the last run started")] = EPOCH
 
 
-class SnapshotTurn(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class SnapshotRunVm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The progress of one VM in a snapshot run, which takes `snapshot` and then deletes old ones.
 
     `task` is the last operation that was started. `unused` are the remaining disks of a deleted
@@ -72,7 +72,7 @@ class SnapshotRun(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
 
     Attributes:
         advanced_at: when the run last finished with a VM.
-        turn: the VM that is being processed, if any.
+        current_vm: the VM that is being processed, if any.
         done: the VMs that have been processed.
         error_info: the error of the first VM that failed.
     """
@@ -81,13 +81,13 @@ class SnapshotRun(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     task: TaskRef
     vmss: VmssRef
     advanced_at: datetime
-    turn: SnapshotTurn | None = None
+    current_vm: SnapshotRunVm | None = None
     done: tuple[VmRef, ...] = ()
     error_info: tuple[str, ...] = ()
     is_cancelling: bool = False
 
 
-class PowerOrder(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class PowerScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The state of a VM's scheduled starts and stops (its settings `start_at` and `stop_at`).
 
     Attributes:

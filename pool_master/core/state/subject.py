@@ -84,7 +84,7 @@ class Subject(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_token: Annotated[bool, runtime("vmpool extension: whether the subject is an API token")] = (
         False
     )
-    is_program: Annotated[
+    is_service_account: Annotated[
         bool,
         runtime(
             "vmpool extension: whether this is a program account, which needs no second factor"

@@ -220,7 +220,7 @@ def _is_start_or_move_pending(pool: Pool, vm: Vm) -> bool:
     if owner.power_state in ALIVE:
         return pool.is_host_offline(owner) or _is_being_evacuated(pool, owner.resident_on)
     restart = pool.restarts.get(owner.ref)
-    if restart is None or restart.is_given_up:
+    if restart is None or restart.is_abandoned:
         return False
     return not isinstance(persistent_disk_error(pool, owner), VdiInUse)
 
@@ -267,12 +267,14 @@ def _start_merge(
         return _add_overlay(pool, plan.upper, context)
     if vbd is None:
         host, delay_s = _offline_host(pool, merge)
-        arguments = args.Merge(place="", incarnation=0, delay_s=delay_s * is_delayed)
+        arguments = args.Merge(device_name="", incarnation=0, delay_s=delay_s * is_delayed)
         kind, vm = StorageTask.MERGE_AT_REST, NULL_VM
     else:
         guest = pool.vms[vbd.config.VM]
         host = guest.resident_on if _can_merge_live(pool, guest, plan) else None
-        arguments = args.Merge(place=vbd.device, incarnation=guest.incarnation, disk=vbd.config.VDI)
+        arguments = args.Merge(
+            device_name=vbd.device, incarnation=guest.incarnation, disk=vbd.config.VDI
+        )
         kind, vm = StorageTask.MERGE, guest.ref
     if host is None:
         return []
@@ -344,7 +346,9 @@ def _offline_host(pool: Pool, merge: _MergeCandidate) -> tuple[HostRef | None, f
         for host in (pool.hosts[x] for x in hosts_with_access(pool, [merge.plan.lower.config.SR]))
         if COALESCING in host.capabilities
         and (is_urgent or load[host.ref] < OFFLINE_MERGES_PER_HOST_MAX)
-        if not (host.is_unresponsive or host.stops_for or _is_being_evacuated(pool, host.ref))
+        if not (
+            host.is_unresponsive or host.pending_power_action or _is_being_evacuated(pool, host.ref)
+        )
     ]
     best = min(hosts, key=lambda host: (not host.enabled, load[host.ref]), default=None)
     non_replica_disks = [disk for disk in merge.disks if not is_disk_of_replica(pool, disk)]

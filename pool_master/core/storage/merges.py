@@ -36,7 +36,7 @@ from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.refs import NULL_VDI, VdiRef, derive
 
 # Version 0.1.0 logged offline merges without arguments, and named the image above the merged one.
-_OLD_OFFLINE: Final = args.Merge(place="", incarnation=0)
+_OLD_OFFLINE: Final = args.Merge(device_name="", incarnation=0)
 
 
 def _arguments(operation: StorageOperationRecord) -> args.Merge:
@@ -64,7 +64,7 @@ def _merge_action(pool: Pool, operation: StorageOperationRecord) -> MergeImages 
         vm_uuid=vm_uuid if operation.kind is StorageTask.MERGE else "",
         incarnation=arguments.incarnation,
         storage=storage,
-        device=arguments.place,
+        device=arguments.device_name,
         above="",
         top="",
         base="",

@@ -17,7 +17,7 @@ from pool_master.core.schema.datamodel import STRING, StringMap, record_of, set_
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.lun_probes import list_xml, lun_probe_records, lun_probe_xml, sr_stat
-from shared.protocol.requests.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
 from shared.storage.luns import ERASE, LUN_ERRORS, LunAddress, LunsFound
 from shared.storage.sr_locations import (
     SERVER,
@@ -103,7 +103,7 @@ def plan_probe(pool: Pool, request: SrProbe) -> tuple[Host, ProbeStorage | LunAd
         return host, ProbeStorage(server=config[SERVER])
     check_device_config(kind.name, config)
     location = nfs_share_of(kind.name, config) or sr_location(kind.name, config)
-    return host, ProbeStorage(place=location)
+    return host, ProbeStorage(location=location)
 
 
 def plan_erase_probes(
@@ -145,15 +145,15 @@ def format_lun_result(pool: Pool, request: SrProbe, address: LunAddress, found: 
     return lun_probe_xml(pool, request.device_config, address, found)
 
 
-def format_probe_result(request: SrProbe, probe: ProbeStorage, found: StorageFound) -> Any:
+def format_probe_result(request: SrProbe, probe: ProbeStorage, found: StorageProbeResult) -> Any:
     """Return a host's probe result as XML for SR.probe, or as records for SR.probe_ext.
 
     Raises:
         SrBackendFailure: the host could not inspect the location.
         ReportedError: SR_BACKEND_FAILURE_101, with which SR.probe lists a server's shares.
     """
-    if found.problem:
-        raise SrBackendFailure("", "", found.problem)
+    if found.error:
+        raise SrBackendFailure("", "", found.error)
     if isinstance(request, SrProbeExt):
         return _results(request.device_config, probe, found)
     if probe.server:
@@ -167,7 +167,9 @@ def format_probe_result(request: SrProbe, probe: ProbeStorage, found: StorageFou
     return tostring(root, encoding="unicode")
 
 
-def _results(config: StringMap, probe: ProbeStorage, found: StorageFound) -> list[dict[str, Any]]:
+def _results(
+    config: StringMap, probe: ProbeStorage, found: StorageProbeResult
+) -> list[dict[str, Any]]:
     if probe.server:
         return [
             _result({**config, SERVER_PATH: path}, extra_info={"accesslist": clients})

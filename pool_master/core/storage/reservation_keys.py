@@ -120,7 +120,7 @@ def connected_hosts(pool: Pool, sr_uuid: str) -> list[HostRef]:
 
 def _is_off(pool: Pool, host: HostRef) -> bool:
     """Return whether the host was declared dead on more evidence than missing heartbeats."""
-    return not pool.may_run_guests(host) and pool.hosts[host].lost_by_silence_at == EPOCH
+    return not pool.may_run_guests(host) and pool.hosts[host].presumed_dead_at == EPOCH
 
 
 def _pbds_of(pool: Pool, sr_uuid: str) -> list[Pbd]:

@@ -85,7 +85,7 @@ def image_config(vm: Vm, sr: SrRef) -> VdiConfig:
 def new_image(pool: Pool, vm: Vm, context: Context) -> list[sev.VdiCreated]:
     """Return the event that creates the VDI for a VM's suspend image.
 
-    The list is empty if there is no suitable SR. The host then uses its `suspend_folder`, or
+    The list is empty if there is no suitable SR. The host then uses its `suspend_directory`, or
     refuses the suspend.
     """
     sr = suspend_sr(pool, vm)

@@ -338,7 +338,7 @@ def _on_transfer_failed(
     """
     vdi, arguments = pool.vdis.get(operation.vdi), operation.arguments
     assert isinstance(arguments, args.Transfer)
-    if result.was_begun or vdi is None or arguments.was_missing:
+    if result.was_started or vdi is None or arguments.was_missing:
         return []
     size, used = vdi.config.virtual_size, vdi.physical_utilisation
     return [sev.VdiMeasured(vdi=vdi.ref, virtual_size=size, physical_utilisation=used)]

@@ -234,7 +234,7 @@ def resize(
         raise VdiInUse(vdi.ref, VdiOperation.RESIZE)
     if pool.is_host_offline(vm):
         raise HostOffline(host.ref)
-    arguments = args.LiveResize(size=size, place=vbd.device, incarnation=vm.incarnation)
+    arguments = args.LiveResize(size=size, device_name=vbd.device, incarnation=vm.incarnation)
     return [
         accept_storage(
             context,
@@ -354,7 +354,7 @@ def _resize_action(pool: Pool, operation: StorageOperationRecord) -> HostAction 
         # the operation.
         vm_uuid=derive(operation.identity, "VM") if vm is None else vm.uuid,
         incarnation=arguments.incarnation,
-        device=arguments.place,
+        device=arguments.device_name,
     )
 
 

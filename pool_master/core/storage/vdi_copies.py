@@ -89,7 +89,7 @@ def _accept_if_live(
         raise error
 
     def arguments(devices: DeviceNames) -> args.LiveDisk:
-        return args.LiveDisk(incarnation=vm.incarnation, places=devices)
+        return args.LiveDisk(incarnation=vm.incarnation, device_names=devices)
 
     return accept_live(
         pool, vm, writing, context, kind=kind, arguments=arguments, sr=sr, vdi=vdi.ref

@@ -74,7 +74,7 @@ def _accept_balloon(pool: Pool, vm: Vm, target: int, context: Context) -> list[e
     requested, metrics = args.Balloon(target=target), pool.vm_metrics[vm.metrics]
     # Record the target immediately, so that it is not retried if the host or the guest fails to
     # apply it.
-    tuned = ev.VmTuned(
+    tuned = ev.VmResourcesChanged(
         vm=vm.ref,
         memory_actual=metrics.memory_actual,
         vcpus=metrics.VCPUs_number,

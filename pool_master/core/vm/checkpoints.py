@@ -62,7 +62,7 @@ def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.E
             new_vm=new_ref,
             new_name=new_name,
             incarnation=vm.incarnation,
-            places=places,
+            device_names=places,
             memory=memory.vdi,
             cpu_flags=vm.last_boot_CPU_flags,
             devices=domain_device_names(pool, vm),
@@ -73,7 +73,7 @@ def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.E
         pool, vm, disks, context, kind=kind, arguments=build_arguments, memory=memory
     )
     assert isinstance(accepted.arguments, args.Checkpoint)
-    has_overlays = bool(accepted.arguments.places)
+    has_overlays = bool(accepted.arguments.device_names)
     if has_overlays or vm.power_state is PowerState.SUSPENDED:
         return [accepted]
     return [accepted, StorageOperationAdvanced(task=accepted.task, step=1, vdi=accepted.vdi)]

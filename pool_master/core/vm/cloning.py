@@ -272,7 +272,7 @@ def provision(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     also gets a VTPM.
 
     Before the template becomes a VM, a host runs the script that other_config["postinstall"] names
-    on the new disks. The script must be in the postinstall_folder of the host's agent. If it fails,
+    on the new disks. The script must be in the postinstall_directory of the host's agent. If it fails,
     the template remains a template, and the new disks are deleted. XenAPI reference 1.2.
     """
     assert_vm_operation_allowed(vm, VmOperation.PROVISION)
@@ -318,7 +318,7 @@ def accept_provision(
         hosts = [host for host in hosts if POST_INSTALL_CAPABILITY in pool.hosts[host].capabilities]
     if not hosts:
         raise OperationNotAllowed(
-            f"no host can run {script}; set postinstall_folder for an agent that has access to "
+            f"no host can run {script}; set postinstall_directory for an agent that has access to "
             "the disks"
         )
     return accept_storage(

@@ -8,7 +8,7 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.usb_events import VusbDestroyed
-from pool_master.core.log.vm_group_events import VmGrouped
+from pool_master.core.log.vm_group_events import VmGroupsSet
 from pool_master.core.rules.allowed.vm_operations import (
     assert_vm_operation_allowed,
     operation_error,
@@ -191,7 +191,7 @@ def set_is_a_template(pool: Pool, self: Vm, value: bool) -> list[ev.Event]:
         raise VmIsProtected(self.ref)
     events: list[ev.Event] = [_set(self.ref, "is_a_template", value)]
     if value and self.groups:
-        events.append(VmGrouped(vm=self.ref))
+        events.append(VmGroupsSet(vm=self.ref))
     events += [VusbDestroyed(vusb=vusb) for vusb in (self.VUSBs if value else ())]
     if value and self.config.ha_always_run:
         events.append(_set(self.ref, "ha_always_run", False))

@@ -51,4 +51,4 @@ def set_groups(pool: Pool, self: Vm, value: tuple[VmGroupRef, ...]) -> list[ev.E
     groups = tuple(
         dict.fromkeys(lookup_record(pool.vm_groups, "VM_group", ref).ref for ref in value)
     )
-    return [] if groups == self.groups else [gev.VmGrouped(vm=self.ref, groups=groups)]
+    return [] if groups == self.groups else [gev.VmGroupsSet(vm=self.ref, groups=groups)]

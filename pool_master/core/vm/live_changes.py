@@ -87,7 +87,7 @@ def _on_success(
             return []
     if observation is None:
         return settings
-    tuned = ev.VmTuned(
+    tuned = ev.VmResourcesChanged(
         vm=vm.ref,
         memory_actual=observation.memory_actual,
         vcpus=observation.vcpus,

@@ -9,7 +9,7 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.live_events import VmAnswered
+from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.rules.networks.vifs import nics_on
 from pool_master.core.rules.scheduling.dependencies import (
     dependencies_of,
@@ -27,7 +27,7 @@ from shared.protocol.requests.metrics import ADDRESSES_MAX, ProbePort
 from shared.settings.definitions import NEEDS, READY_ADDRESS, READY_PORT, READY_WAIT
 from shared.xenapi.enums import MessageClass
 
-NOT_READY_ALERT: Final = "VM_DID_NOT_ANSWER"
+NOT_READY_ALERT: Final = "VM_READINESS_TIMEOUT"
 PRIORITY: Final = 3
 # How long after its deadline a VM can still cause an alert. A VM that becomes a dependency later
 # has not delayed any start.
@@ -93,7 +93,7 @@ def decide_readiness(pool: Pool, context: Context, ready_vms: list[Vm]) -> list[
     events: list[ev.Event] = []
     for vm in vms_awaiting_readiness(pool, context):
         if probed.get(vm.ref) == vm.incarnation:
-            events.append(VmAnswered(vm=vm.ref, incarnation=vm.incarnation))
+            events.append(VmBecameReady(vm=vm.ref, incarnation=vm.incarnation))
         elif context.now >= ready_deadline(vm):
             events += _timeout_alert(pool, vm)
     return events

@@ -271,7 +271,7 @@ def _handle_result(
         end = ev.TaskFailed(task=operation.task, error_info=(result.code, *result.parameters))
     else:
         return []
-    tuned = ev.VmTuned(
+    tuned = ev.VmResourcesChanged(
         vm=vm.ref, memory_actual=seen.memory_actual, vcpus=seen.vcpus, memory_target=plugged.memory
     )
     return [*resize_events(vm, plugged), tuned, end]

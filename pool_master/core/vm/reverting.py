@@ -247,7 +247,7 @@ def _revert_records(
     ]
     if snapshot.suspend_VDI not in disks:
         return [*events, *vifs]
-    memory = ev.VmMemorySet(
+    memory = ev.VmMemoryImageSet(
         vm=vm.ref,
         vdi=disks[snapshot.suspend_VDI],
         cpu_flags=snapshot.last_boot_CPU_flags,

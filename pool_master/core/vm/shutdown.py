@@ -5,7 +5,7 @@ tries a clean shutdown, and falls back to a hard one.
 
 For a suspended VM, VM.hard_shutdown and VM.shutdown delete the memory image. If the image is in an
 SR, the VM is Halted immediately, and a separate operation deletes the image. If it is in the hosts'
-suspend_folder, a host deletes it before the VM is Halted.
+suspend_directory, a host deletes it before the VM is Halted.
 """
 
 from typing import Final
@@ -84,7 +84,7 @@ def shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     host = _host_for_shutdown(pool, vm, kind)
     if _is_suspended_to_sr(vm):
         return _halt_and_delete_image(pool, vm, kind, context)
-    arguments = args.Shutdown(asks=vm.power_state is PowerState.RUNNING)
+    arguments = args.Shutdown(tries_clean_shutdown=vm.power_state is PowerState.RUNNING)
     accepted = accept(vm, kind, context, host=host, arguments=arguments)
     return [accepted, *decide_always_run_for_operation(vm, kind)]
 
@@ -119,7 +119,7 @@ def _host_for_shutdown(pool: Pool, vm: Vm, kind: VmOperation) -> HostRef:
     """Check that the operation is allowed, and return the host that executes it.
 
     For a running VM, this is the VM's host. Any host can delete the image of a suspended VM from
-    the suspend_folder.
+    the suspend_directory.
 
     The result is NULL_HOST for a VM that is suspended to an SR.
 
@@ -150,7 +150,7 @@ def hard_shutdown_action(_pool: Pool, _operation: Operation, vm: Vm) -> HostActi
 def _shutdown_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
     """Return the first action of VM.shutdown: clean if the VM was Running, and otherwise hard."""
     assert isinstance(operation.arguments, args.Shutdown)
-    is_clean = operation.arguments.asks and not vm.suspend_image
+    is_clean = operation.arguments.tries_clean_shutdown and not vm.suspend_image
     return _clean_shutdown_action() if is_clean else hard_shutdown_action(pool, operation, vm)
 
 

@@ -109,7 +109,7 @@ def decide_snapshot(
     if vm.power_state is not PowerState.HALTED:
 
         def build_arguments(places: DeviceNames) -> args.Snapshot:
-            return with_changes(arguments, places=places, incarnation=vm.incarnation)
+            return with_changes(arguments, device_names=places, incarnation=vm.incarnation)
 
         kind = VdiOperation.SNAPSHOT
         return [accept_live(pool, vm, disks, context, kind=kind, arguments=build_arguments)]
@@ -176,7 +176,7 @@ def complete_snapshot(
     events += create_snapshot_vtpm(pool, operation, arguments.new_vm)
     if not isinstance(arguments, args.Checkpoint):
         return events
-    memory = ev.VmMemorySet(
+    memory = ev.VmMemoryImageSet(
         vm=arguments.new_vm,
         vdi=arguments.memory,
         cpu_flags=arguments.cpu_flags,

@@ -1,7 +1,7 @@
 """VM.suspend, VM.resume and VM.resume_on: save and restore a guest's memory.
 
 A memory image is valid only while the guest's disks are unchanged, so a guest must never both run
-and have an image that can be resumed. The image is stored in a VDI or in the hosts' suspend_folder.
+and have an image that can be resumed. The image is stored in a VDI or in the hosts' suspend_directory.
 A resume has two steps: the host restores the domain paused, and then removes the image and unpauses
 the guest.
 
@@ -173,13 +173,13 @@ def cpu_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
 
 
 def _save_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
-    """Return the action that saves the guest's memory to its VDI or to the suspend_folder."""
+    """Return the action that saves the guest's memory to its VDI or to the suspend_directory."""
     vdi = pool.vdis.get(memory_image_of(operation))
     if vdi is None:
         return SuspendDomain(image=image_name(vm.uuid, operation.incarnation))
     storage = storage_config(pool, vdi.config.SR, operation.host)
     return SuspendDomain(
-        image=vdi.location, storage=storage, room=suspend_image_size(vm) if storage else 0
+        image=vdi.location, storage=storage, required_bytes=suspend_image_size(vm) if storage else 0
     )
 
 

@@ -17,7 +17,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupAction, BackupSchedule, BackupWork
+from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord, BackupSchedule
 from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
@@ -128,7 +128,7 @@ def is_in_use(pool: Pool, snapshot: Vm) -> bool:
 
 def is_backing_up(pool: Pool, name: str) -> bool:
     """Return whether a run of the backup schedule is in progress."""
-    runs = pool.in_flight(BackupWork).values()
+    runs = pool.in_flight(BackupJobRecord).values()
     return any((job.schedule, job.action) == (name, BackupAction.RUN) for job in runs)
 
 

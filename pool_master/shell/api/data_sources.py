@@ -21,7 +21,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.time_zones import local_time
 from pool_master.shell.hosts.queries import HostQueries
-from shared.protocol.certificate import CertificateShown, ShowCertificate
+from shared.protocol.certificate import CertificateResponse, GetCertificate
 from shared.protocol.requests.metrics import PortProbeResult, ProbePort, ReadMetrics
 from shared.xenapi.errors import InvalidValue
 
@@ -41,7 +41,7 @@ async def fetch_server_certificate(
         HandleInvalid: the host does not exist.
         CannotContactHost: the host does not respond.
     """
-    response = await hosts.query(host_of(pool, request.host), ShowCertificate(), CertificateShown)
+    response = await hosts.query(host_of(pool, request.host), GetCertificate(), CertificateResponse)
     return response.certificate
 
 

@@ -114,9 +114,9 @@ async def send_vtpm_request(hosts: HostQueries, host: Host, request: VtpmRequest
     """
     timeout_s = VTPM_VOLUME_TIMEOUT_S if request.sr_uuid else REQUEST_TIMEOUT_S
     response = await hosts.query(host, request, VtpmResponse, timeout_s)
-    if response.problem:
+    if response.error:
         raise OperationNotAllowed(
-            f"host {host.hostname} cannot access the VTPM's state: {response.problem}"
+            f"host {host.hostname} cannot access the VTPM's state: {response.error}"
         )
     return response.contents
 

@@ -10,7 +10,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.queries import HostQueries
 from shared.protocol.requests.diagnostics import (
     DIAGNOSTICS_TIMEOUT_S,
-    ProblemsFound,
+    DiagnosticsResult,
     RunDiagnostics,
 )
 from shared.xenapi.errors import CannotContactHost
@@ -18,7 +18,7 @@ from shared.xenapi.errors import CannotContactHost
 # Each query starts a process on its host, but none on the master.
 _CONCURRENT_QUERIES_MAX: Final = 20
 _UNRESPONSIVE_FINDING: Final = {
-    "level": "wrong",
+    "level": "error",
     "text": "this host does not respond, or runs an older version of vmpool than the masters",
     "advice": "run `vmpool doctor` on the machine itself",
 }
@@ -54,5 +54,7 @@ async def handle_findings_call(
 
 async def _run_diagnostics(hosts: HostQueries, host: Host) -> Findings:
     return [
-        *(await hosts.query(host, RunDiagnostics(), ProblemsFound, DIAGNOSTICS_TIMEOUT_S)).findings
+        *(
+            await hosts.query(host, RunDiagnostics(), DiagnosticsResult, DIAGNOSTICS_TIMEOUT_S)
+        ).findings
     ]

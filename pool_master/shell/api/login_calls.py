@@ -150,7 +150,7 @@ class LoginCalls:
             account
             and account.totp_enrolment
             and writer.pool.record.totp_required
-            and not account.is_program
+            and not account.is_service_account
         ):
             raise OperationNotAllowed(
                 "this pool requires a second factor: to replace yours, enrol again"

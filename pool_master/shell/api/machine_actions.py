@@ -28,5 +28,5 @@ async def run_machine_action(hosts: HostQueries, pool: Pool, request: MachineAct
     if not isinstance(request, HostRestartAgent):
         action = ForwardLog(server=host.logging.get(SYSLOG_DESTINATION_KEY, ""))
     response = await hosts.query(host, action, RequestOutcome, ACTION_TIMEOUT_S)
-    if response.problem:
-        raise OperationNotAllowed(response.problem)
+    if response.error:
+        raise OperationNotAllowed(response.error)

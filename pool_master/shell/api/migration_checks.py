@@ -23,7 +23,7 @@ from pool_master.core.storage.disk_configs import drives_to_eject, incoming_vm_p
 from pool_master.shell.hosts.queries import HostQueries
 from shared.protocol.requests.migration_checks import (
     MIGRATION_CHECKS,
-    CheckArrival,
+    CheckIncomingMigration,
     DescribeGuest,
     MigrationCheckResponse,
 )
@@ -143,15 +143,15 @@ async def _check_migration(
     action = replace(
         migrate_action_to(destination), disks=drives_to_eject(pool, vm, destination_ref)
     )
-    describe = DescribeGuest(vm_uuid=vm.uuid, incarnation=vm.incarnation, there=action)
+    describe = DescribeGuest(vm_uuid=vm.uuid, incarnation=vm.incarnation, migrate_command=action)
     permit = incoming_vm_permit(pool, vm, destination_ref, source=source.address)
     try:
         response = await hosts.query(source, describe, MigrationCheckResponse)
-        if not response.problem:
-            check = CheckArrival(arrival=permit, definition=response.definition)
+        if not response.error:
+            check = CheckIncomingMigration(arrival=permit, definition=response.definition)
             response = await hosts.query(destination, check, MigrationCheckResponse)
     except CannotContactHost as error:
         return error
-    if response.problem:
-        return VmMigrateFailed(vm.ref, source.ref, destination.ref, response.problem)
+    if response.error:
+        return VmMigrateFailed(vm.ref, source.ref, destination.ref, response.error)
     return None

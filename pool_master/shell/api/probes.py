@@ -16,7 +16,7 @@ from pool_master.core.storage.probes import (
 )
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.sessions.chap_passwords import ChapPasswords
-from shared.protocol.requests.probes import PROBE_TIMEOUT_S, StorageFound
+from shared.protocol.requests.probes import PROBE_TIMEOUT_S, StorageProbeResult
 from shared.storage.luns import LunAddress, LunsFound, ProbeLuns, lun_in_use_error
 from shared.storage.sr_locations import CHAP_PASSWORD
 
@@ -36,7 +36,7 @@ async def probe_storage(
         probe = ProbeLuns(address=query, chap_password=password)
         found = await hosts.query(host, probe, LunsFound, PROBE_TIMEOUT_S)
         return format_lun_result(pool, request, query, found)
-    response = await hosts.query(host, query, StorageFound, PROBE_TIMEOUT_S)
+    response = await hosts.query(host, query, StorageProbeResult, PROBE_TIMEOUT_S)
     return format_probe_result(request, query, response)
 
 

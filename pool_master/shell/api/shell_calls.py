@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from pool_master.core.api.accounts.session import (
     SESSION_MODEL,
+    CreateHistoricalSession,
     EventFrom,
     EventGetReasons,
     EventGetTables,
     LoginWithPassword,
-    LookBack,
     SessionGetByUuid,
     SessionGetter,
 )
@@ -40,7 +40,7 @@ from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.jobs.job_queue import current_jobs
-from pool_master.core.log.access_events import SignedOut
+from pool_master.core.log.access_events import LoggedOut
 from pool_master.core.protection.backup.credentials import GetBackupSecrets, SetBackupSecrets
 from pool_master.core.protection.site_replication.accounts import (
     GetAuthority,
@@ -333,7 +333,7 @@ class ShellCalls:
         session by UUID, or read a session's fields. Any other request logs the caller out.
         """
         match request:
-            case LookBack(moment=moment):
+            case CreateHistoricalSession(point_in_time=moment):
                 position = await self._audit.position_of(moment, services.writer)
                 return self._sessions.create_past_session(caller.session, position)
             case SessionGetByUuid(uuid=uuid):
@@ -353,7 +353,7 @@ class ShellCalls:
         self._sessions.logout(session.ref)
         has_login = session.address and not session.past_position
         if has_login and counts.record(
-            services.writer, SignedOut(), caller.actor, cause=caller.method
+            services.writer, LoggedOut(), caller.actor, cause=caller.method
         ):
             await counts.wait_until_written()
 

@@ -162,7 +162,7 @@ def _continued_action(main: ev.RecordedEvent, catalog: Catalog) -> Action | None
             subject = _key_of(event)
         case (
             sev.StorageOperationAccepted(kind=StorageTask.EXPORT)
-            | ev.BackupWorkAccepted(action=BackupAction.LIST | BackupAction.TAKE)
+            | ev.BackupJobAccepted(action=BackupAction.LIST | BackupAction.DOWNLOAD)
         ):
             subject = event.task
         case _:
@@ -259,7 +259,7 @@ def _record_task(
         entry = replace(
             entry, action=action, is_main=action.start == sequence, is_job_step=is_job_step
         )
-        if isinstance(event, ev.BackupWorkAccepted | ev.EjectionAccepted):
+        if isinstance(event, ev.BackupJobAccepted | ev.EjectionAccepted):
             catalog.put(f"job/{event.task_uuid}", sequence, action)
     catalog.put(f"task/{event.task}", sequence, entry)
     return entry
@@ -272,7 +272,7 @@ def _category(recorded: ev.RecordedEvent, catalog: Catalog) -> Category:
         case sev.StorageOperationAccepted():
             is_copy = recorded.cause.removeprefix("Async.") in COPYING_METHODS
             is_access = is_copy or event.kind is StorageTask.EXPORT
-        case ev.BackupWorkAccepted():
+        case ev.BackupJobAccepted():
             is_access = event.action in _READING_JOBS
         case ev.OperationAccepted(arguments=Outgoing(is_check=False)):
             is_access = True

@@ -18,7 +18,7 @@ from pool_master.core.apply.backup import vm_backup_ref
 from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.log.backup_events import BackupWorkAccepted, VmBackupsSeen
+from pool_master.core.log.backup_events import BackupJobAccepted, VmBackupsReported
 from pool_master.core.log.schedule_events import VmssRescheduled
 from pool_master.core.schema.datamodel import REF_CLASSES
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES
@@ -108,7 +108,7 @@ class Catalog:
         Unlike `refs_of`, this includes nested references, and VMs that are given by UUID.
         """
         match event:
-            case BackupWorkAccepted():
+            case BackupJobAccepted():
                 return [self.ref_of(uuid, sequence) for uuid in event.vms]
             case ev.TaskCreated():
                 refs = [x for x in event.parameters[:1] if _is_reference(x)]
@@ -155,7 +155,7 @@ class Catalog:
         match event:
             case ev.FieldSet() | ev.MapKeySet() | ev.MapKeyRemoved():
                 self._learn_setting(event, sequence)
-            case VmBackupsSeen():
+            case VmBackupsReported():
                 self._learn_backup(event, sequence)
             case ev.VmReverted():
                 self._learn_config(event.vm, event.config, sequence)
@@ -197,7 +197,7 @@ class Catalog:
             name = disk.config.name_label[:TEXT_CHARACTERS_MAX] or disk.uuid
             self.put(disk.vdi, sequence, KnownObject("VDI", disk.uuid, name, vms))
 
-    def _learn_backup(self, event: VmBackupsSeen, sequence: int) -> None:
+    def _learn_backup(self, event: VmBackupsReported, sequence: int) -> None:
         """Relate a VM_backup to its VM. A VM of another pool gets an entry under its UUID."""
         vm = self.ref_of(event.uuid, sequence)
         if vm == NULL:

@@ -41,41 +41,41 @@ class Part(StrEnum):
 # All event types that are not listed here, and are not bookkeeping, are changes.
 _TYPES_BY_CATEGORY: Final = {
     Category.AUTHENTICATION: """
-        SignedIn SignInRefused SignedOut SubjectPasswordSet SubjectTotpEnrolled SubjectTotpReset
-        SubjectRecoveryCodeUsed SubjectProgramSet TotpPolicySet DirectoryConfigured DirectoryRemoved
+        LoginSucceeded LoginFailed LoggedOut SubjectPasswordSet SubjectTotpEnrolled SubjectTotpReset
+        SubjectRecoveryCodeUsed SubjectServiceAccountSet TotpPolicySet DirectoryConfigured DirectoryRemoved
     """,
     Category.AUTHORIZATION: """
         AccessDenied SubjectCreated SubjectDestroyed SubjectRolesSet SubjectScopeSet
     """,
     Category.DATA_ACCESS: """
         DataRead SecretRead HostLogsRead AuditLogRead ConsoleOpened ConsoleLogRead
-        VmSiteReplicationOrdered
+        VmSiteReplicationConfigured
     """,
     Category.SYSTEM: """
         PoolCreated PoolRestored CertificateRenewed ClockStepped RecordsArchived MasterElected
-        HostDescribed HostCameAlive HostConfirmed HostLost HostUnresponsive HostResponsive
-        HostSilent HostDeathConfirmed HostsAwaited HostAdmitted HostWatchdogSeen HostBootAccepted
-        FenceDeviceVerified FenceDeviceFailed ReturnsEnded HaRestartsHeld FailoverPlanned
+        HostPropertiesChanged HostBecameLive HostConfirmedAfterRestore HostDeclaredDead HostUnresponsive HostResponsive
+        HostBecameUnreachable HostDeathConfirmed RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
+        FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
         EvacuationForced
-        StaleDomainFound StaleDomainDropped StaleDomainKept CrashdumpCreated CrashdumpFailed
-        VmRebooted VmGuestSeen VmWatchdogExpired VmGuestAgentSilent VmGuestAgentResponded VmAnswered
-        VmRestartDue VmRestartPlanned VmRestartTried VmRestartWaitLimited VmRestartPostponed
-        VmRestartEnded VmRestartGivenUp AlertRaised TaskUpdated StorageOperationAdvanced
-        BackupsScanned BackupStoreIdentified VmBackupsSeen VmBackupsScrubbed
-        SrMeasured SrPromised VdiMeasured VdiChainMeasured VdiRebased
+        StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
+        VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
+        VmRestartScheduled VmRestartMemoryReserved VmRestartAttempted VmRestartWaitLimited VmRestartPostponed
+        VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
+        BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed
+        SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
-        FailoverForecastMade FailoverForecastFailed HostLoadChanged
+        FailoverForecastCompleted FailoverForecastFailed HostLoadChanged
     """,
 }
 _TYPES_BY_OUTCOME: Final = {
     Outcome.DENIED: "AccessDenied",
     Outcome.FAILURE: """
-        SignInRefused TaskFailed HostLost HostSilent HostUnresponsive FenceDeviceFailed
-        StaleDomainKept CrashdumpFailed VmWatchdogExpired VmGuestAgentSilent VmRestartGivenUp
+        LoginFailed TaskFailed HostDeclaredDead HostBecameUnreachable HostUnresponsive FenceDeviceFailed
+        StaleDomainRemovalFailed CrashdumpFailed VmWatchdogExpired VmGuestAgentUnresponsive VmRestartAbandoned
         FailoverForecastFailed
     """,
     Outcome.REQUESTED: """
-        OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupWorkAccepted
+        OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted
         EvacuationAccepted EjectionAccepted SnapshotRunAccepted CancelRequested ActionRequested
         TaskCreated
     """,
@@ -90,7 +90,7 @@ _DISCLOSING_METHODS: Final = """
     VDI.get_nbd_info VTPM.get_contents VM.get_console_log VM.migrate_send
     VM_backup.run VM_backup.restore VM_backup.verify VM_backup.read_files
     pool.get_backup_secrets pool.get_site_account pool.create_join_token host.migrate_receive
-    session.begin_totp_enrolment session.look_back event.get_log event.get_reasons event.get_proof
+    session.begin_totp_enrolment session.create_historical event.get_log event.get_reasons event.get_proof
 """
 DATA_ACCESS_METHODS: Final = COPYING_METHODS.union(_DISCLOSING_METHODS.split())
 CATEGORIES: Final = dict.fromkeys(BOOKKEEPING_EVENTS, Category.SYSTEM) | {

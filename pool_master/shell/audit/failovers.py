@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.recovery.timeline import (
     SECOND_US,
     FailoverTimeline,
@@ -43,14 +43,14 @@ BOOT_WAIT_US: Final = 600 * SECOND_US
 FOLLOW_UP_MAX_US: Final = 3_600 * SECOND_US
 MATCHES_MAX: Final = 200_000
 
-_SILENT: Final = HostSilent.__name__
-_ALIVE: Final = ev.HostCameAlive.__name__
+_SILENT: Final = HostBecameUnreachable.__name__
+_ALIVE: Final = ev.HostBecameLive.__name__
 # The event types to find, each with the cause that it must have, or "".
 _SEARCHED: Final = {
     _SILENT: "",
     _ALIVE: "",
-    ev.HostLost.__name__: "",
-    ev.VmReset.__name__: "",
+    ev.HostDeclaredDead.__name__: "",
+    ev.VmPowerStateReset.__name__: "",
     ev.VmHalted.__name__: tag_of(HostInventory),
 }
 
@@ -125,14 +125,14 @@ def _group(matches: list[RecordMatch]) -> list[list[RecordMatch]]:
 
 
 def _stops_vm(event: ev.Event) -> bool:
-    return isinstance(event, ev.VmReset) or (
+    return isinstance(event, ev.VmPowerStateReset) or (
         isinstance(event, ev.VmHalted) and is_host_failure_reason(event.reason)
     )
 
 
 def _strands_vms(event: ev.Event) -> bool:
-    return isinstance(event, HostSilent) or (
-        isinstance(event, ev.HostLost) and bool(event.survivors)
+    return isinstance(event, HostBecameUnreachable) or (
+        isinstance(event, ev.HostDeclaredDead) and bool(event.survivors)
     )
 
 

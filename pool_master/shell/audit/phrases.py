@@ -68,7 +68,7 @@ _BACKUP_PHRASES: Final = {
     BackupAction.RESTORE: ("restore", "restored", "{vms} from {backup}{name}"),
     BackupAction.VERIFY: ("boot-test", "boot-tested", "{vms} from {backup}"),
     BackupAction.LIST: ("list", "listed", "{path} of {vms} in {backup}"),
-    BackupAction.TAKE: ("download", "downloaded", "{path} of {vms} from {backup}"),
+    BackupAction.DOWNLOAD: ("download", "downloaded", "{path} of {vms} from {backup}"),
     BackupAction.PIN: ("pin", "pinned", "{backup} of {vms}"),
     BackupAction.UNPIN: ("unpin", "unpinned", "{backup} of {vms}"),
     BackupAction.DELETE: ("delete", "deleted", "{backup} of {vms}"),
@@ -98,7 +98,7 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
             return _phrase(event.operation, f"{event.device}{owner}")
         case StorageOperationAccepted():
             return _storage_phrase(event, recorded.cause.removeprefix("Async."), vms)
-        case ev.BackupWorkAccepted():
+        case ev.BackupJobAccepted():
             return _backup_phrase(event, refs)
         case ev.EvacuationAccepted():
             return Phrase("evacuate", "evacuated", event.host)
@@ -149,12 +149,14 @@ def _storage_phrase(event: StorageOperationAccepted, cause: str, vms: Sequence[s
     return _phrase(kind, f"the SR {event.sr} on {event.host}")
 
 
-def _backup_phrase(event: ev.BackupWorkAccepted, vms: Sequence[str]) -> Phrase:
+def _backup_phrase(event: ev.BackupJobAccepted, vms: Sequence[str]) -> Phrase:
     verb, past, template = _BACKUP_PHRASES[event.action]
     is_listed = 0 < len(vms) == len(event.vms) <= VMS_LISTED_MAX
     rest = template.format(
         vms=", ".join(vms) if is_listed else f"{len(event.vms) or 'all'} VMs",
-        backup=f"the backup of {truncate(event.made)}" if event.made else "the latest backup",
+        backup=f"the backup of {truncate(event.restore_point)}"
+        if event.restore_point
+        else "the latest backup",
         name=f" as {truncate(event.new_name)}" if event.new_name else "",
         path=truncate(event.path, PATH_CHARACTERS_MAX) or "the file systems",
     )

@@ -333,12 +333,12 @@ class AuditLog:
         else:
             # Event times are shown in whole milliseconds, and an event's own time must find that
             # event.
-            until_us = _parse_time_us({"moment": moment}, "moment") + 1_000
+            until_us = _parse_time_us({"point_in_time": moment}, "point_in_time") + 1_000
             end = await self._end_of_period(until_us, writer.now_us())
             query = AuditQuery(before_sequence=end, until_us=until_us, limit=1)
         found = await self._replica.find_events(query)
         if not found:
-            raise InvalidValue("moment", f"{moment} (before the pool was created)")
+            raise InvalidValue("point_in_time", f"{moment} (before the pool was created)")
         return found[0].position
 
     async def _end_of_period(self, moment_us: int, now_us: int) -> int:

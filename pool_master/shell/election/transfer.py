@@ -98,7 +98,7 @@ class LeadershipTransfer:
                 if pool.record.ha_enabled:
                     raise HaIsEnabled()
                 return await self._designate(host, pool)
-            case StepDownMaster(master=name, cuts_transfers=aborts_transfers):
+            case StepDownMaster(master=name, interrupt_transfers=aborts_transfers):
                 return await self._transfer_to(name, aborts_transfers=aborts_transfers)
             case _:
                 pass

@@ -126,7 +126,7 @@ class CommandSender:
                     # A stale domain that a migration left at its source is removed once the
                     # migration has ended.
                     may_have_stale_domains = True
-                case ev.HostCameAlive(host=host) | ev.HostAgentStarted(host=host):
+                case ev.HostBecameLive(host=host) | ev.HostAgentStarted(host=host):
                     self.resend(host)
                 case _:
                     pass

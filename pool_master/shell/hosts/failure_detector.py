@@ -1,6 +1,6 @@
 """Failure detection: declares hosts dead or unreachable (I12, XenAPI reference 6.2).
 
-Problem: once a host is declared dead (`HostLost`), its VMs may restart elsewhere. If the host is
+Problem: once a host is declared dead (`HostDeclaredDead`), its VMs may restart elsewhere. If the host is
 only isolated and still runs them, the result is split brain.
 
 Mechanism: the leader declares a host dead only on proof. Either its lease, grace period and

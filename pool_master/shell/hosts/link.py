@@ -275,7 +275,7 @@ class HostLink:
             if not self._leases.has_lease(report.host, asyncio.get_running_loop().time()):
                 # The report may predate the host's failure, so it does not show that the host is
                 # back. The host's next lease requests a new inventory.
-                events = [x for x in events if not isinstance(x, ev.HostCameAlive)]
+                events = [x for x in events if not isinstance(x, ev.HostBecameLive)]
             elif isinstance(report.body, HostInventory):
                 self._inventories.add(report.host)
             return events
@@ -490,7 +490,7 @@ class HostLink:
         is_in_grace = may_self_fence and now < self._leases.expires_at(host.uuid)
         if is_in_grace and has_bound_guests(pool, host):
             return True
-        return host.stops_for is None and self._leases.has_recent_request(host.uuid, now)
+        return host.pending_power_action is None and self._leases.has_recent_request(host.uuid, now)
 
     def _lease_refusal_reason(self, host: Host, request: LeaseRequest, now: float) -> str:
         """Record a lease request, and return the code for refusing it, or "" to grant the lease.

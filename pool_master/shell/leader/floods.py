@@ -9,7 +9,7 @@ from pool_master.shell.leader.log_check import raise_alert
 from pool_master.shell.log.writer import Writer
 from shared.process.periodic_jobs import periodic
 
-ALERT: Final = "HOST_FLOODS_POOL"
+ALERT: Final = "HOST_EXCESSIVE_TRAFFIC"
 
 
 @periodic("alerts about hosts that flood the pool", every_s=2.0)

@@ -1,14 +1,14 @@
 """Delivers alerts through every channel, at least once and with deduplication.
 
 A leader can fail while it sends a notification, and its successor cannot know whether that arrived.
-The leader therefore records which alerts a notification contains before sending it (`AlertsDue`), and
-records the delivery afterwards (`AlertsSent`). A failing channel is retried with exponential backoff,
+The leader therefore records which alerts a notification contains before sending it (`AlertNotificationStarted`), and
+records the delivery afterwards (`AlertNotificationSent`). A failing channel is retried with exponential backoff,
 and does not delay the other channels.
 
 Notifications are rate-limited, so that an outage does not cause hundreds of emails. After BURST_MAX
 notifications within an hour, a channel sends at most one every THROTTLED_INTERVAL_S.
 
-Safety: no alert is lost, because only `AlertsSent` advances a channel's position. A new leader
+Safety: no alert is lost, because only `AlertNotificationSent` advances a channel's position. A new leader
 repeats an unconfirmed notification with the same content and ID, so receivers can drop the
 duplicate.
 """
@@ -30,7 +30,7 @@ from pool_master.core.api.alerts.notifications import (
     web_ui_url,
 )
 from pool_master.core.log.events import Actor, ActorKind, MapKeySet
-from pool_master.core.state.alert import AlertsDue, AlertsSent
+from pool_master.core.state.alert import AlertNotificationSent, AlertNotificationStarted
 from pool_master.shell.leader.alert_settings import AlertSettings
 from pool_master.shell.leader.channels import Channel, DeliveryFailed, summary_times
 from pool_master.shell.log.changes import ANY, ChangeNotifier
@@ -175,7 +175,7 @@ class Notifier:
         while True:
             notice = await self._wait_for_notification(name, channel)
             if not notice.is_recorded:
-                await self._record(AlertsDue(channel=name, sequence=notice.sequence))
+                await self._record(AlertNotificationStarted(channel=name, sequence=notice.sequence))
             try:
                 await asyncio.to_thread(channel.send, notice, self._wall_clock_us() // 1_000_000)
             except DeliveryFailed as error:
@@ -184,7 +184,7 @@ class Notifier:
                 await asyncio.sleep(delay_s)
                 continue
             backoff.reset()
-            sent = AlertsSent(channel=name, sequence=notice.sequence, day=notice.day)
+            sent = AlertNotificationSent(channel=name, sequence=notice.sequence, day=notice.day)
             await self._record(sent)
             sent_at.append(loop.time())
             await asyncio.sleep(throttle_delay_s(sent_at))
@@ -204,7 +204,7 @@ class Notifier:
                 if notice := self._due_notification(name, channel):
                     return notice
             elif silenced := last_silenced_position(pool, name, priority_max=channel.priority_max):
-                await self._record(AlertsSent(channel=name, sequence=silenced))
+                await self._record(AlertNotificationSent(channel=name, sequence=silenced))
             else:
                 await self._changes.wait(ANY, POLL_INTERVAL_S)
                 # Limit the polling rate, because a busy pool changes constantly.
@@ -213,7 +213,9 @@ class Notifier:
     async def _skip_to_present(self, name: str, channel: Channel) -> None:
         """Record that the channel starts at the current position, without earlier alerts."""
         day = summary_day(summary_times(channel), datetime_from_us(self._wall_clock_us()))
-        await self._record(AlertsSent(channel=name, sequence=self._writer.pool.sequence, day=day))
+        await self._record(
+            AlertNotificationSent(channel=name, sequence=self._writer.pool.sequence, day=day)
+        )
 
     def _due_notification(self, name: str, channel: Channel) -> Notification | None:
         return next_notification(
@@ -224,10 +226,10 @@ class Notifier:
             now=datetime_from_us(self._wall_clock_us()),
         )
 
-    async def _record(self, event: AlertsDue | AlertsSent) -> None:
+    async def _record(self, event: AlertNotificationStarted | AlertNotificationSent) -> None:
         """Record a channel's position in the event log, retrying until the write succeeds."""
         actor = Actor(ActorKind.MASTER, self._writer.pool.master)
-        day = event.day if isinstance(event, AlertsSent) else "due"
+        day = event.day if isinstance(event, AlertNotificationSent) else "due"
         command_id = f"sent/{event.channel}/{event.sequence}/{day}"
         while True:
             try:

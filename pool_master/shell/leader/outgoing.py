@@ -120,10 +120,10 @@ def _validate_response(response: MigrationResponse) -> MigrationResponse:
     Raises:
         InvalidValue: the response has a destination without a valid CA certificate.
     """
-    if response.there is None:
+    if response.migrate_command is None:
         return response
-    authority = validate_authority(response.there.authority)
-    return replace(response, there=replace(response.there, authority=authority))
+    authority = validate_authority(response.migrate_command.authority)
+    return replace(response, migrate_command=replace(response.migrate_command, authority=authority))
 
 
 def _tls_context(authority: str) -> ssl.SSLContext:
@@ -260,16 +260,16 @@ class OutgoingVms:
 
         The response is returned unchanged if it has no destination, or if the VM is halted.
         """
-        if response.there is None or is_copying_halted_disks(operation):
+        if response.migrate_command is None or is_copying_halted_disks(operation):
             return response  # The host of a halted VM connects to no destination.
         pool = self._writer.pool
         policy = await address_policy(pool, self._masters(), role_of_task(pool, operation.task))
-        destination = replace(response.there, address_policy=policy)
+        destination = replace(response.migrate_command, address_policy=policy)
         try:
             await pin_destination(destination)
         except OperationNotAllowed as error:
             return refusal_response(error)
-        return replace(response, there=destination)
+        return replace(response, migrate_command=destination)
 
     async def _address_filter(self) -> AddressFilter:
         """Return the filter for the addresses that this master may contact.

@@ -18,25 +18,25 @@ NameResolver = Callable[[str], str]
 # Event types that are shown only on request.
 BOOKKEEPING_EVENTS: Final = frozenset(
     {
-        "HostReportsSeen",
+        "HostReportsRecorded",
         "VmDowntimeChanged",
         "VmGuestAlertsChanged",
-        "HostMemorySeen",
-        "GuestsUnbound",
+        "HostFreeMemoryReported",
+        "FencingExemptionsChanged",
         "VolumesActivated",
         "VolumesDeactivated",
         "SrMetadataLocked",
         "SrMetadataUnlocked",
         "HostAgentStarted",
         "ClockStatusChanged",
-        "AlertsDue",
-        "AlertsSent",
-        "VmLoadSeen",
+        "AlertNotificationStarted",
+        "AlertNotificationSent",
+        "VmLoadReported",
         "VmReplicationAdvanced",
         "VmSiteReplicationAdvanced",
-        "SnapshotTurnAdvanced",
-        "SnapshotTurnEnded",
-        "PowerOrderAdvanced",
+        "SnapshotRunVmAdvanced",
+        "SnapshotRunVmFinished",
+        "PowerScheduleAdvanced",
         "OperationAdvanced",
         "OperationProgressed",
         "ObjectTouched",
@@ -72,33 +72,33 @@ _SENTENCES: Final[dict[str, str]] = {
     "MasterElected": "{master} was elected as the leader, at {address} (term {term})",
     "HostJoined": "{host} joined the pool",
     "HostForgotten": "{host} was removed from the pool",
-    "HostDescribed": "{host} reported its hardware: {cpu_count} CPUs, {memory_total:size} of memory, {hypervisor}",
+    "HostPropertiesChanged": "{host} reported its hardware: {cpu_count} CPUs, {memory_total:size} of memory, {hypervisor}",
     "HostAgentStarted": "the agent on {host} started (epoch {epoch})",
-    "HostCameAlive": "{host} is live",
-    "HostConfirmed": "{host} reported its guests after the pool was restored",
-    "AlertsDue": "{channel} began sending the alerts up to event {sequence}",
-    "AlertsSent": "{channel} sent the alerts up to event {sequence}",
-    "HostLost": "{host} is {state}: {evidence}",
+    "HostBecameLive": "{host} is live",
+    "HostConfirmedAfterRestore": "{host} reported its guests after the pool was restored",
+    "AlertNotificationStarted": "{channel} began sending the alerts up to event {sequence}",
+    "AlertNotificationSent": "{channel} sent the alerts up to event {sequence}",
+    "HostDeclaredDead": "{host} is {state}: {evidence}",
     "HostUnresponsive": "{host} is unresponsive: new work goes to other hosts",
     "HostLoadChanged": "the guests of {host} use {percent} % of its CPUs (busy: {is_busy})",
     "HostResponsive": "{host} is responsive again",
-    "HostSilent": "{host} is unreachable: {evidence}",
+    "HostBecameUnreachable": "{host} is unreachable: {evidence}",
     "HostDeathConfirmed": "{host} is confirmed to be off: {evidence}",
-    "HostsAwaited": "restarts are on hold because too many hosts failed together; waiting for: {hosts}",
+    "RestartStormProtectionChanged": "restarts are on hold because too many hosts failed together; waiting for: {hosts}",
     "HostAdmitted": "{host} was admitted and can get leases (provisional: {is_provisional})",
-    "HostWatchdogSeen": "the watchdog status of {host} changed (active: {has_watchdog})",
+    "HostWatchdogChanged": "the watchdog status of {host} changed (active: {has_watchdog})",
     "FenceDeviceVerified": "the fence device of {host} was verified",
     "FenceDeviceFailed": "the fence device of {host} failed its checks, and is no longer trusted",
-    "GuestsUnbound": "guests exempt from self-fencing on {host}: added {added}; removed {removed}",
+    "FencingExemptionsChanged": "guests exempt from self-fencing on {host}: added {added}; removed {removed}",
     "EvacuationForced": "{host} is shutting down, with the VMs that cannot leave it ({task})",
-    "ReturnsEnded": "failback to {host} ended for {vms}",
+    "FailbackEnded": "failback to {host} ended for {vms}",
     "HostEnabled": "{host} was enabled, and accepts new VMs",
     "HostDisabled": "{host} was disabled, and accepts no new VMs",
-    "HostMemorySeen": "{host} has {memory_free} bytes of free memory",
-    "HostReportsSeen": "the reports of {host} up to number {sequence} were processed",
+    "HostFreeMemoryReported": "{host} has {memory_free} bytes of free memory",
+    "HostReportsRecorded": "the reports of {host} up to number {sequence} were processed",
     "StaleDomainFound": "{host} has a stale domain of {vm_uuid} (incarnation {incarnation}), which must be removed",
-    "StaleDomainDropped": "{host} removed the stale domain of {vm_uuid} (incarnation {incarnation})",
-    "StaleDomainKept": "{host} failed to remove the stale domain of {vm_uuid} (incarnation {incarnation}): {error_info}",
+    "StaleDomainRemoved": "{host} removed the stale domain of {vm_uuid} (incarnation {incarnation})",
+    "StaleDomainRemovalFailed": "{host} failed to remove the stale domain of {vm_uuid} (incarnation {incarnation}): {error_info}",
     "VmCreated": "{kind} {vm} was created",
     "VmDestroyed": "{vm} was deleted",
     "VmStarted": "{vm} is {power_state} on {host} (incarnation {incarnation})",
@@ -107,44 +107,44 @@ _SENTENCES: Final[dict[str, str]] = {
     "VmUnpaused": "{vm} is Running again",
     "VmRebooted": "the guest in {vm} rebooted itself",
     "VmSuspended": "{vm} was suspended to disk",
-    "VmMemorySet": "{vm} is suspended with the memory of a checkpoint",
+    "VmMemoryImageSet": "{vm} is suspended with the memory of a checkpoint",
     "VmResumed": "{vm} was resumed on {host}",
-    "VmReplicationOrdered": "{vm} is {replicated}",
+    "VmReplicationConfigured": "{vm} is {replicated}",
     "VmReplicationAdvanced": "the replication of {vm} to another host advanced",
-    "VmSiteReplicationOrdered": "{vm} is {replicated}",
+    "VmSiteReplicationConfigured": "{vm} is {replicated}",
     "VmSiteReplicationAdvanced": "the replication of {vm} to another pool advanced",
     "CrashdumpFailed": "{vm} crashed, and the crash dump failed: {error_info}",
-    "VmLoadSeen": "the VCPU utilization of {vm} is {vcpus}",
-    "VmGuestSeen": "the guest in {vm} reported its state",
+    "VmLoadReported": "the VCPU utilization of {vm} is {vcpus}",
+    "VmGuestInfoReported": "the guest in {vm} reported its state",
     "VmWatchdogExpired": "the guest in {vm} hung, and its watchdog reset it",
-    "VmGuestAgentSilent": "the guest agent in {vm} has not responded for several minutes",
-    "VmGuestAgentResponded": "the guest agent in {vm} responds again",
-    "VmAnswered": "{vm} accepts connections, so VMs that depend on it can start",
+    "VmGuestAgentUnresponsive": "the guest agent in {vm} has not responded for several minutes",
+    "VmGuestAgentResponsive": "the guest agent in {vm} responds again",
+    "VmBecameReady": "{vm} accepts connections, so VMs that depend on it can start",
     "VmPendingSizeSet": "the pending changes of {vm} were updated",
-    "VmTuned": "{vm} now has {vcpus} VCPUs and {memory_actual:size} of memory",
+    "VmResourcesChanged": "{vm} now has {vcpus} VCPUs and {memory_actual:size} of memory",
     "VmMigrated": "{vm} now runs on {host}",
     "ConsoleLogRead": "the console log of {vm} was read",
     "ConsoleOpened": "the {console} of {vm} was opened",
-    "VmReset": "{vm} was reset to Halted: {evidence}",
+    "VmPowerStateReset": "{vm} was reset to Halted: {evidence}",
     "HaEnabled": "high availability was enabled: protected VMs restart automatically",
     "HaDisabled": "high availability was disabled: VMs do not restart automatically",
     "HostBootAccepted": "{host} booted",
     "HaTimeoutSet": "the HA timeout was set to {timeout_s} s",
     "HaPaused": "high availability {pause}",
-    "HaRestartsHeld": "automatic restarts are temporarily suspended",
+    "HaRestartsSuspended": "automatic restarts are temporarily suspended",
     "FailoverPlanned": "the failover plan covers {failures}{shortage}",
     "FailoverForecastRequested": "a failover forecast was requested",
-    "FailoverForecastMade": "the failover forecast found {at_risk} at risk",
+    "FailoverForecastCompleted": "the failover forecast found {at_risk} at risk",
     "FailoverForecastFailed": "the failover forecast failed: {problem}",
     "VmDowntimeChanged": "the downtime of the protected VM {vm} was updated",
     "VmGuestAlertsChanged": "the active alerts about the guest of {vm} were updated",
-    "VmRestartDue": "a restart of {vm} was scheduled: {reason}",
-    "VmRestartPlanned": "the memory reservation for the restart of {vm} changed",
-    "VmRestartTried": "{vm} is being restarted on {host}",
+    "VmRestartScheduled": "a restart of {vm} was scheduled: {reason}",
+    "VmRestartMemoryReserved": "the memory reservation for the restart of {vm} changed",
+    "VmRestartAttempted": "{vm} is being restarted on {host}",
     "VmRestartWaitLimited": "the restart of {vm} got a deadline after a long wait for other VMs",
     "VmRestartPostponed": "the restart of {vm} on {host} is waiting for a disk lock: {image}",
     "VmRestartEnded": "{vm} no longer needs a restart: {reason}",
-    "VmRestartGivenUp": "the restart of {vm} failed, and will not be retried: {error_info}",
+    "VmRestartAbandoned": "the restart of {vm} failed, and will not be retried: {error_info}",
     "ObjectTouched": "a client injected an event on {ref}",
     "TaskCreated": "{name_label} was requested",
     "TaskUpdated": "{task} was updated",
@@ -176,17 +176,17 @@ _SENTENCES: Final[dict[str, str]] = {
     "VmssRescheduled": "the snapshot schedule {vmss} was rescheduled",
     "VmssDestroyed": "the snapshot schedule {vmss} was deleted",
     "SnapshotRunAccepted": "a run of the snapshot schedule {vmss} was requested",
-    "SnapshotTurnAdvanced": "{task} advanced",
-    "SnapshotTurnEnded": "{task} finished processing {vm}",
+    "SnapshotRunVmAdvanced": "{task} advanced",
+    "SnapshotRunVmFinished": "{task} finished processing {vm}",
     "ScheduledSnapshotTaken": "{snapshot} was taken by the snapshot schedule {vmss}",
-    "PowerOrderAdvanced": "the state of the scheduled starts and stops of {vm} changed",
-    "BackupsScheduled": "a backup schedule was {schedule}",
-    "BackupsScanned": "the leader's machine scanned a backup store",
+    "PowerScheduleAdvanced": "the state of the scheduled starts and stops of {vm} changed",
+    "BackupScheduleSet": "a backup schedule was {schedule}",
+    "BackupTargetScanned": "the leader's machine scanned a backup store",
     "BackupStoreIdentified": "the target of a backup schedule was identified as the store {store}",
-    "BackupWorkAccepted": "{what} was requested",
+    "BackupJobAccepted": "{what} was requested",
     "EjectionAccepted": "the machine {name} is being removed from the pool",
     "VmBackupsScrubbed": "the backups of a VM were scrubbed",
-    "VmBackupsSeen": "the backups of {name_label} are now: {backups}",
+    "VmBackupsReported": "the backups of {name_label} are now: {backups}",
     "SubjectCreated": "the {kind} {name} was created",
     "SubjectDestroyed": "{subject} was deleted, and can no longer log in",
     "SubjectRolesSet": "the roles of {subject} are now: {roles}",
@@ -195,13 +195,13 @@ _SENTENCES: Final[dict[str, str]] = {
     "SubjectTotpEnrolled": "{subject} enrolled a second factor",
     "SubjectTotpReset": "the second factor of {subject} was removed",
     "SubjectRecoveryCodeUsed": "{subject} used a recovery code; {remaining} remain",
-    "SubjectProgramSet": "{subject} is now the account of a {owner}",
+    "SubjectServiceAccountSet": "{subject} is now the account of a {owner}",
     "TotpPolicySet": "a second factor is now {policy}",
     "DirectoryConfigured": "the pool's LDAP directory was set to {urls}",
     "DirectoryRemoved": "the pool's LDAP directory was removed",
-    "SignedIn": "logged in{times}",
-    "SignInRefused": "failed to log in{times}",
-    "SignedOut": "logged out{times}",
+    "LoginSucceeded": "logged in{times}",
+    "LoginFailed": "failed to log in{times}",
+    "LoggedOut": "logged out{times}",
     "DataRead": "read data{of} with {method}",
     "SecretRead": "read a secret{of} with {method}",
     "HostLogsRead": "downloaded the logs{of}",
@@ -213,12 +213,12 @@ _SENTENCES: Final[dict[str, str]] = {
     "VusbDestroyed": "the USB device {vusb} was removed from its VM",
     "VusbUnplugged": "the USB device {vusb} was unplugged from its guest",
     "VtpmDestroyed": "the TPM {vtpm} was deleted; {host} removes its state",
-    "VmGrouped": "the VM groups of {vm} are now: {groups}",
+    "VmGroupsSet": "the VM groups of {vm} are now: {groups}",
     "VifCreated": "{vif} was added to {vm}",
     "VifDestroyed": "{vif} was removed from its VM",
     "SrCreated": "the SR {name_label} of type {type} was created",
     "SrForgotten": "the SR {sr} was removed from the pool",
-    "SrPromised": "the disks of {sr} may grow to {growth:size}",
+    "SrOvercommitChanged": "the disks of {sr} may grow to {growth:size}",
     "VdiChainMeasured": "the chain of {vdi} has {depth} images",
     "SrMeasured": "{sr} has {physical_size:size}, of which {physical_utilisation:size} are used",
     "SrKeyIssued": "{host} may write to the SR {sr_uuid}",
@@ -241,7 +241,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "VmReverted": "{vm} was reverted to {snapshot}",
     "VdiReplaced": "the disk {vdi} was replaced by {by}",
     "VdiMoved": "the disk {vdi} was moved, and is now {to}",
-    "VdisExchanged": "the disks {vdi} and {other} swapped their contents",
+    "VdisSwapped": "the disks {vdi} and {other} swapped their contents",
     "VdiMeasured": "the size of the disk {vdi} is {virtual_size:size}",
     "VdiDestroyed": "the disk {vdi} was deleted",
     "VdiForgotten": "the disk {vdi} was removed from the pool, but its data was not deleted",
@@ -258,21 +258,23 @@ _SENTENCES: Final[dict[str, str]] = {
 # Texts for fields that the log omits when they have their default value.
 _DEFAULTS: Final[dict[str, dict[str, str]]] = {
     "VmStarted": {"power_state": "Running"},
-    "VmRestartGivenUp": {"error_info": ""},
+    "VmRestartAbandoned": {"error_info": ""},
     "AccessDenied": {"method": "a request"},
     "SrKeyRevoked": {"reason": "no reason was recorded"},
     "SrHostFenced": {"evidence": "no evidence was recorded"},
     "HostLoadChanged": {"is_busy": "false"},
-    "VmGrouped": {"groups": "none"},
-    "VmBackupsSeen": {"name_label": "a VM", "backups": "none"},
-    "HostsAwaited": {"hosts": "none"},
-    "GuestsUnbound": {"added": "none", "removed": "none"},
+    "VmGroupsSet": {"groups": "none"},
+    "VmBackupsReported": {"name_label": "a VM", "backups": "none"},
+    "RestartStormProtectionChanged": {"hosts": "none"},
+    "FencingExemptionsChanged": {"added": "none", "removed": "none"},
     "PoolRestored": {"hosts": "none"},
     "SubjectRolesSet": {"roles": "none"},
     "SubjectScopeSet": {"scope": "the whole pool"},
 }
 _LOGIN_WORDS: Final[dict[str, Callable[[dict[str, Any]], dict[str, str]]]] = {
-    "SubjectProgramSet": lambda x: {"owner": "program" if x.get("is_program") else "person"},
+    "SubjectServiceAccountSet": lambda x: {
+        "owner": "program" if x.get("is_service_account") else "person"
+    },
     "TotpPolicySet": lambda x: {"policy": "required" if x.get("is_required") else "optional"},
     "DirectoryConfigured": lambda x: {"urls": ", ".join(x["config"]["urls"])},
 }
@@ -323,26 +325,15 @@ _CAUSE_DESCRIPTIONS: Final = {
     "GuestChanged": "the host observed a change in the guest",
     "HostInventory": "the host reported its inventory",
     "SrRequest": "the host reported its use of an SR",
-    "copies of VMs": "replication",
-    "copies of VMs that have moved": "reversal of replication",
-    "late copies of VMs": "overdue replicas",
-    "return of guests": "failback",
-    "places of VMs": "placement rules and load balancing",
-    "room on storage": "storage overcommitment",
-    "memory of guests": "memory ballooning",
-    "broken transfer": "cleanup of interrupted transfers",
-    "merges of images": "disk chain merges",
-    "depth of chains": "disk chain depth",
-    "defect": "internal error",
 }
 _STYLES: Final = {
-    "HostLost": "bold red",
-    "HostSilent": "bold red",
+    "HostDeclaredDead": "bold red",
+    "HostBecameUnreachable": "bold red",
     "HostUnresponsive": "yellow",
-    "VmRestartDue": "yellow",
-    "VmRestartGivenUp": "bold red",
+    "VmRestartScheduled": "yellow",
+    "VmRestartAbandoned": "bold red",
     "TaskFailed": "red",
-    "VmReset": "red",
+    "VmPowerStateReset": "red",
     "StaleDomainFound": "red",
     "VmDestroyed": "yellow",
     "HostForgotten": "yellow",
@@ -351,9 +342,9 @@ _STYLES: Final = {
     "VmStarted": "green",
     "VmMigrated": "green",
     "VmUnpaused": "green",
-    "HostCameAlive": "green",
+    "HostBecameLive": "green",
     "MasterElected": "bold cyan",
-    "SignInRefused": "yellow",
+    "LoginFailed": "yellow",
     "AccessDenied": "yellow",
 }
 
@@ -465,7 +456,7 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
     """Return the values of the template placeholders that are computed from an event's fields."""
     words: dict[str, str] = {}
     match event_type:
-        case "FailoverPlanned" | "FailoverForecastMade":
+        case "FailoverPlanned" | "FailoverForecastCompleted":
             words = _failover_words(detail)
         case "HaPaused":
             until = datetime_from_us(detail.get("until_us", 0))
@@ -479,9 +470,9 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
             by_us = detail.get("by_us")
             offset = describe_offset(by_us / 1_000_000) if isinstance(by_us, int) else "different"
             words = {"offset": offset}
-        case "HostLost":
+        case "HostDeclaredDead":
             words = {"state": "unreachable" if detail.get("survivors") else "not available"}
-        case "VmReplicationOrdered" | "VmSiteReplicationOrdered":
+        case "VmReplicationConfigured" | "VmSiteReplicationConfigured":
             replication = detail.get("replication") or {"is_ending": True}
             target = f"pool {replication['pool']}" if "pool" in replication else "another host"
             every = f"every {replication['every_s']} s" if "every_s" in replication else "once"
@@ -495,7 +486,7 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
             words = {"kind": "the snapshot" if "snapshot_of" in detail else ""}
         case "OperationAccepted":
             words = {"what": _OPERATIONS.get(detail["operation"], detail["operation"])}
-        case "StorageOperationAccepted" | "BackupWorkAccepted":
+        case "StorageOperationAccepted" | "BackupJobAccepted":
             method = detail["name_label"].removeprefix("Async.")
             words = {"what": _METHOD_DESCRIPTIONS.get(method, method)}
         case "TaskCreated":
@@ -519,12 +510,12 @@ def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, 
         case "SubjectCreated":
             kind = "API token" if detail.get("is_token") else "user or group"
             return {"kind": kind, "name": detail["config"]["subject_identifier"]}
-        case "SignedIn" | "SignInRefused" | "SignedOut" | "AuditLogRead" | "AccessDenied":
+        case "LoginSucceeded" | "LoginFailed" | "LoggedOut" | "AuditLogRead" | "AccessDenied":
             times = f", {detail['count']} times within an hour" if "count" in detail else ""
             return {"times": times}
         case "AlertRaised":
             return {"body": detail.get("body") or detail["name"]}
-        case "BackupsScheduled":
+        case "BackupScheduleSet":
             schedule = detail.get("schedule") or {}
             zone = schedule.get("time_zone", UTC_NAME)
             when = f"at {schedule['time']} {zone}" if schedule.get("time") else "on demand"

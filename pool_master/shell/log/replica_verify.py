@@ -95,4 +95,4 @@ async def _verify_savepoint(replica: LogReplica, savepoint: Savepoint) -> list[F
 
 
 def _finding(where: str, position: int, sequence: int, problem: str) -> Finding:
-    return Finding(where=where, position=position, sequence=sequence, problem=problem)
+    return Finding(where=where, position=position, sequence=sequence, error=problem)

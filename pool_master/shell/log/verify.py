@@ -62,19 +62,19 @@ class Finding:
         where: "stream", "copy" (the log replica's records), "index" or "savepoint".
         position: the position of the affected record.
         sequence: the sequence number of the affected event, or 0 if it is unknown.
-        problem: a description for operators.
+        error: a description for operators.
         runbook: the page that explains the repair.
     """
 
     where: str
     position: int
     sequence: int
-    problem: str
+    error: str
     runbook: Runbook = Runbook.REPLICA_DAMAGED
 
     def __str__(self) -> str:
         """Return the finding in one line."""
-        return f"{self.where}, record {self.position} (from event {self.sequence}): {self.problem}"
+        return f"{self.where}, record {self.position} (from event {self.sequence}): {self.error}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -250,7 +250,7 @@ def _divergence_finding(position: int) -> Finding:
         where=REPLICA,
         position=position,
         sequence=0,
-        problem="the record is valid, but differs from the record in the stream",
+        error="the record is valid, but differs from the record in the stream",
         runbook=Runbook.TWO_HISTORIES,
     )
 
@@ -275,7 +275,7 @@ def _checkpoint_findings(comparison: HistoryComparison, end: Tail) -> list[Findi
             where=STREAM,
             position=checkpoint.record,
             sequence=checkpoint.event,
-            problem=f"{problem}; {comparison.confirmed_summary}",
+            error=f"{problem}; {comparison.confirmed_summary}",
             runbook=runbook,
         )
     ]
@@ -350,7 +350,7 @@ class _Walk:
             where=self.where,
             position=self.tail.position + 1,
             sequence=self.tail.next_sequence,
-            problem=problem,
+            error=problem,
             runbook=Runbook.STREAM_LOST if self.where == STREAM else Runbook.REPLICA_DAMAGED,
         )
 

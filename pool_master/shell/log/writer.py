@@ -503,7 +503,9 @@ class Writer:
             return internal_error_alert(pool, step, text)
 
         with contextlib.suppress(XenApiError):  # The error is in the service log anyway.
-            self.enqueue(Proposal(decide, actor, f"defect/{step}/{self.tail.position}", "defect"))
+            self.enqueue(
+                Proposal(decide, actor, f"defect/{step}/{self.tail.position}", "internal error")
+            )
 
 
 def _decide_with_fallback(pool: Pool, proposal: Proposal) -> tuple[list[Event], int]:

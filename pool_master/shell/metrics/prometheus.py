@@ -71,38 +71,38 @@ class ReplicaCollector(Collector):
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """Yield the gauges, with one series for each VM and each location of a copy.
 
-        A copy without a restore point appears only in `vmpool_vm_copy_missing`. A size of 0 is
+        A copy without a restore point appears only in `vmpool_vm_restore_point_missing`. A size of 0 is
         omitted.
         """
-        labels = ("vm", "uuid", "place")
+        labels = ("vm", "uuid", "location")
         age = GaugeMetricFamily(
-            "vmpool_vm_copy_age_seconds",
+            "vmpool_vm_restore_point_age_seconds",
             "Age of a VM's replica on another host or in another pool, or of its last backup",
             labels=labels,
         )
         size = GaugeMetricFamily(
-            "vmpool_vm_copy_bytes",
+            "vmpool_vm_restore_point_bytes",
             "Size of the replica or backup, or the amount of data sent for it to another pool",
             labels=labels,
         )
         late = GaugeMetricFamily(
-            "vmpool_vm_copy_late",
+            "vmpool_vm_restore_point_overdue",
             "1 if the replica or backup is too old to protect the VM, otherwise 0",
             labels=labels,
         )
         missing = GaugeMetricFamily(
-            "vmpool_vm_copy_missing",
+            "vmpool_vm_restore_point_missing",
             "1 if a replica or backup is configured but has no usable restore point, otherwise 0",
             labels=labels,
         )
         for vm in self._pool.vms.values():
             for copy in copy_statuses(self._pool, vm):
-                label_values = (vm.config.name_label, vm.uuid, copy.place)
-                missing.add_metric(label_values, copy.moment == EPOCH)
-                if copy.moment == EPOCH:
+                label_values = (vm.config.name_label, vm.uuid, copy.location)
+                missing.add_metric(label_values, copy.snapshot_time == EPOCH)
+                if copy.snapshot_time == EPOCH:
                     continue
-                age.add_metric(label_values, (self._now - copy.moment).total_seconds())
-                late.add_metric(label_values, copy.is_late)
+                age.add_metric(label_values, (self._now - copy.snapshot_time).total_seconds())
+                late.add_metric(label_values, copy.is_overdue)
                 if copy.size:
                     size.add_metric(label_values, copy.size)
         yield from (age, size, late, missing)

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from pool_master.core.log.access_events import AccessDenied, CountedEvent
-from pool_master.core.log.events import Actor, ActorKind, RecordedEvent, SignInRefused
+from pool_master.core.log.events import Actor, ActorKind, LoginFailed, RecordedEvent
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
 from shared.limits.quotas import owner_of
@@ -45,7 +45,7 @@ WRITE_TIMEOUT_S: Final = 1.0
 # The number of events that wait for the next term. They must fit into the writer's queue.
 POSTPONED_MAX: Final = 1_000
 
-_Failure = SignInRefused | AccessDenied
+_Failure = LoginFailed | AccessDenied
 
 
 class _Action(NamedTuple):
@@ -132,7 +132,7 @@ class AuditCounts:
             if count.total > count.total_at_login and count.early_writes < EARLY_WRITES_MAX:
                 count.total_at_login = count.total
                 count.early_writes += 1
-                follows_failed_login |= isinstance(action.event, SignInRefused)
+                follows_failed_login |= isinstance(action.event, LoginFailed)
                 self._write(action, count)
         login = self._count(writer, _Action(event, actor), cause)
         if follows_failed_login:
@@ -253,7 +253,7 @@ class AuditCounts:
 def _pending_part(action: _Action, count: _Count) -> tuple[CountedEvent, Actor, str]:
     """Return the event, actor and cause for the occurrences that have not been written."""
     event = with_changes(action.event, count=count.total - count.written)
-    if isinstance(event, SignInRefused) and count.written:
+    if isinstance(event, LoginFailed) and count.written:
         event = with_changes(event, total=count.total)
     # Repeats may come from different sessions.
     actor = with_changes(action.actor, session=count.session if count.total == 1 else "")
@@ -269,15 +269,15 @@ def _is_failure(action: _Action) -> bool:
 
 
 def _quota_key(action: _Action) -> tuple[type, str]:
-    is_shared = isinstance(action.event, SignInRefused)
+    is_shared = isinstance(action.event, LoginFailed)
     return type(action.event), "" if is_shared else owner_of(action.actor.name)
 
 
 def _overflow_of(action: _Action) -> _Action:
     """Return the action under which everything above the quota of `action` is counted."""
     event, actor = action.event, action.actor
-    if isinstance(event, SignInRefused):
-        return _Action(SignInRefused(), Actor(ActorKind.USER, ""))
+    if isinstance(event, LoginFailed):
+        return _Action(LoginFailed(), Actor(ActorKind.USER, ""))
     # The other types have only a few different values.
     event = AccessDenied() if isinstance(event, AccessDenied) else event
     return _Action(event, Actor(actor.kind, actor.name))

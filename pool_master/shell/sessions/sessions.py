@@ -230,7 +230,7 @@ class Sessions:
         known_name = name if is_known else ""
         address, via = self._origin_of(peer, writer.pool) if isinstance(peer, Remote) else ("", "")
         claimed_user = Actor(ActorKind.USER, known_name, address=address)
-        self.audit_counts.record(writer, sev.SignInRefused(via=via), claimed_user, cause=cause)
+        self.audit_counts.record(writer, sev.LoginFailed(via=via), claimed_user, cause=cause)
 
     def _quota_owner(self, identity: Identity, peer: Peer) -> str:
         """Return the key under which a new session's quotas are counted: POOL, or the user.
@@ -302,7 +302,9 @@ class Sessions:
             raise
         address, via = self._origin_of(peer, writer.pool)
         actor = Actor(ActorKind.USER, identity.name, role=identity.role, address=address)
-        self.audit_counts.record_login(writer, sev.SignedIn(via=via), actor, cause=LOGIN_METHOD)
+        self.audit_counts.record_login(
+            writer, sev.LoginSucceeded(via=via), actor, cause=LOGIN_METHOD
+        )
         if identity.recovery_codes_left is not None:
             used = sev.SubjectRecoveryCodeUsed(
                 subject=identity.subject, remaining=identity.recovery_codes_left
@@ -456,7 +458,7 @@ class Sessions:
                         entry.session = replace(
                             entry.session, login_method=LoginMethod.OTHER, must_enrol_totp=False
                         )
-            case sev.SubjectTotpReset() | sev.SubjectProgramSet():
+            case sev.SubjectTotpReset() | sev.SubjectServiceAccountSet():
                 self._revoke(lambda session: event.subject in session.subjects)
             case sev.TotpPolicySet():
                 self._revoke(

@@ -6,9 +6,9 @@ master streams that upload to the waiting client. It stores no content, and logs
 Query parameters of GET:
 
 - `backup`: a VM_backup.
-- `made`: one of its restore points.
+- `restore_point`: one of its restore points.
 - `path`: a file or directory in the restore point.
-- `takes`: "true" to download the path instead of listing it. A directory is sent as a tar archive.
+- `download`: "true" to download the path instead of listing it. A directory is sent as a tar archive.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ def backup_file_routes(access: TransferAccess) -> list[XenServerRoute]:
 
     async def receive_upload(caller: TransferCaller, request: Request) -> None:
         """Pass the job's upload to the waiting client, and wait until it is forwarded."""
-        job_task = request.query_params.get("work", "")
+        job_task = request.query_params.get("job", "")
         waiter = pending.pop(job_task, None)
         if waiter is None or waiter.done():
             raise HandleInvalid("task", job_task)
@@ -85,8 +85,10 @@ async def _serve_download(
 ) -> None:
     """Start a job that reads the requested path, and stream its upload to the client."""
     query = request.query_params
-    backup, restore_point, path = (query.get(name, "") for name in ("backup", "made", "path"))
-    is_download = query.get("takes") == "true"
+    backup, restore_point, path = (
+        query.get(name, "") for name in ("backup", "restore_point", "path")
+    )
+    is_download = query.get("download") == "true"
     caller.requester.targets = (backup,)
     task = await caller.call("Async.VM_backup.read_files", backup, restore_point, path, is_download)
     upload = await _wait_for_upload(pending, caller, task)

@@ -18,7 +18,7 @@ from pool_master.shell.transfers.redirects import can_redirect, repeated_target
 from pool_master.shell.transfers.xva import VmExport
 from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
-    OfferVm,
+    OfferVmExport,
     TransferOpened,
 )
 from shared.xenapi.refs import NULL_TASK, HostRef, VdiRef
@@ -41,7 +41,7 @@ async def try_direct_export(
     if not vdis or host is None or len(export.index) > CHUNK_BYTES_MAX:
         return False
     try:
-        server_url = await _request_export_url(caller, host, OfferVm())
+        server_url = await _request_export_url(caller, host, OfferVmExport())
     except TransferBroken:
         return False
     if not can_redirect(pool, request, server_url):
@@ -56,11 +56,11 @@ async def try_direct_export(
             )
         await asyncio.gather(*(disk.open() for disk in disks.values()))
         directories = {disk.name: directory for directory, disk in disks.items()}
-        offer = OfferVm(
+        offer = OfferVmExport(
             index=export.index,
-            folders=directories,
+            directories=directories,
             compression=compression,
-            also_at=repeated_target(request),
+            alternate_target=repeated_target(request),
             owner=caller.owner,
         )
         url = await _request_export_url(caller, host, offer)
@@ -70,7 +70,7 @@ async def try_direct_export(
     return True
 
 
-async def _request_export_url(caller: TransferCaller, host: HostRef, offer: OfferVm) -> str:
+async def _request_export_url(caller: TransferCaller, host: HostRef, offer: OfferVmExport) -> str:
     """Send an export offer to a host, and return the URL at which the host serves it.
 
     An empty offer only queries the host's address.

@@ -5,7 +5,7 @@ in a request is its only credential. If the source pool stops sending requests b
 point, the partially received VM is removed after IDLE_TIMEOUT_S.
 
 If the ticket is revoked during a migration, further requests are rejected. A request to commit
-(`Stage.SETTLE`) or to abandon the migration is still accepted, because the guest may already have
+(`Stage.COMMIT`) or to abandon the migration is still accepted, because the guest may already have
 left its host (ADR 35).
 """
 
@@ -213,9 +213,10 @@ class IncomingVms:
             response = build_response(writer.pool, request, task)
             if response.state in IN_PROGRESS_STATES:
                 await self._write_vtpm(writer.pool, request)
-            if response.there is not None:
+            if response.migrate_command is not None:
                 response = replace(
-                    response, there=replace(response.there, authority=self._authority())
+                    response,
+                    migrate_command=replace(response.migrate_command, authority=self._authority()),
                 )
         except HostStillBooting:
             raise
@@ -228,7 +229,7 @@ class IncomingVms:
 
         The result is False for a request to commit or abandon, and after the commit point.
         """
-        if request.stage in {Stage.SETTLE, Stage.ABANDON} or task not in uncommitted_migrations(
+        if request.stage in {Stage.COMMIT, Stage.ABANDON} or task not in uncommitted_migrations(
             pool
         ):
             return False

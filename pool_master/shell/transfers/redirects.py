@@ -30,7 +30,7 @@ from shared.protocol.requests.transfer import (
     UNKNOWN_BYTES,
     USER_AGENT,
     AcceptUpload,
-    ExpectClient,
+    ExpectUpload,
     FinishUpload,
     ReadUploadHeader,
     TransferOpened,
@@ -144,7 +144,7 @@ class DirectUpload:
             async with asyncio.timeout(HEADER_TIMEOUT_S):
                 while len(index) < header.size:
                     response = await self._request(
-                        ReadUploadHeader(visit=self.name, offset=len(index))
+                        ReadUploadHeader(upload_id=self.name, offset=len(index))
                     )
                     if isinstance(response, UploadHeader):
                         header, index = response, index + response.index
@@ -159,7 +159,7 @@ class DirectUpload:
         The keys are the disks' directories in the XVA, or "" for the upload of a single disk.
         """
         transfers = {directory: disk.name for directory, disk in disks.items()}
-        await self._request(AcceptUpload(visit=self.name, transfers=transfers))
+        await self._request(AcceptUpload(upload_id=self.name, transfers=transfers))
         for disk in disks.values():
             disk.is_handed_over = True
 
@@ -167,7 +167,7 @@ class DirectUpload:
         """Make the host send the final response to the client: `error`, or else success."""
         text = () if error is None else tuple(error.description)
         with suppress(TransferBroken):
-            await self._request(FinishUpload(visit=self.name, error=text))
+            await self._request(FinishUpload(upload_id=self.name, error=text))
 
     async def _request(self, request: UploadRequest) -> TransferResponse:
         topic = self.caller.access.topics.console(host_of(self.caller.pool, self.host).uuid)
@@ -221,8 +221,11 @@ async def prepare_upload(
     upload = DirectUpload(caller, host, caller.new_context().command_id)
     try:
         response = await upload._request(
-            ExpectClient(
-                visit=upload.name, brings_vm=is_xva, also_at=extra_target, owner=caller.owner
+            ExpectUpload(
+                upload_id=upload.name,
+                is_xva=is_xva,
+                alternate_target=extra_target,
+                owner=caller.owner,
             )
         )
     except TransferBroken:

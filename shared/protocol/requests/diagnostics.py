@@ -12,11 +12,11 @@ COLLECT_TIMEOUT_S: Final = 120.0
 LOGS_BYTES_MAX: Final = 7 << 20
 
 
-class RunDiagnostics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="LookForProblems"):
+class RunDiagnostics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request the findings of `vmpool doctor` for the machine."""
 
 
-class ProblemsFound(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class DiagnosticsResult(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Response to RunDiagnostics.
 
     Each finding has a level (ok, open or wrong), a text, and advice if action is needed.
@@ -51,7 +51,7 @@ class ForwardLog(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True
     server: str
 
 
-class RequestOutcome(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="Obeyed"):
-    """Response to RestartAgent or ForwardLog. `problem` is the error, or "" on success."""
+class RequestOutcome(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Response to RestartAgent or ForwardLog. `error` is the error, or "" on success."""
 
-    problem: str = ""
+    error: str = ""

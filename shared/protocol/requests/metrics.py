@@ -23,7 +23,7 @@ class Consolidation(StrEnum):
     MAX = "MAX"
 
 
-class ReadMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="ReadMeasurements"):
+class ReadMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request the rows of a metrics archive, oldest first.
 
     Attributes:
@@ -44,7 +44,7 @@ class ReadMetrics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="Re
     only_filesystems: bool = False
 
 
-class ProbePort(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="LookForPort"):
+class ProbePort(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request a check of whether a guest accepts TCP connections on a port.
 
     Attributes:
@@ -59,7 +59,7 @@ class ProbePort(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="Look
     addresses: tuple[str, ...] = ()
 
 
-class PortProbeResult(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="PortSeen"):
+class PortProbeResult(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Response to ProbePort.
 
     `is_internal` is False if none of the guest's networks is internal. `is_open` is then based only
@@ -84,7 +84,7 @@ class Row(Struct, frozen=True, array_like=True):
     values: tuple[float | None, ...]
 
 
-class MetricRows(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="Measurements"):
+class MetricRows(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Response to ReadMetrics. `has_more` is set if later rows did not fit into the message."""
 
     columns: tuple[Column, ...] = ()

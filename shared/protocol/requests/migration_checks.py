@@ -11,14 +11,14 @@ MIGRATION_CHECKS: Final = "migration-checks"
 
 
 class DescribeGuest(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Request the domain XML that the source host would send if it executed the command `there`."""
+    """Request the domain XML that the source host would send if it executed the command `migrate_command`."""
 
     vm_uuid: str
     incarnation: int
-    there: MigrateDomain
+    migrate_command: MigrateDomain
 
 
-class CheckArrival(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class CheckIncomingMigration(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Ask the destination whether it would accept a guest with this domain XML. Changes nothing."""
 
     arrival: IncomingVmPermit
@@ -26,10 +26,10 @@ class CheckArrival(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
 
 
 class MigrationCheckResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The requested domain XML, or in `problem` the reason why the migration would fail."""
+    """The requested domain XML, or in `error` the reason why the migration would fail."""
 
     definition: str = ""
-    problem: str = ""
+    error: str = ""
 
 
-MigrationCheckRequest = DescribeGuest | CheckArrival
+MigrationCheckRequest = DescribeGuest | CheckIncomingMigration

@@ -9,16 +9,16 @@ PROBE_TIMEOUT_S: Final = 60.0
 
 
 class ProbeStorage(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Request a probe of `place`, which is a share (SERVER:/PATH) or a directory.
+    """Request a probe of `location`, which is a share (SERVER:/PATH) or a directory.
 
     If only `server` is given, the host lists that NFS server's exports instead.
     """
 
-    place: str = ""
+    location: str = ""
     server: str = ""
 
 
-class StorageFound(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class StorageProbeResult(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Response to ProbeStorage.
 
     Attributes:
@@ -26,11 +26,11 @@ class StorageFound(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
         free_bytes: The free space of the file system that contains the directory.
         total_bytes: The size of that file system.
         shares: The server's exports by path, each with the clients that may mount it.
-        problem: The reason why the probe failed, or "".
+        error: The reason why the probe failed, or "".
     """
 
     sr_uuid: str = ""
     free_bytes: int = 0
     total_bytes: int = 0
     shares: dict[str, str] = {}
-    problem: str = ""
+    error: str = ""

@@ -100,65 +100,65 @@ class FetchTransfer(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     bytes_per_s: int = 0
 
 
-class OfferVm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class OfferVmExport(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request a URL at which one client can download several open exports as one XVA.
 
     Attributes:
         index: The content of ova.xml.
-        folders: Each disk's directory in the XVA, by transfer ID and in order. If it is empty,
+        directories: Each disk's directory in the XVA, by transfer ID and in order. If it is empty,
             nothing is offered, and the response only names the server that the client would have to
             use.
         compression: The compression format, or "".
-        also_at: Another request target for the same download. XCP-ng Center repeats its original
+        alternate_target: Another request target for the same download. XCP-ng Center repeats its original
             request at the host.
     """
 
     index: bytes = b""
-    folders: dict[str, str] = {}
+    directories: dict[str, str] = {}
     compression: str = ""
-    also_at: str = ""
+    alternate_target: str = ""
     owner: str = POOL
 
 
-class ExpectClient(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+class ExpectUpload(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request a URL at which a client can upload an import whose task or content is not yet known.
 
     The client must connect within CONNECT_TIMEOUT_S.
 
     Attributes:
-        visit: The ID of this upload in later requests.
-        brings_vm: The client sends an XVA rather than the content of one disk.
-        also_at: Another request target for the same upload.
+        upload_id: The ID of this upload in later requests.
+        is_xva: The client sends an XVA rather than the content of one disk.
+        alternate_target: Another request target for the same upload.
     """
 
-    visit: str
-    brings_vm: bool = False
-    also_at: str = ""
+    upload_id: str
+    is_xva: bool = False
+    alternate_target: str = ""
     owner: str = POOL
 
 
-class ReadUploadHeader(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="HearClient"):
-    """Request the UploadHeader of the upload `visit`, with the XVA index from `offset` on."""
+class ReadUploadHeader(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Request the UploadHeader of the upload `upload_id`, with the XVA index from `offset` on."""
 
-    visit: str
+    upload_id: str
     offset: int = 0
 
 
-class AcceptUpload(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="LetClientIn"):
-    """Write the data of the upload `visit` to these open imports.
+class AcceptUpload(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Write the data of the upload `upload_id` to these open imports.
 
     `transfers` maps each disk's directory in the XVA to its transfer ID. For a single disk, the key
     is "".
     """
 
-    visit: str
+    upload_id: str
     transfers: dict[str, str]
 
 
-class FinishUpload(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="AnswerClient"):
-    """Send the result of the upload `visit` to its client. `error` is empty on success."""
+class FinishUpload(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Send the result of the upload `upload_id` to its client. `error` is empty on success."""
 
-    visit: str
+    upload_id: str
     error: tuple[str, ...] = ()
 
 
@@ -200,7 +200,7 @@ class TransferBytes(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     hole: int = 0
 
 
-class UploadHeader(Struct, frozen=True, kw_only=True, omit_defaults=True, tag="ClientSaid"):
+class UploadHeader(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Response to ReadUploadHeader, with the data that the client has sent so far.
 
     Attributes:
@@ -255,14 +255,14 @@ def is_zero(data: bytes) -> bool:
     return data == (ZEROES if len(data) == CHUNK_BYTES_MAX else bytes(len(data)))
 
 
-UploadRequest = ExpectClient | ReadUploadHeader | AcceptUpload | FinishUpload
+UploadRequest = ExpectUpload | ReadUploadHeader | AcceptUpload | FinishUpload
 TransferRequest = (
     OpenTransfer
     | ReadTransfer
     | WriteTransfer
     | EndTransfer
     | FetchTransfer
-    | OfferVm
+    | OfferVmExport
     | ReadChangedBlocks
     | UploadRequest
 )

@@ -34,10 +34,10 @@ from shared.protocol.messages import (
 )
 from shared.protocol.storage import (
     CopyLiveDisks,
+    CreateDisks,
     DeleteDisk,
     DiskConfig,
     DiskSpec,
-    MakeDisks,
     MergeImages,
     ResizeDisk,
     SnapshotLiveDisks,
@@ -84,7 +84,7 @@ class VolumeHost:
         return replace(spec, source=base, base=base, source_storage=self.sr) if base else spec
 
     async def new_disk(self, spec: DiskSpec, layers: tuple[str, ...] = ()) -> DiskConfig:
-        await self.run(MakeDisks(orders=(spec,)))
+        await self.run(CreateDisks(specs=(spec,)))
         sr = spec.storage if spec.storage.kind.needs_activation else None
         source = f"{spec.storage.location}/{spec.name}"
         return DiskConfig(device="vda", source=source, format="qcow2", layers=layers, storage=sr)
@@ -101,7 +101,7 @@ class VolumeHost:
         vm_uuid, incarnation = self.guest.vm_uuid, self.guest.incarnation
         await self.run(
             SnapshotLiveDisks(
-                vm_uuid=vm_uuid, incarnation=incarnation, overlays=(self.disk,), orders=orders
+                vm_uuid=vm_uuid, incarnation=incarnation, overlays=(self.disk,), specs=orders
             )
         )
         await self.run(DeleteDisk(storage=self.sr, location=orders[0].name))
@@ -217,7 +217,7 @@ async def test_a_disk_grows_is_copied_and_moves_to_a_file_and_back(tmp_path: Pat
 
         copy = replace(host.spec(), source=first.location, source_storage=host.sr)
         action = CopyLiveDisks(
-            vm_uuid=vm_uuid, incarnation=1, orders=(copy,), places={copy.name: "vda"}
+            vm_uuid=vm_uuid, incarnation=1, specs=(copy,), device_names={copy.name: "vda"}
         )
         await host.run(action, is_resumed=True)
         assert await host.records(replace(first, source=f"{host.sr.location}/{copy.name}"))

@@ -17,7 +17,7 @@ from host_agent.core.domains.adopted_hardware import hardware_of
 from host_agent.core.domains.xml import domain_xml
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.networks.bridges import can_create_bridges
-from pool_master.core.log.events import HostCameAlive
+from pool_master.core.log.events import HostBecameLive
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.rules.device_addresses import first_version_addresses, recorded_addresses
 from pool_master.core.state.network import Vif
@@ -189,7 +189,7 @@ def test_a_failover_does_not_need_the_report_of_a_hot_plug(platform: dict[str, s
 
     guest.example.when_lost().then_apply()
     guest.call("VM.power_state_reset", guest.vm)
-    guest.example.and_given(HostCameAlive(host=HOST))
+    guest.example.and_given(HostBecameLive(host=HOST))
     guest.add("nic", 2)
     guest.call("VM.start", guest.vm, False, False)
     assert before.items() <= read_addresses(guest.xml).items()

@@ -138,7 +138,7 @@ async def test_writes_to_large_clusters_are_merged_with_the_rest(
             top=overlays[0].name,
             base=source,
         )
-        await storage.roll_back_disks((*action.orders, *more.orders))
+        await storage.roll_back_disks((*action.specs, *more.specs))
         await merge_live(storage, hypervisor, merge, calm())
         await hypervisor.destroy(guest.vm_uuid, 1)
         for content in ("-P 7 0 64k", "-P 9 64k 4k", "-P 7 68k 956k"):

@@ -39,7 +39,7 @@ from tests.contract.hypervisors import (
     opened,
     running_hypervisor,
 )
-from tests.contract.storage import test_offline_merges as at_rest
+from tests.contract.storage import test_offline_merges as halted_incarnation
 from tests.contract.storage.test_storage_contract import (
     FILES,
     an_sr,
@@ -91,7 +91,7 @@ def hypervisor_beside(storage: Storage, kind: str) -> AbstractAsyncContextManage
 
 def copies(guest: Any, *orders: DiskSpec, devices: tuple[str, ...] = ("vda",)) -> CopyLiveDisks:
     places = dict(zip([made.name for made in orders], devices, strict=False))
-    return CopyLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, orders=orders, places=places)
+    return CopyLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, specs=orders, device_names=places)
 
 
 def drafts(folder: Path) -> list[Path]:
@@ -195,7 +195,7 @@ def snapshots(
     orders = tuple(
         replace(overlay, name=f"{uuid.uuid4()}.qcow2", is_live=False) for overlay in overlays
     )
-    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=disks, orders=orders)
+    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=disks, specs=orders)
     return overlays, action
 
 
@@ -242,7 +242,7 @@ async def test_a_guest_continues_in_overlays_and_its_snapshots_share_the_earlier
             top=overlays[0].name,
             base=sources[0],
         )
-        await storage.roll_back_disks((more.orders[0],))
+        await storage.roll_back_disks((more.specs[0],))
         await assert_refused_for_other_devices(storage, hypervisor, merge)
         for _ in range(2):
             seen = await merge_live(storage, hypervisor, merge, calm())
@@ -253,7 +253,7 @@ async def test_a_guest_continues_in_overlays_and_its_snapshots_share_the_earlier
         await hypervisor.destroy(guest.vm_uuid, 1)
         with pytest.raises(VmBadPowerState):
             await snapshot_live(storage, hypervisor, more, calm())
-        assert not {x.name for x in more.orders} & {*await names_in(storage, sr)}
+        assert not {x.name for x in more.specs} & {*await names_in(storage, sr)}
 
         # The pool has not heard of the merge where the host was lost before it could report it.
         disk = replace(more.overlays[0], layers=(overlays[0].name, sources[0]))
@@ -288,7 +288,7 @@ async def test_a_guest_that_is_paused_after_a_crash_is_copied_too(tmp_path: Path
                 top=overlays[0].name,
                 base=source,
             )
-            await storage.roll_back_disks((*action.orders, *more.orders))
+            await storage.roll_back_disks((*action.specs, *more.specs))
             merged = await merge_live(storage, guest.hypervisor, merge, calm())
             assert [disk.backing for disk in merged.disks] == [source, ""]
 
@@ -330,7 +330,7 @@ async def test_a_guest_returns_to_a_checkpoint_with_the_disks_that_it_had_then(
 
         for _ in range(2):
             seen = await snapshot_live(storage, hypervisor, action, calm())
-            there = [order.name for order in (*action.orders, memory)]
+            there = [order.name for order in (*action.specs, memory)]
             assert [disk.location for disk in seen.disks] == there
 
         running = await hypervisor.observe(guest.vm_uuid)
@@ -347,7 +347,7 @@ async def test_a_guest_returns_to_a_checkpoint_with_the_disks_that_it_had_then(
         folder = sr.device_config["location"]
         disks = tuple(
             replace(disk, source=f"{folder}/{order.name}")
-            for disk, order in zip(guest.disks, action.orders, strict=True)
+            for disk, order in zip(guest.disks, action.specs, strict=True)
         )
         back = await hypervisor.resume(guest.vm_uuid, 2, place, ResumeDomain(image="", disks=disks))
         assert back.state is DomainState.PAUSED
@@ -437,7 +437,7 @@ async def test_trimmed_blocks_are_freed_and_no_longer_read_from_the_snapshot(
             top=overlays[0].name,
             base=sources[0],
         )
-        await storage.roll_back_disks((*action.orders, *more.orders))
+        await storage.roll_back_disks((*action.specs, *more.specs))
         await merge_live(storage, hypervisor, merge, calm())
         await hypervisor.destroy(guest.vm_uuid, 1)
         held = Blocks(1 << 20)
@@ -454,8 +454,8 @@ async def test_a_guest_merges_its_chain_into_one_image(
         an_sr(storage_kind, tmp_path) as (storage, sr),
         hypervisor_beside(storage, kind) as hypervisor,
     ):
-        merge = await at_rest.a_chain(storage, sr, has_data=storage_kind == FILES)
-        siblings = () if is_pull else (await at_rest.overlay(storage, sr, merge.top),)
+        merge = await halted_incarnation.a_chain(storage, sr, has_data=storage_kind == FILES)
+        siblings = () if is_pull else (await halted_incarnation.overlay(storage, sr, merge.top),)
         path = Path(sr.device_config["location"], merge.above)
         guest = config(disks=(DiskConfig(device="vda", source=str(path), format="qcow2"),))
         await hypervisor.start(guest, paused=False)
@@ -475,7 +475,7 @@ async def test_a_guest_merges_its_chain_into_one_image(
         await hypervisor.destroy(guest.vm_uuid, 1)
         assert await names_in(storage, sr) == [merge.above]
         if storage_kind == FILES:
-            at_rest.qemu_io(path, *at_rest.READS)
+            halted_incarnation.qemu_io(path, *halted_incarnation.READS)
 
 
 @COPYING
@@ -487,7 +487,7 @@ async def test_a_pull_into_a_backing_image_succeeds_only_if_it_has_already_finis
         an_sr(storage_kind, tmp_path) as (storage, sr),
         hypervisor_beside(storage, kind) as hypervisor,
     ):
-        pull = await at_rest.a_chain(storage, sr, has_data=storage_kind == FILES)
+        pull = await halted_incarnation.a_chain(storage, sr, has_data=storage_kind == FILES)
         path = Path(sr.device_config["location"], pull.above)
         guest = config(disks=(DiskConfig(device="vda", source=str(path), format="qcow2"),))
         await hypervisor.start(guest, paused=False)
@@ -507,4 +507,4 @@ async def test_a_pull_into_a_backing_image_succeeds_only_if_it_has_already_finis
 
         await hypervisor.destroy(guest.vm_uuid, 1)
         if storage_kind == FILES:
-            at_rest.qemu_io(path.with_name(overlays[0].name), *at_rest.READS)
+            halted_incarnation.qemu_io(path.with_name(overlays[0].name), *halted_incarnation.READS)

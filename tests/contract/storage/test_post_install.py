@@ -9,7 +9,7 @@ from host_agent.shell.commands.post_install import OUTPUT_BYTES_MAX, PostInstall
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
-from shared.protocol.storage import DiskSpec, MakeDisks, PostInstall, StorageConfig
+from shared.protocol.storage import CreateDisks, DiskSpec, PostInstall, StorageConfig
 from tests.contract.storage.test_storage_contract import (
     FILES,
     MIB,
@@ -48,8 +48,8 @@ class Host:
     ) -> CommandSucceeded | CommandFailed:
         orders = (DiskSpec(storage=sr, name=new_name(), size=MIB),) if sr else ()
         devices = ("0",) if sr else ()
-        action = MakeDisks(
-            orders=orders, post_install=PostInstall(script=script, vm=VM, devices=devices)
+        action = CreateDisks(
+            specs=orders, post_install=PostInstall(script=script, vm=VM, devices=devices)
         )
         command = HostCommand(
             command_id="c", task="t", term=1, vm_uuid=VM, incarnation=0, action=action
@@ -157,7 +157,7 @@ async def test_a_host_without_a_script_directory_reports_that(tmp_path: Path) ->
 
     assert isinstance(outcome, CommandFailed)
     assert outcome.code == "OPERATION_NOT_ALLOWED"
-    assert "postinstall_folder" in outcome.parameters[0]
+    assert "postinstall_directory" in outcome.parameters[0]
 
 
 async def test_a_cancelled_script_ends(tmp_path: Path) -> None:

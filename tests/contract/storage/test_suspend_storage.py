@@ -53,14 +53,16 @@ async def an_sr(folder: Path) -> tuple[FileStorage, StorageConfig]:
     return storage, sr
 
 
-def suspending(guest: Guest, sr: StorageConfig, image: str, room: int = 0) -> PendingCommand:
+def suspending(
+    guest: Guest, sr: StorageConfig, image: str, required_bytes: int = 0
+) -> PendingCommand:
     command = HostCommand(
         command_id="suspend",
         task="task",
         term=1,
         vm_uuid=guest.config.vm_uuid,
         incarnation=1,
-        action=SuspendDomain(image=image, storage=sr, room=room),
+        action=SuspendDomain(image=image, storage=sr, required_bytes=required_bytes),
     )
     return PendingCommand(command=command, arrived_at=0.0)
 
@@ -88,7 +90,7 @@ async def test_a_guest_that_was_suspended_to_an_sr_resumes_where_it_stopped(tmp_
     image = f"{uuid.uuid4()}.raw"
     async with booted() as guest:
         runner = runner_on(guest.hypervisor, storage)
-        pending = suspending(guest, sr, image, room=MIB)
+        pending = suspending(guest, sr, image, required_bytes=MIB)
         for _ in range(2):
             assert await saved(runner, pending) == [image]
         assert files(tmp_path) == [image]
@@ -115,14 +117,16 @@ async def small_folder(folder: Path) -> AsyncIterator[Path]:
         await asyncio.to_thread(subprocess.run, ["umount", "-l", str(folder)], check=True)
 
 
-@pytest.mark.parametrize("room", [256 * MIB, 0], ids=["known before", "only seen at the end"])
+@pytest.mark.parametrize(
+    "required_bytes", [256 * MIB, 0], ids=["known before", "only seen at the end"]
+)
 async def test_a_guest_whose_memory_does_not_fit_keeps_running_and_leaves_nothing(
-    tmp_path: Path, room: int
+    tmp_path: Path, required_bytes: int
 ) -> None:
     async with small_folder(tmp_path), booted(arguments=FILLED) as guest:
         storage, sr = await an_sr(tmp_path)
         runner = runner_on(guest.hypervisor, storage)
-        pending = suspending(guest, sr, f"{uuid.uuid4()}.raw", room=room)
+        pending = suspending(guest, sr, f"{uuid.uuid4()}.raw", required_bytes=required_bytes)
 
         outcome = await runner.run(pending)
 
@@ -155,7 +159,9 @@ async def test_a_block_job_is_aborted_before_its_next_progress_report(
 
 
 def dumping(guest: Guest, sr: StorageConfig, image: str) -> PendingCommand:
-    return commanded(suspending(guest, sr, image), DumpDomain(image=image, storage=sr, room=MIB), 1)
+    return commanded(
+        suspending(guest, sr, image), DumpDomain(image=image, storage=sr, required_bytes=MIB), 1
+    )
 
 
 @contextlib.asynccontextmanager

@@ -43,11 +43,11 @@ def test_losing_the_machine_that_holds_all_leader_roles_stops_no_guest_elsewhere
             cluster.parts[part].kill()
         until(lambda: cluster.leader() not in {"", leader}, what="another master leads")
 
-        def is_given_up() -> bool:
+        def is_abandoned() -> bool:
             metrics = cluster.call_with_retry(lambda x: x.host.get_metrics(hosts["host1"]))
             return not cluster.call_with_retry(lambda x: x.host_metrics.get_live(metrics))
 
-        until(is_given_up, what="the host is lost", timeout_s=3 * AUTHORITY_S)
+        until(is_abandoned, what="the host is lost", timeout_s=3 * AUTHORITY_S)
         ended = cluster.call_with_retry(lambda x: x.event.get_log({"type": "VmHalted"}))
         assert ended == []
         states = cluster.call_with_retry(

@@ -72,7 +72,7 @@ def test_a_protected_vm_restarts_before_the_timeout_if_its_host_is_reported_off(
         cut_power(cluster, "host1")
         (cluster.data / "host1.outlet").write_text("off")
         until_all_run_on(cluster, [protected], hosts["host2"])
-        (lost,) = events(cluster, "HostLost")
+        (lost,) = events(cluster, "HostDeclaredDead")
         assert lost["evidence"] == "fence_fake reports that its power is off"
         assert set((cluster.data / "host1.outlet.actions").read_text().split()) == {"status"}
         assert cluster.call_with_retry(lambda x: x.VM.get_power_state(unprotected)) == "Halted"
@@ -90,7 +90,7 @@ def test_all_vms_restart_after_the_pool_has_cut_the_power_of_their_host(tmp_path
         # The outlet stays on, as it does when a machine hangs.
         cut_power(cluster, "host1")
         until_all_run_on(cluster, vms, hosts["host2"])
-        (lost,) = events(cluster, "HostLost")
+        (lost,) = events(cluster, "HostDeclaredDead")
         # A poll that overlaps the power cut may be the first to see the result.
         assert lost["evidence"].startswith("fence_fake ")
         assert (cluster.data / "host1.outlet").read_text() == "off"

@@ -18,15 +18,15 @@ def test_the_cli_warns_but_accepts_the_setting(cluster: RunningCluster) -> None:
     def output(*words: str) -> str:
         return " ".join(vmpool_on(cluster, *words).split())
 
-    assert "quorum" not in output("pool", "enable-ha", "--tolerate", "1")
+    assert "quorum" not in output("ha", "enable", "--tolerate", "1")
     # The pool has capacity for more failures than are configured, and the plan reports that.
     assert WARNING in output("ha", "plan")
-    assert WARNING in output("pool", "enable-ha", "--tolerate", "2")
+    assert WARNING in output("ha", "enable", "--tolerate", "2")
     assert "This failure loses the quorum" in output(
         "ha", "plan", "--kill", "host1", "--kill", "host2"
     )
     assert "quorum" not in output("ha", "plan", "--kill", "host1")
-    output("pool", "enable-ha", "--tolerate", "0")
+    output("ha", "enable", "--tolerate", "0")
 
 
 @needs_browser

@@ -29,7 +29,7 @@ FILE: Final = {
 # slow the machine is.
 TRICKLE: Final = 10_000
 # The web UI omits these events, unless they are the result of an action.
-NOT_TOLD = {"TaskSucceeded", "VmGuestSeen", "VmLoadSeen"}
+NOT_TOLD = {"TaskSucceeded", "VmGuestInfoReported", "VmLoadReported"}
 
 
 def test_the_web_ui_continues_with_the_next_leader_and_shows_every_event_once(

@@ -45,13 +45,13 @@ def machines(
         first.vmpool(*INSTALL.split())
         first.vmpool("vm", "migrate", "db", "--to", others[-1].name)
         first.vmpool("vm", "protect", "db")
-        first.vmpool("pool", "enable-ha", "--tolerate", "1")
+        first.vmpool("ha", "enable", "--tolerate", "1")
         yield machines
 
 
 def alerts(machine: BootedMachine) -> list[str]:
     """Return what the pool says of copied machines."""
-    held = json.loads(machine.vmpool("message-list", "name=HOST_IS_COPIED", "--json"))
+    held = json.loads(machine.vmpool("message-list", "name=HOST_CLONE_DETECTED", "--json"))
     return [each["body"] for each in held]
 
 

@@ -123,15 +123,15 @@ def assert_log_is_right(data: Path) -> None:
     events = history(data)
     (created,) = made(events)
     names = {event.host: event.name_label for event in events if isinstance(event, ev.HostJoined)}
-    kinds = ev.OperationAccepted | ev.VmStarted | ev.VmMigrated | ev.VmHalted | ev.VmReset
+    kinds = ev.OperationAccepted | ev.VmStarted | ev.VmMigrated | ev.VmHalted | ev.VmPowerStateReset
     of_vm = [event for event in events if isinstance(event, kinds) and event.vm == created.vm]
     assert [type(event) for event in of_vm] == [
         *(ev.OperationAccepted, ev.VmStarted, ev.OperationAccepted, ev.VmMigrated),
-        *(ev.VmReset, ev.OperationAccepted, ev.VmStarted),
+        *(ev.VmPowerStateReset, ev.OperationAccepted, ev.VmStarted),
     ]
     first, second = (event for event in of_vm if isinstance(event, ev.VmStarted))
     (moved,) = (event for event in of_vm if isinstance(event, ev.VmMigrated))
-    (lost,) = (event for event in events if isinstance(event, ev.HostLost))
+    (lost,) = (event for event in events if isinstance(event, ev.HostDeclaredDead))
     places = [names[host] for host in (first.host, moved.host, lost.host, second.host)]
     assert places[:3] == ["host1", "host2", "host2"]
     assert places[3] in {"host1", "host3"}

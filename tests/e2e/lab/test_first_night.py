@@ -63,7 +63,7 @@ def pool_with_guests(
             first.vmpool("vm", "protect", f"of-{machine.name}")
             if not is_at(made, machine):
                 first.vmpool("vm", "migrate", f"of-{machine.name}", "--to", machine.name)
-        first.vmpool("pool", "enable-ha", "--tolerate", "1")
+        first.vmpool("ha", "enable", "--tolerate", "1")
         yield made
 
 
@@ -87,7 +87,7 @@ def test_all_machines_are_updated_under_load_after_snapshots_and_backups(
     assert {*created} <= vms
     assert starts(machines) == began, "a guest was restarted"
     assert all(is_at(machines, machine) for machine in machines)
-    assert json.loads(first.vmpool("log", "verify", "--json"))["is_sound"]
+    assert json.loads(first.vmpool("log", "verify", "--json"))["is_valid"]
 
 
 def test_each_machine_may_lose_power_and_only_its_guests_are_restarted(

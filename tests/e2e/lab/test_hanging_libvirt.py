@@ -38,6 +38,6 @@ def test_a_guest_keeps_running_if_its_agent_restarts_while_libvirtd_hangs(stage:
     finally:
         stage.lab.signal_libvirtd(host, signal.SIGCONT)
 
-    assert api.event.get_log({"type": "HostLost"}) == []
+    assert api.event.get_log({"type": "HostDeclaredDead"}) == []
     assert guest.ticks() == sorted(guest.ticks()), "the guest was restarted"
     api.VM.hard_shutdown(guest.vm)

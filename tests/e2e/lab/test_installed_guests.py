@@ -328,7 +328,7 @@ class Trial:
 
 def _moment(order: dict[str, str]) -> float:
     """Return of when the last copy is; 0: there is none."""
-    moment = order.get("moment", "")
+    moment = order.get("snapshot_time", "")
     return datetime.fromisoformat(moment).timestamp() if moment else 0.0
 
 
@@ -369,6 +369,6 @@ def copied_guest(package: Path, folder: Path) -> Iterator[Trial]:
             first.vmpool("vm", "protect", name)
             guest.wait_for_run(0)
         first.vmpool("vm", "replicate", DB, "--to", "any", "--every", f"{EVERY_S}s", "--wait")
-        first.vmpool("pool", "enable-ha", "--tolerate", "1")
+        first.vmpool("ha", "enable", "--tolerate", "1")
         first.command("sync")
         yield Trial(machines, *guests)

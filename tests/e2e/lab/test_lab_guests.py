@@ -462,7 +462,9 @@ def test_a_guest_outlives_a_disk_that_does_not_answer_for_a_while(stage: LabPool
             os.kill(server, signal.SIGCONT)
         guest.wait_for_output(rf"tick {stuck + 3} ")
         assert (ticks := guest.ticks()) == list(range(1, len(ticks) + 1))
-        until(lambda: alerts("VM_STORAGE_RESPONDS"), what="the alert VM_STORAGE_RESPONDS is raised")
+        until(
+            lambda: alerts("VM_STORAGE_RECOVERED"), what="the alert VM_STORAGE_RECOVERED is raised"
+        )
         api.VM.hard_shutdown(guest.vm)
     assert stage.first_disk_line(guest.vm).split()[0] == "patient"
 

@@ -246,7 +246,7 @@ def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: Lab
     metrics = api.host.get_metrics(nfs_pool.host_ref(second))
     until(lambda: api.host_metrics.get_live(metrics), what="the second host is live again")
     assert is_qemu(qemu), "the guest was restarted"
-    assert api.event.get_log({"type": "HostLost"}) == []
+    assert api.event.get_log({"type": "HostDeclaredDead"}) == []
     api.VM.hard_shutdown(vm)
     api.pool.disable_ha()
 

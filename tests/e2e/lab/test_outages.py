@@ -198,4 +198,4 @@ def count_hosts_declared_dead(machines: Sequence[CleanMachine]) -> int:
     """Return how often the pool has declared a host dead."""
     wait_for_leader(machines)
     with client_of(machines) as client:
-        return len(client.call("event.get_log", {"type": "HostLost"}))
+        return len(client.call("event.get_log", {"type": "HostDeclaredDead"}))

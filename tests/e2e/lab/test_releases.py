@@ -153,7 +153,7 @@ def test_a_machine_is_upgraded_to_the_next_release_by_apt_while_its_guest_runs(
         first.vmpool(*INSTALL, "--name", "db")
         first.vmpool("vm", "migrate", "db", "--to", second.name)
         first.vmpool("vm", "protect", "db")
-        first.vmpool("pool", "enable-ha", "--tolerate", "1")
+        first.vmpool("ha", "enable", "--tolerate", "1")
 
         first.vmpool("host", "evacuate", second.name)
         second.command("sed", "-i", "s/bookworm/trixie/", "/etc/apt/sources.list")

@@ -49,7 +49,7 @@ def test_a_guest_fails_over_to_its_replica_when_its_host_loses_power(stage: LabP
 
     copied(stage, names[0])
     vmpool(stage.pool, "vm", "protect", "db")
-    vmpool(stage.pool, "pool", "enable-ha", "--tolerate", "1")
+    vmpool(stage.pool, "ha", "enable", "--tolerate", "1")
     with unplugged(stage, 1):
         before = len(guest.output)
         guest.wait_for_output(r"tick 3 ", after=before, timeout_s=MISSED_S_MAX)

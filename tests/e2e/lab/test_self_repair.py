@@ -114,7 +114,7 @@ def test_no_change_is_lost_and_all_is_well_again_within_a_minute(
         assert {*made.values()} == {*created}
         for ref in made:
             client.call("VM.destroy", ref)
-    assert json.loads(victim.vmpool("log", "verify", "--json"))["is_sound"]
+    assert json.loads(victim.vmpool("log", "verify", "--json"))["is_valid"]
 
 
 def is_healthy(machines: list[Machine]) -> bool:

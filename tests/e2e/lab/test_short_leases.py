@@ -91,6 +91,8 @@ def assert_no_guest_has_ended(machines: Sequence[CleanMachine], *, elections: in
     time.sleep(5.0)  # For the report of a guest that has just ended.
     events = events_of(machines[0])
     assert [
-        x["text"] for x in events if x["type"] in {"HostLost", "VmHalted", "VmRestartTried"}
+        x["text"]
+        for x in events
+        if x["type"] in {"HostDeclaredDead", "VmHalted", "VmRestartAttempted"}
     ] == []
     assert sum(x["type"] == "MasterElected" for x in events) > elections

@@ -19,19 +19,19 @@ def test_failover_waits_for_an_operator_if_the_replica_exceeds_the_maximum_loss(
     api.VM.start_on(guest.vm, stage.hosts[names[0]], False, False)
     json_output(stage.pool, "vm", "replicate", "db", "--to", names[1], "--max-loss", "1s", "--wait")
     vmpool(stage.pool, "vm", "protect", "db")
-    vmpool(stage.pool, "pool", "enable-ha", "--tolerate", "1")
+    vmpool(stage.pool, "ha", "enable", "--tolerate", "1")
 
     def bodies(name: str) -> list[str]:
         return [x["body"] for x in api.message.get_all_records().values() if x["name"] == name]
 
     with unplugged(stage, 0):
         until(
-            lambda: bodies("VM_FAILOVER_WAITS"),
-            what="the alert VM_FAILOVER_WAITS is raised",
+            lambda: bodies("VM_FAILOVER_NEEDS_APPROVAL"),
+            what="the alert VM_FAILOVER_NEEDS_APPROVAL is raised",
             timeout_s=MISSED_S_MAX,
         )
         assert api.VM.get_power_state(guest.vm) == "Halted"
-        (waits,) = bodies("VM_FAILOVER_WAITS")
+        (waits,) = bodies("VM_FAILOVER_NEEDS_APPROVAL")
         assert "exceeds its max_loss of 1 s" in waits
         before = len(guest.output)
         vmpool(stage.pool, "vm", "failover", "db")

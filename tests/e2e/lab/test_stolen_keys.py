@@ -299,7 +299,7 @@ def calls(call: Callable[[PoolClient, str], Any], pool: Attacked, key: Key) -> b
 
 def brings_replica(client: PoolClient, vm: str) -> None:
     uuid = REPLICA[:-8] + vm[-8:]
-    client.call("VM.hold_replica", uuid, vm_record("replica"), "site", False)
+    client.call("VM.prepare_replica", uuid, vm_record("replica"), "site", False)
 
 
 DOORS: Final[dict[str, Callable[[Attacked, Key], bool]]] = {

@@ -153,7 +153,7 @@ def test_a_machine_refuses_an_unsigned_package_from_a_master(
         wanted = {"version": "99.0", "packages": f"{system}={digest}", "in_place": "true"}
         client.call("pool.set_software_update", pool, wanted)
         why = until(
-            lambda: client.call("pool.get_software_update", pool).get("problem"),
+            lambda: client.call("pool.get_software_update", pool).get("error"),
             what="the update reports a problem",
             timeout_s=START_S_MAX,
         )
@@ -217,7 +217,9 @@ def test_vms_reach_disks_and_network_on_a_machine_that_is_used_for_other_things(
 def test_the_doctor_warns_of_unconfined_guests(machines: list[BootedMachine]) -> None:
     """libvirt cannot use AppArmor on these machines, which share one kernel."""
     found = json.loads(machines[0].run("doctor", "--json").stdout)
-    assert [each["level"] for each in found if "guests run unconfined" in each["text"]] == ["open"]
+    assert [each["level"] for each in found if "guests run unconfined" in each["text"]] == [
+        "warning"
+    ]
 
 
 def test_the_sandbox_of_file_restore_cannot_read_the_key_of_the_ca(

@@ -223,7 +223,7 @@ def wait_for_new_replicas(master: BootedMachine) -> None:
 def has_replica_since(master: BootedMachine, name: str, field: str, since: datetime) -> bool:
     with client_of([master]) as client:
         (vm,) = client.call("VM.get_by_name_label", name)
-        return datetime.fromisoformat(client.call(f"VM.get_{field}", vm)["moment"]) > since
+        return datetime.fromisoformat(client.call(f"VM.get_{field}", vm)["snapshot_time"]) > since
 
 
 def wait_for_installation(machine: BootedMachine) -> None:

@@ -272,7 +272,7 @@ def create_old_pool(machines: Machines) -> None:
     )
     until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
     create_vm(first, "web", f"/srv/{make_disk(first.shared).name}")
-    first.vmpool("pool", "enable-ha", "--tolerate", "1")
+    first.vmpool("ha", "enable", "--tolerate", "1")
     first.vmpool("vm", "protect", "web")
     (first.shared / "backups").mkdir()
     first.vmpool("backup", "schedule", "--to", "/srv/backups", "--verify", "0")

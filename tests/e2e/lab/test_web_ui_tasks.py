@@ -286,5 +286,5 @@ def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_pack
 
 def has_ended(xenapi: Any) -> bool:
     (update,) = (pool["software_update"] for pool in xenapi.pool.get_all_records().values())
-    assert not update.get("problem"), update
+    assert not update.get("error"), update
     return not update

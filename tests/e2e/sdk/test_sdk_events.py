@@ -268,7 +268,7 @@ def test_a_session_that_looks_back_shows_the_pool_as_it_was(
     late = xenapi.event.get_log({"ref": vm, "before": str(2**60)})[-1]
 
     def name_and_state(moment: str) -> tuple[str, str]:
-        past = xenapi.session.look_back(moment)
+        past = xenapi.session.create_historical(moment)
         record = pool.call("VM.get_record", past, vm)
         told = pool.call("event.from", past, ["vm"], "", 0.0)["events"]
         assert record in [event["snapshot"] for event in told]
@@ -278,4 +278,4 @@ def test_a_session_that_looks_back_shows_the_pool_as_it_was(
     assert name_and_state(early["sequence"]) == ("early", "Halted")
     assert name_and_state(late["time"]) == ("late", "Running")
     assert name_and_state(early["time"]) == ("early", "Halted")
-    assert refusal(xenapi.session.look_back, "yesterday")[0] == "INVALID_VALUE"
+    assert refusal(xenapi.session.create_historical, "yesterday")[0] == "INVALID_VALUE"

@@ -8,9 +8,9 @@ from shared.protocol.messages import (
     CommandSucceeded,
     DestroyDomain,
     DomainChanged,
-    EfiVariablesSeen,
+    EfiVariablesChanged,
     GuestChanged,
-    GuestLoaded,
+    GuestLoadChanged,
     HostAction,
     HostInventory,
     PauseDomain,
@@ -55,7 +55,7 @@ async def test_a_guests_load_is_reported_when_it_changes() -> None:
         busy = replace(domain(), platform={"vmpool-is-busy": "true"})
         await pool.leader.send(HOST, command("start", StartDomain(config=busy)))
         await anyio.sleep(200.0)
-        (told,) = bodies(await pool.leader.reports(), GuestLoaded)
+        (told,) = bodies(await pool.leader.reports(), GuestLoadChanged)
         assert (told.vm_uuid, told.incarnation, set(told.vcpus)) == (VM, 1, {0.5})
 
 
@@ -75,8 +75,8 @@ async def test_firmware_variables_are_reported_once_while_the_guest_runs() -> No
         async with pool.agent():
             await pool.leader.send(HOST, command("start", StartDomain(config=domain())))
             await anyio.sleep(200.0)
-            (told,) = bodies(await pool.leader.reports(), EfiVariablesSeen)
-            assert told == EfiVariablesSeen(vm_uuid=VM, incarnation=1, variables="1")
+            (told,) = bodies(await pool.leader.reports(), EfiVariablesChanged)
+            assert told == EfiVariablesChanged(vm_uuid=VM, incarnation=1, variables="1")
 
 
 @virtual
@@ -93,7 +93,7 @@ async def test_a_guest_that_writes_into_its_firmware_without_end_does_not_fill_t
         async with pool.agent():
             await pool.leader.send(HOST, command("start", StartDomain(config=domain())))
             await anyio.sleep(3_600.0)
-            assert 2 <= len(bodies(await pool.leader.reports(), EfiVariablesSeen)) <= 6
+            assert 2 <= len(bodies(await pool.leader.reports(), EfiVariablesChanged)) <= 6
 
 
 @virtual
@@ -101,7 +101,7 @@ async def test_firmware_variables_are_reported_before_the_guests_end_or_snapshot
     """The pool may start the VM elsewhere as soon as it knows that it has ended, and copies its settings to the snapshot."""
     sr = StorageConfig(sr_uuid="sr", type="nfs", shared=True, device_config={"location": "/disks"})
     disk = DiskSpec(storage=sr, name="disk.raw", size=1, format="raw")
-    snapshot = SnapshotLiveDisks(vm_uuid=VM, incarnation=1, overlays=(), orders=(disk,))
+    snapshot = SnapshotLiveDisks(vm_uuid=VM, incarnation=1, overlays=(), specs=(disk,))
     actions: tuple[HostAction, ...] = (DestroyDomain(), ShutdownDomain(timeout_s=60.0), snapshot)
     for action in actions:
         async with agent_test_bed() as pool:
@@ -114,7 +114,7 @@ async def test_firmware_variables_are_reported_before_the_guests_end_or_snapshot
                 await pool.leader.send(HOST, command("end", action))
                 await pool.leader.outcome("end")
                 kinds = [type(report.body) for report in await pool.leader.reports()]
-                firmware = kinds.index(EfiVariablesSeen)
+                firmware = kinds.index(EfiVariablesChanged)
                 assert DomainChanged not in kinds[:firmware]
                 assert CommandSucceeded in kinds[firmware:]
 
@@ -151,4 +151,4 @@ async def test_variables_written_while_the_agent_was_down_are_reported_before_th
             await anyio.sleep(10.0)
             told = [report.body for report in (await pool.leader.reports())[before:]]
             kinds = [type(body) for body in told]
-            assert kinds.index(EfiVariablesSeen) < kinds.index(HostInventory)
+            assert kinds.index(EfiVariablesChanged) < kinds.index(HostInventory)

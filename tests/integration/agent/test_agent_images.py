@@ -41,7 +41,7 @@ SR: Final = StorageConfig(
     device_config={"location": "/srv/disks"},
 )
 IMAGE: Final = "b7d2a4de-0000-4000-8000-000000000002.raw"
-SUSPEND: Final = SuspendDomain(image=IMAGE, storage=SR, room=1)
+SUSPEND: Final = SuspendDomain(image=IMAGE, storage=SR, required_bytes=1)
 
 
 async def names(pool: AgentTestBed) -> list[str]:
@@ -94,14 +94,14 @@ async def test_a_suspend_that_fails_leaves_nothing_in_the_sr() -> None:
 async def test_a_memory_that_does_not_fit_is_not_written() -> None:
     async with one_host() as pool:
         await begun(pool)
-        wish = SuspendDomain(image=IMAGE, storage=SR, room=1 << 60)
+        wish = SuspendDomain(image=IMAGE, storage=SR, required_bytes=1 << 60)
         await pool.leader.send(HOST, command("suspend", wish))
         outcome = await pool.leader.outcome("suspend")
         assert isinstance(outcome, CommandFailed)
         assert outcome.code == "SR_SUSPEND_SPACE_INSUFFICIENT"
         sr, needed, available = outcome.parameters
-        assert (sr, int(needed)) == (SR.sr_uuid, wish.room)
-        assert 0 < int(available) < wish.room
+        assert (sr, int(needed)) == (SR.sr_uuid, wish.required_bytes)
+        assert 0 < int(available) < wish.required_bytes
         assert pool.running() == [VM]
 
 
@@ -161,7 +161,7 @@ async def test_a_crashed_guests_memory_is_dumped_into_an_sr_and_its_domain_stays
         await pool.leader.outcome("start")
         await pool.leader.outcome("sr")
         pool.fabric.guest_crash(VM)
-        dump = command("dump", DumpDomain(image=IMAGE, storage=SR, room=1))
+        dump = command("dump", DumpDomain(image=IMAGE, storage=SR, required_bytes=1))
         await pool.leader.send(HOST, dump)
         outcome = await pool.leader.outcome("dump")
         assert isinstance(outcome, CommandSucceeded)
@@ -178,7 +178,7 @@ async def test_a_crashed_guests_memory_is_dumped_into_an_sr_and_its_domain_stays
 async def test_a_dump_that_does_not_fit_is_reported() -> None:
     async with one_host() as pool:
         await begun(pool)
-        dump = command("dump", DumpDomain(image=IMAGE, storage=SR, room=1 << 60))
+        dump = command("dump", DumpDomain(image=IMAGE, storage=SR, required_bytes=1 << 60))
         await pool.leader.send(HOST, dump)
         outcome = await pool.leader.outcome("dump")
         assert isinstance(outcome, CommandFailed)

@@ -26,7 +26,7 @@ from shared.protocol.messages import (
     ShutdownDomain,
     StartDomain,
 )
-from shared.protocol.storage import DiskSpec, MakeDisks, StorageConfig
+from shared.protocol.storage import CreateDisks, DiskSpec, StorageConfig
 from tests.support.agents import (
     HOST,
     SHUTDOWN_IGNORING_DOMAIN,
@@ -182,7 +182,7 @@ async def test_a_host_refuses_an_address_of_another_pool_that_is_its_own() -> No
     disk = DiskSpec(storage=storage, name="d", size=1, source="nbd://rebound.example:1/x")
     actions: dict[str, HostAction] = {
         "migrate": replace(migrate(2), destination_uri=uri, address_policy=policy),
-        "read": MakeDisks(orders=(disk,)),
+        "read": CreateDisks(specs=(disk,)),
     }
     async with two_hosts(migrate_s=1.0) as pool:
         with pytest.MonkeyPatch.context() as patch:

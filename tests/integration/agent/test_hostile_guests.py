@@ -28,13 +28,13 @@ MAC: Final = "02:00:00:00:00:07"
 # commands, from the host's own state, or from a timer.
 BYTES_PER_DAY_MAX: Final = {
     msg.GuestChanged: 400_000,
-    msg.GuestLoaded: 15_000,
-    msg.EfiVariablesSeen: 1_600_000,
+    msg.GuestLoadChanged: 15_000,
+    msg.EfiVariablesChanged: 1_600_000,
 }
 NOT_CAUSED_BY_GUESTS: Final = {
     *(msg.CommandSucceeded, msg.CommandFailed, msg.CommandProgressed, msg.HostInventory),
     *(msg.GuestsThawed, msg.FreeMemoryChanged, msg.StorageStalled, msg.DirectoryUsage),
-    *(msg.SpaceExhausted, msg.MachineStops, msg.CleanupChanged),
+    *(msg.SpaceExhausted, msg.MachineStopping, msg.CleanupChanged),
 }
 
 
@@ -104,8 +104,8 @@ async def test_a_guest_that_keeps_changing_reports_little_and_its_last_value_arr
         await anyio.sleep(AGENT_REPORTS.interval_s + 60)
         assert guests.reported(msg.GuestChanged)[-1].guest.hostname.startswith(f"{guests.value} ")
         await anyio.sleep(DAY_S / 2)
-        assert guests.reported(msg.GuestLoaded)[-1].vcpus == (0.0,)
-        last = guests.reported(msg.EfiVariablesSeen)[-1]
+        assert guests.reported(msg.GuestLoadChanged)[-1].vcpus == (0.0,)
+        last = guests.reported(msg.EfiVariablesChanged)[-1]
         assert last.variables == await guests.efi_variables("vm")
 
 

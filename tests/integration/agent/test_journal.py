@@ -12,8 +12,8 @@ import anyio.lowlevel
 import pytest
 
 from host_agent.core.control.journal_state import (
-    CommandBegun,
     CommandEnded,
+    CommandStarted,
     GuestReleased,
     IncarnationSeen,
     ReportQueued,
@@ -82,7 +82,7 @@ async def test_writes_survive_a_restart(opener: Opener) -> None:
     async with opened(opener) as journal:
         await journal.write(
             TermSeen(term=7),
-            CommandBegun(command_id="begun"),
+            CommandStarted(command_id="begun"),
             GuestReleased(command_id="begun"),
             ended("done"),
             IncarnationSeen(vm_uuid="v", incarnation=3),
@@ -125,7 +125,7 @@ async def test_old_commands_are_forgotten_but_no_incarnation_and_no_term(opener:
         for number in range(50):
             await journal.write(
                 TermSeen(term=1),
-                CommandBegun(command_id=f"c{number}"),
+                CommandStarted(command_id=f"c{number}"),
                 IncarnationSeen(vm_uuid=f"v{number}", incarnation=number + 1),
             )
             await journal.write(ended(f"c{number}"))

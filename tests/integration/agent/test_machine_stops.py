@@ -4,7 +4,7 @@ import anyio
 
 from host_agent.shell.agent import STOP_REPORT_INTERVAL_S
 from host_agent.shell.power import Power
-from shared.protocol.messages import CommandSucceeded, MachineStops, StopMachine
+from shared.protocol.messages import CommandSucceeded, MachineStopping, StopMachine
 from tests.support.agents import HOST, START, AgentTestBed, agent_test_bed, bodies, command
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -38,7 +38,7 @@ async def test_the_agent_exits_once_the_pool_has_evacuated_the_host() -> None:
             await pool.leader.outcome("start")
             agent.stop()
             await anyio.sleep(STOP_REPORT_INTERVAL_S + 1)
-            assert len(bodies(await pool.leader.reports(), MachineStops)) == 2
+            assert len(bodies(await pool.leader.reports(), MachineStopping)) == 2
             assert await lives(pool)
             await pool.leader.send(HOST, OFF)
             await anyio.sleep(1.0)

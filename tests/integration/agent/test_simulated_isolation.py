@@ -19,7 +19,7 @@ from shared.protocol.codec import decode, encode
 from shared.protocol.devices import NicConfig
 from shared.protocol.messages import CommandFailed, CommandSucceeded, StartDomain
 from shared.protocol.requests.metrics import PortProbeResult, ProbePort
-from shared.protocol.requests.probes import PROBE_TIMEOUT_S, ProbeStorage, StorageFound
+from shared.protocol.requests.probes import PROBE_TIMEOUT_S, ProbeStorage, StorageProbeResult
 from shared.protocol.storage import AttachStorage, StorageConfig
 from tests.integration.agent.test_agent_process import Program, leading
 from tests.support.agents import HOST, FakeLeader, command, domain
@@ -89,8 +89,8 @@ async def test_a_simulated_host_runs_no_nfs_program(
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     async with host_with_guest(tmp_path) as leader:
-        probes = (ProbeStorage(server=SERVER), ProbeStorage(place=share))
-        problems = [(await query(leader, each, StorageFound)).problem for each in probes]
+        probes = (ProbeStorage(server=SERVER), ProbeStorage(location=share))
+        problems = [(await query(leader, each, StorageProbeResult)).error for each in probes]
         for kind in ("nfs", "iso"):
             config = {"location": share}
             sr = StorageConfig(sr_uuid=kind, type=kind, shared=True, device_config=config)

@@ -19,7 +19,7 @@ import pytest
 
 from shared.process.programs import die_with_parent, run_program
 from shared.protocol.messages import CommandSucceeded, HostAction
-from shared.protocol.storage import AttachStorage, DiskSpec, MakeDisks, StorageConfig
+from shared.protocol.storage import AttachStorage, CreateDisks, DiskSpec, StorageConfig
 from tests.integration.agent.test_agent_process import Program, ended, leading
 from tests.support.agents import HOST, FakeLeader, command
 from tests.support.launcher import launcher_processes, using_launcher
@@ -74,9 +74,9 @@ def file_sr(directory: Path) -> StorageConfig:
     return StorageConfig(sr_uuid=str(uuid.uuid4()), type="file", device_config=location)
 
 
-def create_disk(sr: StorageConfig) -> MakeDisks:
+def create_disk(sr: StorageConfig) -> CreateDisks:
     name = f"{uuid.uuid4()}.qcow2"
-    return MakeDisks(orders=(DiskSpec(storage=sr, name=name, size=1 << 20, format="qcow2"),))
+    return CreateDisks(specs=(DiskSpec(storage=sr, name=name, size=1 << 20, format="qcow2"),))
 
 
 @pytest.mark.nats

@@ -11,8 +11,8 @@ from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
 from shared.protocol.storage import (
+    CreateDisks,
     DiskSpec,
-    MakeDisks,
     ScanStorage,
     StorageAction,
     StorageConfig,
@@ -57,9 +57,9 @@ async def test_an_sr_is_not_scanned_while_a_host_declared_dead_still_creates_a_d
         )
         return await runner.run(PendingCommand(command=command, arrived_at=0.0))
 
-    await run(MakeDisks(orders=(source,)), host_epoch=0)
+    await run(CreateDisks(specs=(source,)), host_epoch=0)
     async with asyncio.TaskGroup() as group:
-        copying = group.create_task(run(MakeDisks(orders=(copy,)), host_epoch=0))
+        copying = group.create_task(run(CreateDisks(specs=(copy,)), host_epoch=0))
         await asyncio.sleep(COPY_S / 2)
         early = await run(ScanStorage(storage=SR), host_epoch=1)
         asked_then = await run(ScanStorage(storage=SR), host_epoch=0)
@@ -82,8 +82,8 @@ async def test_a_disk_is_made_though_a_new_leader_sends_the_command_again_meanwh
     copy = replace(source, name="copy.raw", source=source.name, source_storage=SR)
     runner = runner_on(SimulatedHypervisor(SimulatedFabric(), "a"), storage)
 
-    await runner.run(pending_for(MakeDisks(orders=(source,))))
-    pending = pending_for(MakeDisks(orders=(copy,)))
+    await runner.run(pending_for(CreateDisks(specs=(source,))))
+    pending = pending_for(CreateDisks(specs=(copy,)))
     async with asyncio.TaskGroup() as group:
         copying = group.create_task(runner.run(pending))
         await asyncio.sleep(COPY_S / 2)
@@ -105,9 +105,9 @@ async def test_a_copy_from_or_to_a_san_is_rolled_back_when_the_lease_is_lost(
     )
     hypervisor = SimulatedHypervisor(SimulatedFabric(), "a")
     runner = runner_on(hypervisor, storage, lease_losses=lambda: losses)
-    await runner.run(pending_for(MakeDisks(orders=(source,))))
+    await runner.run(pending_for(CreateDisks(specs=(source,))))
 
-    copying = asyncio.create_task(runner.run(pending_for(MakeDisks(orders=(copy,)))))
+    copying = asyncio.create_task(runner.run(pending_for(CreateDisks(specs=(copy,)))))
     await asyncio.sleep(COPY_S / 2)
     losses += 1
 
@@ -126,7 +126,7 @@ async def test_new_disks_are_deleted_if_the_tpm_state_cannot_be_copied() -> None
         "a",
         faults=lambda point: SrFull("4", "0") if point == "copy_vtpm" else None,
     )
-    action = MakeDisks(orders=(disk,), vtpm=CopyVtpm(source="vm", target="snapshot"))
+    action = CreateDisks(specs=(disk,), vtpm=CopyVtpm(source="vm", target="snapshot"))
 
     outcome = await runner_on(hypervisor, storage).run(pending_for(action))
 

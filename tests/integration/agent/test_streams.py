@@ -23,7 +23,7 @@ from host_agent.shell.streams.vm_export import VmExportStream
 from host_agent.shell.transfers import pending_upload
 from host_agent.shell.transfers.upload_registry import UploadRegistry
 from shared.protocol.messages import CommandFailed
-from shared.protocol.requests.transfer import ExpectClient, TransferOpened
+from shared.protocol.requests.transfer import ExpectUpload, TransferOpened
 from shared.tls.certificates import ensure_certificate
 from shared.tls.contexts import TlsSettings
 from tests.support.http import download
@@ -94,7 +94,7 @@ async def test_a_task_that_no_master_sees_is_reported(monkeypatch: pytest.Monkey
             download(urllib.request.Request(url, b"content", method="PUT"))
 
     async with server.serve("127.0.0.1", 0, advertised="localhost", tls=TlsSettings()):
-        place = await visits.handle(ExpectClient(visit="visit"))
+        place = await visits.handle(ExpectUpload(upload_id="visit"))
         assert isinstance(place, TransferOpened)
         await asyncio.to_thread(put, f"{place.url}?task_id=OpaqueRef:own")
         async with asyncio.timeout(60):

@@ -52,7 +52,7 @@ def test_files_of_a_disk_are_listed_and_extracted(
         return json.loads(run_vmpool(tmp_path, "backup", "files", "web", *words, *where).stdout)
 
     listed = [(entry["name"], entry["kind"]) for entry in files("sda/etc")]
-    assert listed == [("app", "folder"), ("caf\ufffd", "other")]
+    assert listed == [("app", "directory"), ("caf\ufffd", "other")]
     assert [entry["name"] for entry in files("sda/etc/app/*.db")] == ["sparse.db"]
     assert_qemu_is_sandboxed(store)
     assert_traps_are_harmless(store, tmp_path)

@@ -114,7 +114,7 @@ def assert_force_lists_all_bad_blocks(vm: BackedUpVm, backup: Backup) -> None:
     expected, ranges = vm.expected_blocks(backup), disk.bad_ranges(SIZE)
     for block in {*found, *expected}:
         if found.get(block) != expected.get(block):
-            assert disk.problem
+            assert disk.error
             assert disk.is_unverified or any(a <= block * BLOCK_BYTES < b for a, b in ranges)
 
 

@@ -222,7 +222,7 @@ def test_a_vms_disk_is_in_the_storage_that_was_chosen(pool: RunningPool) -> None
 def test_a_network_is_created_on_a_vlan_of_all_hosts_and_destroyed(pool: RunningPool) -> None:
     made = json_output(pool, "network", "create", "office", "--vlan", "5", "--mtu", "1400")
     (shown,) = (x for x in json_output(pool, "network", "list") if x["uuid"] == made["uuid"])
-    assert (shown["hosts"], shown["hosts_without"]) == (["host1", "host2"], [])
+    assert (shown["hosts"], shown["unconnected_hosts"]) == (["host1", "host2"], [])
     with pool.session() as api:
         vlans = api.VLAN.get_all_records().values()
         assert [vlan["tag"] for vlan in vlans] == ["5", "5"]
@@ -240,7 +240,7 @@ def test_a_network_is_created_on_a_vlan_of_all_hosts_and_destroyed(pool: Running
     assert "MTU" in refusal(pool, "network", "create", "wrong", "--mtu", "20")
     assert "4095" in refusal(pool, "network", "create", "wrong", "--vlan", "4095")
     bonded = json_output(pool, "network", "create", "storage", "--bond", "eth8", "--bond", "eth9")
-    assert bonded["hosts_without"] == []
+    assert bonded["unconnected_hosts"] == []
     twice = refusal(pool, "network", "create", "wrong", "--bond", "eth8", "--bond", "eth9")
     assert "no host has eth8 and eth9 available" in twice
     for name in ("office", "other", "wide", "storage"):
@@ -373,7 +373,7 @@ def test_status_counts_what_there_is(pool: RunningPool) -> None:
     status = json_output(pool, "status")
     assert (status["name"], status["tasks"]) == ("vmpool", [])
     (host,) = (row for row in status["hosts"] if row["name"] == "host1")
-    assert host["memory_promised"] >= 96 * 2**20
+    assert host["reserved_memory"] >= 96 * 2**20
     assert status["vms_by_state"]["Running"] >= 1
     text = vmpool(pool, "status").stdout
     assert "host1" in text
@@ -382,8 +382,8 @@ def test_status_counts_what_there_is(pool: RunningPool) -> None:
 
 def test_the_demo_is_made_once(pool: RunningPool) -> None:
     first, second = json_output(pool, "seed-demo"), json_output(pool, "seed-demo")
-    assert [one["made"] for one in first] == [True] * len(first)
-    assert [one["made"] for one in second] == [False] * len(first)
+    assert [one["created"] for one in first] == [True] * len(first)
+    assert [one["created"] for one in second] == [False] * len(first)
     assert [one["uuid"] for one in first] == [one["uuid"] for one in second]
     templates = json_output(pool, "vm", "list", "--templates")
     names = [row["name"] for row in templates]

@@ -50,7 +50,7 @@ def audit(pool: RunningPool, *options: str) -> list[str]:
 
 
 def test_one_command_shows_who_read_the_data_of_a_vm_and_who_tried_to(pool: RunningPool) -> None:
-    (made,) = json.loads(json_output(pool, "audit", "--type", "VmBackupsSeen")[0]["detail"])[
+    (made,) = json.loads(json_output(pool, "audit", "--type", "VmBackupsReported")[0]["detail"])[
         "backups"
     ]
     assert audit(pool, "--vm", "payroll", "--category", "data-access") == [
@@ -89,7 +89,7 @@ def test_no_client_can_act_as_the_machine(pool: RunningPool) -> None:
         vmpool(pool, "user", "add", name, "--role", "pool-admin", stdin=PASSWORD)
         assert "reserved" in api_refusal(pool.call, log_in, name, PASSWORD)[2]
     with pool.session() as xenapi:
-        refused = xenapi.event.get_log({"type": "SignInRefused", "wait": "60"})
+        refused = xenapi.event.get_log({"type": "LoginFailed", "wait": "60"})
     assert {entry["actor"] for entry in refused} == {"user:"}
 
 

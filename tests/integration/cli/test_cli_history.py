@@ -92,7 +92,7 @@ def test_the_log_is_verified_and_a_modified_replica_is_detected(
     pool: RunningPool, tmp_path: Path
 ) -> None:
     verified = json_output(pool, "log", "verify")
-    assert verified["is_sound"] is True
+    assert verified["is_valid"] is True
     assert verified["stream"]["records"] > 1
 
     machine = pool.data / "master"
@@ -130,7 +130,7 @@ def test_proofs_and_an_export_are_verified_without_the_pool(
         (int(x["sequence"]), x["type"]) for x in listed
     ]
     refused = json.loads(verify(export, proofs, "--key", Nkey.generate().public, "--json", code=1))
-    assert all("the key is wrong" in x["problem"] for x in refused["files"])
+    assert all("the key is wrong" in x["error"] for x in refused["files"])
     assert "specify them with --key" in verify(export, code=1)
 
 

@@ -67,7 +67,7 @@ def test_machines_that_share_a_directory_get_one_storage_later_ones_too(tmp_path
     for name in ("n1", "n4"):
         path = tmp_path / name / "etc/vmpool/agent.toml"
         agent = host_agent.config.load_config(path, environment={})
-        assert (agent.storage_folder, agent.storage_shared) == ("/srv/vms/storage", True)
+        assert (agent.storage_directory, agent.storage_shared) == ("/srv/vms/storage", True)
     with pytest.raises(DeployError, match="absolute path"):
         write_files(tmp_path, THREE, shared_directory="srv")
 

@@ -13,7 +13,7 @@ from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.log.ha_events import HaEnabled, HostWatchdogSeen
+from pool_master.core.log.ha_events import HaEnabled, HostWatchdogChanged
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.recovery.reset import power_state_reset
 from pool_master.core.state.host import Host
@@ -52,7 +52,7 @@ class Stage:
     def told(self, commit: Commit) -> None:
         now = asyncio.get_running_loop().time()
         for recorded in commit.events:
-            if isinstance(recorded.event, ev.HostLost):
+            if isinstance(recorded.event, ev.HostDeclaredDead):
                 self.lost.append((now, recorded.event.evidence))
 
     async def renew(self) -> None:
@@ -98,7 +98,7 @@ async def test_no_host_is_declared_dead_while_older_masters_could_extend_its_lea
         pool.leases.may_be_extended = lambda: True
         await asyncio.sleep(60.0)
         assert pool.lost == []
-        assert pool.writer.pool.hosts[HOST].is_silent
+        assert pool.writer.pool.hosts[HOST].is_unreachable
         pool.leases.may_be_extended = lambda: False
         await asyncio.sleep(1.0)
         ((_, evidence),) = pool.lost
@@ -145,7 +145,7 @@ async def test_hosts_are_silent_and_not_lost_while_no_host_holds_a_lease() -> No
         await asyncio.sleep(60.0)
         assert pool.lost == []
         for host in (HOST, HOST_2):
-            assert state.hosts[host].is_silent
+            assert state.hosts[host].is_unreachable
             assert not state.host_metrics[state.hosts[host].metrics].live
             with pytest.raises(HostIsLive):
                 destroy_host(state, state.hosts[host])
@@ -166,11 +166,11 @@ async def test_the_silence_of_a_host_without_a_watchdog_proves_nothing() -> None
     An administrator must declare it dead.
     """
     async with stage() as pool:
-        facts: list[ev.Event] = [HostWatchdogSeen(host=HOST, has_watchdog=False)]
+        facts: list[ev.Event] = [HostWatchdogChanged(host=HOST, has_watchdog=False)]
         await pool.writer.submit(Proposal(lambda _: facts, MASTER, "watchdog", "lease"))
         await asyncio.sleep(60.0)
         assert pool.lost == []
-        assert pool.writer.pool.hosts[HOST].is_silent
+        assert pool.writer.pool.hosts[HOST].is_unreachable
         with pytest.raises(HostIsLive):
             power_state_reset(pool.writer.pool, OPERATOR, pool.writer.pool.vms[VM])
         await pool.detector.declare_dead(HOST, "I have pulled its plug", OPERATOR)

@@ -338,7 +338,7 @@ async def test_an_expired_lease_does_not_count() -> None:
 async def test_a_destination_that_is_lost_is_not_waited_for() -> None:
     async with stage(*a_pool(), *running()) as pool:
         await pool.migrate_to(2)
-        await pool.happens(ev.HostLost(host=host_ref(2), evidence="it is gone"))
+        await pool.happens(ev.HostDeclaredDead(host=host_ref(2), evidence="it is gone"))
         # The unanswered command is sent again, and the source finds that the destination is gone.
         for _ in range(30):
             await pool.asks_for_a_lease(1)
@@ -348,7 +348,7 @@ async def test_a_destination_that_is_lost_is_not_waited_for() -> None:
 
 @virtual
 async def test_a_lost_host_is_live_again_only_with_a_lease_and_not_by_a_report_alone() -> None:
-    lost = ev.HostLost(host=host_ref(2), evidence="it is gone")
+    lost = ev.HostDeclaredDead(host=host_ref(2), evidence="it is gone")
     async with stage(*a_pool(), lost) as pool:
         await pool.reports(2, inventory(2))
         assert not pool.is_live(host_ref(2))
@@ -441,7 +441,7 @@ async def test_a_host_that_was_alone_and_is_silent_keeps_newcomers_out() -> None
             assert isinstance(await pool.asks(3), LeaseRefused)
             await asyncio.sleep(1.0)
         # Not lost, either: it may run its guests for ever.
-        assert pool.writer.pool.hosts[host_ref(1)].is_silent
+        assert pool.writer.pool.hosts[host_ref(1)].is_unreachable
         await pool.asks_for_a_lease(1)
         await pool.asks_for_a_lease(1, knows=(3,))
         await pool.asks_for_a_lease(3)
@@ -494,7 +494,7 @@ async def test_a_machine_that_has_left_gets_no_lease_for_an_agent_that_might_com
 @virtual
 async def test_a_host_that_was_forgotten_is_told_so_until_it_is_let_in_again() -> None:
     async with stage(*a_pool(2)) as pool:
-        await pool.happens(ev.HostLost(host=host_ref(2), evidence=""))
+        await pool.happens(ev.HostDeclaredDead(host=host_ref(2), evidence=""))
         await pool.happens(ev.HostForgotten(host=host_ref(2)))
         assert await pool.asks(2) == LeaseRefused(term=1, reason="forgotten")
         assert await pool.asks(3) == LeaseRefused(term=1, reason="unknown_host")
@@ -583,7 +583,7 @@ async def test_an_internal_error_about_one_vm_costs_neither_a_lease_nor_the_othe
         assert isinstance(broken.action, FailCommand)
         assert sound.vm_uuid == "other"
 
-        why = InternalError(broken.action.why)
+        why = InternalError(broken.action.reason)
         await pool.reports(1, failure_report(broken, why))
         state = pool.writer.pool
         assert state.tasks[task(1)].error_info[0] == "INTERNAL_ERROR"
@@ -645,7 +645,7 @@ async def test_a_grant_names_the_dead_hosts_and_lets_only_other_hosts_thaw_their
     async with stage(*a_pool(2)) as pool:
         assert (await pool.asks_for_a_lease(1)).dead_hosts == {}
 
-        await pool.happens(ev.HostLost(host=host_ref(2), evidence="it is gone"))
+        await pool.happens(ev.HostDeclaredDead(host=host_ref(2), evidence="it is gone"))
 
         granted = await pool.asks_for_a_lease(1)
         assert (granted.dead_hosts, granted.may_thaw) == ({host_uuid(2): 1}, True)

@@ -16,7 +16,7 @@ from pool_master.core.log.ha_events import (
     FenceDeviceFailed,
     FenceDeviceVerified,
     HaPaused,
-    HostWatchdogSeen,
+    HostWatchdogChanged,
 )
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.state.pool import Pool
@@ -98,8 +98,8 @@ class Rack:
 
     @property
     def lost(self) -> list[str]:
-        """The evidence of each HostLost event."""
-        return [event.evidence for event in self.events if isinstance(event, ev.HostLost)]
+        """The evidence of each HostDeclaredDead event."""
+        return [event.evidence for event in self.events if isinstance(event, ev.HostDeclaredDead)]
 
     @property
     def alerts(self) -> list[str]:
@@ -345,7 +345,7 @@ async def test_a_failing_or_hanging_agent_delays_neither_leases_nor_the_timeout(
 @pytest.mark.parametrize("has_watchdog", [True, False])
 async def test_the_power_is_cut_once_after_the_timeout(has_watchdog: bool) -> None:
     async with verified_rack() as rack:
-        await rack.write(HostWatchdogSeen(host=HOST, has_watchdog=has_watchdog))
+        await rack.write(HostWatchdogChanged(host=HOST, has_watchdog=has_watchdog))
         rack.first.is_connected = False
         await asyncio.sleep(SELF_FENCES_AFTER_S)
         assert rack.first.is_on
@@ -359,7 +359,7 @@ async def test_the_power_is_cut_once_after_the_timeout(has_watchdog: bool) -> No
 @virtual
 async def test_leases_are_refused_during_a_power_cut_but_not_between_attempts() -> None:
     async with verified_rack() as rack:
-        await rack.write(HostWatchdogSeen(host=HOST, has_watchdog=False))
+        await rack.write(HostWatchdogChanged(host=HOST, has_watchdog=False))
         rack.first.device.is_failing, rack.first.device.delay_s = True, 3600.0
         rack.first.is_connected = False
         await asyncio.sleep(DEAD_AFTER_S)

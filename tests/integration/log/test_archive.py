@@ -164,7 +164,7 @@ async def test_a_stream_that_begins_later_than_the_log_says_has_lost_records(
         await world.bus.discard(TOPICS.log_stream, up_to=world.archived)
         (finding,) = (await verify(world.stream, copy)).findings
     assert (finding.where, finding.position) == ("stream", 1)
-    assert "position gap" in finding.problem
+    assert "position gap" in finding.error
 
 
 class Overtaken(JetStreamLog):

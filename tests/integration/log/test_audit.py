@@ -13,7 +13,7 @@ import pytest
 
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
-from pool_master.core.log.backup_events import BackupsScheduled
+from pool_master.core.log.backup_events import BackupScheduleSet
 from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.audit.queries import DETAILS_BYTES_MAX, AuditLog
@@ -123,11 +123,11 @@ async def test_a_missing_backup_is_explained_by_who_has_set_the_schedule(
     tmp_path: Path, name: str
 ) -> None:
     schedule = BackupSchedule(target="/srv/backups", time="02:00")
-    scheduled = [BackupsScheduled(name=each, schedule=schedule) for each in ("", "own", "other")]
+    scheduled = [BackupScheduleSet(name=each, schedule=schedule) for each in ("", "own", "other")]
     example = given(*a_pool(), vm_created(), *scheduled)
     whose = f" under the schedule {name}" if name else ""
     (found,) = await explained(tmp_path, example, VM, f"vm has no backup{whose}")
-    assert (found["type"], found["topic"]) == ("BackupsScheduled", "backup")
+    assert (found["type"], found["topic"]) == ("BackupScheduleSet", "backup")
     assert json.loads(found["detail"]).get("name", "") == name
 
 

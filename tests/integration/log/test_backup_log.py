@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pool_master.core.log.events import Actor, Event, HostConfirmed, RecordedEvent
+from pool_master.core.log.events import Actor, Event, HostConfirmedAfterRestore, RecordedEvent
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.restore import mark_restored_from_backup
 from pool_master.shell.log.writer import Proposal, Writer
@@ -40,6 +40,8 @@ async def test_nothing_begins_on_a_backups_log_before_every_host_has_reported(
 
     with pytest.raises(HostStillBooting):
         await write(ALICE, operation_accepted(VmOperation.PAUSE))
-    await write(MASTER, HostConfirmed(host=HOST), HostConfirmed(host=HOST_2))
+    await write(
+        MASTER, HostConfirmedAfterRestore(host=HOST), HostConfirmedAfterRestore(host=HOST_2)
+    )
     assert await write(ALICE, operation_accepted(VmOperation.PAUSE))
     writing.cancel()

@@ -76,8 +76,8 @@ async def test_a_history_that_was_replaced_as_a_whole_is_found() -> None:
 
     (finding,) = report.findings
     assert (finding.position, finding.sequence) == (5, 5 * EVENTS_EACH)
-    assert "history was replaced" in finding.problem
-    assert f"master1 on 2026-12-01 12:00:00 UTC (key {KEY.public})" in finding.problem
+    assert "history was replaced" in finding.error
+    assert f"master1 on 2026-12-01 12:00:00 UTC (key {KEY.public})" in finding.error
     assert report.runbook is Runbook.HISTORY_REPLACED
 
 
@@ -86,8 +86,8 @@ async def test_records_that_were_removed_from_the_end_are_found() -> None:
 
     (finding,) = report.findings
     assert finding.position == 15
-    assert "the log ends at record 12" in finding.problem
-    assert "up to record 10, the history matches the checkpoint signed" in finding.problem
+    assert "the log ends at record 12" in finding.error
+    assert "up to record 10, the history matches the checkpoint signed" in finding.error
 
 
 def test_a_checkpoint_that_its_key_has_not_signed_is_invalid() -> None:

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostSilent, HostUnresponsive
+from pool_master.core.log.ha_events import HostBecameUnreachable, HostUnresponsive
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.shell.log.replica import LogReplica
 from tests.integration.log.test_follower import follow_and_save, records_of
@@ -42,8 +42,8 @@ def fail_over(example: Example, *, is_detected: bool = True) -> None:
     for vm in (vm for vm in (DB, WEB) if example.vm(vm).current_operations):
         started_there(example, vm)
     look(example)
-    example.after(20).record([ev.VmGuestSeen(vm=DB, live=True)])
-    example.after(100).record([ev.HostCameAlive(host=host)])
+    example.after(20).record([ev.VmGuestInfoReported(vm=DB, live=True)])
+    example.after(100).record([ev.HostBecameLive(host=host)])
 
 
 @pytest.fixture
@@ -101,7 +101,9 @@ def test_each_failover_is_found_by_its_id_or_time_and_a_planned_stop_is_none(log
 
 def test_the_hours_until_an_operator_declares_a_host_dead_belong_to_its_failover(log: Path) -> None:
     example = a_protected_pool().after(DAY_S)
-    example.record([HostSilent(host=HOST, evidence="no lease for 30.0 s, and it has no watchdog")])
+    example.record(
+        [HostBecameUnreachable(host=HOST, evidence="no lease for 30.0 s, and it has no watchdog")]
+    )
     example.after(7_200).record(decide_host_dead(example.pool, HOST, "alice declares it dead"))
     look(example)
     started_there(example.after(5), DB)
@@ -116,10 +118,10 @@ def test_the_records_before_a_savepoint_and_long_after_the_failover_are_not_read
     log: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     example = a_protected_pool()
-    example.record([ev.HostMemorySeen(host=HOST, memory_free=n) for n in range(50)])
+    example.record([ev.HostFreeMemoryReported(host=HOST, memory_free=n) for n in range(50)])
     saved = len(example.log)
     fail_over(example.after(DAY_S))
-    example.after(DAY_S).record([ev.HostMemorySeen(host=HOST, memory_free=0)] * 1_500)
+    example.after(DAY_S).record([ev.HostFreeMemoryReported(host=HOST, memory_free=0)] * 1_500)
     store(example, log, saved)
     starts, records = list[int](), LogReplica.records
 

@@ -162,7 +162,7 @@ def test_a_syslog_server_and_a_receiver_of_cloudevents_get_every_event() -> None
 def test_a_name_cannot_escape_from_its_field() -> None:
     event = dict.fromkeys(("role", "address", "session", "cause", "refs", *SUMMARY_FIELDS), "")
     event |= {"outcome": "failure"}
-    event |= {"sequence": "7", "type": "SignInRefused", "time": "2026-12-20T10:00:00.000+00:00"}
+    event |= {"sequence": "7", "type": "LoginFailed", "time": "2026-12-20T10:00:00.000+00:00"}
     event |= {"actor": HOSTILE, "detail": json.dumps({"name": HOSTILE}, ensure_ascii=False)}
 
     line = as_syslog("lab", event).decode()

@@ -141,7 +141,7 @@ async def test_a_flipped_byte_in_the_last_record_does_not_pass_for_an_empty_log(
 
     (finding,) = report.findings
     assert (finding.where, finding.position) == ("stream", RECORDS)
-    assert "cannot read this one" in finding.problem
+    assert "cannot read this one" in finding.error
 
 
 @pytest.mark.nats
@@ -160,7 +160,7 @@ async def test_a_truncated_stream_is_detected_and_repaired_from_the_replica(
     # then
     (finding,) = report.findings
     assert (finding.where, finding.position) == ("stream", 10)
-    assert "lost records" in finding.problem
+    assert "lost records" in finding.error
     assert report.is_stream_short
     assert added == 11
     assert healed.is_intact
@@ -176,7 +176,7 @@ async def test_a_flipped_byte_in_the_replica_is_located(tmp_path: Path) -> None:
 
     (finding,) = report.findings
     assert (finding.where, finding.position, finding.sequence) == ("copy", 7, first_event)
-    assert "damaged" in finding.problem
+    assert "damaged" in finding.error
 
 
 def change(sql: str) -> Callable[[Path], None]:
@@ -217,7 +217,7 @@ async def test_any_difference_of_the_replica_is_located(
 
     (finding,) = report.findings
     assert (finding.where, finding.position) == ("copy", position)
-    assert what in finding.problem
+    assert what in finding.error
 
 
 async def test_a_replica_of_another_history_is_located(tmp_path: Path) -> None:
@@ -227,7 +227,7 @@ async def test_a_replica_of_another_history_is_located(tmp_path: Path) -> None:
 
     (finding,) = report.findings
     assert (finding.where, finding.position) == ("copy", 1)
-    assert "differs from the record in the stream" in finding.problem
+    assert "differs from the record in the stream" in finding.error
 
 
 async def test_a_lagging_replica_verifies(tmp_path: Path) -> None:

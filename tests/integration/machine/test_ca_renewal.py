@@ -292,7 +292,7 @@ async def test_a_ca_that_was_not_renewed_is_reported(
     pem = plan_of_age(years).authority.certificate
     (tmp_path / "ca").write_text(pem)
     assert [x.level for x in check_ca_certificate(str(tmp_path / "ca"), NOW)] == [
-        "wrong"
+        "error"
     ] * is_reported
 
     log = MemoryLog(MemoryRecords([]))

@@ -95,13 +95,13 @@ def test_only_what_has_changed_is_hashed_again(
     monkeypatch.setattr(store_files, "highway_hash", counted)
     files = StoreScanner(store, gapless=TOPICS.log_stream)
     files.scan(is_urgent=True)
-    whole, at_rest = len(hashed), RECORDS // 4
+    whole, halted_incarnation = len(hashed), RECORDS // 4
     (block,) = store.glob(f"jetstream/*/streams/{TOPICS.log_stream}/msgs/1.blk")
 
     for position in flipped(block):
         hashed.clear()
         found = files.scan(is_urgent=True)
-        assert len(hashed) < whole - at_rest, f"at {position}: {found}"
+        assert len(hashed) < whole - halted_incarnation, f"at {position}: {found}"
 
 
 def test_records_that_a_repair_would_lose_are_not_read(store: Path) -> None:

@@ -367,7 +367,7 @@ def leaks_reservations(patch: Patch) -> None:
     def leaking(pool: Any, vm: Any, tasks: Any) -> Any:
         scheduled, promised = reservation_for(pool, vm, tasks)
         if scheduled == NULL_HOST:
-            return vm.scheduled_to_be_resident_on, vm.memory_promised
+            return vm.scheduled_to_be_resident_on, vm.reserved_memory
         return scheduled, promised
 
     patch.setattr(apply_task, "reservation_for", leaking)
@@ -424,10 +424,10 @@ def tells_every_event_twice(patch: Patch) -> None:
 
 
 def tells_no_event_again(patch: Patch) -> None:
-    async def look_back(_self: EventPublisher) -> None:
+    async def create_historical(_self: EventPublisher) -> None:
         pass
 
-    patch.setattr(EventPublisher, "_resync", look_back)
+    patch.setattr(EventPublisher, "_resync", create_historical)
 
 
 def tells_of_no_deletion(patch: Patch) -> None:

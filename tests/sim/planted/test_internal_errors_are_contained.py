@@ -91,7 +91,7 @@ def test_alert_names_a_failed_controller_by_its_display_name(
     def fail(*_arguments: Any) -> Any:
         raise _Planted
 
-    controllers = (*reconcile_loop.CONTROLLERS, Controller("room on storage", fail))
+    controllers = (*reconcile_loop.CONTROLLERS, Controller("storage overcommitment", fail))
     monkeypatch.setattr(reconcile_loop, "CONTROLLERS", controllers)
     (seen,) = play(load_scenario("leader-killed")).differences
     assert "storage overcommitment: failed because of an internal error" in seen

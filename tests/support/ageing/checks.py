@@ -133,7 +133,9 @@ class Checks:
             times = [str(x["snapshot_time"]) for x in records if x["is_vmss_snapshot"]]
             assert any(x.startswith(f"{due:%Y%m%d}") for x in times), f"{name} has no new snapshot"
             if name in REPLICATED:
-                replicated_at = datetime.fromisoformat(xenapi.VM.get_replication(vm)["moment"])
+                replicated_at = datetime.fromisoformat(
+                    xenapi.VM.get_replication(vm)["snapshot_time"]
+                )
                 assert abs(due - replicated_at) <= timedelta(days=1), (
                     f"{name} has no recent replica"
                 )

@@ -219,8 +219,8 @@ class Workload:
         xenapi, vm = self.xenapi, self.vms[name]
         status = xenapi.VM.get_replication(vm)
         if has_fault:
-            return bool(status.get("problem")) or status["is_copying"] == "false"
-        if status["is_copying"] == "true" or status.get("problem") or "next" not in status:
+            return bool(status.get("error")) or status["is_copying"] == "false"
+        if status["is_copying"] == "true" or status.get("error") or "next" not in status:
             return False
         snapshots = xenapi.VM.get_all_records_where(f'field "snapshot_of" = "{vm}"').values()
         # The replica, and the base snapshots of the next replica and of the next backup.

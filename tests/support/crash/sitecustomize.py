@@ -73,14 +73,14 @@ def instrument_agent() -> None:
 
     They are after the record of a command's start, and before and after the record of its outcome.
     """
-    from host_agent.core.control.journal_state import CommandBegun, CommandEnded
+    from host_agent.core.control.journal_state import CommandEnded, CommandStarted
     from host_agent.shell.ports.journal import SqliteJournal
 
     write = SqliteJournal.write
 
     async def crashing_write(self: Any, *changes: Any) -> None:
         is_end = any(isinstance(change, CommandEnded) for change in changes)
-        is_begin = any(isinstance(change, CommandBegun) for change in changes)
+        is_begin = any(isinstance(change, CommandStarted) for change in changes)
         if is_end:
             crash_point("before_outcome")
         await write(self, *changes)

@@ -34,7 +34,7 @@ class OwnBackups:
 
     def tick_in(self, backup: dict[str, Any]) -> int:
         """Return the number of the last tick that the guest wrote to the disk in a backup."""
-        (image,) = Path(backup["folder"]).glob("*.qcow2")
+        (image,) = Path(backup["location"]).glob("*.qcow2")
         raw = self.directory / "raw"
         subprocess.run(["qemu-img", "convert", "-O", "raw", image, raw], check=True)
         mark, tick = raw.read_bytes()[:512].rstrip(b"\0\n").split()

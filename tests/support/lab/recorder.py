@@ -38,7 +38,7 @@ def install_recorder(machine: BootedMachine) -> None:
     settings = machine.directory / "etc/systemd/system/vmpool-agent.service.d/consoles.conf"
     settings.parent.mkdir(parents=True, exist_ok=True)
     directory = f"/srv/{CONSOLES}/{machine.name}"
-    settings.write_text(f"[Service]\nEnvironment=VMPOOL_AGENT_CONSOLE_FOLDER={directory}\n")
+    settings.write_text(f"[Service]\nEnvironment=VMPOOL_AGENT_CONSOLE_DIRECTORY={directory}\n")
 
 
 @dataclass(frozen=True, slots=True)

@@ -281,8 +281,8 @@ def _write_files(directory: Path, san: San) -> PoolOnOneMachine:
             agent = {
                 "accelerator": "tcg",
                 "client_tls": False,
-                "console_folder": str(shared / "consoles" / machine.name),
-                "kernel_folder": str(shared / "kernel"),
+                "console_directory": str(shared / "consoles" / machine.name),
+                "kernel_directory": str(shared / "kernel"),
             }
             return MachineLayout(agent=agent)
         master = {

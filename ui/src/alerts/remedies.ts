@@ -21,7 +21,7 @@ const PAUSE_DURATION_S = 3_600;
 const VM_TABS: Record<string, string> = {
   VM_CRASHED: "output",
   VM_WATCHDOG_RESET: "output",
-  VM_GUEST_AGENT_SILENT: "console",
+  VM_GUEST_AGENT_UNRESPONSIVE: "console",
   VM_DISK_ERROR: "devices",
   VM_STORAGE_STALLED: "devices",
   UNSAFE_IMAGE: "devices",
@@ -37,17 +37,17 @@ const VIEWS: Record<string, [label: string, view: Route["view"]]> = {
   VM_BACKUP_DAMAGED: ["View backups", "backups"],
   VM_BACKUP_ITEM_SKIPPED: ["View backups", "backups"],
   VM_BACKUP_SCRUB_OVERDUE: ["View backups", "backups"],
-  VM_BACKUP_LATE: ["View backups", "backups"],
-  VM_BACKUP_NOT_PROVEN: ["View backups", "backups"],
+  VM_BACKUP_OVERDUE: ["View backups", "backups"],
+  VM_BACKUP_BOOT_TEST_FAILED: ["View backups", "backups"],
 };
 
 /** Alerts that must be resolved on the machine itself. They link to the host console. */
-const CONSOLE_ALERTS = ["INTERNAL_ERROR", "LOG_DAMAGED", "LOG_FOREIGN_RECORD", "LOG_STORE_DAMAGED", "STALE_DOMAIN_KEPT"];
+const CONSOLE_ALERTS = ["INTERNAL_ERROR", "LOG_DAMAGED", "LOG_FOREIGN_RECORD", "LOG_STORE_DAMAGED", "STALE_DOMAIN_REMOVAL_FAILED"];
 /** Alerts that `vmpool doctor` explains. They link to the host's System tab. */
-const DIAGNOSTIC_ALERTS = ["HOST_WITHOUT_KVM", "MASTER_FAILS"];
+const DIAGNOSTIC_ALERTS = ["HOST_WITHOUT_KVM", "MASTER_DEGRADED"];
 
 /** Alerts whose XenAPI object is the pool, but whose `about` field names a host. */
-const HOST_ALERTS = [...CONSOLE_ALERTS, ...DIAGNOSTIC_ALERTS, "HOST_FLOODS_POOL"];
+const HOST_ALERTS = [...CONSOLE_ALERTS, ...DIAGNOSTIC_ALERTS, "HOST_EXCESSIVE_TRAFFIC"];
 
 const pauseRemedy = (label: string, seconds: number): Remedy => ({ label, action: () => void callAndReport(label, "pool.pause_ha", seconds), method: "pool.pause_ha" });
 
@@ -56,7 +56,7 @@ export function remedyFor(alert: Alert): Remedy {
   const [label, view] = VIEWS[name] ?? [];
   if (label) return { label, to: linkTo({ view }) };
   if (name === "HA_PAUSED") return pauseRemedy("Resume HA", 0);
-  if (name === "HA_PAUSE_ENDS") return pauseRemedy("Pause for another hour", PAUSE_DURATION_S);
+  if (name === "HA_PAUSE_EXPIRING") return pauseRemedy("Pause for another hour", PAUSE_DURATION_S);
   const host = cls === "Host" ? hosts.value.find((host) => host.uuid === uuid) : HOST_ALERTS.includes(name) ? findHost(about) : undefined;
   if (host) return hostRemedyFor(host, alert);
   const vm = cls === "VM" && [...records.vm.value.values()].find((vm) => vm.uuid === uuid);

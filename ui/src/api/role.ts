@@ -29,7 +29,7 @@ export const role = computed(() =>
 );
 
 /** Whether the user has a scoped role. Unscoped users may view the history, and may tag hosts if they may tag VMs. */
-export const isScoped = computed(() => !isPermitted("session.look_back") || isPermitted("VM.add_tags") !== isPermitted("host.add_tags"));
+export const isScoped = computed(() => !isPermitted("session.create_historical") || isPermitted("VM.add_tags") !== isPermitted("host.add_tags"));
 
 /** Return the message that the user's role forbids an API method, or "" if the method is permitted. */
 export const permissionError = (method: string): string =>

@@ -192,7 +192,7 @@ type Deadline = AbortSignal & { key?: string };
 const newKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 /** The API methods that are safe to retry: tasks, reads and idempotent setters. Other methods should run as tasks. */
-const RETRYABLE = /^Async|\.(get|set|add_tags|add_to_other|remove_from|assert|retrieve|ha_compute|probe|look_back|enable$|disable$|pause_ha|cancel$)/;
+const RETRYABLE = /^Async|\.(get|set|add_tags|add_to_other|remove_from|assert|retrieve|ha_compute|probe|create_historical|enable$|disable$|pause_ha|cancel$)/;
 
 /**
  * Return whether a call can be retried after `error`. True if the master was not the leader
@@ -233,11 +233,11 @@ export function callInSession<T>(sessionRef: string, method: string, ...paramete
 
 /**
  * Call an API method on the pool's state at `moment`; "" means the present. A past state is read
- * through a temporary session from session.look_back.
+ * through a temporary session from session.create_historical.
  */
 export async function callAt<T>(moment: string, method: string, ...parameters: unknown[]): Promise<T> {
   if (!moment) return call<T>(method, ...parameters);
-  const pastSession = await call<string>("session.look_back", moment);
+  const pastSession = await call<string>("session.create_historical", moment);
   const result = await callInSession<T>(pastSession, method, ...parameters);
   void callInSession(pastSession, "session.logout");
   return result;

@@ -11,7 +11,7 @@ import { formatBytes } from "../model/view";
 
 interface Entry {
   name: string;
-  kind: "volume" | "folder" | "file" | "link" | "other" | "truncated";
+  kind: "volume" | "directory" | "file" | "link" | "other" | "truncated";
   size: number;
   /** A Unix timestamp in seconds, or 0 if unknown. */
   modified: number;
@@ -36,7 +36,7 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
   const request = useSignal(0);
 
   const buildUrl = async (parts: string[], isDownload: boolean) => {
-    const query = { backup: backup.ref, made, path: parts.join("/"), takes: String(isDownload), session_id: await currentSession() };
+    const query = { backup: backup.ref, restore_point: made, path: parts.join("/"), download: String(isDownload), session_id: await currentSession() };
     return `${server.peek()}/backup_files?${new URLSearchParams(query)}`;
   };
 
@@ -102,15 +102,15 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
 }
 
 function Row({ entry: { name, kind, size, modified, about }, open, download }: { entry: Entry; open: () => void; download: () => void }) {
-  const isDirectory = kind === "folder" || kind === "volume";
-  const properties = [about, kind !== "folder" && formatBytes(size), modified > 0 && formatMoment(new Date(1_000 * modified))];
+  const isDirectory = kind === "directory" || kind === "volume";
+  const properties = [about, kind !== "directory" && formatBytes(size), modified > 0 && formatMoment(new Date(1_000 * modified))];
   return (
     <li>
       <div>
         {isDirectory ? <button type="button" class="folder" onClick={open}>{name}/</button> : name}{" "}
         <span class="detail">{properties.filter(Boolean).join(", ")}</span>
       </div>
-      {(kind === "file" || kind === "folder") && (
+      {(kind === "file" || kind === "directory") && (
         <button type="button" aria-label={`Download ${name}`} title={isDirectory ? "Download as a tar archive" : ""} onClick={download}>Download</button>
       )}
     </li>

@@ -25,7 +25,7 @@ const TIMELINE_DAYS = 30;
 const STATES = {
   booted: { label: "boot test passed", tone: "good", title: "A test VM booted successfully from this backup." },
   failed: { label: "boot test failed", tone: "warning", title: "A test VM failed to boot from this backup." },
-  unproven: { label: "not tested", tone: undefined, title: "No boot test has been run for this backup." },
+  untested: { label: "not tested", tone: undefined, title: "No boot test has been run for this backup." },
 } as const;
 
 /** An existing VM, or a deleted VM that still has backups. */

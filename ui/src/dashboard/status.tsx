@@ -24,13 +24,13 @@ interface Problem {
 
 function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
   for (const host of hosts.value) {
-    if (!hasFailed(host) && !(host.is_unresponsive && !host.stops_for)) continue;
+    if (!hasFailed(host) && !(host.is_unresponsive && !host.pending_power_action)) continue;
     const remedy = { label: "View host", to: linkTo({ host: host.uuid }) };
     yield { severity: hasFailed(host) ? "critical" : "warning", text: `Host ${host.name_label} is ${statusOf(host)}.`, remedy, alert: `HA_HOST_FAILED ${host.uuid}` };
   }
   const remedy = { label: "View pool", to: linkTo({ view: "pool" }) };
   for (const [name, { state, trouble }] of Object.entries(masters)) {
-    if (state === "unreachable" || trouble) yield { severity: "warning", text: `Master ${name}: ${trouble || state}`, remedy, alert: `MASTER_FAILS ${pool.value?.uuid}` };
+    if (state === "unreachable" || trouble) yield { severity: "warning", text: `Master ${name}: ${trouble || state}`, remedy, alert: `MASTER_DEGRADED ${pool.value?.uuid}` };
   }
   if (pool.value?.ha_enabled && pool.value.ha_overcommitted) {
     yield { severity: "warning", text: "The pool tolerates fewer host failures than configured.", remedy, alert: `HA_POOL_OVERCOMMITTED ${pool.value.uuid}` };

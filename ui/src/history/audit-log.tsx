@@ -105,7 +105,7 @@ export const entriesOf = (all: LogEvent[]): Entry[] =>
 export function MomentButton({ entry: { events, event, time }, format }: { entry: Entry; format: (time: Date) => string }) {
   const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
   return (
-    <button class="moment" disabled={!isPermitted("session.look_back")} title={permissionError("session.look_back") || "Show the pool as it was after this event"} onClick={() => showMoment(String(last))}>
+    <button class="moment" disabled={!isPermitted("session.create_historical")} title={permissionError("session.create_historical") || "Show the pool as it was after this event"} onClick={() => showMoment(String(last))}>
       <time dateTime={event.time}>{format(time)}</time>
     </button>
   );

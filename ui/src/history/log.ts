@@ -39,7 +39,7 @@ export const LATEST_SEQUENCE = String(2 ** 53);
 
 // Event types that are hidden in addition to those that the event log marks as bookkeeping. The steps and the end of an
 // operation are implied by its effects.
-const HIDDEN_TYPES = new Set(["TaskSucceeded", "TaskUpdated", "OperationAdvanced", "StorageOperationAdvanced", "VmGuestSeen", "VmLoadSeen", "HostDescribed", "SrMeasured", "VmBackupsSeen", "BackupsScanned"]);
+const HIDDEN_TYPES = new Set(["TaskSucceeded", "TaskUpdated", "OperationAdvanced", "StorageOperationAdvanced", "VmGuestInfoReported", "VmLoadReported", "HostPropertiesChanged", "SrMeasured", "VmBackupsReported", "BackupTargetScanned"]);
 
 /** Return the last `limit` matching events before `sequence`, oldest first. By default, bookkeeping events are excluded. */
 export async function fetchEventsBefore(sequence: string, limit: number, criteria: Filter = {}): Promise<LogEvent[]> {

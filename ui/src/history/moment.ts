@@ -1,4 +1,4 @@
-// Shows the pool at an earlier point in time. A historical session (session.look_back) responds like any other.
+// Shows the pool at an earlier point in time. A historical session (session.create_historical) responds like any other.
 
 import { computed, effect, signal } from "@preact/signals";
 import { pastRecords, loadHistoricalRecords } from "../api/live";
@@ -45,7 +45,7 @@ async function loadMoment(moment: string): Promise<void> {
   }
   isTimelineOpen.value = true;
   try {
-    const session = await call<string>("session.look_back", moment);
+    const session = await call<string>("session.create_historical", moment);
     const { tables, sequence, loadRemaining } = await loadHistoricalRecords(session, abortSignal);
     const event = await findSignificantEvent(String(sequence + 1));
     // The user has selected another point in time meanwhile, for example by dragging the slider.

@@ -12,7 +12,7 @@ import { formatBytes, linkTo, type HostView } from "../model/view";
 import { TextWithCode } from "../text-with-code";
 
 interface Finding {
-  level: "ok" | "open" | "wrong";
+  level: "ok" | "warning" | "error";
   text: string;
   /** How to fix the problem. Absent if no action is needed. */
   advice?: string;
@@ -90,7 +90,7 @@ function Findings({ findings }: { findings: Finding[] }) {
     <>
       <ul class="findings">
         {issues.map(({ level, text, advice }) => (
-          <li key={text} class={level === "wrong" ? "problem" : "attention"}>
+          <li key={text} class={level === "error" ? "problem" : "attention"}>
             {text}
             {advice && <p class="detail"><TextWithCode text={advice.charAt(0).toUpperCase() + advice.slice(1)} /></p>}
           </li>

@@ -45,7 +45,7 @@ effect(() => {
  * history is shown.
  */
 export function statusOf(host: HostView): string {
-  if (!host.live || (host.is_unresponsive && host.stops_for)) return unavailabilityReason(host);
+  if (!host.live || (host.is_unresponsive && host.pending_power_action)) return unavailabilityReason(host);
   return host.is_unresponsive ? (!pastRecords.value && statuses.value[host.ref]?.text) || "unresponsive" : "";
 }
 

@@ -81,11 +81,11 @@ function viewOf(host: Host, metrics: HostMetrics | undefined, isLeader: boolean,
 export const isJoining = ({ live, memoryTotal }: HostView): boolean => !live && memoryTotal === 0;
 
 /** Return whether a host is down although no reboot or shutdown was requested. */
-export const hasFailed = (host: HostView): boolean => !host.live && !host.stops_for && !isJoining(host);
+export const hasFailed = (host: HostView): boolean => !host.live && !host.pending_power_action && !isJoining(host);
 
 /** Return "rebooting", "shut down", "joining" or "not available" for a host that is known to be unavailable. */
 export const unavailabilityReason = (host: HostView): string =>
-  ({ reboot: "rebooting", shutdown: "shut down" })[host.stops_for] ?? (isJoining(host) ? "joining" : "not available");
+  ({ reboot: "rebooting", shutdown: "shut down" })[host.pending_power_action] ?? (isJoining(host) ? "joining" : "not available");
 
 /** The VMs that are not resident on any host. */
 export const stoppedVms = computed(() => guests.value.filter((vm) => vm.resident_on === NULL_REF));

@@ -36,7 +36,7 @@ export function Header() {
         <AlertCount />
         <Search />
         <button class="quiet optional" aria-keyshortcuts="Control+K Meta+K" onClick={() => (isPaletteOpen.value = true)}>Commands <kbd aria-hidden="true">{PALETTE_KEYS}</kbd></button>
-        <button aria-pressed={isTimelineOpen.value} disabled={!isPermitted("session.look_back")} onClick={() => (isTimelineOpen.value ? returnToPresent() : (isTimelineOpen.value = true))}>
+        <button aria-pressed={isTimelineOpen.value} disabled={!isPermitted("session.create_historical")} onClick={() => (isTimelineOpen.value ? returnToPresent() : (isTimelineOpen.value = true))}>
           <Icon name="history" /><span class="label">History</span>
         </button>
         <button class="primary" disabled={!!pastRecords.value || !isPermitted("VM.clone")} onClick={() => (isCreating.value = true)}><Icon name="add" /><span class="label">New VM</span></button>

@@ -28,7 +28,7 @@ const link = (label: string, kind: string, icon: IconName, to: Route): Command =
 
 function* globalActions(): Iterable<Command> {
   if (!pastRecords.value && isPermitted("VM.clone")) yield { label: "New VM", kind: "Action", icon: "add", run: () => (isCreating.value = true) };
-  if (isPermitted("session.look_back")) yield { label: "Show history", kind: "Action", icon: "history", run: () => (isTimelineOpen.value = true) };
+  if (isPermitted("session.create_historical")) yield { label: "Show history", kind: "Action", icon: "history", run: () => (isTimelineOpen.value = true) };
   yield { label: "Switch between light and dark", kind: "Action", icon: "theme", run: toggleTheme };
 }
 

@@ -105,14 +105,14 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
  * The current step of an update, or the error that stopped it, with a button that cancels the
  * update. After an error, a second button resumes it.
  */
-function UpdateProgress({ update: { doing, problem, ...target } }: { update: Record<string, string> }) {
+function UpdateProgress({ update: { step, error, ...target } }: { update: Record<string, string> }) {
   const set = (value: object) => reportFailure("Update the pool", call("pool.set_software_update", pool.value!.ref, value));
   return (
     <>
-      <p class={problem ? "problem" : "detail"} role="status">{problem ? `The update has stopped. ${problem}` : doing || "The update starts within seconds."}</p>
+      <p class={error ? "problem" : "detail"} role="status">{error ? `The update has stopped. ${error}` : step || "The update starts within seconds."}</p>
       <RequirePermission method="pool.set_software_update">
         <div class="actions">
-          {problem && <button class="primary" onClick={() => set(target)}>Resume update</button>}
+          {error && <button class="primary" onClick={() => set(target)}>Resume update</button>}
           <button disabled={!!pastRecords.value} onClick={() => set({})}>Cancel update</button>
         </div>
       </RequirePermission>

@@ -52,7 +52,7 @@ async function invite(own: string, other: string, hours: number): Promise<void> 
     user: "token",
     password: await issueToken(other, replicator!, ACCOUNT_VALIDITY_DAYS),
     known_as: other,
-    authority: await call<string>("pool.get_authority"),
+    authority: await call<string>("pool.get_ca_certificates"),
   };
   if (hours) {
     const [subject] = Object.keys(await call<object>("subject.get_all_records_where", `field "subject_identifier" = "${other}"`));

@@ -22,13 +22,13 @@ import { guests, hosts, linkTo } from "../model/view";
 
 type Row = ReplicaStatus & { vm: Vm };
 
-const stateOf = ({ problem, isLate, progress, moment }: Row) => (problem ? "failing" : isLate ? "overdue" : progress ? "syncing" : moment ? "up to date" : "no replica yet");
+const stateOf = ({ error, isLate, progress, moment }: Row) => (error ? "failing" : isLate ? "overdue" : progress ? "syncing" : moment ? "up to date" : "no replica yet");
 const TONES = { failing: "critical", overdue: "warning", syncing: "info", "up to date": "good", "no replica yet": "warning" } as const;
 
 const COLUMNS: Column<Row>[] = [
   { label: "VM", value: ({ vm }) => vm.name_label, cell: ({ vm }) => <a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a> },
-  { label: "Replica", value: (row) => row.place },
-  { label: "Status", kind: "text", value: stateOf, cell: (row) => <><Badge tone={TONES[stateOf(row)]}>{stateOf(row)}</Badge> <span class="detail">{row.problem || row.progress}</span></> },
+  { label: "Replica", value: (row) => row.location },
+  { label: "Status", kind: "text", value: stateOf, cell: (row) => <><Badge tone={TONES[stateOf(row)]}>{stateOf(row)}</Badge> <span class="detail">{row.error || row.progress}</span></> },
   { label: "Size", kind: "numeric", needs: "wide", value: (row) => row.bytes || 0, cell: (row) => row.size },
   { label: "Last sync", kind: "numeric", needs: "medium", value: (row) => row.moment?.getTime() ?? 0, cell: (row) => row.moment && formatMoment(row.moment) },
   { label: "Next sync", kind: "numeric", needs: "wide", value: (row) => row.next?.getTime() ?? 0, cell: (row) => row.next && formatMoment(row.next) },
@@ -77,8 +77,8 @@ export function ReplicasView() {
         label="Replicas"
         rows={guests.value.flatMap((vm) => replicaStatuses(vm).map((status) => ({ ...status, vm })))}
         columns={COLUMNS}
-        keyOf={({ vm, place }) => `${vm.ref} ${place}`}
-        nameOf={({ vm, place }) => `${vm.name_label} ${place}`}
+        keyOf={({ vm, location }) => `${vm.ref} ${location}`}
+        nameOf={({ vm, location }) => `${vm.name_label} ${location}`}
         bulkActions={BULK_ACTIONS}
         empty={<EmptyState icon="replica" title="No replicated VMs">A VM that has a replica can fail over even if its storage is lost.</EmptyState>}
       />

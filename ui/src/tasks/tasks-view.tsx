@@ -101,7 +101,7 @@ function TaskTable() {
   );
 }
 
-/** One entry of task.get_work. `note` is the job's progress, or the reason why it waits. */
+/** One entry of task.get_jobs. `note` is the job's progress, or the reason why it waits. */
 type Job = Record<"id" | "name" | "kind" | "status" | "note", string>;
 
 /** Return the task of a job if it can be cancelled. A job that has a task uses the task's UUID as its ID. */
@@ -119,9 +119,9 @@ const JOB_COLUMNS: Column<Job>[] = [
 ];
 
 function JobQueue() {
-  const jobs = useQuery(() => call<Job[]>("task.get_work"), [], POLL_INTERVAL_MS);
+  const jobs = useQuery(() => call<Job[]>("task.get_jobs"), [], POLL_INTERVAL_MS);
   if (pastRecords.value) return <p>The job queue is not available in the history.</p>;
-  if (!isPermitted("task.get_work")) return <p>{permissionError("task.get_work")}</p>;
+  if (!isPermitted("task.get_jobs")) return <p>{permissionError("task.get_jobs")}</p>;
   const empty = <EmptyState icon="task" title="No jobs">Backups, replication to other pools, failovers, updates and machine removals appear here while they run or wait.</EmptyState>;
   if (!jobs) return null;
   return (

@@ -112,7 +112,7 @@ function TotpPolicy() {
 
 function kindOf(subject: Subject): string {
   if (subject.is_token) return `token, expires ${formatMoment(parseTime(subject.valid_until))}`;
-  return [subject.is_group ? "group" : "user", subject.is_program && "service account", subject.has_totp && "two-factor"].filter(Boolean).join(", ");
+  return [subject.is_group ? "group" : "user", subject.is_service_account && "service account", subject.has_totp && "two-factor"].filter(Boolean).join(", ");
 }
 
 const columnsFor = (roles: Roles): Column<Subject>[] => [
@@ -174,10 +174,10 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
     <RequirePermission method="subject.create">
       {subject.has_password && !subject.has_totp && (
         <Checkbox
-          checked={subject.is_program}
+          checked={subject.is_service_account}
           disabled={isPast}
           aria-label={`Service account: ${name}`}
-          onClick={(event) => (event.preventDefault(), reportFailure(`Service account: ${name}`, call("subject.set_is_program", subject.ref, !subject.is_program)))}
+          onClick={(event) => (event.preventDefault(), reportFailure(`Service account: ${name}`, call("subject.set_is_service_account", subject.ref, !subject.is_service_account)))}
         >
           <span class="detail">Service account</span>
         </Checkbox>

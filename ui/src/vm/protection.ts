@@ -16,7 +16,7 @@ export function protectionOf(vm: Vm): { hasHa: boolean; hasReplica: boolean; has
   const backup = lastBackupTime(vm.uuid);
   return {
     hasHa: vm.ha_restart_priority === "restart" && !!pool.value?.ha_enabled,
-    hasReplica: (isReplicatedToHost(vm) && !!vm.replication.moment) || !!vm.site_replication.moment,
+    hasReplica: (isReplicatedToHost(vm) && !!vm.replication.snapshot_time) || !!vm.site_replication.snapshot_time,
     hasRecentBackup: !!backup && (shownTime.value?.getTime() ?? Date.now()) - backup.getTime() < RECENT_BACKUP_HOURS * 3_600_000,
   };
 }

@@ -16,7 +16,7 @@ import { isReplicatedToHost } from "./protection";
 
 export interface ReplicaStatus {
   /** The location as it is displayed, for example "on host2" or "in pool rome". */
-  place: string;
+  location: string;
   isRemote?: boolean;
   /** The point in time that the replica represents. Undefined until the first replica exists. */
   moment?: Date;
@@ -26,8 +26,8 @@ export interface ReplicaStatus {
   bytes?: number;
   /** The progress of the running replication, if any. */
   progress?: string;
-  problem: string;
-  /** Which disks are raw and therefore copied in full on each run: the VM's ("own") or the replica's ("copies"). */
+  error: string;
+  /** Which disks are raw and therefore copied in full on each run: the VM's ("own") or the replica's ("replica"). */
   fullCopySide?: string;
   isLate: boolean;
 }
@@ -45,12 +45,12 @@ const dateOf = (text?: string) => (text ? new Date(text) : undefined);
 export const replicaStatuses = (vm: Vm): ReplicaStatus[] =>
   [isReplicatedToHost(vm) && vm.replication, !isRemoteReplica(vm) && vm.site_replication.state && vm.site_replication].flatMap((policy) => (policy ? [parseStatus(policy)] : []));
 
-function parseStatus({ pool, host, state, whole, progress, problem = "", ...policy }: Record<string, string>): ReplicaStatus {
+function parseStatus({ pool, host, state, full_copy_side, progress, error = "", ...policy }: Record<string, string>): ReplicaStatus {
   const task = records.task.value.get(policy.task ?? "");
   const percentage = task && task.progress > 0 && task.progress < 1 ? `${Math.round(100 * task.progress)} %` : "";
   const size = Number(policy.size) ? `${formatBytes(Number(policy.size))}${pool ? " sent" : ""}` : "";
-  const place = pool ? `in pool ${pool}` : `on ${host}`;
-  return { place, isRemote: !!pool, moment: dateOf(policy.moment), next: dateOf(policy.next), size, bytes: Number(policy.size), progress: progress ?? percentage, problem, isLate: state === "late", fullCopySide: whole };
+  const location = pool ? `in pool ${pool}` : `on ${host}`;
+  return { location, isRemote: !!pool, moment: dateOf(policy.snapshot_time), next: dateOf(policy.next), size, bytes: Number(policy.size), progress: progress ?? percentage, error, isLate: state === "overdue", fullCopySide: full_copy_side };
 }
 
 /**
@@ -107,11 +107,11 @@ async function start(vm: Vm): Promise<void> {
   }
 }
 
-function describeStatus({ place, moment, next, size, progress }: ReplicaStatus): string {
-  if (!moment) return `${place}: none yet${progress ? `, initial sync in progress, ${progress}` : ""}`;
+function describeStatus({ location, moment, next, size, progress }: ReplicaStatus): string {
+  if (!moment) return `${location}: none yet${progress ? `, initial sync in progress, ${progress}` : ""}`;
   const age = pastRecords.value ? `as of ${formatInstant(moment)}` : `${formatDuration(Math.max(1_000, now.value - moment.getTime()))} old`;
   const nextSync = progress ? `sync in progress, ${progress}` : next && !pastRecords.value ? (next.getTime() > now.value ? `next sync at ${formatClock(next)}` : "next sync due") : "";
-  return `${place}: ${[age, size, nextSync].filter(Boolean).join(", ")}`;
+  return `${location}: ${[age, size, nextSync].filter(Boolean).join(", ")}`;
 }
 
 export const ReplicaSummary = ({ vm }: { vm: Vm }) => <StatusList replicas={replicaStatuses(vm)} />;
@@ -119,8 +119,8 @@ export const ReplicaSummary = ({ vm }: { vm: Vm }) => <StatusList replicas={repl
 const StatusList = ({ replicas }: { replicas: ReplicaStatus[] }) => (
   <>
     {replicas.map((status) => (
-      <span key={status.place} class={status.isLate || status.problem || !(status.moment || status.progress) ? "replica attention" : "replica"}>
-        {describeStatus(status)}{status.isLate && ", overdue"}{status.problem && `. ${status.problem}`}
+      <span key={status.location} class={status.isLate || status.error || !(status.moment || status.progress) ? "replica attention" : "replica"}>
+        {describeStatus(status)}{status.isLate && ", overdue"}{status.error && `. ${status.error}`}
         {status.fullCopySide && `. Each sync starts with a full copy within ${status.fullCopySide === "own" ? "the VM's" : "the replica's"} SR, because its disks are raw`}
       </span>
     ))}
@@ -131,19 +131,19 @@ const ROWS_MAX = 5;
 const POLL_INTERVAL_MS = 30_000;
 
 /**
- * One entry of VM.get_all_copies: a location that holds replicas or backups of a VM. Without `place`, the VM has none.
+ * One entry of VM.get_all_protection_statuses: a location that holds replicas or backups of a VM. Without `location`, the VM has none.
  */
-type ProtectionEntry = Record<"name_label" | "uuid", string> & Partial<Record<"place" | "moment" | "next" | "is_late" | "size" | "problem", string>>;
+type ProtectionEntry = Record<"name_label" | "uuid", string> & Partial<Record<"location" | "snapshot_time" | "next" | "is_overdue" | "size" | "error", string>>;
 
-const needsAttention = ({ moment, is_late, problem }: ProtectionEntry) => !moment || is_late === "true" || !!problem;
+const needsAttention = ({ snapshot_time, is_overdue, error }: ProtectionEntry) => !snapshot_time || is_overdue === "true" || !!error;
 
-const toStatus = ({ place = "", problem = "", ...entries }: ProtectionEntry): ReplicaStatus => ({
-  place,
-  problem,
-  moment: dateOf(entries.moment),
+const toStatus = ({ location = "", error = "", ...entries }: ProtectionEntry): ReplicaStatus => ({
+  location,
+  error,
+  moment: dateOf(entries.snapshot_time),
   next: dateOf(entries.next),
   size: entries.size && formatBytes(Number(entries.size)),
-  isLate: entries.is_late === "true",
+  isLate: entries.is_overdue === "true",
 });
 
 /**
@@ -156,12 +156,12 @@ export function DataProtectionSummary() {
   const moment = route.value.moment ?? "";
   const pollCount = Math.floor(now.value / POLL_INTERVAL_MS);
   useEffect(() => {
-    void callAt<ProtectionEntry[]>(moment, "VM.get_all_copies").then((result) => (all.value = result), () => undefined); // the header reports a lost connection
+    void callAt<ProtectionEntry[]>(moment, "VM.get_all_protection_statuses").then((result) => (all.value = result), () => undefined); // the header reports a lost connection
   }, [moment, pollCount]);
 
-  const entries = [...Map.groupBy(all.value.filter((status) => status.place), (status) => status.uuid).values()];
+  const entries = [...Map.groupBy(all.value.filter((status) => status.location), (status) => status.uuid).values()];
   const [unhealthy, healthy] = [true, false].map((isUnhealthy) => entries.filter((replicas) => replicas.some(needsAttention) === isUnhealthy)) as [ProtectionEntry[][], ProtectionEntry[][]];
-  const unprotectedCount = all.value.filter((status) => !status.place).length;
+  const unprotectedCount = all.value.filter((status) => !status.location).length;
   if (entries.length === 0) return null;
   return (
     <Card title="Replicas and backups" icon="backup">

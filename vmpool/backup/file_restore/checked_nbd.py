@@ -187,7 +187,7 @@ class _Connection:
             for block in bad:
                 self._disk.add_bad_block(block)
             if bad:
-                raise DamagedFile(self._disk.image, self._disk.problem)
+                raise DamagedFile(self._disk.image, self._disk.error)
             parts.append(data)
         return b"".join(parts)[offset % BLOCK_BYTES :][:length]
 

@@ -117,7 +117,7 @@ def handle_request(
         bytes_max: The maximum size of a file whose content is written.
 
     Returns:
-        "folder" if the output is the tar archive of a directory, otherwise "".
+        "directory" if the output is the tar archive of a directory, otherwise "".
 
     Raises:
         LookupError: The path does not exist, or the content of the empty path is requested.
@@ -160,7 +160,7 @@ def handle_request(
         )
     elif is_directory:
         write_archive(guest, inner)
-        return "folder"
+        return "directory"
     else:
         write_file(guest, inner, bytes_max)
     return ""
@@ -273,8 +273,8 @@ def describe_files(guest: Any, directory: str, *names: str) -> list[dict[str, An
 
 
 def kind_of(mode: int) -> str:
-    """Return the entry kind for a file mode: "folder", "file", "link" or "other"."""
-    kinds = {stat.S_IFDIR: "folder", stat.S_IFREG: "file", stat.S_IFLNK: "link"}
+    """Return the entry kind for a file mode: "directory", "file", "link" or "other"."""
+    kinds = {stat.S_IFDIR: "directory", stat.S_IFREG: "file", stat.S_IFLNK: "link"}
     return kinds.get(stat.S_IFMT(mode), "other")
 
 

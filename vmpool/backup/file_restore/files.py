@@ -38,7 +38,7 @@ class Entry(Struct, frozen=True, kw_only=True):
     """An entry of a listing: a file system, a directory or a file.
 
     Attributes:
-        kind: "volume" (a file system), "folder", "file", "link", "other" or "truncated".
+        kind: "volume" (a file system), "directory", "file", "link", "other" or "truncated".
         size: The size in bytes.
         modified: The modification time in Unix seconds, or 0 if it is unknown.
         about: Additional information, such as the type and label of a file system.
@@ -113,8 +113,8 @@ def write_new_file(directory: Path, write: Callable[[IO[bytes]], str]) -> Path:
 
 
 def _output_name(path: str, kind: str) -> str:
-    """Return the last component of `path`, with ".tar" appended if `kind` is "folder"."""
-    return path.rstrip("/").rpartition("/")[2] + (".tar" if kind == "folder" else "")
+    """Return the last component of `path`, with ".tar" appended if `kind` is "directory"."""
+    return path.rstrip("/").rpartition("/")[2] + (".tar" if kind == "directory" else "")
 
 
 def upload_requested_files(
@@ -122,14 +122,14 @@ def upload_requested_files(
 ) -> None:
     """Read the path of a file restore job from a backup, and upload the result to the master.
 
-    For the action "take", the result is the file's content, or a tar archive of a directory.
+    For the action "download", the result is the file's content, or a tar archive of a directory.
     Otherwise it is a JSON listing. The master forwards the upload to the client that is waiting for
     the job's task.
 
     Raises:
         ClientError: The path cannot be read, or no client is waiting any longer.
     """
-    path, wants_content = job.path, job.action == "take"
+    path, wants_content = job.path, job.action == "download"
     with tempfile.TemporaryFile(dir=target.directory) as output:
         backup_key, spool = backup_id(target, backup), Path(f"/proc/self/fd/{output.fileno()}")
         # A listing is small, and must stay possible when the directory is full.
@@ -140,7 +140,7 @@ def upload_requested_files(
         name = _output_name(path, kind)
         size = output.seek(0, os.SEEK_END)
         output.seek(0)
-        query = {"work": job.task, "name": name}
+        query = {"job": job.task, "name": name}
         upload(client, BACKUP_FILES_PATH, output, lambda _sent, _total: None, size=size, **query)
 
 

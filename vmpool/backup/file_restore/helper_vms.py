@@ -71,7 +71,7 @@ class Reply(Struct, frozen=True, kw_only=True):
     """The result of a request.
 
     Attributes:
-        kind: "folder" if the output is the tar archive of a directory, otherwise "".
+        kind: "directory" if the output is the tar archive of a directory, otherwise "".
         error: The reason why the request failed, or "" on success.
         is_fatal: Whether the error leaves the helper VM unusable.
     """
@@ -94,7 +94,7 @@ def read_path(
     request, and an exception from it aborts the request.
 
     Returns:
-        "folder" if the output is the tar archive of a directory, otherwise "".
+        "directory" if the output is the tar archive of a directory, otherwise "".
 
     Raises:
         BackupError: The path does not exist or cannot be read, or no helper VM is available.

@@ -112,7 +112,7 @@ class BackupWorker:
             "run": self._run_backups,
         }
         actions |= {"restore": self._restore, "verify": self._verify}
-        actions |= dict.fromkeys(("list", "take"), self._read_files)
+        actions |= dict.fromkeys(("list", "download"), self._read_files)
         actions |= {
             "pin": self._pin,
             "unpin": self._pin,
@@ -122,7 +122,7 @@ class BackupWorker:
         try:
             return actions[job.action](job)
         except OperationError:
-            if job.action in {"restore", "list", "take"}:
+            if job.action in {"restore", "list", "download"}:
                 # The read may have found damage.
                 with suppress(ClientError):
                     self._update_records(job.vms)
@@ -213,7 +213,7 @@ class BackupWorker:
                 )
             return not vm_attempts.failed
 
-        concurrency = job.at_once if is_directory else 1
+        concurrency = job.concurrency if is_directory else 1
         on_progress = partial(progress.advance, "Backing up")
         for ref, code in run_in_processes(back_up, list(vms), concurrency, on_progress).items():
             name, uuid = vms[ref]["name_label"], vms[ref]["uuid"]
@@ -375,18 +375,20 @@ class BackupWorker:
             BackupError: The backup's description is unreadable.
         """
         known = self._records.fetch(job.vms).get(job.vms)
-        if known and not job.made:
+        if known and not job.restore_point:
             # The newest backup that the pool knows must not have disappeared.
             newest = restore_points_of(known)[-1].made
             select_item(self.target.listing(job.vms), job.vms, newest, self.target.name)
-        return select_backup(self.target, job.vms, job.made, force=job.force)
+        return select_backup(self.target, job.vms, job.restore_point, force=job.force)
 
     def _update_records(self, vm: str) -> None:
         """Update the pool's record of the backups of the VM with this UUID."""
         self._records.update(vm)
 
     def _pin(self, job: BackupTargetJob) -> str:
-        item = select_item(self.target.listing(job.vms), job.vms, job.made, self.target.name)
+        item = select_item(
+            self.target.listing(job.vms), job.vms, job.restore_point, self.target.name
+        )
         retry_while_busy(partial(self.target.pin, item, is_pinned=job.action == "pin"))
         self._update_records(job.vms)
         return ""
@@ -399,7 +401,7 @@ class BackupWorker:
         Raises:
             IncompletePrune: The deletion has failed for this VM. Problems of other VMs are ignored.
         """
-        names = job.made.split(",")
+        names = job.restore_point.split(",")
         # After a leader change, some of these backups may already have been deleted.
         items = [item for item in self.target.listing(job.vms).items if item.made in names]
         try:

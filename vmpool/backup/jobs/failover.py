@@ -25,7 +25,7 @@ from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
 from vmpool.client.tasks import run_task
 
-FAILURE_CODE: Final = "SITE_WORK_FAILED"
+FAILURE_CODE: Final = "SITE_JOB_FAILED"
 PROGRESS_STEPS: Final = 4
 
 Record = dict[str, Any]
@@ -43,18 +43,18 @@ def run_failover_job(client: PoolClient, job: FailoverJob) -> None:
     record = client.call("VM.get_record", job.vm)
     name, is_test = record["name_label"], job.action == TEST_FAILOVER
     description = f"Test failover of {name}" if is_test else f"Failing over {name}"
-    task = str(client.call("task.begin_work", job.id, description))
+    task = str(client.call("task.begin_job", job.id, description))
     progress = TaskProgress(client, task, PROGRESS_STEPS)
     try:
         if is_test:
-            boot_replica(client, progress, job.vm, BootCriteria(), job.made)
+            boot_replica(client, progress, job.vm, BootCriteria(), job.restore_point)
         elif job.action in {PLANNED_FAILOVER, UNPLANNED_FAILOVER}:
             _fail_over(
                 client,
                 progress,
                 job.vm,
                 record,
-                job.made,
+                job.restore_point,
                 is_lost=job.action == UNPLANNED_FAILOVER,
             )
         else:

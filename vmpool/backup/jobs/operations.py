@@ -104,8 +104,8 @@ def boot_test_each(
     descriptions.
 
     Returns:
-        For each backup that passed, the VM's UUID (`vm`), the backup's name (`made`), and the
-        evidence of the boot (`sign`).
+        For each backup that passed, the VM's UUID (`vm`), the backup's name (`restore_point`), and the
+        evidence of the boot (`evidence`).
     """
     client, progress = attempts.client, attempts.progress
     passed = []
@@ -129,7 +129,9 @@ def boot_test_each(
             )
             create_alert(client, BACKUP_VERIFIED, text, vm=backup.vm)
             progress.notify(text, Notice.PASSED)
-            passed.append({"vm": backup.vm, "made": backup.made, "sign": boot_test.sign})
+            passed.append(
+                {"vm": backup.vm, "restore_point": backup.made, "evidence": boot_test.sign}
+            )
     return passed
 
 

@@ -116,7 +116,7 @@ class PoolRecords:
         if missing := [point for point in missing if point.made not in states]:
             points += self._handle_missing(vm, name, missing, listing.strays)
         states = {
-            point.made: states.get(point.made, BackupState.UNPROVEN.value) for point in points
+            point.made: states.get(point.made, BackupState.UNTESTED.value) for point in points
         }
         details = {point.made: point.details for point in points}
         if (states, details) == (record["backups"], record["details"]) and name == record[
@@ -129,7 +129,7 @@ class PoolRecords:
             report_damage(self.client, vm, name or vm, found)
         unexplained = newly_damaged.difference(*(each.affected for each in damage))
         items = (item for item in listing.items if item.made in unexplained)
-        report_problems(self.client, (Problem(text=item.problem, vm=vm) for item in items))
+        report_problems(self.client, (Problem(text=item.error, vm=vm) for item in items))
         if any(x.damage for x in old) and not any(x.damage for x in points):
             self._report_cleared(vm, name or vm)
         self.client.call("VM_backup.introduce", vm, name, states, self.schedule, details)
@@ -183,7 +183,7 @@ def _boot_state(item: Item) -> str:
     if item.backup and item.backup.passed_test:
         return BackupState.BOOTED.value
     return (
-        BackupState.FAILED if item.backup and item.backup.failed else BackupState.UNPROVEN
+        BackupState.FAILED if item.backup and item.backup.failed else BackupState.UNTESTED
     ).value
 
 

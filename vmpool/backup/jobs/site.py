@@ -30,7 +30,7 @@ from vmpool.client.settings import Target
 POLL_INTERVAL_S: Final = 10.0
 # Only snapshots take longer than this, and they are awaited as tasks.
 RESPONSE_TIMEOUT_S: Final = 120.0
-CLOCKS_DIFFER: Final = "SITE_CLOCKS_DIFFER"
+CLOCKS_DIFFER: Final = "SITE_CLOCK_SKEW"
 CLOCK_ALERT_INTERVAL: Final = timedelta(days=1)
 
 SiteJob = SiteReplicationJob | FailoverJob
@@ -104,7 +104,7 @@ def _replicate(target: Target, local: PoolClient, job: SiteReplicationJob) -> No
         )
         try:
             if job.is_awaited:
-                hand_over(replicator, has_failed_over=job.runs_there)
+                hand_over(replicator, has_failed_over=job.is_running_remotely)
                 return
             timestamp = replicator.run()
         finally:
@@ -120,7 +120,7 @@ def _replicate(target: Target, local: PoolClient, job: SiteReplicationJob) -> No
         "",
         timestamp,
         replicator.sent_bytes,
-        -1 if replicator.omission else job.at_rest,
+        -1 if replicator.omission else job.halted_incarnation,
     )
 
 

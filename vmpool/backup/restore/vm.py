@@ -101,7 +101,7 @@ def restore(
             client, checked, new_monitor, name=label, sr=sr, markers=markers, force=force
         )
         rollback.append(("VDI.destroy", disks[disk.vdi]))
-        if checked.problem:
+        if checked.error:
             salvaged.append((checked, size))
 
     with _rollback_on_failure(client, backup, rollback):

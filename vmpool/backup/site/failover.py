@@ -112,7 +112,7 @@ class Failover:
         replica = chosen or last_replica(self.local, vm)
         progress_label = f"Reverting to {replica['name_label']}"
         run_task(self.local, self.progress, "VM.revert", replica["ref"], label=progress_label)
-        self.local.call("VM.release_replica", vm)
+        self.local.call("VM.promote_replica", vm)
         # Reverse the direction of replication, for a later failback.
         every_s, keep = int(policy.get("every", "0")), policy.get("keep", "1").split(",")
         self.local.call("VM.replicate_to_pool", vm, self.source, every_s, keep)
@@ -162,8 +162,8 @@ class Failover:
         # The loop is skipped if an interrupted failover completed the hand-over, or the VM is gone.
         while vm and REPLICA_OF not in remote.call("VM.get_other_config", vm):
             policy = remote.call("VM.get_site_replication", vm)
-            if last_status and "problem" in policy:
-                raise SiteError(f"{self.source}: {policy['problem']}")
+            if last_status and "error" in policy:
+                raise SiteError(f"{self.source}: {policy['error']}")
             if {**policy, "handover_until": ""} != last_status:
                 last_status, changed_at = {**policy, "handover_until": ""}, time.monotonic()
                 if progress_text := policy.get("progress"):
@@ -173,7 +173,7 @@ class Failover:
                     f"pool {self.source} makes no progress with the switchover. Check that "
                     "vmpool-machine is running there"
                 )
-            remote.call("VM.hand_over", vm)
+            remote.call("VM.switch_over", vm)
             yield
 
 

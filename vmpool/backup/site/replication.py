@@ -151,7 +151,7 @@ def ensure_replica_vm(
         "suspend_SR": NULL,
         "power_state": "Halted",
     }
-    client.call("VM.hold_replica", record["uuid"], settings, source, takes_over)
+    client.call("VM.prepare_replica", record["uuid"], settings, source, takes_over)
     return find_by_uuid(client, "VM", record["uuid"])
 
 
@@ -253,7 +253,7 @@ class SiteReplicator:
             }
             for disk in snapshot.disks
         }
-        self.remote.call("VM.hold_disks", replica, disk_settings)
+        self.remote.call("VM.set_replica_disks", replica, disk_settings)
         remote_config = self.remote.call("VM.get_other_config", replica)
         self._resume_points = stored_resume_points(remote_config) or self._failback_resume_points(
             remote_config.get(SITE_SOURCE_SNAPSHOT, "")
@@ -479,7 +479,7 @@ class SiteReplicator:
                 f"{name} is also running in pool {self.remote_name}. Shut down the instance that you do "
                 "not want to keep; its disks will be saved as a snapshot"
             )
-        self.remote.call("VM.hand_over", vm, True)
+        self.remote.call("VM.switch_over", vm, True)
         raise SiteError(
             f"pool {self.remote_name} was asked to turn its instance of {name} into a replica of "
             "this VM"

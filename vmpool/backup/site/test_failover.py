@@ -44,8 +44,8 @@ def boot_replica(
         time_prefix: A timestamp prefix that selects a replica, or "" for the latest.
 
     Returns:
-        The VM's UUID (`vm`), the replica's timestamp (`moment`), the duration of the test
-        (`seconds`), and the evidence of the boot (`sign`).
+        The VM's UUID (`vm`), the replica's timestamp (`snapshot_time`), the duration of the test
+        (`seconds`), and the evidence of the boot (`evidence`).
 
     Raises:
         ClientError: The clone could not be started, or did not boot in time.
@@ -75,7 +75,12 @@ def boot_replica(
     )
     create_alert(client, TEST_PASSED, text, vm=record["uuid"])
     progress.notify(text, Notice.PASSED)
-    return {"vm": record["uuid"], "moment": timestamp, "seconds": seconds, "sign": evidence}
+    return {
+        "vm": record["uuid"],
+        "snapshot_time": timestamp,
+        "seconds": seconds,
+        "evidence": evidence,
+    }
 
 
 @contextmanager

@@ -39,7 +39,7 @@ class CheckedDisk:
 
     Attributes:
         bad: The blocks that were unreadable or did not match their checksums.
-        problem: The first fault that was found; empty if there was none.
+        error: The first fault that was found; empty if there was none.
         is_unverified: The backup is damaged, and no checksums show which blocks are affected.
     """
 
@@ -47,7 +47,7 @@ class CheckedDisk:
     backup: Backup
     disk: Disk
     bad: BlockSet = field(default_factory=dict)
-    problem: str = ""
+    error: str = ""
     is_unverified: bool = False
 
     @property
@@ -91,7 +91,7 @@ class CheckedDisk:
         """Yield the disk's content despite damage, and collect the bad blocks while it is read.
 
         A block that does not match its checksum is delivered as it is, an unreadable one as zeros.
-        Damage to metadata sets `problem` instead of raising an error. Images that QEMU cannot open
+        Damage to metadata sets `error` instead of raising an error. Images that QEMU cannot open
         are skipped, and `is_unverified` is set if the damaged disk has no usable checksum table.
         """
         with ExitStack() as stack:
@@ -116,16 +116,16 @@ class CheckedDisk:
                     self._add_problem(error)
             else:
                 raise AssertionError("a disk without images can always be opened")
-            self.is_unverified = table is None and bool(self.problem)
+            self.is_unverified = table is None and bool(self.error)
             yield content
 
     def add_bad_block(self, block: int) -> None:
         """Record the number of a block that is unreadable or does not match its checksum.
 
-        This also sets `problem`, unless an earlier fault was recorded.
+        This also sets `error`, unless an earlier fault was recorded.
         """
         add_block(self.bad, block)
-        self.problem = self.problem or f"bad data at disk offset {block * BLOCK_BYTES}"
+        self.error = self.error or f"bad data at disk offset {block * BLOCK_BYTES}"
 
     def bad_ranges(self, size: int) -> list[tuple[int, int]]:
         """Return the byte ranges (start, exclusive end) of a salvaged disk that may be wrong.
@@ -136,9 +136,9 @@ class CheckedDisk:
         return [(0, size)] if self.is_unverified else list(byte_ranges(self.bad, size))
 
     def diagnose(self) -> list[Damage]:
-        """Identify the damaged files that caused `problem`, record them, and return them."""
+        """Identify the damaged files that caused `error`, record them, and return them."""
         sample = dict(islice(self.bad.items(), _DIAGNOSED_SEGMENTS_MAX))
-        return diagnose(self.image, sample, self.problem)
+        return diagnose(self.image, sample, self.error)
 
     def raise_if_damaged(self) -> None:
         """Check that all reads so far were correct.
@@ -153,11 +153,11 @@ class CheckedDisk:
 
     def _abort_on_bad_block(self, block: int) -> NoReturn:
         self.add_bad_block(block)
-        raise UnreadableImage(self.problem)
+        raise UnreadableImage(self.error)
 
     def _add_problem(self, error: DamagedFile | UnreadableImage) -> None:
-        """Set `problem` to the error's text, unless an earlier fault was recorded."""
-        self.problem = self.problem or str(error)
+        """Set `error` to the error's text, unless an earlier fault was recorded."""
+        self.error = self.error or str(error)
 
     def _check_without_table(self) -> None:
         """Check a disk that has no checksum table, and raise DamagedFile if it is damaged.

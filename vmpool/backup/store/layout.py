@@ -115,7 +115,7 @@ def _read_item(directory: Path) -> Item:
         made=made,
         sequence=min(sequence, SEQUENCE_MAX),
         backup=backup,
-        problem=problem,
+        error=problem,
         unverified=unverified,
         is_pinned=PINNED in names,
     )

@@ -27,7 +27,7 @@ class Item:
         made: The backup's name, which is its creation time.
         sequence: The backup's sequence number, or 0 if it has none.
         backup: The description, or None if it is unreadable or damaged.
-        problem: The reason why `backup` is None.
+        error: The reason why `backup` is None.
         unverified: A description that can be parsed but does not match its checksum.
     """
 
@@ -35,7 +35,7 @@ class Item:
     made: str
     sequence: int = 0
     backup: Backup | None = None
-    problem: str = ""
+    error: str = ""
     unverified: Backup | None = None
     is_pinned: bool = False
 
@@ -49,7 +49,7 @@ class Item:
             return self.unverified
         if self.backup is None:
             raise BackupError(
-                f"{self.problem}. Choose another backup with --restore-point, or delete this one with"
+                f"{self.error}. Choose another backup with --restore-point, or delete this one with"
                 f" `vmpool backup delete {self.vm} --restore-point {self.made}`"
             )
         return self.backup
@@ -92,7 +92,7 @@ class Listing:
     @property
     def problems(self) -> list[Problem]:
         """A problem for each unreadable item, followed by the strays."""
-        unreadable = (Problem(text=x.problem, vm=x.vm) for x in self.items if x.backup is None)
+        unreadable = (Problem(text=x.error, vm=x.vm) for x in self.items if x.backup is None)
         return [*unreadable, *self.strays]
 
     def by_vm(self) -> dict[str, list[Item]]:

@@ -211,7 +211,7 @@ class Bucket:
             made=made,
             sequence=_numeric_tag(snapshot.tag_values, "sequence"),
             backup=backup,
-            problem=problem,
+            error=problem,
             is_pinned=self._last_annotation(PIN, vm, made).get("pinned") == "true",
         )
 

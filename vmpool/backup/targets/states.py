@@ -43,7 +43,7 @@ def restore_points(items: Sequence[Item], damage: Sequence[Damage]) -> list[Rest
             utc_offset_s=item.backup.utc_offset_s if item.backup else 0,
             checksums=item.backup is not None and item.backup.has_checksums,
             pinned=item.is_pinned,
-            damage=reasons.get(item.made, item.problem)[-DAMAGE_CHARACTERS_MAX:],
+            damage=reasons.get(item.made, item.error)[-DAMAGE_CHARACTERS_MAX:],
             unreadable=item.backup is None,
             quiescence=item.backup.quiescence if item.backup else Quiescence.UNKNOWN,
         )

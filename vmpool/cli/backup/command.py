@@ -224,8 +224,8 @@ def _show_files(terminal: Terminal, found: "list[Entry] | Path") -> None:
 def _print_entries(terminal: Terminal, entries: "list[Entry]") -> None:
     entry_table = table("NAME", "SIZE", "MODIFIED", "", right=("SIZE",))
     for entry in entries:
-        name = f"{entry.name}/" if entry.kind == "folder" else entry.name
-        size = "" if entry.kind == "folder" else format_size(entry.size)
+        name = f"{entry.name}/" if entry.kind == "directory" else entry.name
+        size = "" if entry.kind == "directory" else format_size(entry.size)
         entry_table.add_row(Text(name), size, entry.modified_text, Text(entry.about))
     terminal.out.print(entry_table)
 
@@ -254,7 +254,7 @@ def restore_vm(
     reject_unused_options(context, source)
     if source is None:
         with pool_session(context) as client:
-            options = {"made": restore_point, "name": name, "sr": sr, "network": network}
+            options = {"restore_point": restore_point, "name": name, "sr": sr, "network": network}
             options["schedule_name"] = schedule_name
             restore_in_pool(
                 client, terminal, vm, force=force, is_disconnected=disconnected, **options
@@ -448,7 +448,7 @@ def verify(
             backups = backups if vms else backups[:limit]
             criteria = BootCriteria(expected=expect, port=port, timeout_s=timeout)
             passed = boot_test_each(batch, source, backups, criteria)
-    terminal.print_json({"proven": passed, "failed": batch.failed})
+    terminal.print_json({"passed": passed, "failed": batch.failed})
     batch.finish("boot test failed")
 
 

@@ -89,7 +89,7 @@ def list_backups(
         state = Text(describe_state(point), "red" if point.damage else "")
         sizes = (format_size(row["size"]), format_size(row["stored"]))
         checks = (quiescence_cell(point.quiescence), _boot_test_cell(row))
-        backup_table.add_row(Text(row["name"]), row["made"], *sizes, *checks, state)
+        backup_table.add_row(Text(row["name"]), row["restore_point"], *sizes, *checks, state)
     if not terminal.is_json:
         terminal.out.print(backup_table)
     _fail_on_problems(terminal, listing.problems)
@@ -99,18 +99,18 @@ def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
     """Return the JSON object that describes a backup. Sizes are in bytes.
 
     The time of the latest boot test is in "booted" if it passed, and in "failed" if it failed.
-    "folder" is the backup's directory, or the target's name for S3.
+    "location" is the backup's directory, or the target's name for S3.
     """
     return {
         "vm": backup.vm,
         "name": backup.name,
-        "made": backup.made,
+        "restore_point": backup.made,
         "size": sum(disk.size for disk in backup.disks),
         "stored": target.bytes_used(backup),
         "quiescence": backup.quiescence,
         "booted": format_time(backup.passed_test.at) if backup.passed_test else "",
         "failed": format_time(backup.failed) if backup.failed else "",
-        "folder": str(target.path(backup)) if isinstance(target, Store) else target.name,
+        "location": str(target.path(backup)) if isinstance(target, Store) else target.name,
     }
 
 
@@ -362,7 +362,9 @@ def prune(
             remaining = {(item.vm, item.made) for item in source.listing().items}
             expired = [item for item in expired if (item.vm, item.made) not in remaining]
             problems += error.problems
-    terminal.print_json([{"vm": x.vm, "name": vm_name_of([x]), "made": x.made} for x in expired])
+    terminal.print_json(
+        [{"vm": x.vm, "name": vm_name_of([x]), "restore_point": x.made} for x in expired]
+    )
     for item in expired:
         terminal.print_text(f"{vm_name_of([item])} {item.made}")
     count_text = f"{len(expired)} of {len(listing.items)} backups"

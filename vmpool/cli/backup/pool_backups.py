@@ -51,7 +51,7 @@ ScheduleOption = Annotated[
     str,
     typer.Option("--schedule", metavar="NAME", help="Use only this backup schedule of the pool."),
 ]
-BOOT_TEST_STYLES: Final = {"booted": "green", "failed": "red", "unproven": "dim"}
+BOOT_TEST_STYLES: Final = {"booted": "green", "failed": "red", "untested": "dim"}
 
 
 def run_in_pool(
@@ -81,7 +81,7 @@ def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
         {
             "vm": each["VM_uuid"],
             "name": each["name_label"],
-            "made": point.made,
+            "restore_point": point.made,
             "schedule": each["schedule"],
             "state": each["backups"][point.made],
             "checksums": point.checksums,
@@ -166,7 +166,12 @@ def files_in_pool(
     """
     from vmpool.backup.file_restore.files import Entry, write_new_file
 
-    query = {"backup": backup, "made": made, "path": path, "takes": str(to is not None).lower()}
+    query = {
+        "backup": backup,
+        "restore_point": made,
+        "path": path,
+        "download": str(to is not None).lower(),
+    }
     if to is not None:
         return write_new_file(
             to, lambda draft: receive_without_task(client, BACKUP_FILES_PATH, draft, **query)

@@ -250,7 +250,7 @@ def _confirm_after_scan(client: PoolClient, terminal: Terminal, name: str, new: 
     """
     (pool,) = client.call("pool.get_all")
     deadline = monotonic() + SCAN_TIMEOUT_S
-    while any(x["lane"] == f"{SCAN} {name}" for x in client.call("task.get_work")):
+    while any(x["lane"] == f"{SCAN} {name}" for x in client.call("task.get_jobs")):
         if monotonic() > deadline:
             terminal.print_note(
                 "The pool is still scanning the target, so its backups were not counted."

@@ -99,7 +99,7 @@ def _candidate(uuid: str, report: dict[str, str]) -> Candidate:
         power_state=report["power_state"],
         obstacles=tuple(report["obstacles"].splitlines()),
         changes=tuple(report["changes"].splitlines()),
-        new_srs=tuple(report["folders"].splitlines()),
+        new_srs=tuple(report["directories"].splitlines()),
     )
 
 

@@ -31,7 +31,7 @@ def seed_demo(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     for row in seeded:
         kind = "template" if row["is_a_template"] else "VM"
         terminal.print_text(
-            f"{row['name_label']:<12} {kind:<9} {'created' if row['made'] else 'already exists'}"
+            f"{row['name_label']:<12} {kind:<9} {'created' if row['created'] else 'already exists'}"
         )
 
 
@@ -39,7 +39,7 @@ def create_demo_vms(client: PoolClient) -> list[dict[str, Any]]:
     """Create the example VMs and templates whose names are unused.
 
     Returns:
-        A row for every example, with "name_label", "uuid", "is_a_template" and "made", which is
+        A row for every example, with "name_label", "uuid", "is_a_template" and "created", which is
         false if a VM with the name already existed.
     """
     rows = []
@@ -55,6 +55,11 @@ def create_demo_vms(client: PoolClient) -> list[dict[str, Any]]:
         ref = existing[0] if existing else client.call("VM.create", record)
         uuid = client.call("VM.get_uuid", ref)
         rows.append(
-            {"name_label": name, "uuid": uuid, "is_a_template": is_template, "made": not existing}
+            {
+                "name_label": name,
+                "uuid": uuid,
+                "is_a_template": is_template,
+                "created": not existing,
+            }
         )
     return rows

@@ -22,7 +22,7 @@ def doctor(
 ) -> None:
     """Check this machine for faults and security risks, and suggest fixes.
 
-    Each finding is marked "ok", "open" (a security risk) or "wrong" (a fault). The exit status is 1
+    Each finding is marked "ok", "warning" (a security risk) or "error" (a fault). The exit status is 1
     if there is a fault.
 
     Requires root unless --all is given.
@@ -36,7 +36,7 @@ def doctor(
             if host:
                 terminal.print_text(host)
             _print_findings(terminal, findings)
-    if any(finding["level"] == "wrong" for findings in found.values() for finding in findings):
+    if any(finding["level"] == "error" for findings in found.values() for finding in findings):
         raise typer.Exit(1)
 
 
@@ -58,7 +58,7 @@ def _findings_by_host(context: typer.Context) -> dict[str, list[dict[str, str]]]
 def _print_findings(terminal: Terminal, findings: list[dict[str, str]]) -> None:
     from rich.text import Text
 
-    styles = {"ok": "green", "open": "yellow", "wrong": "red"}
+    styles = {"ok": "green", "warning": "yellow", "error": "red"}
     for finding in findings:
         level = finding["level"]
         line = Text.assemble((f"{level:<6}", styles[level]), finding["text"])

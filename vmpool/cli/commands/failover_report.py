@@ -83,7 +83,9 @@ def build_report(
         "id": failover.first.sequence,
         "time": _iso_time(began_us),
         "observed_s": _since(began_us, timeline.ended_us),
-        "forecast_time": None if forecast.made_at == EPOCH else forecast.made_at.isoformat(),
+        "forecast_time": None
+        if forecast.completed_at == EPOCH
+        else forecast.completed_at.isoformat(),
         "hosts": [_host_row(host, began_us, forecast) for host in timeline.hosts],
         "elections": [
             {"master": x.master, "at_s": _since(began_us, x.at_us)}

@@ -57,9 +57,9 @@ def _print_overview(terminal: Terminal, forecast: Forecast) -> None:
     terminal.out.print(listing)
     _print_reasons(terminal, forecast.cases)
     terminal.out.print(_verdict(forecast))
-    if forecast.cases_left_out:
+    if forecast.cases_skipped:
         terminal.print_text(
-            f"{_count(forecast.cases_left_out, 'case')} with two machines did not run because of "
+            f"{_count(forecast.cases_skipped, 'case')} with two machines did not run because of "
             "the time limit. Raise it with --time-limit.",
             "yellow",
         )
@@ -122,7 +122,7 @@ def _verdict(forecast: Forecast) -> Text:
             f"{_names(at_risk.values())}.",
             style="bold red",
         )
-    if forecast.tolerated_left_out or any(case.defects for case in tolerated):
+    if forecast.tolerated_skipped or any(case.defects for case in tolerated):
         text = "Incomplete: no VM is at risk so far, but some tolerated failures have no result."
         return Text(text, style="bold yellow")
     if forecast.failures_to_tolerate > PAIR:

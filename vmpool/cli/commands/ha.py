@@ -99,7 +99,7 @@ def plan(
         quorum = _quorum_loss(client, record, tolerated, hosts)
         pending, unfenced = restart_lines(client), _srs_without_reservations(client)
     if terminal.is_json:
-        result = {"ha_enabled": bool(record["ha_enabled"]), "bears_host_failures": tolerated}
+        result = {"ha_enabled": bool(record["ha_enabled"]), "tolerated_host_failures": tolerated}
         extra = {
             "timeout_s": view.ha_timeout_s(record),
             "pending_restarts": pending,
@@ -241,7 +241,7 @@ def _unplanned_vms(
     return sorted(found, key=lambda other: other["vm"])
 
 
-@pool_app.command("enable-ha")
+@app.command("enable")
 def enable_ha(
     context: typer.Context,
     *,
@@ -287,7 +287,7 @@ def enable_ha(
                 terminal.print_text(UNRESPONSIVE_WARNING.format(host=host["name_label"]), "yellow")
 
 
-@pool_app.command("disable-ha")
+@app.command("disable")
 def disable_ha(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """Disable high availability."""
     with pool_session(context) as client:
@@ -328,7 +328,7 @@ def protect(
 ) -> None:
     """Protect VMs, so that they restart on another host if their host fails.
 
-    See also `vmpool pool enable-ha`.
+    See also `vmpool ha enable`.
     """
     if priority is not None and priority not in PRIORITIES:
         raise typer.BadParameter(f"must be one of {', '.join(PRIORITIES)}", param_hint="--priority")
@@ -366,7 +366,7 @@ def _protect(
     terminal.print_json({"ref": vm, **{name: record[name] for name in names}})
     outcome = "will not be restarted" if wanted == "off" else f"has restart priority '{wanted}'"
     is_on = _fetch_pool(client)[1]["ha_enabled"]
-    hint = "" if is_on else "; high availability is off: `vmpool pool enable-ha`"
+    hint = "" if is_on else "; high availability is off: `vmpool ha enable`"
     terminal.print_text(f"{record['name_label']} {outcome}{hint}.")
 
 

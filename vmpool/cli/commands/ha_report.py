@@ -200,7 +200,7 @@ def _last_problem(client: PoolClient) -> str:
     end = int(client.call("event.get_current_id")) + 1
     query = {"type": "FailoverForecastFailed", "before": str(end), "limit": "1"}
     details = [json.loads(event["detail"]) for event in client.call("event.get_log", query)]
-    return str(details[0]["problem"]) if details else "ask a pool-operator for the reason"
+    return str(details[0]["error"]) if details else "ask a pool-operator for the reason"
 
 
 def _refresh(client: PoolClient, pool: str) -> None:
@@ -222,7 +222,7 @@ def _print_forecast(terminal: Terminal, summary: Report, vms: list[Report]) -> N
         return
     terminal.print_text(
         f"Forecast of {_display_time(summary['time'])}: {summary['cases']} cases simulated, "
-        f"{summary['cases_left_out']} left out."
+        f"{summary['cases_skipped']} left out."
     )
     listing = table("VM", "HOST", "DOWNTIME", "RISK", right=("DOWNTIME",))
     for vm in vms:

@@ -126,7 +126,7 @@ def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
                 "" if row.has_watchdog else (NO_WATCHDOG, "yellow"),
             ),
             str(row.vms),
-            format_size(row.memory_promised),
+            format_size(row.reserved_memory),
             format_size(row.memory_total),
             Text(row.address),
             Text(format_uuid(row.uuid, terminal.out), style="dim"),
@@ -159,7 +159,7 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
     if terminal.is_json:
         terminal.print_json({"ref": ref, "state": row.state, **record})
         return
-    reserved = f"{format_size(row.memory_promised)} reserved of {format_size(row.memory_total)}"
+    reserved = f"{format_size(row.reserved_memory)} reserved of {format_size(row.memory_total)}"
     versions = record["software_version"].items()
     version = ", ".join(f"{key} {value}" for key, value in versions if value)
     # The CPU features for guests are long, so only --json shows them.

@@ -77,7 +77,7 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     rows = []
     for ref, network in networks.items():
         connected, lacking = _partition_hosts(network["PIFs"], pifs, hosts)
-        rows.append({"ref": ref, **network, "hosts": connected, "hosts_without": lacking})
+        rows.append({"ref": ref, **network, "hosts": connected, "unconnected_hosts": lacking})
     if terminal.is_json:
         terminal.print_json(rows)
         return
@@ -96,7 +96,7 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
             str(row["MTU"]),
             str(len(vifs.intersection(row["VIFs"]))),
             Text(", ".join(row["hosts"]) or "none"),
-            Text(", ".join(row["hosts_without"]), style="yellow"),
+            Text(", ".join(row["unconnected_hosts"]), style="yellow"),
             Text(format_uuid(row["uuid"], terminal.out), style="dim"),
         )
     terminal.out.print(listing)
@@ -137,7 +137,7 @@ def create(
                 client.call("Bond.create", network, members, "", mode, {})
         lacking = _wait_until_connected(client, network)
         uuid = client.call("network.get_uuid", network)
-    terminal.print_json({"ref": network, "uuid": uuid, "hosts_without": [*lacking]})
+    terminal.print_json({"ref": network, "uuid": uuid, "unconnected_hosts": [*lacking]})
     terminal.print_text(f"Created network {name}.")
     if lacking:
         reasons = "; ".join(f"{host}: {why}" for host, why in lacking.items())

@@ -159,8 +159,8 @@ def _host_table(pool: view.PoolView) -> object:
         return Text("No hosts yet. Add one with `vmpool host add UUID`.", style="dim")
     listing = table("HOST", "STATE", "VMS", "MEMORY RESERVED", "", right=("VMS",))
     for row in pool.hosts:
-        share = row.memory_promised / row.memory_total if row.memory_total else 0.0
-        amounts = f"{format_size(row.memory_promised)} of {format_size(row.memory_total)}"
+        share = row.reserved_memory / row.memory_total if row.memory_total else 0.0
+        amounts = f"{format_size(row.reserved_memory)} of {format_size(row.memory_total)}"
         listing.add_row(
             Text(row.name),
             state_text(row.state, row.status),

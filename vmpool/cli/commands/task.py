@@ -68,7 +68,7 @@ def queue(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        entries = client.call("task.get_work")
+        entries = client.call("task.get_jobs")
     if terminal.is_json:
         terminal.print_json(entries)
     elif not entries:

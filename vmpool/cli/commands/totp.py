@@ -100,7 +100,7 @@ def exempt(
 ) -> None:
     """Exempt a service account, such as Xen Orchestra's, from having to enrol."""
     with pool_session(context) as client:
-        client.call("subject.set_is_program", find_subject(client, name)[0], not off)
+        client.call("subject.set_is_service_account", find_subject(client, name)[0], not off)
     Terminal().print_text(f"{name} is {'no longer' if off else 'now'} exempt from enrolment.")
 
 
@@ -118,7 +118,11 @@ def status(
 def _show_status(client: PoolClient, terminal: Terminal) -> None:
     is_required = client.call("pool.get_totp_required", client.call("pool.get_all")[0])
     users = [
-        {"name": x["subject_identifier"], "enrolled": x["has_totp"], "program": x["is_program"]}
+        {
+            "name": x["subject_identifier"],
+            "enrolled": x["has_totp"],
+            "program": x["is_service_account"],
+        }
         for x in client.call("subject.get_all_records").values()
         if x["has_password"]
     ]

@@ -153,7 +153,7 @@ def _deleted_vm(client: PoolClient, vm: str) -> str:
 
     If the leader has no audit index, or has not indexed the VM yet, the result is a reference.
     """
-    for event_type in ("VmDestroyed", "VmCreated", "VmBackupsSeen"):
+    for event_type in ("VmDestroyed", "VmCreated", "VmBackupsReported"):
         for event in read_backwards(client, {"type": event_type}, page_size=100):
             ref, uuid = event["refs"].partition(" ")[0], event.get("object_uuid", "")
             names = [ref, uuid, event.get("object_name")]

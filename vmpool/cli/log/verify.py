@@ -150,12 +150,12 @@ def verify(
         authority=tsa_certificate or stamped_by,
         terminal=terminal,
     )
-    is_sound = (
+    is_valid = (
         _verify_pool(location, trust)
         if location and not files
         else _verify_files(files or [], trust)
     )
-    if not is_sound:
+    if not is_valid:
         raise typer.Exit(EXIT_REFUSED)
 
 
@@ -381,11 +381,11 @@ def _report_as_json(report: Any) -> dict[str, Any]:
         }
 
     findings = [
-        {"where": x.where, "record": x.position, "event": x.sequence, "what": x.problem}
+        {"where": x.where, "record": x.position, "event": x.sequence, "what": x.error}
         for x in report.findings
     ]
     return {
-        "is_sound": report.is_intact,
+        "is_valid": report.is_intact,
         "stream": tail(report.stream),
         "copy": tail(report.replica),
         "archived_records": report.archived,

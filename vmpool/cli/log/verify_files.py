@@ -45,17 +45,17 @@ def verify_files(
     results = []
     for path in _expand_directories(paths):
         try:
-            result = {"is_sound": True} | _verify_file(path, keys, checkpoints)
+            result = {"is_valid": True} | _verify_file(path, keys, checkpoints)
         except (InvalidExport, InvalidProof, OSError) as error:
-            result = {"is_sound": False, "problem": str(error)}
+            result = {"is_valid": False, "error": str(error)}
         results.append({"file": str(path)} | result)
         for text, style in _describe(results[-1]):
             terminal.print_text(sanitize_line(text), style)
     if any("event" in result for result in results):
         terminal.print_text(LIMITS_OF_PROOFS, "dim")
-    is_sound = all(result["is_sound"] for result in results)
-    terminal.print_json({"is_sound": is_sound, "files": results})
-    return is_sound
+    is_valid = all(result["is_valid"] for result in results)
+    terminal.print_json({"is_valid": is_valid, "files": results})
+    return is_valid
 
 
 def _expand_directories(paths: Sequence[Path]) -> Iterator[Path]:
@@ -100,8 +100,8 @@ def _verify_proof(data: bytes, keys: Sequence[TrustedKey]) -> Result:
 def _describe(result: Result) -> Iterator[tuple[str, str]]:
     """Yield the lines for the result of one file, each with its style."""
     file = result["file"]
-    if not result["is_sound"]:
-        yield f"{file} is invalid: {result['problem']}", "bold red"
+    if not result["is_valid"]:
+        yield f"{file} is invalid: {result['error']}", "bold red"
         return
     if event := result.get("event"):
         log = f"the log of {result['pool']}, signed by {result['signed_by']}"

@@ -260,7 +260,7 @@ def _warn_without_kvm(terminal: Terminal) -> None:
     from vmpool.machine.doctor.examination import check_kvm
 
     for finding in check_kvm():
-        if finding.level == "wrong":
+        if finding.level == "error":
             terminal.print_text(
                 f"Warning: {finding.text}. To fix this: {finding.advice}.", "yellow"
             )

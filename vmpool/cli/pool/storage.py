@@ -71,7 +71,7 @@ def _ensure_sr(
     Raises:
         OperationError: The SR has to be created, but no host is live.
     """
-    location = f"{plan.shared_folder}/{subdirectory}"
+    location = f"{plan.shared_directory}/{subdirectory}"
     for pbd in client.call("PBD.get_all_records").values():
         if pbd["device_config"].get(LOCATION) == location:
             return str(pbd["SR"])

@@ -127,7 +127,7 @@ def _upload_and_follow(
             while update := retry_until_success(
                 target, partial(_poll_update, meter), timeout_s=READY_TIMEOUT_S
             ):
-                if problem := update.get("problem"):
+                if problem := update.get("error"):
                     raise OperationError(
                         f"the update stopped: {problem}. Fix the problem, then repeat the command "
                         "to continue"
@@ -153,5 +153,5 @@ def _poll_update(meter: Meter, client: PoolClient) -> dict[str, str]:
     (pool,) = client.call("pool.get_all_records").values()
     if update := dict(pool["software_update"]):
         done = [machine.is_at_version(update["version"]) for machine in fetch_machines(client)]
-        meter(sum(done) / len(done), update.get("doing", ""))
+        meter(sum(done) / len(done), update.get("step", ""))
     return update

@@ -57,7 +57,7 @@ class ResultReporter:
         if terminal.is_json:
             record = None if shrunk is None else shrunk.as_record()
             totals, notes = summary.as_record(took_s=took_s), self._notes(summary)
-            terminal.print_json({**totals, "fewer_faults": record, "notes": notes})
+            terminal.print_json({**totals, "reduced_run": record, "notes": notes})
         elif shrunk is not None:
             terminal.out.print(render_shrunk_failure(shrunk))
         if self.timeline is not None:

@@ -100,7 +100,9 @@ def failover(
                 run_command_task(
                     client, terminal, "VM.start", ref, False, False, label=f"Starting {name}"
                 )
-                started.append({"uuid": record["uuid"], "name_label": name, "moment": moment})
+                started.append(
+                    {"uuid": record["uuid"], "name_label": name, "snapshot_time": moment}
+                )
                 terminal.print_text(f"{name} is running in this pool, with data as of {moment}")
 
         run_in_start_order(client, terminal, replicas, steps)

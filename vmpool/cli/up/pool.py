@@ -133,7 +133,9 @@ async def _up(options: UpOptions) -> int:
                 f"{data / 'logs'}"
             ) from None
         if address:
-            _announce(options, data, address, password_file, Path(pool.plan.shared_folder) / "iso")
+            _announce(
+                options, data, address, password_file, Path(pool.plan.shared_directory) / "iso"
+            )
             tasks.append(asyncio.create_task(_job_dispatcher(data).run(PeriodicJobs())))
             await _unless_master_fails(master, stop.wait())
         console.print("stopping…")
@@ -225,7 +227,7 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
             from deploy.lab.hosts import lab_accelerator
 
             settings["accelerator"] = lab_accelerator()
-            settings["console_folder"] = str(lab.shared / "consoles")
+            settings["console_directory"] = str(lab.shared / "consoles")
     return settings
 
 

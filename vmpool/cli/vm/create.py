@@ -40,7 +40,8 @@ RecordFile = Annotated[
 KernelOption = Annotated[
     str,
     typer.Option(
-        metavar="PATH", help="Path of a kernel in the hosts' kernel_folder, for direct kernel boot."
+        metavar="PATH",
+        help="Path of a kernel in the hosts' kernel_directory, for direct kernel boot.",
     ),
 ]
 MemoryOption = Annotated[

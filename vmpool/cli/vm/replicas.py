@@ -77,25 +77,25 @@ def list_restore_points(context: typer.Context, *, as_json: JsonFlag = False) ->
 
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        found = client.call("VM.get_all_copies")
+        found = client.call("VM.get_all_protection_statuses")
     if terminal.is_json:
         terminal.print_json(found)
         return
     status_table = table(
         "NAME", "LOCATION", "AGE", "SIZE", "QUIESCED", "NEXT", "STATE", right=("SIZE",)
     )
-    for copy in sorted(found, key=lambda x: (str(x["name_label"]), str(x.get("place", "")))):
-        state = "late" if copy.get("is_late") == "true" else ""
-        if "place" in copy and "moment" not in copy:
+    for copy in sorted(found, key=lambda x: (str(x["name_label"]), str(x.get("location", "")))):
+        state = "overdue" if copy.get("is_overdue") == "true" else ""
+        if "location" in copy and "snapshot_time" not in copy:
             state = "no restore point"
         status_table.add_row(
             Text(copy["name_label"]),
-            Text(copy.get("place", "none")),
-            _format_age(copy["moment"]) if "moment" in copy else "",
+            Text(copy.get("location", "none")),
+            _format_age(copy["snapshot_time"]) if "snapshot_time" in copy else "",
             format_size(int(copy["size"])) if "size" in copy else "",
             quiescence_cell(copy.get("quiescence", "")),
             _format_due(copy["next"]) if "next" in copy else "",
-            Text(": ".join(filter(None, [state, copy.get("problem", "")])), style="red"),
+            Text(": ".join(filter(None, [state, copy.get("error", "")])), style="red"),
         )
     terminal.out.print(status_table)
 
@@ -133,7 +133,7 @@ def describe_replication(status: dict[str, str]) -> str:
     if not status:
         return ""
     parts = [_format_location(status)]
-    if timestamp := status.get("moment"):
+    if timestamp := status.get("snapshot_time"):
         parts.append(
             f"as of {timestamp}, {_format_age(timestamp)} ago, {_format_replica_size(status)}"
         )
@@ -143,7 +143,7 @@ def describe_replication(status: dict[str, str]) -> str:
         )
     if "next" in status:
         parts.append(f"next {status['next']}")
-    return ", ".join([*parts, *(status[key] for key in ("progress", "problem") if key in status)])
+    return ", ".join([*parts, *(status[key] for key in ("progress", "error") if key in status)])
 
 
 def _parse_seconds(option: str, text: str | None) -> int | None:
@@ -269,17 +269,17 @@ def replicate(
 def _full_copy_warning(client: PoolClient, vm: str, status: dict[str, str]) -> str:
     """Return a warning with a remedy if raw disks force a full copy per replica, else "".
 
-    The key "whole" of the replication's `status` says whether the raw disks are the replica's or
+    The key "full_copy_side" of the replication's `status` says whether the raw disks are the replica's or
     the VM's. The remedy is to choose another SR, or to fail over to a qcow2 replica.
     """
     from shared.storage.disk_images import RAW  # Lazy: msgspec would slow down `vm show`.
 
-    if not (side := status.get("whole")):
+    if not (side := status.get("full_copy_side")):
         return ""
     disks = [client.call("VDI.get_record", disk) for disk in disks_of(client, vm)]
     raw = [disk["name_label"] or disk["uuid"] for disk in disks if disk["location"].endswith(RAW)]
     size = format_size(sum(int(disk["physical_utilisation"]) for disk in disks))
-    if side == "copies":
+    if side == "replica":
         return (
             f"Each replica starts with a full copy of {size} within the replica's SR, which "
             "has only raw disks. Choose another SR with --sr."
@@ -306,7 +306,7 @@ def request_replica_for_migration(client: PoolClient, vm: str, host: str) -> boo
         no full copies because of raw disks.
     """
     status = client.call("VM.get_replication", vm)
-    if status.get("host") != name_of(client, host) or "whole" in status:
+    if status.get("host") != name_of(client, host) or "full_copy_side" in status:
         return False
     if status["state"] in {"ending", "off"}:
         return False
@@ -333,13 +333,13 @@ def _wait_for_replica(
         try:
             while True:
                 status = dict(client.call(f"VM.get_{field}", vm))
-                if status.get("is_as_ordered") == "true":
+                if status.get("is_config_applied") == "true":
                     return status
                 if not status:
                     raise OperationError(
                         "the replication was stopped while this command was waiting"
                     )
-                problem = status.get("problem", "")
+                problem = status.get("error", "")
                 healthy_at = healthy_at if problem else time.monotonic()
                 if time.monotonic() - healthy_at > FAILURE_GRACE_PERIOD_S:
                     raise OperationError(f"{problem}; the pool keeps retrying")

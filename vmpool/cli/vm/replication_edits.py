@@ -51,7 +51,7 @@ def target_site(client: PoolClient, vm: str, edit: Edit) -> str:
     site = client.call("VM.get_site_replication", vm).get("pool", "")
     if edit.to is None:
         local = client.call("VM.get_replication", vm)
-        has_local = local.get("state", "off") not in STOPPED or "kept_replica" in local
+        has_local = local.get("state", "off") not in STOPPED or "retained_replica" in local
         site = site if edit.has_retention or not (has_local or edit.has_host_settings) else ""
     elif edit.to in {"", OTHER_POOL}:
         raise UsageError("--to needs a host, any, or pool:NAME. Use --stop to end a replication")
@@ -75,7 +75,7 @@ def edit_replication(client: PoolClient, terminal: Terminal, vm: str, edit: Edit
         UsageError: The host of --to cannot use the SR of --sr.
     """
     old = client.call("VM.get_replication", vm)
-    is_active = old.get("state", "off") not in STOPPED or "kept_replica" in old
+    is_active = old.get("state", "off") not in STOPPED or "retained_replica" in old
     host = NULL if edit.to in {None, ANYWHERE} else find(client, "host", edit.to or "")
     sr = find(client, "SR", edit.sr) if edit.sr else NULL
     if edit.sr and host != NULL and host not in _hosts_of(client, sr):
@@ -96,7 +96,7 @@ def edit_replication(client: PoolClient, terminal: Terminal, vm: str, edit: Edit
         every_s,
         _option_or_current(edit.max_loss_s, old.get("max_loss")),
     )
-    if "moment" in old and old.get("sr") != client.call("VM.get_replication", vm).get("sr"):
+    if "snapshot_time" in old and old.get("sr") != client.call("VM.get_replication", vm).get("sr"):
         terminal.print_note(
             f"The replica on {old.get('host', 'the former host')} remains until a newer one replaces it."
         )
@@ -169,14 +169,14 @@ def stop_replication(
         )
         return
     old = client.call("VM.get_replication", vm)
-    if delete_replica and "moment" in old:
-        warning = f"This will delete 1 replica of {name}, as of {old['moment']}."
+    if delete_replica and "snapshot_time" in old:
+        warning = f"This will delete 1 replica of {name}, as of {old['snapshot_time']}."
         confirm(warning, is_confirmed=is_confirmed)
     client.call("VM.stop_replication", vm, delete_replica)
     terminal.print_text(
         f"{name} is no longer replicated to another host; working snapshots are deleted."
     )
-    if timestamp := client.call("VM.get_replication", vm).get("kept_replica"):
+    if timestamp := client.call("VM.get_replication", vm).get("retained_replica"):
         terminal.print_text(
             f"Its replica as of {timestamp} remains on {old.get('host', 'its SR')}, for a manual failover"
             " only. --stop --delete-replica deletes it."

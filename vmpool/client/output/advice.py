@@ -57,9 +57,9 @@ ADVICE: Final[dict[str, str]] = {
         "the leadership was not transferred: {1}. See `vmpool master list` for the available "
         "masters."
     ),
-    "HA_IS_ENABLED": "high availability is enabled: disable it with `vmpool pool disable-ha`.",
+    "HA_IS_ENABLED": "high availability is enabled: disable it with `vmpool ha disable`.",
     "DUPLICATE_VM": "the destination pool already has {1}.",
-    "HA_NOT_ENABLED": "high availability is disabled: enable it with `vmpool pool enable-ha`.",
+    "HA_NOT_ENABLED": "high availability is disabled: enable it with `vmpool ha enable`.",
     "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN": (
         "after this operation, the pool could not restart all protected VMs if a host fails. See "
         "`vmpool ha plan`. To allow that during maintenance, add --allow-overcommit to `vmpool "
@@ -244,13 +244,13 @@ ADVICE: Final[dict[str, str]] = {
     "VM_BIOS_STRINGS_ALREADY_SET": "the VM's BIOS strings are already set, and cannot be changed.",
     "VM_HAS_NO_SUSPEND_VDI": (
         "the host cannot read the VM's saved memory: resume the VM on the host where it was "
-        "suspended, plug the SR, or share suspend_folder between the hosts."
+        "suspended, plug the SR, or share suspend_directory between the hosts."
     ),
     "VM_NO_SUSPEND_SR": (
         "there is no storage for the VM's memory: it needs an SR with files, so a SAN, LVM or Ceph "
         "cannot hold it. Specify a directory or NFS SR that is plugged on the VM's host "
         "(suspend_SR of the VM, or suspend_image_SR or default_SR of the pool), or set "
-        "suspend_folder in the agent's configuration."
+        "suspend_directory in the agent's configuration."
     ),
     "VM_NO_CRASHDUMP_SR": (
         "there is no storage for a crash dump: specify a directory or NFS SR that is plugged on "

@@ -20,7 +20,7 @@ Records = Mapping[str, Mapping[str, Any]]
 STORAGE_FAILURE_ALERTS: Final = ("VM_DISK_ERROR", "VM_STORAGE_STALLED")
 STORAGE_RECOVERY_ALERTS: Final = (
     "VM_UNPAUSED",
-    "VM_STORAGE_RESPONDS",
+    "VM_STORAGE_RECOVERED",
     "VM_STARTED",
     "VM_REBOOTED",
     "VM_SHUTDOWN",
@@ -81,10 +81,10 @@ class HostRow:
     """One row of the host list. The field names are keys of the JSON output.
 
     Attributes:
-        is_silent: The host is unreachable, and may still run guests.
+        is_unreachable: The host is unreachable, and may still run guests.
         memory_total: The host's memory in bytes.
-        memory_promised: The reserved memory in bytes, which is not available to new VMs.
-        stops_for: "reboot" or "shutdown" if the pool has ordered the host to stop.
+        reserved_memory: The reserved memory in bytes, which is not available to new VMs.
+        pending_power_action: "reboot" or "shutdown" if the pool has ordered the host to stop.
     """
 
     ref: str
@@ -92,14 +92,14 @@ class HostRow:
     name: str
     address: str
     is_live: bool
-    is_silent: bool
+    is_unreachable: bool
     has_watchdog: bool
     is_enabled: bool
     is_master: bool
     memory_total: int
-    memory_promised: int
+    reserved_memory: int
     vms: int
-    stops_for: str = ""
+    pending_power_action: str = ""
     # "unresponsive, failover in N s", "unresponsive" or "recovering"; empty for other hosts.
     unresponsive: str = ""
 
@@ -110,11 +110,13 @@ class HostRow:
         An "unreachable" host may still run guests. A "joining" host has not reported its resources
         yet.
         """
-        if self.is_silent:
+        if self.is_unreachable:
             return "unreachable"
-        if not self.is_live or (self.unresponsive and self.stops_for):
+        if not self.is_live or (self.unresponsive and self.pending_power_action):
             offline_state = "lost" if self.memory_total else "joining"
-            return {"reboot": "rebooting", "shutdown": "off"}.get(self.stops_for, offline_state)
+            return {"reboot": "rebooting", "shutdown": "off"}.get(
+                self.pending_power_action, offline_state
+            )
         return self.unresponsive.partition(",")[0] or ("live" if self.is_enabled else "disabled")
 
     @property
@@ -354,14 +356,14 @@ def host_rows(
             name=host["name_label"],
             address=host["address"],
             is_live=bool(metrics.get(host["metrics"], {}).get("live")),
-            is_silent=bool(host["is_silent"]),
+            is_unreachable=bool(host["is_unreachable"]),
             has_watchdog=bool(host["has_watchdog"]),
             is_enabled=bool(host["enabled"]),
             is_master=ref == master,
             memory_total=int(metrics.get(host["metrics"], {}).get("memory_total", 0)),
-            memory_promised=reserved.get(ref, 0),
+            reserved_memory=reserved.get(ref, 0),
             vms=len(host["resident_VMs"]),
-            stops_for=host["stops_for"],
+            pending_power_action=host["pending_power_action"],
             # A master of the previous version does not have this field.
             unresponsive=UNRESPONSIVE if host.get("is_unresponsive") else "",
         )

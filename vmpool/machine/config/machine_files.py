@@ -355,9 +355,15 @@ def with_storage(text: str, plan: Plan) -> str:
     unchanged. The kernel directory is never changed, because VMs refer to files in it.
     """
     for directory in plan.earlier_storage:
-        before = with_shared_storage(replace(plan, shared_folder="", share=""), directory)
+        before = with_shared_storage(replace(plan, shared_directory="", share=""), directory)
         if (
-            as_toml({"storage_folder": _storage_settings(before, DEFAULT_LAYOUT)["storage_folder"]})
+            as_toml(
+                {
+                    "storage_directory": _storage_settings(before, DEFAULT_LAYOUT)[
+                        "storage_directory"
+                    ]
+                }
+            )
             in text
         ):
             if "storage_share" not in text:
@@ -460,18 +466,18 @@ def _master_settings(plan: Plan, machine: Machine, layout: MachineLayout) -> dic
 
 
 def _storage_settings(plan: Plan, layout: MachineLayout) -> dict[str, object]:
-    directory = plan.shared_folder or layout.path(LOCAL)
+    directory = plan.shared_directory or layout.path(LOCAL)
     return {
-        "storage_folder": f"{directory}/storage",
-        "iso_folder": f"{directory}/iso",
-        "storage_shared": plan.shared_folder != "",
+        "storage_directory": f"{directory}/storage",
+        "iso_directory": f"{directory}/iso",
+        "storage_shared": plan.shared_directory != "",
         "storage_share": plan.share,
-        "suspend_folder": f"{directory}/suspend",
+        "suspend_directory": f"{directory}/suspend",
     }
 
 
 def _agent_settings(plan: Plan, machine: Machine, layout: MachineLayout) -> dict[str, object]:
-    directory = plan.shared_folder or layout.path(LOCAL)
+    directory = plan.shared_directory or layout.path(LOCAL)
     return {
         "pool": plan.pool,
         "data_dir": layout.path(AGENT_DATA),
@@ -483,7 +489,7 @@ def _agent_settings(plan: Plan, machine: Machine, layout: MachineLayout) -> dict
         "migrate_uri": f"qemu+tls://{machine.address}/system",
         "migrate_tls": True,
         **_storage_settings(plan, layout),
-        "kernel_folder": f"{directory}/kernel",
+        "kernel_directory": f"{directory}/kernel",
         "first_lease_s": FIRST_LEASE_S,
         **layout.tls_settings(Service.AGENT),
         **layout.agent,

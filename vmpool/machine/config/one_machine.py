@@ -58,7 +58,7 @@ class PoolOnOneMachine:
             OSError: the directory cannot be written.
         """
         plan = replace(
-            load_or_create_plan(directory, pool, masters), shared_folder=str(shared or "")
+            load_or_create_plan(directory, pool, masters), shared_directory=str(shared or "")
         )
         plan = write_machines(directory, with_machines(plan, machines), layout_of)
         return cls(directory=directory, plan=plan)

@@ -139,7 +139,7 @@ class Installation(Struct, frozen=True, kw_only=True):
         version: the version to install.
         packages: space-separated SYSTEM=DIGEST pairs, of which the machine selects its own.
         until_s: the Unix time at which the request expires.
-        problem: the reason why the installation failed; "" unless it has failed.
+        error: the reason why the installation failed; "" unless it has failed.
     """
 
     number: int = 0
@@ -147,7 +147,7 @@ class Installation(Struct, frozen=True, kw_only=True):
     version: str = ""
     packages: str = ""
     until_s: float = 0.0
-    problem: str = ""
+    error: str = ""
 
 
 class Plan(Struct, kw_only=True):
@@ -159,8 +159,8 @@ class Plan(Struct, kw_only=True):
         masters: the target number of masters. Joining machines become masters until it is reached.
         arbiter: the name of the machine that runs a second, vote-only nats-server until the event
             log is replicated to all masters; otherwise "".
-        shared_folder: a directory that all machines share; "" if each has only local storage.
-        share: the NFS share (SERVER:/PATH) that each machine mounts at `shared_folder`; "" if the
+        shared_directory: a directory that all machines share; "" if each has only local storage.
+        share: the NFS share (SERVER:/PATH) that each machine mounts at `shared_directory`; "" if the
             administrator mounts the directory.
         earlier_storage: the previously shared directories or shares, with "" for none.
         machines: all machines that have ever joined, including revoked ones.
@@ -177,7 +177,7 @@ class Plan(Struct, kw_only=True):
     leading: list[str] = []
     masters: int = 1
     arbiter: str = ""
-    shared_folder: str = ""
+    shared_directory: str = ""
     share: str = ""
     earlier_storage: list[str] = []
     machines: list[Machine] = []
@@ -324,13 +324,13 @@ def with_shared_storage(plan: Plan, location: str) -> Plan:
         DeployError: `location` has neither form.
     """
     if is_share(location):
-        return replace(plan, shared_folder=mount_point_of(location), share=location)
+        return replace(plan, shared_directory=mount_point_of(location), share=location)
     if location and not SHARED_PATH_PATTERN.fullmatch(location):
         raise DeployError(
             f"invalid shared storage {location}: specify an absolute path, or an NFS share as "
             "SERVER:/PATH"
         )
-    return replace(plan, shared_folder=location, share="") if location else plan
+    return replace(plan, shared_directory=location, share="") if location else plan
 
 
 def with_changed_storage(plan: Plan, location: str) -> Plan:
@@ -341,7 +341,7 @@ def with_changed_storage(plan: Plan, location: str) -> Plan:
     Raises:
         DeployError: `location` is neither "", an absolute path nor an NFS share.
     """
-    before = plan.share or plan.shared_folder
+    before = plan.share or plan.shared_directory
     if location == before:
         return plan
     return replace(
@@ -516,7 +516,7 @@ def with_installation(plan: Plan, request: Installation) -> Plan:
 
 
 def with_installation_failure(plan: Plan, failed: Installation) -> Plan:
-    """Return the plan with `failed.problem` as the error of its installation request.
+    """Return the plan with `failed.error` as the error of its installation request.
 
     `failed` is a machine's report of a failed update. The plan is unchanged unless the report's
     number and machine match the current request. The text is truncated to PROBLEM_LENGTH_MAX
@@ -525,8 +525,8 @@ def with_installation_failure(plan: Plan, failed: Installation) -> Plan:
     current = plan.installation
     if (failed.number, failed.machine) != (current.number, current.machine):
         return plan
-    problem = failed.problem[:PROBLEM_LENGTH_MAX]
-    return replace(plan, installation=replace(current, problem=problem))
+    problem = failed.error[:PROBLEM_LENGTH_MAX]
+    return replace(plan, installation=replace(current, error=problem))
 
 
 def with_revocations(plan: Plan) -> Plan:
@@ -569,11 +569,11 @@ def merge(mine: Plan, other: Plan) -> Plan:
     machines = [
         _merge_machine(machine, theirs.pop(machine.uuid, machine)) for machine in mine.machines
     ]
-    latest = max(mine, other, key=lambda each: (len(each.earlier_storage), each.shared_folder))
+    latest = max(mine, other, key=lambda each: (len(each.earlier_storage), each.shared_directory))
     plan = replace(
         mine,
         authority=mine.authority.with_renewal(other.authority.certificate),
-        shared_folder=latest.shared_folder,
+        shared_directory=latest.shared_directory,
         share=latest.share,
         earlier_storage=latest.earlier_storage,
         machines=[*machines, *theirs.values()],
@@ -635,7 +635,7 @@ def public_view(plan: Plan, machine: Machine) -> Plan:
         authority=Authority(plan.authority.certificate),
         leading=plan.leading,
         masters=plan.masters,
-        shared_folder=plan.shared_folder,
+        shared_directory=plan.shared_directory,
         share=plan.share,
         earlier_storage=plan.earlier_storage,
         machines=[

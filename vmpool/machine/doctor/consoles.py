@@ -35,7 +35,7 @@ def assess_tcp_consoles(definitions: Iterable[str]) -> Iterator[Finding]:
     names = sorted(_name_of(xml) for xml in definitions if xml and has_tcp_console(xml))
     if names:
         yield Finding(
-            "open",
+            "warning",
             f"local users can connect to the TCP consoles of these guests: {', '.join(names)}",
             "migrate each VM to an updated host, suspend and resume it, or stop and start it",
         )

@@ -30,13 +30,13 @@ def check_disks(directory: Path = BLOCK_DEVICES) -> Iterator[Finding]:
         state = _read(device / "device/state")
         if state in _PATH_FAILURES:
             advice = "check the path's cable, switch and SAN controller"
-            yield Finding("wrong", f"the path {device.name} to a SAN is {state}", advice)
+            yield Finding("error", f"the path {device.name} to a SAN is {state}", advice)
             continue
         if state not in _HEALTHY_STATES:
             advice = (
                 "check `journalctl -k` for the cause, and replace the disk if it does not recover"
             )
-            yield Finding("wrong", f"the disk {device.name} is {state}", advice)
+            yield Finding("error", f"the disk {device.name} is {state}", advice)
             continue
         kind = "hard disk" if _read(device / "queue/rotational") == "1" else "SSD"
         details = (f"{size >> 30} GiB", _read(device / "device/model"), kind)
@@ -54,7 +54,7 @@ def _check_raid(device: Path) -> Iterator[Finding]:
             "find the failed disk with `cat /proc/mdstat`, replace it, and add the new one "
             "with `mdadm --add`"
         )
-        yield Finding("wrong", text, advice)
+        yield Finding("error", text, advice)
 
 
 def _read(file: Path) -> str:

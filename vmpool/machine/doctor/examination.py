@@ -85,7 +85,7 @@ def examine(directory: Path = CONFIG_DIRECTORY) -> list[Finding]:
     """
     agent, master, found = _load_configurations(directory)
     if (agent or master) and is_clone():
-        return [Finding("wrong", CLONE_ERROR, CLONE_ADVICE)]
+        return [Finding("error", CLONE_ERROR, CLONE_ADVICE)]
     if (agent or master) and (removed := [*_check_membership(directory / "plan.json")]):
         return removed  # Any other problem would be a consequence of this one.
     checks: list[Callable[[], Iterable[Finding]]] = [_check_clock, check_disks]
@@ -139,7 +139,7 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
         lambda: check_guest_confinement(host.hypervisor_uri),
         lambda: _check_storage(host, directory / "plan.json"),
         lambda: check_qemu_access(
-            host.hypervisor_uri, [*filter(None, [host.iso_folder]), TLS_DIRECTORY]
+            host.hypervisor_uri, [*filter(None, [host.iso_directory]), TLS_DIRECTORY]
         ),
         lambda: _check_shared_directories(host),
     ]
@@ -160,13 +160,13 @@ def _load_configurations(
             master = pool_master.config.load_config(directory / "master.toml")
     except ConfigError as error:
         found.append(
-            Finding("wrong", f"configuration: {error}", f"correct the file in {directory}")
+            Finding("error", f"configuration: {error}", f"correct the file in {directory}")
         )
     if not (agent or master or found):
         advice = "create a pool with `vmpool pool init`, or join one with `vmpool pool join TOKEN`"
         found.append(
             Finding(
-                "wrong",
+                "error",
                 f"this machine is not in a pool: {directory} contains no configuration",
                 advice,
             )
@@ -181,11 +181,11 @@ def _check_membership(plan_file: Path) -> Iterator[Finding]:
     try:
         plan = parse_plan(plan_file.read_bytes())
     except DeployError as error:
-        yield Finding("wrong", str(error), "docs/how-to/runbook/upgrade.md")
+        yield Finding("error", str(error), "docs/how-to/runbook/upgrade.md")
         return
     if is_removed(plan, Identity.load(ROOT)):
         yield Finding(
-            "wrong",
+            "error",
             f"this machine was removed from the pool {plan.pool}: its keys are revoked",
             "run `apt-get purge vmpool`; the machine can then join a pool again",
         )
@@ -206,20 +206,20 @@ def check_agent_encryption(config: AgentConfig) -> Iterator[Finding]:
     ]
     if plain and not config.tls_ca_file:
         yield Finding(
-            "open",
+            "warning",
             f"messages to {', '.join(plain)} are not encrypted",
             "install certificates for the nats-servers, and set tls:// URLs and tls_ca_file in "
             "agent.toml",
         )
     if not config.tls_certificate and not is_loopback(config.peer_listen):
         yield Finding(
-            "open",
+            "warning",
             "lease queries between hosts are not authenticated, so an attacker can impersonate a host",
             "set tls_certificate, tls_key and tls_ca_file in agent.toml, on all hosts",
         )
     if config.migrate_uri and not config.migrate_tls:
         yield Finding(
-            "open",
+            "warning",
             "guest memory is not encrypted during migration",
             "install certificates in /etc/pki/qemu on all hosts, then set migrate_tls = true in "
             "agent.toml",
@@ -231,7 +231,7 @@ def check_api_encryption(config: MasterConfig) -> Iterator[Finding]:
     host, port = config.listen_address
     if not config.uses_tls and not is_loopback(host):
         yield Finding(
-            "open",
+            "warning",
             f"the API on {host}:{port} is not encrypted: passwords can be intercepted",
             'set tls = "auto" in master.toml',
         )
@@ -241,7 +241,7 @@ def check_nats_encryption(config: str) -> Iterator[Finding]:
     """Report a nats.conf text that allows clients without TLS. An empty text is ignored."""
     if config and ("\ntls {" not in config or "allow_non_tls: true" in config):
         yield Finding(
-            "open",
+            "warning",
             "this machine's nats-server accepts connections that are not encrypted",
             "restore the nats.conf that vmpool generated",
         )
@@ -267,17 +267,17 @@ def check_certificate(file: str, now: datetime) -> Iterator[Finding]:
             x509.load_pem_x509_certificate(pem).not_valid_after_utc,
         )
     except (OSError, ValueError) as error:
-        yield Finding("wrong", f"certificate: {error}", f"restore {file}, or join the pool again")
+        yield Finding("error", f"certificate: {error}", f"restore {file}, or join the pool again")
         return
     if missing:
         rejection = (
             f"clients with Python 3.13 or newer reject the certificate, because it lacks {missing}"
         )
-        yield Finding("wrong", rejection, f"reissue {file} with the missing extensions")
+        yield Finding("error", rejection, f"reissue {file} with the missing extensions")
     expires_soon = end - now < EXPIRY_WARNING_PERIOD
     advice = "the machine service should have renewed it: check `journalctl -u vmpool-machine`"
     text = f"the certificate {'expired' if end < now else 'expires'} on {format_date(end)}"
-    yield Finding("wrong", text, advice) if expires_soon else Finding("ok", text)
+    yield Finding("error", text, advice) if expires_soon else Finding("ok", text)
 
 
 def check_ca_certificate(file: str, now: datetime) -> Iterator[Finding]:
@@ -291,20 +291,20 @@ def check_ca_certificate(file: str, now: datetime) -> Iterator[Finding]:
     try:
         certificates = x509.load_pem_x509_certificates(Path(file).read_bytes())
     except (OSError, ValueError) as error:
-        yield Finding("wrong", f"CA certificate: {error}", f"restore {file}")
+        yield Finding("error", f"CA certificate: {error}", f"restore {file}")
         return
     end = max(each.not_valid_after_utc for each in certificates)
     if end - now < CA_WARNING_PERIOD:
         text = f"the CA certificate {'expired' if end < now else 'expires'} on {format_date(end)}"
         advice = "check `journalctl -u vmpool-machine` here and on the masters, which renew it"
-        yield Finding("wrong", text, advice)
+        yield Finding("error", text, advice)
 
 
 def check_log_redundancy(file: Path) -> Iterator[Finding]:
     """Report whether one failure would stop the pool, according to the plan in `file`.
 
     A pool that still has its arbiter gets an "ok" finding with advice, and a replicated pool that
-    lacks a master gets a "wrong" one. Nothing is reported otherwise, or if the file is missing.
+    lacks a master gets a "error" one. Nothing is reported otherwise, or if the file is missing.
     """
     try:
         plan = parse_plan(file.read_bytes())
@@ -330,7 +330,7 @@ def check_log_redundancy(file: Path) -> Iterator[Finding]:
         )
     elif plan.replicas > 1 and plan.lacks_masters:
         advice = "bring the machine back, or join another machine to replace it"
-        yield Finding("wrong", "a master is missing: the pool stops if another fails", advice)
+        yield Finding("error", "a master is missing: the pool stops if another fails", advice)
 
 
 # --- This machine and its connections
@@ -348,7 +348,7 @@ def _check_clock() -> Iterator[Finding]:
             "install chrony or enable systemd-timesyncd: certificates and event timestamps "
             "depend on the clock"
         )
-        yield Finding("wrong", f"the clock is not synchronized; it shows {now}", advice)
+        yield Finding("error", f"the clock is not synchronized; it shows {now}", advice)
 
 
 def check_kvm() -> Iterator[Finding]:
@@ -357,7 +357,7 @@ def check_kvm() -> Iterator[Finding]:
         os.close(os.open("/dev/kvm", os.O_RDWR))
     except OSError as error:
         yield Finding(
-            "wrong",
+            "error",
             f"no KVM ({error.strerror}): guests run ten times slower",
             "enable virtualization in the machine's firmware, then run `modprobe kvm_intel` or "
             "`modprobe kvm_amd`",
@@ -383,11 +383,11 @@ def check_networks(
                 "find the rule with `nft list ruleset`, and add a rule before it that accepts "
                 f"traffic within {each.bridge}"
             )
-            yield Finding("wrong", f"this machine's firewall drops VM traffic on {route}", advice)
+            yield Finding("error", f"this machine's firewall drops VM traffic on {route}", advice)
     if not with_uplink:
         advice = "run `vmpool network bridge` to connect them to this machine's network"
         yield Finding(
-            "wrong", "VMs on this host reach no external network: no bridge has an uplink", advice
+            "error", "VMs on this host reach no external network: no bridge has an uplink", advice
         )
 
 
@@ -396,7 +396,7 @@ def _check_libvirt(uri: str) -> Iterator[Finding]:
         return
     if why := _virsh(uri, "version"):
         yield Finding(
-            "wrong",
+            "error",
             f"libvirt: {why}",
             "run `systemctl restart libvirtd`, then check its service log",
         )
@@ -416,7 +416,7 @@ def check_migration_endpoint(uri: str, virsh: Callable[[str, str], str]) -> Iter
     why = virsh(uri, "list")
     if not why:
         yield Finding(
-            "open",
+            "warning",
             f"any client that connects to {uri} with any key of the pool has full control of this host",
             "run `systemctl disable --now libvirtd-tls.socket libvirtd-tcp.socket`, then restart "
             "libvirtd and vmpool-agent",
@@ -430,7 +430,7 @@ def check_migration_endpoint(uri: str, virsh: Callable[[str, str], str]) -> Iter
             "check `journalctl -u vmpool-agent`, and open the port in the firewalls between "
             "the hosts"
         )
-        yield Finding("wrong", f"libvirt: no guest can migrate to this host: {why}", advice)
+        yield Finding("error", f"libvirt: no guest can migrate to this host: {why}", advice)
 
 
 def check_required_tools(uri: str) -> Iterator[Finding]:
@@ -447,14 +447,14 @@ def check_required_tools(uri: str) -> Iterator[Finding]:
     ):
         if shutil.which(name) is None:
             advice = f"run `apt-get install {package}`, then restart vmpool-agent"
-            yield Finding("wrong", f"{name} is not installed: {consequence}", advice)
+            yield Finding("error", f"{name} is not installed: {consequence}", advice)
 
 
 def _check_migration_firewall() -> Iterator[Finding]:
     """Report that nftables, which protects the ports of incoming migrations, is missing."""
     if shutil.which("nft") is None:
         yield Finding(
-            "open",
+            "warning",
             "during an incoming migration, every machine of the pool can access the guest's "
             "memory and the disks that migrate with it",
             "run `apt-get install nftables`, then restart vmpool-agent",
@@ -471,7 +471,7 @@ def check_mount_options(directory: str, flags: int) -> Iterator[Finding]:
     if missing:
         options = ",".join(missing)
         yield Finding(
-            "open",
+            "warning",
             f"any user who can write to {directory} can replace a disk with a symbolic link or a "
             "device just as a host opens it",
             f"add {options} to its mount options in /etc/fstab, then run `mount -o "
@@ -480,7 +480,7 @@ def check_mount_options(directory: str, flags: int) -> Iterator[Finding]:
 
 
 def _check_shared_directories(config: AgentConfig) -> Iterator[Finding]:
-    shared = (config.storage_folder, config.iso_folder, config.vtpm_folder)
+    shared = (config.storage_directory, config.iso_directory, config.vtpm_directory)
     for directory in shared if config.storage_shared else ():
         if directory and os.path.isdir(directory):
             yield from check_mount_options(directory, os.statvfs(directory).f_flag)
@@ -496,10 +496,10 @@ def _check_storage(config: AgentConfig, plan: Path) -> Iterator[Finding]:
 
     The check includes QEMU's access. Nothing is reported if no directory is configured.
     """
-    if not (directory := config.storage_folder):
+    if not (directory := config.storage_directory):
         return
     if found := why_unusable(directory, plan):
-        yield Finding("wrong", f"storage: {found[0]}", found[1])
+        yield Finding("error", f"storage: {found[0]}", found[1])
         return
     if inaccessible := [*check_qemu_access(config.hypervisor_uri, [directory])]:
         yield from inaccessible
@@ -508,7 +508,7 @@ def _check_storage(config: AgentConfig, plan: Path) -> Iterator[Finding]:
     text = f"storage: {usage.free >> 30} of {usage.total >> 30} GiB are free in {directory}"
     is_full = usage.free < FREE_SPACE_FRACTION_MIN * usage.total
     advice = "delete unused disks, or add space: guests are paused when the storage is full"
-    yield Finding("wrong", text, advice) if is_full else Finding("ok", text)
+    yield Finding("error", text, advice) if is_full else Finding("ok", text)
 
 
 def _check_master_ports(nats_urls: Iterable[str]) -> Iterator[Finding]:
@@ -534,7 +534,7 @@ def _check_port(host: str, port: int, service: str) -> Iterator[Finding]:
             "machines; if the addresses of all masters have changed, run `vmpool pool find "
             "ADDRESS`"
         )
-        yield Finding("wrong", f"{host}:{port} does not respond ({why}): {service}", advice)
+        yield Finding("error", f"{host}:{port} does not respond ({why}): {service}", advice)
     else:
         yield Finding("ok", f"{host}:{port} responds: {service}")
 
@@ -551,6 +551,6 @@ def _check_nats_login(config: AgentConfig | MasterConfig) -> Iterator[Finding]:
             "if the machine was revoked, remove /etc/vmpool and join again; otherwise check "
             "the service logs of the nats-servers"
         )
-        yield Finding("wrong", f"this machine cannot log in to NATS: {error}", advice)
+        yield Finding("error", f"this machine cannot log in to NATS: {error}", advice)
     else:
         yield Finding("ok", "this machine can log in to NATS")

@@ -3,14 +3,14 @@
 from dataclasses import dataclass
 from typing import Literal
 
-Level = Literal["ok", "open", "wrong"]
+Level = Literal["ok", "warning", "error"]
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
     """The result of one check, with `advice` on how to fix the problem.
 
-    `level` is "ok", "open" for a security risk, or "wrong" for a fault.
+    `level` is "ok", "warning" for a security risk, or "error" for a fault.
     """
 
     level: Level

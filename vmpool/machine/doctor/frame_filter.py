@@ -58,7 +58,7 @@ def assess_advertisements(links: Links, accepting: Collection[str]) -> Iterator[
         setting = f"set `net.ipv6.conf.{bridge.name}.accept_ra = 0` in /etc/sysctl.d"
         if not bridge.configured:
             yield Finding(
-                "open",
+                "warning",
                 f"{bridge.name} is open to guests only because it has an address from an IPv6 router"
                 " advertisement, which a guest may have sent",
                 f"if the host does not use this network, {setting}, and run"
@@ -66,7 +66,7 @@ def assess_advertisements(links: Links, accepting: Collection[str]) -> Iterator[
             )
         elif bridge.name in accepting:
             yield Finding(
-                "open",
+                "warning",
                 f"{bridge.name} accepts IPv6 router advertisements, so a guest on another host can"
                 " become this host's router",
                 f"if the host needs no IPv6 autoconfiguration, {setting}; otherwise enable RA guard"
@@ -80,21 +80,21 @@ def assess_filter_status(status: FilterStatus | None, digest: str) -> Finding:
     `status` is the status that the agent has stored, or None if there is none. `digest` identifies
     the rules in the kernel, and must equal the digest in `status`.
     """
-    if status is not None and status.problem:
+    if status is not None and status.error:
         return Finding(
-            "open",
-            f"the frame filter cannot be loaded, so {_RISK}: {status.problem.splitlines()[0]}",
+            "warning",
+            f"the frame filter cannot be loaded, so {_RISK}: {status.error.splitlines()[0]}",
             "run `apt-get install nftables`, and use a kernel with nftables support for bridges",
         )
     if status is None or not digest or digest != status.digest:
         return Finding(
-            "open",
+            "warning",
             f"the frame filter is not in force, so {_RISK}",
             "run `systemctl restart vmpool-agent`, which loads the filter",
         )
     if not status.protects_pool:
         return Finding(
-            "open",
+            "warning",
             "the frame filter protects only the addresses of this host",
             "update all hosts to this version, and check that the pool has a leader",
         )

@@ -21,7 +21,7 @@ def assess_shared_keys(plan: Plan) -> Iterator[Finding]:
     known = [each for each in plan.members if each.host_key]  # A host has no details of masters.
     if names := [each.name for each in known if not each.has_service_keys]:
         yield Finding(
-            "open",
+            "warning",
             "the keys that QEMU's user could read in version 0.1.0 stay valid until these"
             f" machines have replaced theirs: {', '.join(names)}",
             "update all machines and wait three minutes; remove any machine that is permanently "

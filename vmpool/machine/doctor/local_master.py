@@ -52,7 +52,7 @@ def check_log_space(*directories: str) -> Iterator[Finding]:
             f"free some space, then {restart_hint(NATS)}: nats-server does not recover "
             "automatically"
         )
-        yield Finding("wrong", text, advice) if free < LOG_FREE_BYTES_MIN else Finding("ok", text)
+        yield Finding("error", text, advice) if free < LOG_FREE_BYTES_MIN else Finding("ok", text)
 
 
 def restart_hint(unit: str) -> str:
@@ -78,11 +78,11 @@ def check_api_port(port: int, unit: str, *, has_tls: bool = True) -> Iterator[Fi
                 f"nothing listens on the API port {port}: {unit} is not running, or is "
                 "waiting to start"
             )
-            yield Finding("wrong", text, f"check {service_log_hint(unit)}")
+            yield Finding("error", text, f"check {service_log_hint(unit)}")
         case _:
             text = f"another process uses the API port {port}"
             advice = f"move {describe_listener(port)} to another port, then {restart_hint(unit)}"
-            yield Finding("wrong", text, advice)
+            yield Finding("error", text, advice)
 
 
 def check_event_log(config: MasterConfig) -> Iterator[Finding]:
@@ -92,7 +92,7 @@ def check_event_log(config: MasterConfig) -> Iterator[Finding]:
     except (BusUnavailable, LogUnavailable, OSError) as error:
         text = f"the event log cannot be read: {error}"
         yield Finding(
-            "wrong",
+            "error",
             text,
             f"a majority of the masters must be running; on this machine, check {service_log_hint(NATS)}",
         )
@@ -105,7 +105,7 @@ def check_event_log(config: MasterConfig) -> Iterator[Finding]:
             "`vmpool pool restore FILE`"
         )
         yield Finding(
-            "wrong",
+            "error",
             "the pool's event log is lost: the masters are waiting for it to be restored",
             advice,
         )
@@ -113,7 +113,7 @@ def check_event_log(config: MasterConfig) -> Iterator[Finding]:
     for name in (name for name, is_complete in replicas.items() if not is_complete):
         where = "on this machine" if name == config.name else f"on {name}"
         advice = f"check that machine for a full disk, then {restart_hint(NATS)}"
-        yield Finding("wrong", f"the log store {where} is incomplete", advice)
+        yield Finding("error", f"the log store {where} is incomplete", advice)
 
 
 def check_log_store(directory: Path, pool: str) -> Iterator[Finding]:
@@ -129,11 +129,11 @@ def check_log_store(directory: Path, pool: str) -> Iterator[Finding]:
     found = files.scan(is_urgent=True)
     if found.is_unsupported:
         text = f"the log store is neither checked nor repaired: {found.damage}"
-        yield Finding("wrong", text, f"reinstall the vmpool package, then {restart_hint(NATS)}")
+        yield Finding("error", text, f"reinstall the vmpool package, then {restart_hint(NATS)}")
     elif found.damage:
         text = f"the log store on this machine is damaged: {found.damage}"
         advice = f"vmpool-machine repairs it automatically if that is safe; otherwise see {RUNBOOK}"
-        yield Finding("wrong", text, advice)
+        yield Finding("error", text, advice)
 
 
 def check_periodic_jobs(directory: Path, unit: str) -> Iterator[Finding]:
@@ -154,16 +154,16 @@ def check_periodic_jobs(directory: Path, unit: str) -> Iterator[Finding]:
             f"{unit} has not updated its job status for {age_s / 60:.0f} min: it has exited, "
             "or hangs"
         )
-        yield Finding("wrong", text, f"check {service_log_hint(unit)}, then {restart_hint(unit)}")
+        yield Finding("error", text, f"check {service_log_hint(unit)}, then {restart_hint(unit)}")
         return
-    failed = {name: state.problem for name, state in states.items() if state.problem}
+    failed = {name: state.error for name, state in states.items() if state.error}
     overdue = {
         name: f"has not finished for {-state.ended_at:.0f} s"
         for name, state in states.items()
         if -state.ended_at > 2 * state.every_s + OVERDUE_S
     }
     for name, problem in (overdue | failed).items():
-        yield Finding("wrong", f"{unit}, {name}: {problem}", f"check {service_log_hint(unit)}")
+        yield Finding("error", f"{unit}, {name}: {problem}", f"check {service_log_hint(unit)}")
     if not (overdue or failed):
         yield Finding("ok", f"{unit} runs all of its {len(states)} periodic jobs on time")
 

@@ -43,10 +43,10 @@ def check_luns(records: Mapping[str, Records], lost: Container[str]) -> Iterator
             continue
         if kind.host_capability not in host["capabilities"]:
             text = "{} lacks the packages or the version of vmpool for {}".format(*names)
-            yield Finding("wrong", text, f"run `vmpool doctor` on {names[0]}")
+            yield Finding("error", text, f"run `vmpool doctor` on {names[0]}")
         elif not pbd["currently_attached"]:
             advice = f"`vmpool sr plug {names[1]!r}` retries, and shows the cause"
-            yield Finding("wrong", "{} is not connected to {}".format(*names), advice)
+            yield Finding("error", "{} is not connected to {}".format(*names), advice)
         elif failed := [name for name, is_up in pbd["paths"].items() if not is_up]:
             text = "{} has failed paths to {}: {}".format(*names, ", ".join(failed))
-            yield Finding("wrong", text, "check their cables, switches and SAN controllers")
+            yield Finding("error", text, "check their cables, switches and SAN controllers")

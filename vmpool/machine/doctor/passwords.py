@@ -25,4 +25,4 @@ def check_passwords(default_user: str, file: str) -> Iterator[Finding]:
     for user, (_, password) in accounts.items():
         if weakness := password_weakness(password, user):
             text = f"the password of {user} in {file} is {weakness}"
-            yield Finding("open", text, f"change it, and restart the master. {ADVICE}")
+            yield Finding("warning", text, f"change it, and restart the master. {ADVICE}")

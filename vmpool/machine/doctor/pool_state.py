@@ -35,7 +35,7 @@ def check_pool(directory: Path) -> Iterator[Finding]:
             "check `vmpool alert list` for the cause; to connect the host's own network, "
             f"run `vmpool network bridge` on {host}"
         )
-        yield Finding("wrong", f"{host} is not connected to {', '.join(names)}", advice)
+        yield Finding("error", f"{host} is not connected to {', '.join(names)}", advice)
     yield from check_luns(records, lost)
     yield from check_assumed_groups(subjects)
 
@@ -47,7 +47,7 @@ def check_assumed_groups(subjects: Mapping[str, Mapping[str, Any]]) -> Iterator[
             name = subject["subject_identifier"]
             commands = f"`vmpool user add-group {name}`, or `vmpool user add {name} --external`"
             yield Finding(
-                "open",
+                "warning",
                 f"{name} is treated as a group of the LDAP directory or identity provider: a user "
                 "with that name gets no role from it",
                 f"specify its type: run `vmpool user remove {name}`, then {commands}",

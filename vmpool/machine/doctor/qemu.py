@@ -58,7 +58,7 @@ def assess_directory_access(
         components = [*reversed(directory.parents), directory]
         if blocker := next((each for each in components if not may_enter(each)), None):
             text = f"QEMU cannot enter {blocker}: VMs that need {directory} cannot start"
-            yield Finding("wrong", text, f"run `chmod o+x {blocker}`: QEMU does not run as root")
+            yield Finding("error", text, f"run `chmod o+x {blocker}`: QEMU does not run as root")
 
 
 def check_guest_confinement(uri: str) -> Iterator[Finding]:
@@ -86,18 +86,18 @@ def assess_confinement(
     unconfined = sorted(name for name, label in labels.items() if not _CONFINED.fullmatch(label))
     if (model := _SECURITY_MODEL.search(capabilities)) is None:
         yield Finding(
-            "open",
+            "warning",
             f"guests run unconfined, without AppArmor or SELinux: {risk}",
             "run `apt-get install apparmor`, remove `security_driver` from /etc/libvirt/qemu.conf,"
             " then reboot this host with `vmpool host reboot`",
         )
     elif is_permissive:
         text = f"guests run unconfined, because SELinux is permissive: {risk}"
-        yield Finding("open", text, "run `setenforce 1`, and edit /etc/selinux/config")
+        yield Finding("warning", text, "run `setenforce 1`, and edit /etc/selinux/config")
     elif unconfined:
         names = ", ".join(unconfined[:_NAMES_MAX])
         yield Finding(
-            "open",
+            "warning",
             f"guests run unconfined ({len(unconfined)}, including {names}): {risk}",
             "remove `security_default_confined` from /etc/libvirt/qemu.conf, restart libvirtd,"
             " then shut these VMs down and start them again",
@@ -114,7 +114,7 @@ def check_secure_boot_certificates(uri: str) -> Iterator[Finding]:
         fetch_certificates()
     except CertificatesUnavailable as error:
         yield Finding(
-            "wrong",
+            "error",
             f"VMs on this host do not get the Secure Boot certificates of 2023: {error}",
             "run `apt-get reinstall vmpool`, or `make setup` in a clone, to install virt-firmware",
         )

@@ -141,7 +141,7 @@ class JobDispatcher:
             del self._running[job.id]
 
     def _report_end(self, job: QueuedJob, problem: str, error_info: list[str]) -> None:
-        """End a job through `task.end_work`, on behalf of a worker that cannot report the result.
+        """End a job through `task.end_job`, on behalf of a worker that cannot report the result.
 
         `problem` is the error message, and `error_info` is a XenAPI error such as TASK_CANCELLED;
         either may be empty. For a backup job, a `problem` also raises an alert.
@@ -150,7 +150,7 @@ class JobDispatcher:
         with open_client(self._local_master, response_timeout_s=RESPONSE_TIMEOUT_S) as client:
             if problem and isinstance(job, BackupTargetJob):
                 alert_schedule_failure(client, job.schedule, problem)
-            client.call("task.end_work", job.id, problem, error_info)
+            client.call("task.end_job", job.id, problem, error_info)
 
     async def _attempt(self, job: QueuedJob) -> str:
         """Run a worker once, and return the reason for a permanent failure, or "".

@@ -48,7 +48,7 @@ def pending_installation(plan: Plan, machine: Machine) -> Installation | None:
     A request that has failed, has expired or names the running version is ignored.
     """
     request = plan.installation
-    is_ignored = request.machine != machine.uuid or request.problem or time.time() > request.until_s
+    is_ignored = request.machine != machine.uuid or request.error or time.time() > request.until_s
     return None if is_ignored or request.version == PRODUCT["vmpool"] else request
 
 

@@ -139,8 +139,8 @@ class _Installer:
                 ):
                     return
             current = self._store.read().installation
-            if current.number == self._request_number and current.problem:
-                raise OperationError(f"{machine.name}: {current.problem}")
+            if current.number == self._request_number and current.error:
+                raise OperationError(f"{machine.name}: {current.error}")
             time.sleep(POLL_INTERVAL_S)
         raise OperationError(
             f"{machine.name} did not install the update in time: run `vmpool doctor` on that "

@@ -132,10 +132,10 @@ def new_token(store: PlanStore, creator: str = "") -> str:
         raise DeployError(
             f"until the pool has {plan.masters} masters, create tokens on {first.name}"
         )
-    if plan.shared_folder:
+    if plan.shared_directory:
         # Recreate the marker file, in case it was deleted.
         with suppress(DeployError):
-            write_marker(plan.share or plan.shared_folder, plan.authority.fingerprint)
+            write_marker(plan.share or plan.shared_directory, plan.authority.fingerprint)
     return str(JoinToken(me.address, plan.authority.fingerprint, store.new_token(creator)))
 
 

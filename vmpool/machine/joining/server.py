@@ -232,7 +232,7 @@ def handle_storage_request(store: PlanStore, body: bytes, _signature: str) -> St
     if not store.is_valid(request.secret, by=request.master_key):
         raise DeployError("the token is unknown, used, or older than an hour")
     plan = store.read()
-    return StorageResponse(folder=plan.share or plan.shared_folder)
+    return StorageResponse(folder=plan.share or plan.shared_directory)
 
 
 def handle_member_request(

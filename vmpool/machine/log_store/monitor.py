@@ -22,7 +22,7 @@ from vmpool.machine.log_store.resync import RepairError
 log = structlog.get_logger(__name__)
 
 DAMAGED: Final = "LOG_STORE_DAMAGED"
-REPAIRED: Final = "LOG_STORE_MENDED"
+REPAIRED: Final = "LOG_STORE_REPAIRED"
 UNSUPPORTED: Final = "LOG_STORE_UNSUPPORTED"
 RUNBOOK: Final = "docs/how-to/runbook/store-damaged.md"
 SCAN_INTERVAL_S: Final = 5.0

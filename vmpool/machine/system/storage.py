@@ -96,8 +96,8 @@ def why_unusable(directory: str, plan_file: Path) -> tuple[str, str] | None:
     pool or of the SR.
     """
     plan = parse_plan(plan_file.read_bytes()) if plan_file.exists() else None
-    shared = plan if plan and directory.startswith(f"{plan.shared_folder or '?'}/") else None
-    if shared and shared.share and not is_mounted(Path(shared.shared_folder)):
+    shared = plan if plan and directory.startswith(f"{plan.shared_directory or '?'}/") else None
+    if shared and shared.share and not is_mounted(Path(shared.shared_directory)):
         return f"{shared.share} is not mounted", "check `journalctl -u vmpool-agent` for the cause"
     try:
         # Use a child process, because access to a share blocks indefinitely if its server is down.
@@ -114,7 +114,7 @@ def why_unusable(directory: str, plan_file: Path) -> tuple[str, str] | None:
     # Either marker suffices: that of a host that has used the SR, or that of the pool.
     markers = [Path(directory) / SR_MARKER]
     if shared:
-        markers.append(_marker_path(Path(shared.shared_folder), shared.authority.fingerprint))
+        markers.append(_marker_path(Path(shared.shared_directory), shared.authority.fingerprint))
     if shared and not any(marker.exists() for marker in markers):
         advice = "mount the same storage as on the other machines, then restart vmpool-agent"
         return f"{directory} is not the same directory as on the pool's other machines", advice

@@ -393,8 +393,8 @@ class _PoolOperations:
                 case ev.OperationAdvanced(task=task) if task in self._requested:
                     effect = self._requested[task], self._vms[task]
                     effects += [effect] if task in self._succeeded else []
-                case ev.VmDestroyed(vm=vm) | ev.VmReset(vm=vm) if is_client_event and is_modelled(
-                    each
+                case ev.VmDestroyed(vm=vm) | ev.VmPowerStateReset(vm=vm) if (
+                    is_client_event and is_modelled(each)
                 ):
                     effects.append((type(each.event), vm))
                 case _:
@@ -431,9 +431,9 @@ class _PoolOperations:
                 after = transition(HALTED, RUNNING, PAUSED, to=PAUSED, host=host)
             case ev.VmStarted(vm=vm, host=host):
                 after = transition(HALTED, RUNNING, PAUSED, to=RUNNING, host=host)
-            case ev.VmHalted(vm=vm) | ev.VmReset(vm=vm):
+            case ev.VmHalted(vm=vm) | ev.VmPowerStateReset(vm=vm):
                 after = halt_vm
-            case ev.VmSuspended(vm=vm) | ev.VmMemorySet(vm=vm):
+            case ev.VmSuspended(vm=vm) | ev.VmMemoryImageSet(vm=vm):
                 before = RUNNING if isinstance(event, ev.VmSuspended) else HALTED
                 after = transition(before, to=SUSPENDED)
             case ev.VmResumed(vm=vm, host=host, power_state=power_state):

@@ -16,7 +16,7 @@ import msgspec
 
 from host_agent.core.control.journal_state import (
     JOURNAL_CHANGE,
-    CommandBegun,
+    CommandStarted,
     IncarnationSeen,
     TermSeen,
 )
@@ -208,7 +208,9 @@ class Contracts:
         Call this before the event is applied to the pool state. Other events are ignored.
         """
         match recorded.event:
-            case ev.HostLost(evidence=evidence) as lost if evidence.startswith(LEASE_EVIDENCE):
+            case ev.HostDeclaredDead(evidence=evidence) as lost if evidence.startswith(
+                LEASE_EVIDENCE
+            ):
                 self._check_host_loss(lost)
             case ev.VmHalted(vm=vm, reason=reason) if vm in self._pool.vms:
                 self._check_stop_reason(self._pool.vms[vm], reason)
@@ -227,7 +229,7 @@ class Contracts:
                 f"{vm.uuid}: the logged stop reason is {reason}, but the actual reason was {end}",
             )
 
-    def _check_host_loss(self, lost: ev.HostLost) -> None:
+    def _check_host_loss(self, lost: ev.HostDeclaredDead) -> None:
         """Check that a host that is declared dead runs no guest that another host may start.
 
         The event's `survivors` are exempt, and so is a host that is frozen as a whole.
@@ -387,7 +389,7 @@ class Contracts:
         journal = self._journals[host.name]
         for data in host.disk.changes[journal.read :]:
             match decode(data, JOURNAL_CHANGE):
-                case CommandBegun(command_id=command_id):
+                case CommandStarted(command_id=command_id):
                     self._check_begun(host.name, journal, self._commands.get(command_id))
                     journal.begun.add(command_id)
                 case TermSeen(term=term):

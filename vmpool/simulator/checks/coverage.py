@@ -60,14 +60,14 @@ class Situation(StrEnum):
     HOST_DIED_IN_TRANSFER = "a host or its agent died during a disk import or export"
     FULL_DURING_IMPORT = "an SR ran out of space during an import"
     CLIENT_LEFT_IMPORT = "a client disconnected during an import"
-    WENT_ON_WITH_COPY = "a VM failed over to its replica on another host"
+    FAILED_OVER_TO_REPLICA = "a VM failed over to its replica on another host"
     VM_RESTARTED = "a VM was restarted after its host had failed"
-    GUEST_ENDED_ITSELF = "a guest powered itself off, rebooted or crashed"
+    GUEST_STOPPED_ITSELF = "a guest powered itself off, rebooted or crashed"
     OPERATION_CANCELLED = "an operation was cancelled"
     LOG_HAS_ANOTHER_LEADER = "the stream of the event log got a new leader"
-    ANSWER_DIED_WITH_ITS_SERVER = "a nats-server died between storing and acknowledging a message"
+    RESPONSE_LOST_WITH_SERVER = "a nats-server died between storing and acknowledging a message"
     STALE_READ = "a nats-server served a stale read of the event log"
-    ASKED_A_FORMER_LEADER = "an isolated nats-server responded as a stale leader"
+    REQUEST_TO_FORMER_LEADER = "an isolated nats-server responded as a stale leader"
     KEY_PREEMPTED = "a host's reservation key was preempted"
     LATE_WRITE = "a write reached the SAN after its guest had ended"
     LVM_PROCESS_FENCED = "LVM metadata was changed while a fenced host had a stalled LVM process"
@@ -199,7 +199,7 @@ class Observer:
 
     def on_failover(self, vm_uuid: str) -> None:
         """Count a failover of a VM to its replica."""
-        self._count(Situation.WENT_ON_WITH_COPY, vm_uuid)
+        self._count(Situation.FAILED_OVER_TO_REPLICA, vm_uuid)
 
     def _on_watchdog_kill(self, host: Host) -> None:
         running = (x for x in self._cluster.store.domains(host.name) if x.state in ACTIVE_STATES)
@@ -217,11 +217,11 @@ class Observer:
             case ev.MasterElected(term=term, master=master):
                 self.timeline.mark(master, "elected", f"{master} is elected in term {term}")
                 self._on_election(master, pool)
-            case ev.HostLost(host=host, evidence=evidence):
+            case ev.HostDeclaredDead(host=host, evidence=evidence):
                 self._on_host_lost(host, evidence, pool)
             case HostBootAccepted(host=host):
                 self._stranded.update(pool.residents_of(host))
-            case ev.HostCameAlive(host=host):
+            case ev.HostBecameLive(host=host):
                 self.timeline.mark(_host_name(pool, host), "alive", "marked as live")
             case ev.StaleDomainFound(host=host, vm_uuid=vm) if self._has_active_domain(
                 _host_name(pool, host), vm
@@ -251,7 +251,7 @@ class Observer:
 
     def _on_guest_action(self) -> None:
         """Count a guest that powered itself off, rebooted or crashed."""
-        self._count(Situation.GUEST_ENDED_ITSELF, POOL)
+        self._count(Situation.GUEST_STOPPED_ITSELF, POOL)
 
     def _on_election(self, master: str, pool: Pool) -> None:
         kinds = {operation.kind for operation in pool.in_flight(Operation).values()}

@@ -31,7 +31,7 @@ from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, MethodKind
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupWork
+from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.savepoint import open_savepoint
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
@@ -402,7 +402,7 @@ class LogChecks:
         unfinished = [x for task, x in self._accepted.items() if task not in self._ends]
         # Clients finish the tasks that they create. The jobs of a real pool need the machine
         # service, which is not simulated.
-        jobs = {*pool.in_flight(BackupWork), *pool.in_flight(Ejection)}
+        jobs = {*pool.in_flight(BackupJobRecord), *pool.in_flight(Ejection)}
         pending = [
             x
             for x in pool.tasks.values()

@@ -42,8 +42,8 @@ def _may_stay_down(pool: Pool, vm: Vm) -> bool:
         return False
     now, backoff = datetime_from_us(pool.time_us), timedelta(seconds=BACKOFF_MAX_S)
     possible = possible_hosts(pool, vm)
-    needs_backoff = restart.tries >= ATTEMPTS_WITHOUT_BACKOFF or all(
+    needs_backoff = restart.attempts >= ATTEMPTS_WITHOUT_BACKOFF or all(
         host in restart.tried for host in possible
     )
     is_delayed = now < restart.not_before or (now < restart.tried_at + backoff and needs_backoff)
-    return restart.is_given_up or is_delayed or not possible
+    return restart.is_abandoned or is_delayed or not possible

@@ -87,7 +87,7 @@ class ReplicationChecks:
         self.written: dict[str, list[tuple[float, int]]] = {}
         # The disks whose data exists only on a failed host, with the number that each one holds.
         self._unique_data: dict[VdiRef, int] = {}
-        self._exchanged: list[sev.VdisExchanged] = []
+        self._exchanged: list[sev.VdisSwapped] = []
         # The virtual time at which each replica was started, by VM and logged timestamp.
         self._started_at: dict[tuple[VmRef, str], float] = {}
         self._timestamps_before_step: dict[TimestampKey, str] | None = None
@@ -148,9 +148,9 @@ class ReplicationChecks:
 
     # --- the log
 
-    def _record_start(self, vm: VmRef, begun_at: datetime) -> None:
+    def _record_start(self, vm: VmRef, started_at: datetime) -> None:
         self._started_at.setdefault(
-            (vm, f"{begun_at:%Y-%m-%d %H:%M:%S}"), self._cluster.loop.time()
+            (vm, f"{started_at:%Y-%m-%d %H:%M:%S}"), self._cluster.loop.time()
         )
 
     def _follow_clock_step(self, before: dict[TimestampKey, str]) -> None:
@@ -171,8 +171,8 @@ class ReplicationChecks:
             if vm.is_a_snapshot:
                 dates[vm.snapshot_of, vm.ref] = vm.snapshot_time
             elif vm.replication is not None:
-                dates[vm.ref, "begun"] = vm.replication.begun_at
-                dates[vm.ref, "complete"] = vm.replication.moment
+                dates[vm.ref, "begun"] = vm.replication.started_at
+                dates[vm.ref, "complete"] = vm.replication.snapshot_time
         return {key: f"{moment:%Y-%m-%d %H:%M:%S}" for key, moment in dates.items()}
 
     def _on_event(self, recorded: ev.RecordedEvent) -> None:
@@ -185,14 +185,14 @@ class ReplicationChecks:
             case ev.VmReplicationAdvanced(
                 vm=vm, replication=Replication(is_copying=True) as replication
             ):
-                self._record_start(vm, replication.begun_at)
+                self._record_start(vm, replication.started_at)
             case sev.VdiMoved(vdi=old, to=new) if self._write_number_on(
                 new
             ) < self._write_number_on(old):
                 self._checks.fail(
                     ONE_DISK_WRITER, f"after the migration, {new} lacks data that {old} had"
                 )
-            case sev.VdisExchanged():
+            case sev.VdisSwapped():
                 self._exchanged.append(recorded.event)
             case AlertRaised(name="VM_FAILED_OVER", obj_uuid=vm_uuid, body=body):
                 exchanged, self._exchanged = self._exchanged, []
@@ -209,7 +209,7 @@ class ReplicationChecks:
                 pass
 
     def _check_failover(
-        self, vm_uuid: str, exchanged: list[sev.VdisExchanged], body: str, actor: ev.ActorKind
+        self, vm_uuid: str, exchanged: list[sev.VdisSwapped], body: str, actor: ev.ActorKind
     ) -> None:
         """Check that a failover used the newest complete replica, and reported its data loss.
 

@@ -149,7 +149,9 @@ class ReplicationClient(Client):
         """
         for vm in self._replicated_vms:
             await self._call_until_success("VM.replicate", vm, NULL, NULL, *REPLICATION_SETTINGS)
-            await self._wait_for_replication(vm, lambda state: state.moment >= state.ordered_at)
+            await self._wait_for_replication(
+                vm, lambda state: state.snapshot_time >= state.ordered_at
+            )
             await self._call_until_success("VM.stop_replication", vm, True)
             await self._wait_for_replication(vm, lambda _: False)
 

@@ -29,7 +29,7 @@ def main(request: ForecastRequest) -> None:
             incident, request, on_progress=lambda done, total: _send(ForecastProgress(done, total))
         )
     except IncidentError as error:
-        _send(ForecastRefused(str(error), is_pointless=isinstance(error, NoFailover)))
+        _send(ForecastRefused(str(error), is_not_applicable=isinstance(error, NoFailover)))
     else:
         _send(ForecastFinished(forecast))
 

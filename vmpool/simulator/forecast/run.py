@@ -78,8 +78,8 @@ def make_forecast(
         sequence=incident.pool.sequence,
         time_us=incident.pool.time_us,
         cases=tuple(cases),
-        cases_left_out=left_out,
-        tolerated_left_out=left_out if to_tolerate >= PAIR else 0,
+        cases_skipped=left_out,
+        tolerated_skipped=left_out if to_tolerate >= PAIR else 0,
         failures_to_tolerate=to_tolerate,
         vms_down=tuple(
             VmForecast(vm=vm.ref, name=vm.config.name_label, priority=RESTART, host="")
@@ -104,7 +104,7 @@ def _check_pool(incident: Incident) -> None:
     if len(incident.hosts) < PAIR:
         raise NoFailover(f"{prefix}: the pool has only one host; add one with `vmpool pool join`")
     if not pool.record.ha_enabled:
-        raise NoFailover(f"{prefix}: high availability is off; run `vmpool pool enable-ha`")
+        raise NoFailover(f"{prefix}: high availability is off; run `vmpool ha enable`")
     if not any(map(is_protected, pool.vms.values())):
         raise NoFailover(f"{prefix}: no running VM is protected; run `vmpool vm protect VM`")
     if incident.unreachable_hosts:

@@ -222,7 +222,7 @@ class ReplicatedBroker(MemoryBroker):
             return super().last(name)
         known = server.last_known.get(name, 0)
         if known < self.streams[name].last_sequence:
-            self.on_situation("ASKED_A_FORMER_LEADER")
+            self.on_situation("REQUEST_TO_FORMER_LEADER")
         return super().read(name, known - 1, 1)[0] if known else None
 
     def get(self, bucket_key: tuple[str, str], reader: Client) -> tuple[int, bytes] | None:
@@ -238,7 +238,7 @@ class ReplicatedBroker(MemoryBroker):
         if server is None or not self._is_stale_leader(server, bucket_key[0]):
             return current
         if (known := server.keys.get(bucket_key)) != current:
-            self.on_situation("ASKED_A_FORMER_LEADER")
+            self.on_situation("REQUEST_TO_FORMER_LEADER")
         return known
 
     def store(
@@ -293,7 +293,7 @@ class ReplicatedBroker(MemoryBroker):
         if stream in self.streams:
             self._visible_end[stream] = self.streams[stream].last_sequence - 1
         self.kill_server(leader)
-        self.on_situation("ANSWER_DIED_WITH_ITS_SERVER")
+        self.on_situation("RESPONSE_LOST_WITH_SERVER")
 
     def shut_down_server(self, server: NatsServer) -> None:
         """Stop a server cleanly, as by SIGTERM, so that its streams get new leaders quickly."""

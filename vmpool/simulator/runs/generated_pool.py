@@ -73,7 +73,7 @@ def _host_events(config: SimulationConfig) -> Iterator[ev.Event]:
         host = _host_ref(number)
         yield ev.HostJoined(host=host, uuid=host_uuid(number), name_label=f"host{number}")
         yield ev.HostAgentStarted(host=host, journal=f"journal{number}", epoch=1)
-        yield ev.HostDescribed(
+        yield ev.HostPropertiesChanged(
             host=host,
             hostname=f"host{number}",
             address="",
@@ -86,7 +86,7 @@ def _host_events(config: SimulationConfig) -> Iterator[ev.Event]:
             software_version={},
             capabilities=machine.capabilities,
         )
-        yield ev.HostCameAlive(host=host)
+        yield ev.HostBecameLive(host=host)
 
 
 def _vm_events(config: SimulationConfig) -> Iterable[ev.Event]:

@@ -59,7 +59,7 @@ MARKS: Final = {
     "migrated": ("→", "#5a189a"),
     "halted": ("■", "#444444"),
     "operation_cancelled": ("c", "#777777"),
-    "guest_ended_itself": ("g", "#777777"),
+    "guest_stopped_itself": ("g", "#777777"),
     "stale_guest_found": ("s", "#d00000"),
 }
 FAULTS_BEGIN: Final = "faults begin"

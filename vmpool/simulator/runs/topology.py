@@ -133,7 +133,7 @@ def is_replication_stalled(vm: Vm) -> bool:
     replication = vm.replication
     if replication is None or replication.is_ending:
         return False
-    return bool(replication.problem) or replication.is_late or is_null(replication.replica)
+    return bool(replication.error) or replication.is_overdue or is_null(replication.replica)
 
 
 def assumptions_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> tuple[str, ...]:

@@ -100,7 +100,7 @@ class Expectations:
         if (vm := self._checks.vm(ref)) is not None:
             return self._vm_state(vm)
         if HostRef(ref) in pool.hosts:
-            is_silent = pool.hosts[HostRef(ref)].is_silent
+            is_silent = pool.hosts[HostRef(ref)].is_unreachable
             return (
                 "unreachable"
                 if is_silent

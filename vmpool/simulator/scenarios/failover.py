@@ -132,7 +132,9 @@ class FailoverObserver:
         """Return whether a VM that is down may still start, or a start may let it follow."""
         pool = self._checks.pool
         vms = [
-            pool.vms[x.vm] for x in pool.restarts.values() if x.vm in pool.vms and not x.is_given_up
+            pool.vms[x.vm]
+            for x in pool.restarts.values()
+            if x.vm in pool.vms and not x.is_abandoned
         ]
         down = [vm for vm in vms if vm.power_state not in ALIVE]
         if down and len(down) < len(vms):

@@ -416,7 +416,7 @@ def _create_cluster(loop: SimulationLoop, scenario: Scenario) -> Cluster:
     if spec.fence_devices:
         cluster.add_fence_devices()
     for master in cluster.masters:
-        master.disk.unarchived_records = spec.records_kept
+        master.disk.unarchived_records = spec.records_retained
     for host in cluster.hosts:
         host.machine = SimulatedMachine(memory_total=spec.memory_mib * MIB, cpu_count=spec.cpus)
         host.watchdog.is_enabled = spec.watchdogs

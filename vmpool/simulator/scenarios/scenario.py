@@ -25,7 +25,7 @@ class PoolSpec:
         timeout: The HA timeout in seconds, or 0 for the default. Implies `installed_times`.
         call_s: The duration of a hypervisor call. `start_s`, `shutdown_s` and `migrate_s` are the
             durations of those operations.
-        records_kept: The number of latest log records that are not archived, or 0 for all.
+        records_retained: The number of latest log records that are not archived, or 0 for all.
     """
 
     hosts: int = 3
@@ -47,7 +47,7 @@ class PoolSpec:
     start_s: float = 0.5
     shutdown_s: float = 1.0
     migrate_s: float = 2.0
-    records_kept: int = 0
+    records_retained: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -164,14 +164,14 @@ class LogoutSubjectIdentifier:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LookBack:
+class CreateHistoricalSession:
     """vmpool extension: return a new session that shows the pool as it was in the past.
 
-    `moment` is an ISO 8601 time or the sequence number of an event. The session supports all
+    `point_in_time` is an ISO 8601 time or the sequence number of an event. The session supports all
     getters, other queries and event.from. Calls that would change the pool are refused.
     """
 
-    moment: str
+    point_in_time: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -322,8 +322,8 @@ SESSION_MODEL: Final = ClassModel(
         ),
         _shell_method(NoParameters, "logout", doc="Log out of a session."),
         _shell_method(
-            LookBack,
-            "look_back",
+            CreateHistoricalSession,
+            "create_historical",
             ref_to("session"),
             audit=Audit.AUDIT_LOG,
             errors=("INVALID_VALUE",),

@@ -135,14 +135,14 @@ class SetTotpRequired:
 
 
 @call(command, of="subject", role=Role.POOL_ADMIN)
-def set_is_program(self: Subject, value: bool) -> list[Event]:
+def set_is_service_account(self: Subject, value: bool) -> list[Event]:
     """vmpool extension: mark a program account, which is exempt from `pool.totp_required`.
 
     The account's sessions end. A second factor that it already has stays in effect.
     """
-    if value == self.is_program:
+    if value == self.is_service_account:
         return []
-    return [sev.SubjectProgramSet(subject=self.ref, is_program=value)]
+    return [sev.SubjectServiceAccountSet(subject=self.ref, is_service_account=value)]
 
 
 def is_totp_required(pool: Pool) -> bool:
@@ -159,7 +159,7 @@ def is_exempt(subject: Subject) -> bool:
     That applies to program accounts, and to accounts with only the role replicator, which other
     pools use.
     """
-    return subject.is_program or subject.roles == (Role.REPLICATOR,)
+    return subject.is_service_account or subject.roles == (Role.REPLICATOR,)
 
 
 def decide_enrolment(pool: Pool, before: Subject, enrolment: str) -> list[Event]:

@@ -139,12 +139,12 @@ def _assert_vif_locks_intact(before: Pool, after: Pool, ref: VmRef, method: str)
 def _assert_replica_blocked(old: Vm, new: Vm, method: str) -> None:
     """Refuse to change the `blocked_operations` that keep a replica from starting (I28).
 
-    The check is skipped for VM.hold_replica, and if the call changes or removes the replica's
+    The check is skipped for VM.prepare_replica, and if the call changes or removes the replica's
     source.
     """
     if not source_of(old) or source_of(new) != source_of(old):
         return
-    if method == "VM.hold_replica":
+    if method == "VM.prepare_replica":
         return  # This method writes the entries itself.
     before, after = old.config.blocked_operations, new.config.blocked_operations
     if any(x in before and before[x] != after.get(x) for x in BLOCKED_OPERATIONS):

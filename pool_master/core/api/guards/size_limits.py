@@ -12,7 +12,7 @@ from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.log.backup_events import VmBackupsSeen
+from pool_master.core.log.backup_events import VmBackupsReported
 from pool_master.core.log.schedule_events import VmssCreated
 from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.log.usb_events import VusbCreated
@@ -52,7 +52,7 @@ CLASS_CREATED_BY: Final[Mapping[type[Any], str]] = {
     SubjectCreated: "subject",
     VmGroupCreated: "VM_group",
     VmssCreated: "VMSS",
-    VmBackupsSeen: "VM_backup",
+    VmBackupsReported: "VM_backup",
 }
 
 

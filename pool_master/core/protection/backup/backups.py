@@ -55,7 +55,7 @@ def restore(
     context: Context,
     self: VmBackup,
     *,
-    made: str = "",
+    restore_point: str = "",
     new_name: str = "",
     sr: SrRef = NULL_SR,
     network: NetworkRef = NULL_NETWORK,
@@ -64,7 +64,7 @@ def restore(
 ) -> list[ev.Event]:
     """Restore a backup as a halted VM, and return the VM.
 
-    `made` is the timestamp of the backup, by default the latest. If the original VM no longer
+    `restore_point` is the timestamp of the backup, by default the latest. If the original VM no longer
     exists, the restored VM takes over its identity. Otherwise it gets a new identity. By default,
     the VM has the original's name and networks, and its disks are in the pool's default SR.
     `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay disconnected
@@ -73,12 +73,12 @@ def restore(
     The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the
     VM is created from the readable data, and the error lists the bad byte ranges.
     """
-    if made and made not in self.backups:
-        raise InvalidValue("made", made)
+    if restore_point and restore_point not in self.backups:
+        raise InvalidValue("restore_point", restore_point)
     target_sr = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
     target_network = NULL_NETWORK if is_null(network) else network_of(pool, network).ref
     options = {
-        "made": made,
+        "restore_point": restore_point,
         "new_name": new_name,
         "sr": target_sr,
         "network": target_network,
@@ -98,50 +98,60 @@ def verify(pool: Pool, context: Context, self: VmBackup) -> list[ev.Event]:
 
 @call(operation, role=Role.POOL_OPERATOR)
 def read_files(
-    pool: Pool, context: Context, self: VmBackup, *, made: str, path: str, takes: bool
+    pool: Pool, context: Context, self: VmBackup, *, restore_point: str, path: str, download: bool
 ) -> list[ev.Event]:
-    """Start a job that lists the files at `path` in a backup or, with `takes`, downloads them.
+    """Start a job that lists the files at `path` in a backup or, with `download`, downloads them.
 
-    `made` is the backup's timestamp, a key of `backups`. This method is used by GET /backup_files,
+    `restore_point` is the backup's timestamp, a key of `backups`. This method is used by GET /backup_files,
     which passes the result to its client.
     """
-    if made not in self.backups:
-        raise InvalidValue("made", made)
+    if restore_point not in self.backups:
+        raise InvalidValue("restore_point", restore_point)
     if len(path) > PATH_CHARACTERS_MAX:
         raise InvalidValue("path", path[:PATH_CHARACTERS_MAX])
-    action = BackupAction.TAKE if takes else BackupAction.LIST
+    action = BackupAction.DOWNLOAD if download else BackupAction.LIST
     vms = (self.VM_uuid,)
-    return _accept_job(pool, context, action, self.schedule, vms, made=made, path=path)
+    return _accept_job(
+        pool, context, action, self.schedule, vms, restore_point=restore_point, path=path
+    )
 
 
 @call(operation, role=Role.POOL_OPERATOR)
-def pin(pool: Pool, context: Context, self: VmBackup, made: str) -> list[ev.Event]:
+def pin(pool: Pool, context: Context, self: VmBackup, restore_point: str) -> list[ev.Event]:
     """Start a job that pins a backup, which protects it from retention and from deletion.
 
-    `made` is the backup's timestamp, a key of `backups` such as 2026-12-24T02-00-00Z. Any other
+    `restore_point` is the backup's timestamp, a key of `backups` such as 2026-12-24T02-00-00Z. Any other
     value is refused with INVALID_VALUE. The job stores the pin with the backup on the target, and
     the task ends with the job.
     """
-    return _accept_backup_change(pool, context, self, action=BackupAction.PIN, names=(made,))
+    return _accept_backup_change(
+        pool, context, self, action=BackupAction.PIN, names=(restore_point,)
+    )
 
 
 @call(operation, role=Role.POOL_OPERATOR)
-def unpin(pool: Pool, context: Context, self: VmBackup, made: str) -> list[ev.Event]:
+def unpin(pool: Pool, context: Context, self: VmBackup, restore_point: str) -> list[ev.Event]:
     """Start a job that unpins a backup, so that retention may delete it.
 
-    `made` is the backup's timestamp, a key of `backups`.
+    `restore_point` is the backup's timestamp, a key of `backups`.
     """
-    return _accept_backup_change(pool, context, self, action=BackupAction.UNPIN, names=(made,))
+    return _accept_backup_change(
+        pool, context, self, action=BackupAction.UNPIN, names=(restore_point,)
+    )
 
 
 @call(operation, role=Role.POOL_OPERATOR)
-def delete(pool: Pool, context: Context, self: VmBackup, made: tuple[str, ...]) -> list[ev.Event]:
+def delete(
+    pool: Pool, context: Context, self: VmBackup, restore_point: tuple[str, ...]
+) -> list[ev.Event]:
     """Start a job that deletes backups, including damaged ones.
 
-    `made` lists the timestamps of the backups, which are keys of `backups`. The task fails if a
+    `restore_point` lists the timestamps of the backups, which are keys of `backups`. The task fails if a
     backup is pinned, or if a damaged backup depends on it.
     """
-    return _accept_backup_change(pool, context, self, action=BackupAction.DELETE, names=made)
+    return _accept_backup_change(
+        pool, context, self, action=BackupAction.DELETE, names=restore_point
+    )
 
 
 def _accept_backup_change(
@@ -154,9 +164,9 @@ def _accept_backup_change(
     """
     for made in names or ("",):
         if made not in self.backups:
-            raise InvalidValue("made", made)
+            raise InvalidValue("restore_point", made)
     joined = ",".join(dict.fromkeys(names))
-    return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), made=joined)
+    return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), restore_point=joined)
 
 
 @call(operation, role=Role.POOL_OPERATOR)
@@ -203,7 +213,7 @@ def _accept_job(
         )
     if context.task in pool.operations:
         return []
-    accepted = bev.BackupWorkAccepted(
+    accepted = bev.BackupJobAccepted(
         task=context.task,
         task_uuid=context.task_uuid,
         name_label=context.label,
@@ -249,7 +259,7 @@ def introduce(
     if is_unchanged or not (record or backups) or schedule not in pool.record.schedules:
         return []
     return [
-        bev.VmBackupsSeen(
+        bev.VmBackupsReported(
             uuid=uuid, schedule=schedule, name_label=name_label, backups=backups, details=details
         )
     ]

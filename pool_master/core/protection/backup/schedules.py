@@ -20,7 +20,7 @@ from pool_master.core.schema.datamodel import command
 from pool_master.core.schema.ranges import validate_number
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
-from pool_master.core.state.protection.backup import BackupSchedule, BackupWork, VmBackup
+from pool_master.core.state.protection.backup import BackupJobRecord, BackupSchedule, VmBackup
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.time_zones import validate_zone
 from pool_master.core.vm.working_snapshots import (
@@ -89,7 +89,7 @@ def set_backup_schedule(
         x for x in snapshots_released_by_edit(pool, name, schedule) if not is_in_use(pool, x)
     )
     deletions = [event for each in released for event in delete_working_snapshot(pool, each)]
-    return [bev.BackupsScheduled(name=name, schedule=schedule), *deletions]
+    return [bev.BackupScheduleSet(name=name, schedule=schedule), *deletions]
 
 
 def schedule_after_edit(pool: Pool, value: dict[str, str], name: str) -> BackupSchedule | None:
@@ -108,7 +108,7 @@ def schedule_after_edit(pool: Pool, value: dict[str, str], name: str) -> BackupS
     current = {} if existing is None else _as_map(existing)
     schedule = _parse_schedule(pool, current | value, name) if value else None
     if target_of(schedule) != target_of(existing):
-        if any(work.schedule == name for work in pool.in_flight(BackupWork).values()):
+        if any(work.schedule == name for work in pool.in_flight(BackupJobRecord).values()):
             raise OperationNotAllowed(
                 "the schedule has backup tasks in progress; wait for them, or cancel them"
             )

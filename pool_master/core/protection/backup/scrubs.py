@@ -15,7 +15,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import (
     SCRUB_INTERVAL,
     BackupAction,
-    BackupWork,
+    BackupJobRecord,
     VmBackup,
 )
 from shared.backup.restore_points import CLOCK_TOLERANCE
@@ -33,9 +33,9 @@ def decide_scrub(pool: Pool, context: Context, name: str) -> list[ev.Event]:
     than RETRY_DELAY ago.
     """
     scheduled, now = pool.record.schedules.get(name), context.now
-    if scheduled is None or abs(now - scheduled.scrub_begun) < RETRY_DELAY:
+    if scheduled is None or abs(now - scheduled.scrub_started) < RETRY_DELAY:
         return []
-    jobs = pool.in_flight(BackupWork).values()
+    jobs = pool.in_flight(BackupJobRecord).values()
     if any((job.schedule, job.action) == (name, BackupAction.SCRUB) for job in jobs):
         return []
     due = sorted(
@@ -43,7 +43,7 @@ def decide_scrub(pool: Pool, context: Context, name: str) -> list[ev.Event]:
     )
     if not due:
         return []
-    accepted = bev.BackupWorkAccepted(
+    accepted = bev.BackupJobAccepted(
         task=context.task,
         task_uuid=context.task_uuid,
         name_label=context.label,

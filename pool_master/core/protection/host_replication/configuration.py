@@ -85,14 +85,14 @@ def replicate(
         is_anywhere=is_anywhere,
         loss_s_max=max_loss,
         ordered_at=context.now,
-        begun_at=replication.begun_at
+        started_at=replication.started_at
         if replication.is_copying
         else EPOCH,  # EPOCH: start immediately.
-        problem="",
-        tries=0,
+        error="",
+        attempts=0,
         not_before=EPOCH,
     )
-    return [ev.VmReplicationOrdered(vm=self.ref, replication=configured)]
+    return [ev.VmReplicationConfigured(vm=self.ref, replication=configured)]
 
 
 def validate_interval(every: int) -> None:
@@ -121,7 +121,7 @@ def stop_replication(pool: Pool, self: Vm, *, delete_replica: bool = False) -> l
     if keeps_replica:
         last_replica = {
             "replica": replication.replica,
-            "moment": replication.moment,
+            "snapshot_time": replication.snapshot_time,
             "size": replication.size,
         }
         settings = {"every_s": replication.every_s, "loss_s_max": replication.loss_s_max}
@@ -129,7 +129,7 @@ def stop_replication(pool: Pool, self: Vm, *, delete_replica: bool = False) -> l
             stopped, **last_replica, **settings, is_anywhere=replication.is_anywhere
         )
     is_finished = not (stopped.unused or keeps_replica)
-    return [ev.VmReplicationOrdered(vm=self.ref, replication=None if is_finished else stopped)]
+    return [ev.VmReplicationConfigured(vm=self.ref, replication=None if is_finished else stopped)]
 
 
 def replication_status(pool: Pool, vm: Vm) -> dict[str, str]:
@@ -138,11 +138,11 @@ def replication_status(pool: Pool, vm: Vm) -> dict[str, str]:
     The map is empty if the VM is not replicated. Times are in UTC, durations in seconds, and sizes
     in bytes. Some keys need explanation:
 
-    - `state`: "first" until a replica exists, "ok", "late", "ending" while the working snapshots
+    - `state`: "first" until a replica exists, "ok", "overdue", "ending" while the working snapshots
       are deleted, or "off".
-    - `is_as_ordered`: whether the last replica was started after the last call of VM.replicate.
-    - `whole`: the side on which raw disks force a full copy for each replica.
-    - `kept_replica`: the time of the replica that remains after the replication was stopped.
+    - `is_config_applied`: whether the last replica was started after the last call of VM.replicate.
+    - `full_copy_side`: the side on which raw disks force a full copy for each replica.
+    - `retained_replica`: the time of the replica that remains after the replication was stopped.
     """
     replication = vm.replication
     if replication is None:
@@ -156,14 +156,14 @@ def replication_status(pool: Pool, vm: Vm) -> dict[str, str]:
         "max_loss": str(replication.loss_s_max),
         "is_copying": str(replication.is_copying).lower(),
         "task": replication.task,
-        "whole": _full_copy_side(pool, vm, sr),
+        "full_copy_side": _full_copy_side(pool, vm, sr),
     }
     if replication.is_ending:
         status |= {
             "state": "ending" if replication.unused else "off",
             "ends": format_timestamp(replication.not_before),
             "next": "",
-            "kept_replica": format_timestamp(replication.moment)
+            "retained_replica": format_timestamp(replication.snapshot_time)
             if replication.replica in pool.vms
             else "",
         }
@@ -191,15 +191,18 @@ def site_replication_status(_pool: Pool, vm: Vm) -> dict[str, str]:
 def with_failure(replication: ReplicationT, context: Context, problem: str) -> ReplicationT:
     """Return the replication with the error text `problem`, and its retry delayed by backoff.
 
-    The failure count `tries` is incremented.
+    The failure count `attempts` is incremented.
     """
     delay = timedelta(
         seconds=backoff_delay_s(
-            replication.tries, initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX
+            replication.attempts, initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX
         )
     )
     return with_changes(
-        replication, problem=problem, tries=replication.tries + 1, not_before=context.now + delay
+        replication,
+        error=problem,
+        attempts=replication.attempts + 1,
+        not_before=context.now + delay,
     )
 
 
@@ -214,22 +217,28 @@ def next_replica_due(replication: AnyReplication) -> datetime:
 
     For replication within the pool, the interval counts from the start of the last replica.
     """
-    begun_at = replication.begun_at if isinstance(replication, Replication) else replication.moment
-    is_next = replication.every_s and begun_at != EPOCH
-    return begun_at + timedelta(seconds=replication.every_s) if is_next else EPOCH
+    started_at = (
+        replication.started_at
+        if isinstance(replication, Replication)
+        else replication.snapshot_time
+    )
+    is_next = replication.every_s and started_at != EPOCH
+    return started_at + timedelta(seconds=replication.every_s) if is_next else EPOCH
 
 
 def _common_status(replication: AnyReplication) -> dict[str, str]:
     """Return the status keys that both kinds of replication have."""
-    state = "ok" if replication.moment != EPOCH else "first"
+    state = "ok" if replication.snapshot_time != EPOCH else "first"
     return {
-        "state": "late" if replication.is_late else state,
+        "state": "overdue" if replication.is_overdue else state,
         "every": str(replication.every_s),
-        "moment": format_timestamp(replication.moment),
+        "snapshot_time": format_timestamp(replication.snapshot_time),
         "next": format_timestamp(next_replica_due(replication)),
         "size": str(replication.size),
-        "is_as_ordered": str(EPOCH < replication.moment >= replication.ordered_at).lower(),
-        "problem": replication.problem,
+        "is_config_applied": str(
+            EPOCH < replication.snapshot_time >= replication.ordered_at
+        ).lower(),
+        "error": replication.error,
     }
 
 
@@ -241,8 +250,8 @@ def format_timestamp(moment: datetime) -> str:
 def _full_copy_side(pool: Pool, vm: Vm, sr: Sr | None) -> str:
     """Return the side on which raw disks force a full copy for each replica, or "".
 
-    "own" stands for the VM's SRs, and "copies" for the replica's SR.
+    "own" stands for the VM's SRs, and "replica" for the replica's SR.
     """
     if any(vdi_in(pool, vbd).format != QCOW2 for vbd in disks_of(pool, vm)):
         return "own"
-    return "" if QCOW2 in formats_of(pool, sr) else "copies"
+    return "" if QCOW2 in formats_of(pool, sr) else "replica"

@@ -87,7 +87,7 @@ HOST_GRACE_PERIOD_S: Final = 600
 def replicated_vms(pool: Pool) -> list[Vm]:
     """Return the VMs with a `replication` record, ordered by the start of their last replica."""
     vms = vms_where(pool, _is_replicated)
-    found = [(vm.replication.begun_at, vm) for vm in vms if vm.replication]
+    found = [(vm.replication.started_at, vm) for vm in vms if vm.replication]
     return [vm for _, vm in sorted(found, key=lambda each: each[0])]
 
 
@@ -151,7 +151,7 @@ def _enable_pool_wide_replication(pool: Pool, context: Context) -> list[ev.Event
     replication = Replication(
         sr=target.ref, every_s=every_s, ordered_at=context.now, is_anywhere=True
     )
-    return [ev.VmReplicationOrdered(vm=vm.ref, replication=replication)]
+    return [ev.VmReplicationConfigured(vm=vm.ref, replication=replication)]
 
 
 def is_successful_replication_task(task: Task) -> bool:
@@ -167,7 +167,7 @@ def _holds_slot(pool: Pool, vm: Vm) -> bool:
     replication = vm.replication
     if replication is None or not replication.is_copying:
         return False
-    return not replication.problem or replication.task in pool.operations
+    return not replication.error or replication.task in pool.operations
 
 
 def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev.Event]:
@@ -197,7 +197,7 @@ def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev
         # No backoff applies, so the replication continues as soon as the replica's host is back.
         pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", replication.sr)]
         names = ", ".join(pool.hosts[pbd.host].name_label for pbd in pbds) or "its host"
-        waiting = with_changes(replication, task=NULL_TASK, problem=f"{names} does not respond")
+        waiting = with_changes(replication, task=NULL_TASK, error=f"{names} does not respond")
         return [replication_advanced(vm, waiting)] if waiting != vm.replication else []
     except XenApiError as error:
         replication = with_changes(replication, task=NULL_TASK)
@@ -242,7 +242,7 @@ def _next_step_events(
     elif not replication.is_copying:
         is_due = _is_due(pool, vm, replication, context.now)
         if (uncloned := disks_to_preclone(pool, replication)) and not (
-            is_due and replication.problem
+            is_due and replication.error
         ):
             yield from _preclone_disk(pool, vm, replication, uncloned[0], context)
         elif is_due and has_slot:
@@ -257,7 +257,7 @@ def _next_step_events(
         # The snapshot failed, or a user has deleted part of it. Start the replica again.
         leftovers = replication.leftover_refs
         restarted = with_changes(
-            replication, snapshot=NULL_VM, copies={}, ahead={}, unused=leftovers, begun_at=EPOCH
+            replication, snapshot=NULL_VM, copies={}, ahead={}, unused=leftovers, started_at=EPOCH
         )
         yield replication_advanced(vm, restarted)
 
@@ -267,8 +267,8 @@ def _clear_problem(vm: Vm, replication: Replication) -> Iterator[ev.Event]:
 
     Nothing is yielded while unused objects remain to be deleted.
     """
-    if replication.problem and not replication.unused:
-        yield replication_advanced(vm, with_changes(replication, problem="", tries=0))
+    if replication.error and not replication.unused:
+        yield replication_advanced(vm, with_changes(replication, error="", attempts=0))
 
 
 def _replacement_sr(pool: Pool, vm: Vm, replication: Replication, now: datetime) -> Sr | None:
@@ -279,7 +279,7 @@ def _replacement_sr(pool: Pool, vm: Vm, replication: Replication, now: datetime)
     The SR is replaced only after a failure, if it no longer exists, is full, or is unsuitable. An
     inaccessible SR is kept for HOST_GRACE_PERIOD_S.
     """
-    if not (replication.is_anywhere and replication.problem):
+    if not (replication.is_anywhere and replication.error):
         return None
     sr = pool.srs.get(replication.sr)
     is_full = (
@@ -321,10 +321,11 @@ def _is_due(pool: Pool, vm: Vm, replication: Replication, now: datetime) -> bool
 
     The interval does not apply to a halted VM whose disks have not changed.
     """
-    if replication.begun_at < replication.ordered_at:  # Also if reconfigured during a replica.
+    if replication.started_at < replication.ordered_at:  # Also if reconfigured during a replica.
         return True
     is_next = (
-        replication.every_s and replication.begun_at + timedelta(seconds=replication.every_s) <= now
+        replication.every_s
+        and replication.started_at + timedelta(seconds=replication.every_s) <= now
     )
     return bool(is_next) and not is_unchanged(pool, vm, replication)
 
@@ -366,7 +367,7 @@ def _reverse_if_moved(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
         # Until a newer replica exists, the VM fails over to this snapshot if its new host dies.
         set_state(base.ref, "replicates", base.uuid),
         ev.FieldSet(
-            object_class="VM", ref=base.ref, field="snapshot_time", value=replication.moment
+            object_class="VM", ref=base.ref, field="snapshot_time", value=replication.snapshot_time
         ),
         replication_advanced(vm, reverse),
     ]
@@ -410,7 +411,7 @@ def _start_replica(
         yield replication_advanced(
             vm,
             with_changes(
-                replication.with_target_sr(target.ref), ordered_at=context.now, moment=EPOCH
+                replication.with_target_sr(target.ref), ordered_at=context.now, snapshot_time=EPOCH
             ),
         )
         return
@@ -419,7 +420,7 @@ def _start_replica(
     yield from snapshot_vm(pool, context, vm, f"{vm.config.name_label}, for its replica")
     # The snapshot is taken after this time, so the reported data loss is an upper bound (I26).
     started = with_changes(
-        replication, snapshot=created_vm(context), disks=len(disks), begun_at=context.now
+        replication, snapshot=created_vm(context), disks=len(disks), started_at=context.now
     )
     yield replication_advanced(vm, with_changes(started, task=context.task))
 

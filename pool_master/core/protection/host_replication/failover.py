@@ -83,7 +83,7 @@ from shared.xenapi.vm_keys import REPLICATES
 
 # The alert that a VM needs a manual failover, because its replica is too old or its replication is
 # stopped.
-FAILOVER_WAITS_ALERT: Final = "VM_FAILOVER_WAITS"
+FAILOVER_WAITS_ALERT: Final = "VM_FAILOVER_NEEDS_APPROVAL"
 
 
 @call(command, role=Role.VM_ADMIN, result=created_vm)
@@ -103,7 +103,7 @@ def add_replica(
         raise error
     # A date in the future would make this replica outrank all later ones.
     moment = min(snapshot.snapshot_time, context.now)
-    return create_replica(pool, context, snapshot, disks, new_name=new_name, moment=moment)
+    return create_replica(pool, context, snapshot, disks, new_name=new_name, snapshot_time=moment)
 
 
 def create_replica(
@@ -113,9 +113,9 @@ def create_replica(
     disks: dict[VdiRef, VdiRef],
     *,
     new_name: str,
-    moment: datetime,
+    snapshot_time: datetime,
 ) -> list[ev.Event]:
-    """Return the events that record a complete replica of `snapshot`, dated `moment`.
+    """Return the events that record a complete replica of `snapshot`, dated `snapshot_time`.
 
     `disks` maps each disk of the snapshot to its copy.
 
@@ -136,7 +136,7 @@ def create_replica(
     config = with_changes(snapshot.config, name_label=new_name, other_config=other_config)
     created = with_changes(
         new_vm(context.command_id, config, snapshot_of=snapshot.snapshot_of),
-        snapshot_time_us=datetime_to_us(moment),
+        snapshot_time_us=datetime_to_us(snapshot_time),
         quiescence=snapshot.snapshot_quiescence,
     )
     vifs = copy_vifs_with_macs(pool, snapshot.ref, new, context.command_id)
@@ -208,7 +208,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     if not hosts_with_access(pool, [vdi_in(pool, vbd).config.SR for vbd in copies.values()]):
         raise NoHostsAvailable
     exchanged: list[ev.Event] = [
-        sev.VdisExchanged(vdi=vm_disks[device].config.VDI, other=vbd.config.VDI)
+        sev.VdisSwapped(vdi=vm_disks[device].config.VDI, other=vbd.config.VDI)
         for device, vbd in copies.items()
         if device in vm_disks
     ]
@@ -236,7 +236,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         draft.add(*_reverse_replication(draft.pool, vm, self, context))
     elif vm.replication is not None and is_stopped_replica(vm, self):
         # The snapshot now holds the VM's former disks, which no later replica may replace (I27).
-        without_replica = with_changes(vm.replication, replica=NULL_VM, moment=EPOCH)
+        without_replica = with_changes(vm.replication, replica=NULL_VM, snapshot_time=EPOCH)
         draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=without_replica))
     return draft.events
 

@@ -179,7 +179,12 @@ def _complete_replica(
     host = next((pool.hosts[x].name_label for x in hosts_with_access(pool, [replication.sr])), "")
     name = f"{vm.config.name_label} on {host or pool.srs[replication.sr].name_label}"
     yield from create_replica(
-        pool, context, snapshot, replication.copies, new_name=name, moment=replication.begun_at
+        pool,
+        context,
+        snapshot,
+        replication.copies,
+        new_name=name,
+        snapshot_time=replication.started_at,
     )
     old = tuple(ref for ref in (replication.replica, replication.base) if ref != NULL_VM)
     size = sum(pool.vdis[copy].physical_utilisation for copy in replication.copies.values())
@@ -187,16 +192,16 @@ def _complete_replica(
         replication,
         replica=created_vm(context),
         base=snapshot.ref,
-        moment=replication.begun_at,
+        snapshot_time=replication.started_at,
         size=size,
         snapshot=NULL_VM,
         equal=replication.copies,
         copies={},
         ahead={},
         unused=(*replication.unused, *old, *replication.ahead.values()),
-        problem="",
-        tries=0,
-        is_late=False,
+        error="",
+        attempts=0,
+        is_overdue=False,
     )
     yield replication_advanced(vm, completed)
 

@@ -48,7 +48,7 @@ class GetSiteAccount:
     name: str
 
 
-@call(shell_call, of="pool", name="get_authority", returns=STRING, role=Role.READ_ONLY)
+@call(shell_call, of="pool", name="get_ca_certificates", returns=STRING, role=Role.READ_ONLY)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetAuthority:
     """vmpool extension: return the PEM certificates that authenticate this pool's masters.

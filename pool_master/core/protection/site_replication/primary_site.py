@@ -62,7 +62,7 @@ RETENTION_TIERS: Final = 4
 SWITCHOVER_REQUEST_TIMEOUT: Final = timedelta(minutes=5)
 TIMESTAMP_CHARACTERS_MAX: Final = 20
 ALLOWED: Final = "allowed"
-SWITCHOVER_ALERT: Final = "VM_HANDED_OVER"
+SWITCHOVER_ALERT: Final = "VM_SWITCHED_OVER"
 
 
 @call(command, role=Role.VM_ADMIN)
@@ -93,7 +93,7 @@ def replicate_to_pool(
             f"{self.config.name_label} is a replica: stop its replication in pool {source}"
         )
     if not site:
-        return [ev.VmSiteReplicationOrdered(vm=self.ref)] if old else []
+        return [ev.VmSiteReplicationConfigured(vm=self.ref)] if old else []
     if every == UNCHANGED:
         every = old.every_s if old else 0
     keep = keep or (old.keep if old else (1,))
@@ -106,12 +106,12 @@ def replicate_to_pool(
         keep = tuple(max(pair) for pair in zip_longest(keep, old.keep, fillvalue=0))
     replication = SiteReplication(pool=site, every_s=every, keep=keep, takes_over=True)
     if old is not None and old.pool == site:
-        replication = with_changes(replication, moment=old.moment, size=old.size)
+        replication = with_changes(replication, snapshot_time=old.snapshot_time, size=old.size)
     if source_of(self) and replication == old:
         return []
     if not source_of(self):
         replication = with_changes(replication, ordered_at=context.now)
-    return [ev.VmSiteReplicationOrdered(vm=self.ref, replication=replication)]
+    return [ev.VmSiteReplicationConfigured(vm=self.ref, replication=replication)]
 
 
 @call(command, role=Role.VM_ADMIN)
@@ -119,30 +119,37 @@ def report_site_replica(
     context: Context,
     self: Vm,
     *,
-    lacks: str = "",
+    missing: str = "",
     progress: str = "",
-    moment: datetime = EPOCH,
+    snapshot_time: datetime = EPOCH,
     size: Annotated[int, BYTES_RANGE] = 0,
-    at_rest: Annotated[int, BYTES_RANGE] = -1,
+    halted_incarnation: Annotated[int, BYTES_RANGE] = -1,
 ) -> list[ev.Event]:
     """vmpool extension: report a complete replica in the other pool, or the next one's progress.
 
-    With `moment`, the call records the time and `size` (in bytes) of a complete replica, and
-    `lacks` describes anything that is missing from it. `at_rest` is the VM's last incarnation if
-    the VM was Halted during the transfer, and otherwise -1. Without `moment`, the call records the
+    With `snapshot_time`, the call records the time and `size` (in bytes) of a complete replica, and
+    `missing` describes anything that is missing from it. `halted_incarnation` is the VM's last incarnation if
+    the VM was Halted during the transfer, and otherwise -1. Without `snapshot_time`, the call records the
     text `progress`.
     """
     replication = self.site_replication
     if replication is None:
         raise OperationNotAllowed("the replication has been stopped")
-    if moment != EPOCH:
-        moment = min(moment, context.now)  # The clock may have been set back during the copy.
-        completion = {"moment": moment, "size": size, "at_rest": at_rest, "problem": lacks}
+    if snapshot_time != EPOCH:
+        snapshot_time = min(
+            snapshot_time, context.now
+        )  # The clock may have been set back during the copy.
+        completion = {
+            "snapshot_time": snapshot_time,
+            "size": size,
+            "halted_incarnation": halted_incarnation,
+            "error": missing,
+        }
         updated = with_changes(
-            replication, **completion, progress="", tries=0, takes_over=False, is_late=False
+            replication, **completion, progress="", attempts=0, takes_over=False, is_overdue=False
         )
     else:  # Progress resets the backoff.
-        updated = with_changes(replication, progress=progress, tries=0)
+        updated = with_changes(replication, progress=progress, attempts=0)
     return (
         []
         if updated == replication
@@ -151,12 +158,12 @@ def report_site_replica(
 
 
 @call(command, role=Role.VM_ADMIN)
-def hand_over(
-    pool: Pool, context: Context, self: Vm, *, runs_there: bool = False
+def switch_over(
+    pool: Pool, context: Context, self: Vm, *, is_running_remotely: bool = False
 ) -> list[ev.Event]:
     """vmpool extension: switch the VM over to its recovery site, and keep it here as a replica.
 
-    The VM is shut down, and the remaining changes are sent. If `runs_there` is true, the VM already
+    The VM is shut down, and the remaining changes are sent. If `is_running_remotely` is true, the VM already
     runs at the recovery site, and its data in this pool is kept as a snapshot. The caller must
     repeat the call every minute while it waits, or else the request expires. XenAPI reference 6.9.
     """
@@ -171,20 +178,20 @@ def hand_over(
         )
     if (
         replication.handover_until - context.now > SWITCHOVER_REQUEST_TIMEOUT / 2
-        and runs_there == replication.runs_there
+        and is_running_remotely == replication.is_running_remotely
     ):
         return []
     requested = with_changes(
         replication,
         handover_until=context.now + SWITCHOVER_REQUEST_TIMEOUT,
-        runs_there=runs_there,
-        problem="",
+        is_running_remotely=is_running_remotely,
+        error="",
     )
     events: list[ev.Event] = [ev.VmSiteReplicationAdvanced(vm=self.ref, replication=requested)]
     if replication.handover_until < context.now:
         consequence = (
             "keeps it as a replica"
-            if runs_there
+            if is_running_remotely
             else "shuts it down and sends the remaining changes"
         )
         body = (
@@ -208,25 +215,32 @@ def hand_over(
 
 
 @call(command, role=Role.POOL_OPERATOR, errors=(InvalidValue.code, OperationNotAllowed.code))
-def request_failover(context: Context, self: Vm, action: str, *, made: str = "") -> list[ev.Event]:
+def request_failover(
+    context: Context, self: Vm, action: str, *, restore_point: str = ""
+) -> list[ev.Event]:
     """vmpool extension: request a failover or a test failover of another pool's VM.
 
     `action` is planned-failover, unplanned-failover or test-failover, or "" to withdraw a request.
-    `made` is a prefix of the timestamp of the replica to use. By default, the newest replica is
+    `restore_point` is a prefix of the timestamp of the replica to use. By default, the newest replica is
     used. XenAPI reference 6.9.
     """
     if not action:
         return [set_state(self.ref, "failover_request", None)] if self.failover_request else []
     if action not in {PLANNED_FAILOVER, UNPLANNED_FAILOVER, TEST_FAILOVER}:
         raise InvalidValue("action", action)
-    if len(made) > TIMESTAMP_CHARACTERS_MAX:
-        raise InvalidValue("made", made[:TIMESTAMP_CHARACTERS_MAX])
-    if (old := self.failover_request) and (old.action, old.made) == (action, made):
+    if len(restore_point) > TIMESTAMP_CHARACTERS_MAX:
+        raise InvalidValue("restore_point", restore_point[:TIMESTAMP_CHARACTERS_MAX])
+    if (old := self.failover_request) and (old.action, old.restore_point) == (
+        action,
+        restore_point,
+    ):
         return []
     if self.is_a_snapshot or not source_of(self):
         raise OperationNotAllowed(f"{self.config.name_label} is not a replica of another pool's VM")
     at = context.now
-    request = FailoverRequest(id=context.command_id, action=action, made=made, requested_at=at)
+    request = FailoverRequest(
+        id=context.command_id, action=action, restore_point=restore_point, requested_at=at
+    )
     return [set_state(self.ref, "failover_request", request)]
 
 
@@ -243,15 +257,15 @@ def pending_site_replications(pool: Pool) -> Iterator[tuple[datetime, Vm, SiteRe
             continue
         if is_unchanged(pool, vm, replication):
             due = EPOCH
-        elif replication.tries:
+        elif replication.attempts:
             due = replication.not_before
         else:  # A new or reconfigured replication is due immediately.
             due = (
                 next_replica_due(replication)
-                if EPOCH < replication.moment >= replication.ordered_at
+                if EPOCH < replication.snapshot_time >= replication.ordered_at
                 else replication.ordered_at
             )
-        is_open = due != EPOCH or replication.handover_until != EPOCH or replication.problem
+        is_open = due != EPOCH or replication.handover_until != EPOCH or replication.error
         if is_open and vm.failover_request is None:
             yield due, vm, replication
 
@@ -260,7 +274,7 @@ def record_site_replica_failure(context: Context, vm: Vm, problem: str) -> list[
     """Return the event that records a failed replication to another pool.
 
     The next attempt is delayed by backoff. A pending switchover request is dropped, and its caller
-    can read `problem`.
+    can read `error`.
     """
     assert vm.site_replication is not None
     replication = with_changes(

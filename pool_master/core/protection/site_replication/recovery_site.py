@@ -83,7 +83,7 @@ ALERT_INTERVAL: Final = timedelta(days=1)
 
 
 @call(command, role=Role.VM_ADMIN)
-def hold_replica(
+def prepare_replica(
     pool: Pool,
     context: Context,
     uuid: str,
@@ -155,7 +155,7 @@ def _check_replica(vm: Vm) -> None:
 
 
 @call(operation, operation=VmOperation.REVERTING, role=Role.VM_ADMIN, errors=("SR_FULL",))
-def hold_disks(
+def set_replica_disks(
     pool: Pool, context: Context, self: Vm, disks: dict[str, dict[str, str]]
 ) -> list[ev.Event]:
     """vmpool extension: set the disks of the replica of another pool's VM.
@@ -217,13 +217,13 @@ def complete_replica(
     context: Context,
     self: Vm,
     copied: str,
-    moment: datetime,
+    snapshot_time: datetime,
     *,
     quiescence: Quiescence = Quiescence.UNKNOWN,
 ) -> list[ev.Event]:
     """vmpool extension: snapshot the disks of a replica as a complete replica.
 
-    `copied` is the UUID of the snapshot that was copied, and `moment` is its time by this pool's
+    `copied` is the UUID of the snapshot that was copied, and `snapshot_time` is its time by this pool's
     clock. `quiescence` is its `snapshot_quiescence`. The complete replica is kept for at least this
     pool's minimum retention period. XenAPI reference 6.9.
     """
@@ -238,13 +238,17 @@ def complete_replica(
     # The other pool must not be able to backdate a new replica before the existing ones.
     now = context.now.replace(microsecond=0)
     earlier_times = [
-        _replica_state(each).moment for each in replicas if _replica_state(each).moment <= now
+        _replica_state(each).snapshot_time
+        for each in replicas
+        if _replica_state(each).snapshot_time <= now
     ]
-    as_of = min(max([moment.replace(microsecond=0), *earlier_times]), now)
+    as_of = min(max([snapshot_time.replace(microsecond=0), *earlier_times]), now)
     number = 1 + max(map(_sequence_number, replicas), default=0)
     until = now + minimum_retention(pool, source_of(self))
     draft = Draft(pool, context)
-    draft.add(change_replica(self, copied=copied, moment=as_of, number=number, kept_until=until))
+    draft.add(
+        change_replica(self, copied=copied, snapshot_time=as_of, number=number, kept_until=until)
+    )
     name = f"{self.config.name_label} {format_timestamp(as_of)}"
     vm = draft.pool.vms[self.ref]
     draft.add(*decide_snapshot(draft.pool, context, vm, new_name=name, quiescence=quiescence))
@@ -374,7 +378,7 @@ def _refusal_alert(
 
 
 @call(command, role=Role.VM_ADMIN)
-def release_replica(context: Context, self: Vm) -> list[ev.Event]:
+def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
     """vmpool extension: turn the replica of another pool's VM into a VM that can be started.
 
     From then on, this pool runs the VM. XenAPI reference 6.9.

@@ -35,7 +35,7 @@ from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.schema.sizes import SNAPSHOTS_MAX
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.schedule import VMSS_VMS_LINK, SnapshotRun, SnapshotTurn, Vmss
+from pool_master.core.state.schedule import VMSS_VMS_LINK, SnapshotRun, SnapshotRunVm, Vmss
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.vdi import destroy as destroy_vdi
@@ -121,7 +121,7 @@ def _advance_run(pool: Pool, run: SnapshotRun, context: Context) -> list[ev.Even
     The run ends when no VM remains. An error ends only the work on the current VM, with an alert.
     """
     vmss = pool.snapshot_schedules.get(run.vmss)
-    if (progress := run.turn) is None:
+    if (progress := run.current_vm) is None:
         is_finished = vmss is None or run.is_cancelling
         remaining = [] if is_finished else _remaining_vms(pool, run)
         return (
@@ -172,7 +172,7 @@ def _start_next_vm(
         except XenApiError as error:
             return _fail_vm(pool, run, vm.ref, context, template=NOT_TAKEN_TEXT, error=error)
         else:
-            progress = SnapshotTurn(vm=vm.ref, snapshot=created_vm(context), task=context.task)
+            progress = SnapshotRunVm(vm=vm.ref, snapshot=created_vm(context), task=context.task)
             return [*snapshot_events, _progress_event(run, progress)]
     if context.now < run.advanced_at + BUSY_TIMEOUT:
         return list(dict.fromkeys(x for error in busy for x in cancel_blocking_merges(pool, error)))
@@ -210,7 +210,7 @@ def _take_snapshot(pool: Pool, vmss: Vmss, vm: Vm, context: Context) -> list[ev.
 
 
 def _continue_after_step(
-    pool: Pool, run: SnapshotRun, progress: SnapshotTurn, context: Context
+    pool: Pool, run: SnapshotRun, progress: SnapshotRunVm, context: Context
 ) -> list[ev.Event]:
     """Return the events that follow a finished step: the next deletion, or the VM's completion.
 
@@ -244,7 +244,7 @@ def _continue_after_step(
         else _oldest_surplus_snapshot(pool, run, new, context.now)
     )
     if old is None:
-        return [cev.SnapshotTurnEnded(task=run.task, vm=progress.vm)]
+        return [cev.SnapshotRunVmFinished(task=run.task, vm=progress.vm)]
     if merging := merge_error(pool, [old.ref]):
         if context.now < run.advanced_at + BUSY_TIMEOUT:
             return cancel_blocking_merges(pool, merging)
@@ -294,9 +294,9 @@ def retained_snapshots(pool: Pool, vmss: Vmss, vm: VmRef) -> list[Vm]:
     ]
 
 
-def _progress_event(run: SnapshotRun, progress: SnapshotTurn) -> ev.Event:
+def _progress_event(run: SnapshotRun, progress: SnapshotRunVm) -> ev.Event:
     """Return the event that records the run's progress with its current VM."""
-    return cev.SnapshotTurnAdvanced(task=run.task, turn=progress)
+    return cev.SnapshotRunVmAdvanced(task=run.task, current_vm=progress)
 
 
 def _fail_vm(
@@ -310,10 +310,10 @@ def _fail_vm(
     """
     vm, vmss = pool.vms.get(ref), pool.snapshot_schedules.get(run.vmss)
     if vm is None or vmss is None:
-        return [cev.SnapshotTurnEnded(task=run.task, vm=ref)]
+        return [cev.SnapshotRunVmFinished(task=run.task, vm=ref)]
     text = f"{template.format(vm.config.name_label)}: {' '.join(error.description)}"
     return [
-        cev.SnapshotTurnEnded(task=run.task, vm=ref, error_info=tuple(error.description)),
+        cev.SnapshotRunVmFinished(task=run.task, vm=ref, error_info=tuple(error.description)),
         _alert(vmss, context, FAILED_ALERT, text, about=vm.uuid),
     ]
 

@@ -48,9 +48,9 @@ from shared.limits.names import is_image_name
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import (
     CopyLiveDisks,
+    CreateDisks,
     DiskObservation,
     DiskSpec,
-    MakeDisks,
     PostInstall,
     SnapshotLiveDisks,
     StorageObservation,
@@ -65,8 +65,8 @@ def _create_disks_action(pool: Pool, operation: StorageOperationRecord) -> HostA
     is_without_disks = isinstance(operation.arguments, args.Provision) and not operation.new_disks
     if not is_without_disks and storage_config(pool, operation.sr, operation.host) is None:
         return None
-    return MakeDisks(
-        orders=_specs(pool, operation.host, planned_disks(pool, operation)),
+    return CreateDisks(
+        specs=_specs(pool, operation.host, planned_disks(pool, operation)),
         post_install=_post_install(pool, operation),
         vtpm=vtpm_copy_action(pool, operation),
     )
@@ -140,7 +140,7 @@ def _create_overlays_action(pool: Pool, operation: StorageOperationRecord) -> Ho
     assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
     if not _is_possible(pool, operation):
         return None
-    return MakeDisks(orders=overlay_specs(pool, operation, operation.arguments.places))
+    return CreateDisks(specs=overlay_specs(pool, operation, operation.arguments.device_names))
 
 
 def _live_snapshot_action(pool: Pool, operation: StorageOperationRecord) -> HostAction | None:
@@ -157,8 +157,8 @@ def _live_snapshot_action(pool: Pool, operation: StorageOperationRecord) -> Host
     return SnapshotLiveDisks(
         vm_uuid=pool.vms[operation.vm].uuid,
         incarnation=arguments.incarnation,
-        overlays=overlay_disk_configs(pool, operation, arguments.places),
-        orders=_specs_with_source(pool, operation),
+        overlays=overlay_disk_configs(pool, operation, arguments.device_names),
+        specs=_specs_with_source(pool, operation),
         memory=disk_spec(pool, operation.host, memory[0]) if memory else None,
         quiesce=pool.vms[operation.vm].config.quiesce,
         vtpm=vtpm_copy_action(pool, operation),
@@ -173,16 +173,16 @@ def _live_copy_action(pool: Pool, operation: StorageOperationRecord) -> HostActi
     specs = _specs_with_source(pool, operation)
     copied = [x for x in operation.new_disks if x.source != NULL_VDI]
     devices = {
-        spec.name: arguments.places[new_disk.source]
+        spec.name: arguments.device_names[new_disk.source]
         for spec, new_disk in zip(specs, copied, strict=True)
-        if new_disk.source in arguments.places
+        if new_disk.source in arguments.device_names
     }
     uuid, incarnation = pool.vms[operation.vm].uuid, arguments.incarnation
     return CopyLiveDisks(
         vm_uuid=uuid,
         incarnation=incarnation,
-        orders=specs,
-        places=devices,
+        specs=specs,
+        device_names=devices,
         vtpm=vtpm_copy_action(pool, operation),
     )
 
@@ -198,7 +198,7 @@ def _on_live_snapshot_result(
     if operation.step > 0:
         return _on_disks_created(pool, operation, observed, context)
     assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
-    overlays = record_overlays(pool, operation, operation.arguments.places, observed)
+    overlays = record_overlays(pool, operation, operation.arguments.device_names, observed)
     task, step, vdi = operation.task, operation.step + 1, operation.vdi
     next_step = sev.StorageOperationAdvanced(task=task, step=step, vdi=vdi)
     return [*record_sr_size(pool, operation, observed), *overlays, next_step]
@@ -207,7 +207,7 @@ def _on_live_snapshot_result(
 def _on_live_snapshot_host_lost(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:
     assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
     abandoned = (
-        record_abandoned_overlays(pool, operation, operation.arguments.places)
+        record_abandoned_overlays(pool, operation, operation.arguments.device_names)
         if operation.step == 0
         else record_abandoned_volumes(pool, operation)
     )
@@ -231,7 +231,7 @@ def _on_live_snapshot_failure(
 ) -> list[ev.Event]:
     assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
     if operation.step == 0 and may_have_left_disks(pool, operation, failure.code):
-        return [*record_abandoned_overlays(pool, operation, operation.arguments.places)]
+        return [*record_abandoned_overlays(pool, operation, operation.arguments.device_names)]
     return _on_failure(pool, operation, failure)
 
 

@@ -26,7 +26,9 @@ def decide_overcommit(pool: Pool, _context: Context) -> list[ev.Event]:
         if _can_grow(vdi):
             growth[vdi.config.SR] += vdi.config.virtual_size
     return [
-        sev.SrPromised(sr=sr.ref, growth=growth[sr.ref], is_overcommitted=not sr.is_overcommitted)
+        sev.SrOvercommitChanged(
+            sr=sr.ref, growth=growth[sr.ref], is_overcommitted=not sr.is_overcommitted
+        )
         for sr in pool.srs.values()
         # A Ceph cluster without a manager reports no size.
         if (0 < sr.physical_size < growth[sr.ref]) != sr.is_overcommitted

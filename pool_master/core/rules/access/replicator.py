@@ -126,10 +126,10 @@ ACCESS_CHECKS: Final[Mapping[str, AccessCheck]] = {
     "VM.get_other_config": _check_vm,
     "VM.get_power_state": _check_vm,
     "VM.get_site_replication": _check_vm,
-    "VM.hand_over": _check_vm,
+    "VM.switch_over": _check_vm,
     # The settings, disks and devices of a replica.
-    "VM.hold_replica": _check_new_replica,
-    "VM.hold_disks": _check_replica,
+    "VM.prepare_replica": _check_new_replica,
+    "VM.set_replica_disks": _check_replica,
     "VM.complete_replica": _check_replica,
     "VM.replicate_to_pool": _check_failback,
     "VM.add_to_other_config": _check_resume_point_key,

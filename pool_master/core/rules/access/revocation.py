@@ -22,6 +22,6 @@ def _digest(pool: Pool, ref: SubjectRef) -> str:
     if subject is None:
         return ""
     parts = (",".join(subject.roles), subject.credential, *subject.scope)
-    if subject.totp_enrolment or subject.is_program:
-        parts += (subject.totp_enrolment, str(subject.is_program))
+    if subject.totp_enrolment or subject.is_service_account:
+        parts += (subject.totp_enrolment, str(subject.is_service_account))
     return sha256("\n".join(parts).encode()).hexdigest()

@@ -114,7 +114,7 @@ def _changed_selectors(pool: Pool, event: ev.Event) -> set[str]:
     match event:
         case gev.VmGroupDestroyed(group=group) if group in pool.vm_groups:
             return {IN_GROUP + pool.vm_groups[group].uuid}
-        case gev.VmGrouped(vm=ref, groups=groups) if vm := pool.vms.get(ref):
+        case gev.VmGroupsSet(vm=ref, groups=groups) if vm := pool.vms.get(ref):
             return {*selectors_of(pool, vm.config, vm.groups)} ^ {
                 *selectors_of(pool, vm.config, groups)
             }
@@ -170,7 +170,7 @@ def create_in_scope(pool: Pool, created: ev.VmCreated, scope: tuple[str, ...]) -
         elif first.startswith(IN_FOLDER):
             config = _with_folder(config, first.removeprefix(IN_FOLDER))
         elif group := group_in(pool, first):
-            more = [gev.VmGrouped(vm=created.vm, groups=(VmGroupRef(group),))]
+            more = [gev.VmGroupsSet(vm=created.vm, groups=(VmGroupRef(group),))]
     return [with_changes(created, config=config), *more]
 
 

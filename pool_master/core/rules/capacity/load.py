@@ -86,7 +86,7 @@ def would_overload(pool: Pool, vms: Iterable[Vm], host: HostRef) -> bool:
 
 def busy_for_us(host: Host, now_us: int) -> int:
     """Return how long the host has been busy without an interruption, or 0 if it is not busy."""
-    return max(0, now_us - max(host.busy_changed_us, host.well_since_us)) if host.is_busy else 0
+    return max(0, now_us - max(host.busy_changed_us, host.healthy_since_us)) if host.is_busy else 0
 
 
 def is_overloaded(host: Host, now_us: int) -> bool:

@@ -89,7 +89,7 @@ def memory_overhead(vm: Vm) -> int:
     """Return the host memory that the VM needs in addition to the guest's own, in bytes."""
     config = vm.config
     video = extra_video_memory(config.platform) if config.platform else 0
-    memory = max(config.memory_static_max, vm.memory_promised)
+    memory = max(config.memory_static_max, vm.reserved_memory)
     return OVERHEAD_FLOOR + memory // OVERHEAD_SHARE + video
 
 
@@ -107,7 +107,7 @@ def guaranteed_memory(vm: Vm) -> int:
     """
     config = vm.config
     limit = config.memory_static_max - vm.memory_overcommit
-    return max(vm.memory_promised, boot_memory(config, max(limit, config.memory_dynamic_min)))
+    return max(vm.reserved_memory, boot_memory(config, max(limit, config.memory_dynamic_min)))
 
 
 def boot_memory(config: VmConfig, memory: int) -> int:

@@ -78,7 +78,7 @@ def vtpm_error(pool: Pool, vm: Vm, host: HostRef, srs: Sequence[SrRef]) -> XenAp
         return None
     reason = (
         "the VM's TPM state would be stored only on this host, but its disks are not; "
-        "configure a shared vtpm_folder on the hosts, or recreate the VTPM on a SAN"
+        "configure a shared vtpm_directory on the hosts, or recreate the VTPM on a SAN"
     )
     return VmIncompatibleWithThisHost(vm.ref, host, reason)
 

@@ -77,7 +77,7 @@ def is_vm_ready(pool: Pool, vm: Vm) -> bool:
     Otherwise its guest agent must have been detected.
     """
     if READY_PORT.value_in(vm.config.other_config) is not None:
-        return vm.answered_incarnation == vm.incarnation
+        return vm.ready_incarnation == vm.incarnation
     guest = pool.vm_guest_metrics.get(vm.guest_metrics)
     return guest is not None and guest.PV_drivers_detected
 
@@ -113,4 +113,4 @@ def _is_start_expected(pool: Pool, vm: Vm) -> bool:
     """
     if vm.current_operations or vm.ref in pool.restarts or pool.is_host_offline(vm):
         return True
-    return any(vm.ref in host.away for host in pool.hosts.values())
+    return any(vm.ref in host.evacuated for host in pool.hosts.values())

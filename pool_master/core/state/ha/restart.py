@@ -17,7 +17,7 @@ HELD_BACK: Final = "the free memory is reserved for protected VMs, in case anoth
 
 
 class RestartReason(NamedTuple):
-    """The parts of `VmRestartDue.reason`, which the event log stores as one sentence.
+    """The parts of `VmRestartScheduled.reason`, which the event log stores as one sentence.
 
     This class is the only reader of that sentence.
 
@@ -57,12 +57,12 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     Attributes:
         due_at: when the restart was scheduled.
         host: the host that is reserved for the restart of a protected VM.
-        tries: the number of attempts.
+        attempts: the number of attempts.
         tried: the hosts on which a start has been attempted.
         tried_at: when the last attempt began, under `task`.
-        is_given_up: the attempts are exhausted. The record is retained so that the restart is not
+        is_abandoned: the attempts are exhausted. The record is retained so that the restart is not
             scheduled again automatically.
-        is_owed: the VM starts regardless of its restart priority, because the pool itself stopped
+        is_unconditional: the VM starts regardless of its restart priority, because the pool itself stopped
             the guest or the VM's schedule requires the start.
         waits_until: if set, the time after which the restart ignores the start order and `needs`.
         is_locked: the last finished attempt was postponed because `locked_image` was locked.
@@ -74,12 +74,12 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     due_at: datetime = EPOCH
     not_before: datetime = EPOCH
     host: HostRef = NULL_HOST
-    tries: int = 0
+    attempts: int = 0
     tried: tuple[HostRef, ...] = ()
     tried_at: datetime = EPOCH
     task: TaskRef = NULL_TASK
-    is_given_up: bool = False
-    is_owed: bool = False
+    is_abandoned: bool = False
+    is_unconditional: bool = False
     waits_until: datetime = EPOCH
     is_locked: bool = False
     locked_image: str = ""

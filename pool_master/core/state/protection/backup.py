@@ -65,7 +65,7 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
         scanned_in: the term of the last leader whose machine has scanned the target for backups.
         store: the ID of the backup store at the target, which names the working snapshots; empty
             until the first scan.
-        scrub_begun: when its last scrub began.
+        scrub_started: when its last scrub began.
     """
 
     settings: BackupSchedule
@@ -73,7 +73,7 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
     due: datetime
     scanned_in: int = -1
     store: str = ""
-    scrub_begun: datetime = EPOCH
+    scrub_started: datetime = EPOCH
 
 
 class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -108,26 +108,26 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
 
 class BackupAction(StrEnum):
-    """The kinds of backup job. LIST browses the files in a backup, and TAKE extracts them."""
+    """The kinds of backup job. LIST browses the files in a backup, and DOWNLOAD extracts them."""
 
     RUN = "run"
     RESTORE = "restore"
     VERIFY = "verify"
     LIST = "list"
-    TAKE = "take"
+    DOWNLOAD = "download"
     PIN = "pin"
     UNPIN = "unpin"
     DELETE = "delete"
     SCRUB = "scrub"
 
 
-class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
+class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
     """A backup job in progress, which the leader's machine runs.
 
     Attributes:
         schedule: the name of the schedule whose target the job uses.
         vms: the UUIDs of the VMs. For a scrub, these are the VMs that remain.
-        made: the name of the backup. A deletion has several names, separated by commas.
+        restore_point: the name of the backup. A deletion has several names, separated by commas.
         new_name: the name of a restored VM.
         sr: the SR for the disks of a restored VM.
         path: the path at which files are listed or extracted.
@@ -141,7 +141,7 @@ class BackupWork(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     action: BackupAction
     schedule: str = ""
     vms: tuple[str, ...] = ()
-    made: str = ""
+    restore_point: str = ""
     new_name: str = ""
     sr: SrRef = NULL_SR
     network: NetworkRef = NULL_NETWORK

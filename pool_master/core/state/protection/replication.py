@@ -12,7 +12,7 @@ class Replication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     """The replication of a VM to another host, with the state that a new leader needs to continue.
 
     After a failover, the direction reverses. `replica` is then the failed host's snapshot from the
-    time of the last replica, and `moment` is EPOCH, because it does not reflect the VM's current
+    time of the last replica, and `snapshot_time` is EPOCH, because it does not reflect the VM's current
     disks.
 
     Attributes:
@@ -24,17 +24,17 @@ class Replication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
         replica: the last complete replica.
         base: the snapshot that has the same content as `replica`.
         equal: maps each disk of `base` to the matching disk of `replica`.
-        moment: the point in time that `replica` represents.
+        snapshot_time: the point in time that `replica` represents.
         size: the space that `replica` takes (bytes).
         snapshot: the snapshot that is being copied, or null.
-        begun_at: when that copy began.
+        started_at: when that copy began.
         disks: the number of disks to copy.
         copies: maps the disks of `snapshot` to their copies.
         task: the operation of the current step.
         unused: the snapshots and disks that must be deleted.
-        problem: why the last step failed.
-        tries: the number of failed attempts. The next one waits until `not_before`.
-        is_late: the last replica is too old to count in the failover plan.
+        error: why the last step failed.
+        attempts: the number of failed attempts. The next one waits until `not_before`.
+        is_overdue: the last replica is too old to count in the failover plan.
         is_ending: the replication was stopped. Only `replica` is retained, if it is set.
         is_anywhere: the pool chose `sr`, and chooses another when necessary.
         ahead: clones of the last replica's disks, from which the next replica is built.
@@ -47,18 +47,18 @@ class Replication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     replica: VmRef = NULL_VM
     base: VmRef = NULL_VM
     equal: dict[VdiRef, VdiRef] = field(default_factory=dict)
-    moment: datetime = EPOCH
+    snapshot_time: datetime = EPOCH
     size: int = 0
     snapshot: VmRef = NULL_VM
-    begun_at: datetime = EPOCH
+    started_at: datetime = EPOCH
     disks: int = 0
     copies: dict[VdiRef, VdiRef] = field(default_factory=dict)
     task: TaskRef = NULL_TASK
     unused: tuple[str, ...] = ()
-    problem: str = ""
-    tries: int = 0
+    error: str = ""
+    attempts: int = 0
     not_before: datetime = EPOCH
-    is_late: bool = False
+    is_overdue: bool = False
     is_ending: bool = False
     is_anywhere: bool = False
     ahead: dict[VdiRef, VdiRef] = field(default_factory=dict)
@@ -70,8 +70,8 @@ class Replication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
 
     @property
     def error_code(self) -> str:
-        """The first word of `problem`, which is the XenAPI error code if a step has raised one."""
-        return self.problem.partition(" ")[0]
+        """The first word of `error`, which is the XenAPI error code if a step has raised one."""
+        return self.error.partition(" ")[0]
 
     @property
     def leftover_refs(self) -> tuple[str, ...]:
@@ -91,11 +91,11 @@ class Replication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
             ordered_at=self.ordered_at,
             replica=self.replica,
             base=self.base,
-            moment=self.moment,
+            snapshot_time=self.snapshot_time,
             size=self.size,
             unused=self.leftover_refs,
             task=self.task,
-            is_late=self.is_late,
+            is_overdue=self.is_overdue,
             is_anywhere=self.is_anywhere,
         )
 
@@ -112,10 +112,10 @@ class SiteReplication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
         takes_over: a VM that the other pool has run itself may be turned into a replica. It is
             cleared when a replica is complete.
         progress: the progress of a long-running transfer, as text.
-        at_rest: the VM's last incarnation if it was Halted during the last copy; otherwise -1.
+        halted_incarnation: the VM's last incarnation if it was Halted during the last copy; otherwise -1.
         handover_until: the other pool waits for a switchover of the VM. By this time it has either
             repeated its request or abandoned it.
-        runs_there: the other pool already runs the VM.
+        is_running_remotely: the other pool already runs the VM.
     """
 
     pool: str
@@ -123,16 +123,16 @@ class SiteReplication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     keep: tuple[int, ...] = (1,)
     takes_over: bool = False
     ordered_at: datetime = EPOCH
-    moment: datetime = EPOCH
+    snapshot_time: datetime = EPOCH
     size: int = 0
-    problem: str = ""
+    error: str = ""
     progress: str = ""
-    at_rest: int = -1
-    tries: int = 0
+    halted_incarnation: int = -1
+    attempts: int = 0
     not_before: datetime = EPOCH
-    is_late: bool = False
+    is_overdue: bool = False
     handover_until: datetime = EPOCH
-    runs_there: bool = False
+    is_running_remotely: bool = False
 
 
 AnyReplication = Replication | SiteReplication
@@ -146,7 +146,7 @@ class HeldReplica(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     Attributes:
         source: the pool that runs the VM.
         copied: the UUID of the source snapshot that was copied last.
-        moment: the time of that snapshot, by this pool's clock.
+        snapshot_time: the time of that snapshot, by this pool's clock.
         number: orders the replicas of a VM.
         kept_until: a complete replica is not deleted before this time.
         holds: the resume point of each disk, by userdevice.
@@ -154,7 +154,7 @@ class HeldReplica(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
 
     source: str = ""
     copied: str = ""
-    moment: datetime = EPOCH
+    snapshot_time: datetime = EPOCH
     number: int = 0
     kept_until: datetime = EPOCH
     holds: dict[str, str] = field(default_factory=dict)
@@ -166,10 +166,10 @@ class FailoverRequest(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     Attributes:
         id: the ID from which the reference of the failover's task is derived.
         action: one of the actions in shared/xenapi/jobs.py.
-        made: a prefix of the time of the replica to use; empty for the newest replica.
+        restore_point: a prefix of the time of the replica to use; empty for the newest replica.
     """
 
     id: str
     action: str
-    made: str = ""
+    restore_point: str = ""
     requested_at: datetime = EPOCH

@@ -44,11 +44,11 @@ async def test_an_invalid_syslog_server_is_not_written_to_the_configuration(
     programs: Path, server: str
 ) -> None:
     rules = programs / "rules"
-    assert (await orders_with(rules).forward_log(ForwardLog(server=server))).problem
+    assert (await orders_with(rules).forward_log(ForwardLog(server=server))).error
     assert not rules.exists()
 
 
 async def test_missing_rsyslog_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     answer = await orders_with(tmp_path / "rules").forward_log(ForwardLog(server="log.example"))
-    assert answer.problem == "rsyslog is not installed on the host"
+    assert answer.error == "rsyslog is not installed on the host"

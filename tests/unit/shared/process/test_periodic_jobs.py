@@ -34,10 +34,10 @@ async def test_a_job_runs_periodically_and_sooner_after_a_failure_or_on_request(
     begun = asyncio.get_running_loop().time()
     async with in_background(at_work.runner(disk.tidy, 3)):
         await asyncio.sleep(15)
-        assert at_work.states["tidying"].problem == "the disk is full"
+        assert at_work.states["tidying"].error == "the disk is full"
         disk.is_full = False
         await asyncio.sleep(140)
-        assert at_work.states["tidying"].problem == ""
+        assert at_work.states["tidying"].error == ""
     assert [at - begun for at in disk.turns] == [10, 20, 80, 81, 141]
     assert at_work.states == {}
 
@@ -54,7 +54,7 @@ async def test_an_operator_reads_which_jobs_fail_or_hang(tmp_path: Path) -> None
 
     assert [*check_periodic_jobs(tmp_path, "vmpool-master")] == [], "it has just been installed"
     well = JobState(every_s=EVERY_S, ended_at=now)
-    failed = JobState(every_s=EVERY_S, ended_at=now, problem="the disk is full")
+    failed = JobState(every_s=EVERY_S, ended_at=now, error="the disk is full")
     hanging = JobState(every_s=EVERY_S, ended_at=now - 2 * EVERY_S - 2 * OVERDUE_S)
     assert await found(one=well, two=well) == [
         "ok: vmpool-master runs all of its 2 periodic jobs on time"

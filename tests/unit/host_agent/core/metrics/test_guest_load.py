@@ -15,14 +15,14 @@ from host_agent.core.metrics.guest_load import (
     update_load,
 )
 from pool_master.core.log import events as ev
-from shared.protocol.messages import GuestLoaded
+from shared.protocol.messages import GuestLoadChanged
 from tests.support.facts import VM, VM_UUID, a_pool, running, vm_created, vm_started
 from tests.support.spec import Example, Outcome, given
 from tests.support.storage import record
 
 
 def measured(example: Example, *vcpus: float, number: int = 1, incarnation: int = 1) -> Outcome:
-    said = GuestLoaded(vm_uuid=VM_UUID, incarnation=incarnation, vcpus=vcpus)
+    said = GuestLoadChanged(vm_uuid=VM_UUID, incarnation=incarnation, vcpus=vcpus)
     return example.when_host_reports(said, number=number)
 
 

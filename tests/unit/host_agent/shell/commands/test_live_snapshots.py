@@ -52,7 +52,7 @@ async def failed_snapshot(
     hypervisor, guest = SimulatedHypervisor(SimulatedFabric(), "host"), config(disks=(BASE,))
     if is_running:
         await hypervisor.start(guest, paused=False)
-    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=(OVERLAY,), orders=())
+    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=(OVERLAY,), specs=())
     started_at = anyio.current_time()
     control = CommandControl(
         lambda _: None, lambda: is_cancelled and anyio.current_time() > started_at
@@ -81,7 +81,7 @@ async def test_the_retries_end_with_a_timeout_a_cancellation_or_the_guest() -> N
 async def test_a_guest_that_was_not_switched_is_reported_until_it_stops() -> None:
     hypervisor, guest = SimulatedHypervisor(SimulatedFabric(), "host"), config(disks=(BASE,))
     await hypervisor.start(guest, paused=False)
-    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=(OVERLAY,), orders=())
+    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=(OVERLAY,), specs=())
     control = CommandControl(lambda _: None, lambda: False)
     with pytest.raises(SrBackendFailure):
         await snapshot_live(FailingSan(2 * SWITCH_TIMEOUT_S), hypervisor, action, control)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.migration_checks import MigrationChecker
 from host_agent.shell.libvirt.settings import LibvirtSettings
-from shared.protocol.requests.migration_checks import CheckArrival
+from shared.protocol.requests.migration_checks import CheckIncomingMigration
 from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
     ARRIVAL,
     CONSOLE,
@@ -18,12 +18,14 @@ from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
 
 async def problem(definition: str, disk: Path, *, is_guarded: bool = True) -> str:
     arrival = replace(ARRIVAL, files=(*ARRIVAL.files, str(disk)))
-    question = CheckArrival(arrival=arrival, definition=definition.replace(DISK, str(disk)))
+    question = CheckIncomingMigration(
+        arrival=arrival, definition=definition.replace(DISK, str(disk))
+    )
     checks = MigrationChecker(
         LibvirtHypervisor(LibvirtSettings(uri="qemu:///system")),
         (lambda _: CONSOLE) if is_guarded else None,
     )
-    return (await checks.check(question)).problem
+    return (await checks.check(question)).error
 
 
 async def test_the_pre_check_reports_whether_a_guest_would_be_accepted(tmp_path: Path) -> None:

@@ -46,5 +46,5 @@ def test_a_guest_gets_no_file_of_the_host_as_its_ramdisk(tmp_path: Path) -> None
 
     boot(str(folder / "vmlinuz"))
     for outside in (tmp_path / "shadow", folder / "link", folder / "../shadow"):
-        with pytest.raises(BootloaderFailed, match="kernel_folder"):
+        with pytest.raises(BootloaderFailed, match="kernel_directory"):
             boot(str(outside))

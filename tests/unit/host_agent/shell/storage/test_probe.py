@@ -7,7 +7,7 @@ import pytest
 
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import unmount
-from shared.protocol.requests.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 
 SR = "5f3a4c1e-2a7b-4c7e-9a51-0d6c5f6f0c11"
@@ -22,15 +22,15 @@ async def test_the_sr_in_a_share_is_found_and_nothing_stays_mounted(
     temporary.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(temporary))
     fake_nfs_mount(server, monkeypatch)
-    share = ProbeStorage(place="nas:/vms")
+    share = ProbeStorage(location="nas:/vms")
     assert (await probe_storage(share)).sr_uuid == ""
     (server / "vms/.vmpool-sr").write_text(SR)
     found = await probe_storage(share)
     assert found.sr_uuid == SR
     assert 0 < found.free_bytes < found.total_bytes
     assert [*temporary.iterdir()] == []
-    away = await probe_storage(ProbeStorage(place="nas:/away"))
-    assert "Connection refused" in away.problem
+    away = await probe_storage(ProbeStorage(location="nas:/away"))
+    assert "Connection refused" in away.error
 
 
 @pytest.mark.skipif(not CAN_MOUNT, reason="nothing can be mounted here")
@@ -47,7 +47,7 @@ async def test_a_share_that_stays_mounted_fails_the_probe_and_keeps_its_files(
     fake_nfs_mount(tmp_path / "server", monkeypatch)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     try:
-        assert "busy" in (await probe_storage(ProbeStorage(place="nas:/vms"))).problem
+        assert "busy" in (await probe_storage(ProbeStorage(location="nas:/vms"))).error
     finally:
         umount.unlink()
         unmount(next(temporary.iterdir()))
@@ -55,15 +55,15 @@ async def test_a_share_that_stays_mounted_fails_the_probe_and_keeps_its_files(
 
 
 async def test_a_directory_probe_reports_only_whether_it_is_an_sr(tmp_path: Path) -> None:
-    secret, folder = tmp_path / "secret", ProbeStorage(place=str(tmp_path))
+    secret, folder = tmp_path / "secret", ProbeStorage(location=str(tmp_path))
     secret.write_text(SR)
     (tmp_path / ".vmpool-sr").symlink_to(secret)
-    assert "link" in (await probe_storage(folder)).problem
+    assert "link" in (await probe_storage(folder)).error
     (tmp_path / ".vmpool-sr").unlink()
     (tmp_path / ".vmpool-sr").write_text("root:x:0:0:root:/root:/bin/bash")
     found = await probe_storage(folder)
-    assert (found.sr_uuid, found.problem) == ("", "")
-    assert "does not exist" in (await probe_storage(ProbeStorage(place=f"{tmp_path}/x"))).problem
+    assert (found.sr_uuid, found.error) == ("", "")
+    assert "does not exist" in (await probe_storage(ProbeStorage(location=f"{tmp_path}/x"))).error
 
 
 async def test_the_exports_of_a_server_are_listed(
@@ -74,12 +74,12 @@ async def test_the_exports_of_a_server_are_listed(
     for script, found in (
         (
             'echo "/export/with space  10.0.0.0/24,nas2"; echo "/isos *"',
-            StorageFound(shares={"/export/with space": "10.0.0.0/24,nas2", "/isos": "*"}),
+            StorageProbeResult(shares={"/export/with space": "10.0.0.0/24,nas2", "/isos": "*"}),
         ),
         (
             'echo "clnt_create: RPC: Unable to receive" >&2; exit 1',
-            StorageFound(
-                problem="cannot list the NFS exports of nas: clnt_create: RPC: Unable to receive"
+            StorageProbeResult(
+                error="cannot list the NFS exports of nas: clnt_create: RPC: Unable to receive"
             ),
         ),
     ):

@@ -18,7 +18,7 @@ from pool_master.core.apply.record import apply_record
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.state import pool as pool_module
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import TABLE_OF_CLASS
@@ -119,7 +119,7 @@ def test_no_change_gives_no_events() -> None:
 def test_a_host_that_rejoined_is_not_reported_as_deleted() -> None:
     example = given(*a_pool(2))
     since = example.pool.sequence
-    example.and_given(ev.HostLost(host=HOST_2, evidence=""), ev.HostForgotten(host=HOST_2))
+    example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence=""), ev.HostForgotten(host=HOST_2))
     assert ("host", DEL, HOST_2) in heard(example, since)
     example.and_given(host_joined(2))
     assert [change for change in heard(example, since) if change[2] == HOST_2] == [
@@ -147,7 +147,7 @@ def test_residence_touches_the_host_and_the_consoles() -> None:
 
 def test_a_host_that_is_lost_or_back_changes_what_may_be_done_to_its_vms() -> None:
     example = given(*a_pool(1), *running())
-    for event in (ev.HostLost(host=HOST, evidence=""), ev.HostCameAlive(host=HOST)):
+    for event in (ev.HostDeclaredDead(host=HOST, evidence=""), ev.HostBecameLive(host=HOST)):
         since = example.pool.sequence
         example.and_given(event)
         assert ("VM", MOD, VM) in heard(example, since)
@@ -196,10 +196,10 @@ def test_a_change_of_host_liveness_modifies_the_objects_that_depend_on_it() -> N
     vif = nev.VifCreated(vif=VifRef("OpaqueRef:vif"), uuid="v", config=config)
     example = a_disk(made, vif, vm_started(nics=(MAC,)), hosts=1)
     for event in (
-        HostSilent(host=HOST, evidence=""),
-        ev.HostCameAlive(host=HOST),
-        ev.HostLost(host=HOST, evidence=""),
-        ev.HostCameAlive(host=HOST),
+        HostBecameUnreachable(host=HOST, evidence=""),
+        ev.HostBecameLive(host=HOST),
+        ev.HostDeclaredDead(host=HOST, evidence=""),
+        ev.HostBecameLive(host=HOST),
     ):
         since, before = example.pool.sequence, everything_read(example)
         example = example.and_given(event)

@@ -41,7 +41,7 @@ VMS: Final[dict[str, list[ev.Event]]] = {
     "blocked": [vm_created(blocked_operations=BLOCKED)],
     "being cloned": [vm_created(), operation_accepted(VmOperation.CLONE)],
     "being rebooted": [*running(), operation_accepted(VmOperation.CLEAN_REBOOT)],
-    "on a lost host": [*running(), ev.HostLost(host=HOST, evidence="no lease")],
+    "on a lost host": [*running(), ev.HostDeclaredDead(host=HOST, evidence="no lease")],
 }
 PLAIN: Final[dict[Kind, Any]] = {
     Kind.STRING: "x",

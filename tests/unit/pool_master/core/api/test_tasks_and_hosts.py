@@ -297,7 +297,7 @@ def test_a_host_that_lives_is_not_destroyed() -> None:
 
 
 def test_a_host_that_has_vms_is_not_destroyed() -> None:
-    lost = ev.HostLost(host=HOST, evidence="")
+    lost = ev.HostDeclaredDead(host=HOST, evidence="")
     given(*a_pool(1), *running(), lost).when_called("host.destroy", HOST).then_refused(
         "HOST_HAS_RESIDENT_VMS", HOST
     )
@@ -309,7 +309,7 @@ def test_a_host_that_an_operation_names_is_not_destroyed() -> None:
         *running(),
         operation_accepted(VmOperation.POOL_MIGRATE, destination=HOST_2),
         ev.VmHalted(vm=VM, reason=""),
-        ev.HostLost(host=HOST, evidence=""),
+        ev.HostDeclaredDead(host=HOST, evidence=""),
     ).skip_commands(1)
     example.when_called("host.destroy", HOST).then_refused("HOST_HAS_RESIDENT_VMS", HOST)
 
@@ -317,7 +317,7 @@ def test_a_host_that_an_operation_names_is_not_destroyed() -> None:
 def test_a_destroyed_host_leaves_nothing_and_the_pool_another_master() -> None:
     example = given(*a_pool(2))
     assert example.pool.record.master == HOST
-    example.and_given(ev.HostLost(host=HOST, evidence=""))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     example.when_called("host.destroy", HOST).then(ev.HostForgotten(host=HOST))
     assert list(example.pool.hosts) == [HOST_2]
     assert len(example.pool.host_metrics) == 1
@@ -326,8 +326,8 @@ def test_a_destroyed_host_leaves_nothing_and_the_pool_another_master() -> None:
     for event in (
         ev.HostForgotten(host=HOST),
         ev.HostEnabled(host=HOST),
-        ev.HostCameAlive(host=HOST),
-        ev.HostReportsSeen(host=HOST, journal="j", sequence=1),
+        ev.HostBecameLive(host=HOST),
+        ev.HostReportsRecorded(host=HOST, journal="j", sequence=1),
     ):
         example.and_given(event)
     assert list(example.pool.hosts) == [HOST_2]
@@ -350,7 +350,7 @@ def test_a_host_shows_incoming_vms() -> None:
 
 
 def test_a_lost_host_allows_nothing() -> None:
-    example = given(*a_pool(1), ev.HostLost(host=HOST, evidence=""))
+    example = given(*a_pool(1), ev.HostDeclaredDead(host=HOST, evidence=""))
     assert example.answer("host.get_allowed_operations", HOST) == []
 
 
@@ -397,7 +397,7 @@ def test_the_pool_s_master_is_the_host_on_whose_machine_it_runs() -> None:
     assert leads_at(f"{example.host(HOST_2).address}:443") == HOST_2
     assert leads_at(example.host(HOST).hostname) == HOST
     assert leads_at("198.51.100.1") == HOST  # No host: the last one will do, while it lives.
-    example.and_given(ev.HostLost(host=HOST, evidence=""))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     assert example.answer("pool.get_master", pool) == HOST_2
     example.and_given(replace(host_joined(3), address="198.51.100.1"))
     assert example.answer("pool.get_master", pool) == host_ref(3)

@@ -44,8 +44,8 @@ from tests.support.facts import (
 from tests.support.spec import Example, given
 from tests.support.storage import SR, an_sr
 
-DUE: Final = ev.VmRestartDue(vm=VM, reason="its host was lost")
-TRIED: Final = ev.VmRestartTried(vm=VM, host=HOST, task=task(9))
+DUE: Final = ev.VmRestartScheduled(vm=VM, reason="its host was lost")
+TRIED: Final = ev.VmRestartAttempted(vm=VM, host=HOST, task=task(9))
 
 
 def said(example: Example) -> list[tuple[str, int, MessageClass]]:
@@ -56,7 +56,9 @@ def test_a_dead_host_and_its_return_raise_one_alert_each() -> None:
     example = given(*a_pool(2))
     assert said(example) == []
     example.when_lost(HOST, "no lease since 10 s").then_apply()
-    example.and_given(ev.HostLost(host=HOST, evidence="again"), ev.HostCameAlive(host=HOST))
+    example.and_given(
+        ev.HostDeclaredDead(host=HOST, evidence="again"), ev.HostBecameLive(host=HOST)
+    )
     assert said(example) == [
         ("HA_HOST_FAILED", 3, MessageClass.HOST),
         ("HA_HOST_WAS_FENCED", 4, MessageClass.HOST),
@@ -74,7 +76,7 @@ def test_the_dead_host_alert_lists_the_affected_vms() -> None:
     other = vm_created(OTHER_VM, OTHER_VM_UUID, name_label="test")
     vms = [helped, other, vm_started(VM, HOST), vm_started(OTHER_VM, HOST)]
     example = given(*a_pool(2), ev.HaEnabled(pool=POOL), *vms)
-    example.and_given(ev.HostLost(host=HOST, evidence="burnt"))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence="burnt"))
     (lost,) = (x.body for x in example.pool.alerts.values() if x.name == "HA_HOST_FAILED")
     assert "on other hosts, if possible: db. These VMs stay down" in lost
     assert lost.endswith("on another host: test.")
@@ -110,12 +112,12 @@ def test_a_disk_error_during_a_start_raises_an_alert() -> None:
 
 def test_the_stale_domain_alert_is_deduplicated() -> None:
     def kept(incarnation: int, *error: str) -> ev.Event:
-        return ev.StaleDomainKept(
+        return ev.StaleDomainRemovalFailed(
             host=HOST, vm_uuid=VM_UUID, incarnation=incarnation, error_info=error
         )
 
     example = given(*a_pool(1), kept(1, "locked for 30 s"), kept(1, "locked for 90 s"))
-    assert said(example) == [("STALE_DOMAIN_KEPT", 3, MessageClass.HOST)]
+    assert said(example) == [("STALE_DOMAIN_REMOVAL_FAILED", 3, MessageClass.HOST)]
     (alert,) = example.pool.alerts.values()
     assert alert.obj_uuid == host_uuid(1)
     assert alert.body.startswith(f"host-1 could not remove an old domain of VM {VM_UUID}")
@@ -170,7 +172,7 @@ def test_an_ha_restart_raises_an_alert_and_a_failed_one_has_higher_priority() ->
     (alert,) = example.pool.alerts.values()
     assert (alert.name, alert.priority, alert.obj_uuid) == ("VM_STARTED", 5, VM_UUID)
     assert alert.body == "vm was restarted on host-1: its host was lost."
-    given_up = ev.VmRestartGivenUp(vm=VM, error_info=("HOST_OFFLINE", HOST))
+    given_up = ev.VmRestartAbandoned(vm=VM, error_info=("HOST_OFFLINE", HOST))
     example = given(*a_pool(1), vm_created(), DUE, TRIED, given_up)
     assert said(example) == [("HA_PROTECTED_VM_RESTART_FAILED", 2, MessageClass.VM)]
 
@@ -306,19 +308,17 @@ def test_alerts_are_filtered_by_time_and_object() -> None:
 
 def test_only_repeated_failed_logins_raise_an_hourly_alert() -> None:
     example = given(
-        *a_pool(1), ev.SignInRefused(), ev.SignInRefused(count=alerting.FAILED_LOGINS_THRESHOLD - 1)
+        *a_pool(1), ev.LoginFailed(), ev.LoginFailed(count=alerting.FAILED_LOGINS_THRESHOLD - 1)
     )
     assert not example.pool.alerts
     for _ in range(2):
-        example.and_given(*[ev.SignInRefused(count=alerting.FAILED_LOGINS_THRESHOLD)] * 3).after(
-            3601
-        )
+        example.and_given(*[ev.LoginFailed(count=alerting.FAILED_LOGINS_THRESHOLD)] * 3).after(3601)
     told = [alert.name for alert in example.pool.alerts.values()]
     assert told == [alerting.FAILED_LOGINS] * 2
 
 
 def test_the_tenth_failed_login_raises_the_alert_although_its_event_counts_nine() -> None:
-    example = given(*a_pool(1), ev.SignInRefused(), ev.SignInRefused(count=9, total=10))
+    example = given(*a_pool(1), ev.LoginFailed(), ev.LoginFailed(count=9, total=10))
     assert [alert.name for alert in example.pool.alerts.values()] == [alerting.FAILED_LOGINS]
 
 

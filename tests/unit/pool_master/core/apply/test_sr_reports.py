@@ -47,13 +47,15 @@ def kinds(example: Example) -> list[StorageTask]:
     return [operation.kind for operation in example.pool.in_flight(StorageOperationRecord).values()]
 
 
-def lost_while(method: str, *arguments: object, there: tuple[ev.Event, ...] = ()) -> Example:
+def lost_while(
+    method: str, *arguments: object, migrate_command: tuple[ev.Event, ...] = ()
+) -> Example:
     """The only host that reaches the SR is lost while it does this, and is back."""
-    example = a_disk(*there, hosts=1).when_called(method, *arguments).then_apply()
+    example = a_disk(*migrate_command, hosts=1).when_called(method, *arguments).then_apply()
     example = example.when_lost().then_apply()
     assert has_pending_scans(example.pool)
     assert kinds(look(example)) == []
-    return example.and_given(ev.HostCameAlive(host=HOST))
+    return example.and_given(ev.HostBecameLive(host=HOST))
 
 
 def disk(location: str, backing: str = "") -> DiskObservation:
@@ -118,7 +120,7 @@ def test_an_unreported_clone_does_not_delete_the_data_of_its_source() -> None:
 def test_a_base_is_retained_until_the_interrupted_host_has_scanned_the_sr(was_built: bool) -> None:
     base, child = VdiRef("OpaqueRef:base"), VdiRef("OpaqueRef:child")
     there = with_changes(vdi_created(base), managed=False), vdi_created(child, parent=base)
-    example = lost_while("VDI.snapshot", child, {}, there=there)
+    example = lost_while("VDI.snapshot", child, {}, migrate_command=there)
     example = example.when_called("VDI.destroy", child).then_apply()
     example = look(host_succeeded(example, 4).then_apply())
     assert {child, base} & set(example.pool.vdis) == {base}

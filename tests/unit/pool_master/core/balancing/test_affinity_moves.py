@@ -198,7 +198,7 @@ def test_moves_end_with_all_strict_groups_kept(
         groups = ((one, other)[number // 3], *((apart,) if number % 3 == 0 else ()))
         created = vm_created(vm, derive(vm, "VM"), affinity=preferred[number])
         started = vm_started(vm, places[number])
-        example.and_given(created, started, gev.VmGrouped(vm=vm, groups=groups))
+        example.and_given(created, started, gev.VmGroupsSet(vm=vm, groups=groups))
     settle(example)
     for number, host in moved:
         if example.vm(vms[number]).resident_on != host:

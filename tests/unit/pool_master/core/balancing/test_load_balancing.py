@@ -14,14 +14,19 @@ from pool_master.core.ha.planner import layout_of
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.log.ha_events import HaPaused, HostResponsive, HostSilent, HostUnresponsive
+from pool_master.core.log.ha_events import (
+    HaPaused,
+    HostBecameUnreachable,
+    HostResponsive,
+    HostUnresponsive,
+)
 from pool_master.core.log.usb_events import VusbCreated
 from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
 from pool_master.shell.audit.phrases import phrase_of
 from pool_master.shell.log.event_descriptions import describe
-from shared.protocol.messages import GuestLoaded
+from shared.protocol.messages import GuestLoadChanged
 from shared.xenapi.enums import PlacementPolicy, VbdType, VmOperation
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -100,7 +105,7 @@ def assert_blocked(example: Example, reason: str) -> None:
 
 def group(policy: PlacementPolicy, *names: str) -> list[ev.Event]:
     config = VmGroupConfig(name_label="g", placement=policy)
-    members = (gev.VmGrouped(vm=ref_of(name), groups=(GROUP,)) for name in names)
+    members = (gev.VmGroupsSet(vm=ref_of(name), groups=(GROUP,)) for name in names)
     return [gev.VmGroupCreated(group=GROUP, uuid="g", config=config), *members]
 
 
@@ -281,7 +286,7 @@ DB: Final = ref_of("db")
             ev.VmUnpaused(vm=DB),
         ],
         [ev.VmPaused(vm=DB)],
-        [HostSilent(host=HOST, evidence="test")],
+        [HostBecameUnreachable(host=HOST, evidence="test")],
         [HostUnresponsive(host=HOST)],
     ],
     ids=["restarted", "resumed", "paused", "unreachable", "unresponsive"],
@@ -300,7 +305,7 @@ def test_a_vm_is_not_chosen_by_the_load_that_its_previous_host_measured() -> Non
 
 
 def test_a_host_that_was_unreachable_starts_its_15_minutes_again() -> None:
-    outage = HostSilent(host=HOST, evidence="test"), ev.HostCameAlive(host=HOST)
+    outage = HostBecameUnreachable(host=HOST, evidence="test"), ev.HostBecameLive(host=HOST)
     example = busy_pool().after(14 * MINUTE_S).and_given(*outage)
     assert moves_after(example, 14) == {}
     assert moves_after(example, 1) == {"web": HOST_2}
@@ -326,7 +331,7 @@ def test_invalid_loads_are_bounded_or_ignored(
     reported: tuple[float, ...], recorded: tuple[float, ...]
 ) -> None:
     example = busy_pool()
-    report = GuestLoaded(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=reported)
+    report = GuestLoadChanged(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=reported)
     example.when_host_reports(report).then_apply()
     assert example.pool.vm_metrics[example.vm(ref_of("web")).metrics].load == recorded
 
@@ -336,7 +341,7 @@ def test_load_that_one_host_reported_does_not_overload_another() -> None:
     example.and_given(ev.VmMigrated(vm=ref_of("web"), host=HOST_2, domid=1))
     assert moves_after(example, 0) == {}
     assert not example.host(HOST_2).is_busy
-    unchanged = GuestLoaded(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=(0.3,) * 8)
+    unchanged = GuestLoadChanged(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=(0.3,) * 8)
     run_controller(example.when_host_reports(unchanged, number=2).then_apply())
     assert example.host(HOST_2).is_busy
 
@@ -386,7 +391,7 @@ def test_no_vm_leaves_a_group_member_that_a_user_placed() -> None:
     mates = [*guest("near", HOST, 1), *guest("far", HOST_2, 1)]
     together = group(PlacementPolicy.AFFINITY, "web", "near", "far")
     example = migrate(migrate(busy_pool(*mates, *together), "near", HOST), "far", HOST_2)
-    example.and_given(gev.VmGrouped(vm=ref_of("far"), groups=(GROUP,)))
+    example.and_given(gev.VmGroupsSet(vm=ref_of("far"), groups=(GROUP,)))
     assert_blocked(example, "placement rules (1 VM)")
 
 
@@ -468,7 +473,9 @@ def test_nothing_moves_during_an_evacuation_or_a_pending_restart() -> None:
     example.when_called("host.disable", HOST_3).then_apply()
     example.when_called("host.evacuate", HOST_3).then_apply()
     assert moves_after(example, 15) == {}
-    assert moves_after(busy_pool(vm_created(), ev.VmRestartDue(vm=VM, reason="test")), 15) == {}
+    assert (
+        moves_after(busy_pool(vm_created(), ev.VmRestartScheduled(vm=VM, reason="test")), 15) == {}
+    )
 
 
 def test_a_destination_must_have_been_healthy_for_the_failback_delay() -> None:

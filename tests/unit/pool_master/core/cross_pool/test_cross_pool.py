@@ -27,7 +27,7 @@ from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation
 from shared.protocol.certificate import HostCa
 from shared.protocol.messages import VTPM_STATE, MigrateDomain
-from shared.protocol.storage import DiskConfig, MakeDisks
+from shared.protocol.storage import CreateDisks, DiskConfig
 from shared.protocol.vtpm import VTPM
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import (
@@ -94,7 +94,7 @@ def test_the_other_pool_cannot_make_the_host_insert_one_of_its_files() -> None:
     there = MigrateDomain(
         destination_host="h", destination_uri="u", migrate_uri="", drives=(drive,)
     )
-    pools.hear(Stage.PREPARE, MigrationResponse(state=MigrationState.READY, there=there))
+    pools.hear(Stage.PREPARE, MigrationResponse(state=MigrationState.READY, migrate_command=there))
     ((_, command),) = plan_commands(pools.here.pool, [task(1)])
     assert isinstance(command.action, MigrateDomain)
     assert command.action.drives == ()
@@ -111,10 +111,10 @@ def test_a_running_vm_migrates_to_another_pool() -> None:
 
     pools.guest_moves()
     pools.host_here_reports()
-    assert not pools.runs_there
+    assert not pools.is_running_remotely
     pools.ask()
     pools.host_there_works()
-    assert (pools.runs_here, pools.runs_there) == (False, True)
+    assert (pools.runs_here, pools.is_running_remotely) == (False, True)
     assert pools.there.vm(VM_THERE).power_state is PowerState.RUNNING
     assert pools.there.vm(VM_THERE).resident_on == HOST_3
     (disk,) = disks_of(pools)
@@ -206,7 +206,7 @@ def test_the_destination_host_gets_the_source_pools_ca_before_the_transfer() -> 
     assert pools.answer(request).state is MigrationState.PREPARING
     assert pools.coming is not None
     ((_, command),) = plan_commands(pools.there.pool, [pools.coming.task])
-    assert command.action == MakeDisks(orders=(), authority=authority)
+    assert command.action == CreateDisks(specs=(), authority=authority)
     assert incoming_permits(pools.there.pool, HOST_3, VM_UUID) == ()
     pools.host_there_works()
     assert pools.answer(request).state is MigrationState.READY
@@ -296,21 +296,23 @@ def test_a_vm_that_has_left_the_other_pool_meanwhile_is_not_started_here(is_lost
     pools.here.when_called("VM.start", VM, False, False).then_refused(
         "VM_BAD_POWER_STATE", VM, "halted", "running"
     )
-    pools.here.when(request_for("VM.take_back", vm=VM, reason="it was deleted there")).then_apply()
+    pools.here.when(
+        request_for("VM.abandon_migration", vm=VM, reason="it was deleted there")
+    ).then_apply()
     assert_halted(pools.here)
 
 
 def test_a_vm_is_taken_back_from_a_pool_that_is_lost_for_ever() -> None:
     pools = moving()
-    take_back = request_for("VM.take_back", vm=VM, reason="it burned down")
-    pools.here.when(take_back).then_refused(
+    abandon_migration = request_for("VM.abandon_migration", vm=VM, reason="it burned down")
+    pools.here.when(abandon_migration).then_refused(
         "OPERATION_NOT_ALLOWED",
         "the VM has no cross-pool migration that is waiting for the destination pool's final "
         "response",
     )
     pools.guest_moves()
     pools.here.when_done(1).then_apply()
-    pools.here.when(take_back).then_apply()
+    pools.here.when(abandon_migration).then_apply()
     assert_halted(pools.here)
 
 
@@ -440,7 +442,7 @@ def one_pool_has_the_vm(pools: TwoPools, steps: list[str]) -> None:
     pools.send()
     for step in steps:
         STEPS[step](pools)
-        assert not (pools.runs_here and pools.runs_there), step
+        assert not (pools.runs_here and pools.is_running_remotely), step
     # Nothing is lost any more: the migration ends, and one pool has the VM.
     for _ in range(6):
         for step in ("ask", "there", "move", "report", "abandon", "drop"):

@@ -46,7 +46,7 @@ from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
 THERE: Final = SrRef(derive_ref("there", "SR"))
 TICKET: Final[dict[str, str]] = {"host": HOST_3, "ticket": "secret", "masters": "https://there"}
 # Its reference in the other pool.
-VM_THERE: Final = MigrationRequest(ticket=TICKET["ticket"], move=task(1), stage=Stage.SETTLE).vm
+VM_THERE: Final = MigrationRequest(ticket=TICKET["ticket"], move=task(1), stage=Stage.COMMIT).vm
 SEND: Final[tuple[Any, ...]] = ("VM.migrate_send", VM, TICKET, True, {VDI: THERE}, {}, {}, {})
 
 
@@ -81,7 +81,7 @@ class TwoPools:
     here: Example = field(default_factory=leaving)
     there: Example = field(default_factory=receiving)
     runs_here: bool = True
-    runs_there: bool = False
+    is_running_remotely: bool = False
     has_copy: bool = False
 
     def send(self, *call: Any) -> "TwoPools":
@@ -139,8 +139,11 @@ class TwoPools:
             return
         observation = None
         if isinstance(planned[0][1].action, CommitMigration):
-            self.runs_there, self.has_copy = self.runs_there or self.has_copy, False
-            observation = domain_observation() if self.runs_there else None
+            self.is_running_remotely, self.has_copy = (
+                self.is_running_remotely or self.has_copy,
+                False,
+            )
+            observation = domain_observation() if self.is_running_remotely else None
         body = CommandSucceeded(
             command_id=operation.command_id,
             task=operation.task,
@@ -171,7 +174,7 @@ class TwoPools:
     def copies_are_dropped(self) -> None:
         """Hosts remove what their pool does not want."""
         if self.there.pool.stale_domains:
-            self.has_copy = self.runs_there = False
+            self.has_copy = self.is_running_remotely = False
 
     def _is_moving(self) -> bool:
         return self.operation is not None and bool(plan_commands(self.here.pool, [task(1)]))
@@ -187,7 +190,7 @@ class TwoPools:
     def lose_host_there(self) -> None:
         """The host that receives the guest fails."""
         if self.there.pool.may_run_guests(HOST_3):
-            self.has_copy = self.runs_there = False
+            self.has_copy = self.is_running_remotely = False
             self.there.when_lost(HOST_3).then_apply()
 
     def cancel(self) -> None:

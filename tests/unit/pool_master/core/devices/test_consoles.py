@@ -85,7 +85,7 @@ def test_an_unknown_or_closed_console_is_refused() -> None:
 def test_a_guest_without_consoles_and_one_on_a_lost_host_are_refused() -> None:
     assert refusal(running(rfb="", vt100=""), ref=VM)[0] == "OPERATION_NOT_ALLOWED"
     example = running()
-    example.and_given(ev.HostLost(host=HOST, evidence=""))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     assert refusal(example, ref=example.vm().consoles[0]) == ["HOST_OFFLINE", HOST]
 
 

@@ -124,7 +124,7 @@ def test_without_shared_vtpm_state_a_vm_with_a_vtpm_needs_a_local_disk() -> None
     shared.when_called("VTPM.create", VM, False).then_apply()
     why = (
         "the VM's TPM state would be stored only on this host, but its disks are not;"
-        " configure a shared vtpm_folder on the hosts, or recreate the VTPM on a SAN"
+        " configure a shared vtpm_directory on the hosts, or recreate the VTPM on a SAN"
     )
     shared.when_called("VM.start", VM, False, False).then_refused(
         "VM_INCOMPATIBLE_WITH_THIS_HOST", VM, HOST, why
@@ -158,7 +158,7 @@ def test_vtpm_state_is_deleted_once_by_one_host(method: str, of: Any) -> None:
 
 
 def _dropped(example: Example, host: Any) -> Example:
-    gone = ev.StaleDomainDropped(host=host, vm_uuid=VM_UUID, incarnation=VTPM_STATE)
+    gone = ev.StaleDomainRemoved(host=host, vm_uuid=VM_UUID, incarnation=VTPM_STATE)
     return example.and_given(gone)
 
 

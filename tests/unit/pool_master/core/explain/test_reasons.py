@@ -9,7 +9,7 @@ from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.log.ha_events import HaPaused, HostSilent
+from pool_master.core.log.ha_events import HaPaused, HostBecameUnreachable
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX
 from pool_master.core.rules.networks.pifs import pif_ids
 from pool_master.core.state.alert import AlertRaised
@@ -59,7 +59,7 @@ def test_healthy_objects_have_no_reasons() -> None:
 def test_all_problems_of_a_host_are_listed() -> None:
     disabled = ev.HostDisabled(host=HOST_2, until_boot=True)
     unplugged = sev.PbdDetached(pbd=pbd_ref(2))
-    silent = HostSilent(host=HOST_2, evidence="no heartbeat")
+    silent = HostBecameUnreachable(host=HOST_2, evidence="no heartbeat")
     found = told(HOST_2, *a_pool(), *an_sr(1, 2), unplugged, disabled, silent)
     assert [state for state, _ in found] == [
         "host-2 is not available",
@@ -84,7 +84,7 @@ def test_a_halted_vm_says_whether_a_host_could_run_it() -> None:
 
 
 def test_a_vm_on_an_unreachable_host_is_not_reported_as_running() -> None:
-    silent = HostSilent(host=HOST, evidence="no heartbeat")
+    silent = HostBecameUnreachable(host=HOST, evidence="no heartbeat")
     (vm, _), (host, advice) = told(VM, *a_pool(), *running(), silent)
     assert vm == "vm was Running on host-1, which is not available"
     assert host == "host-1 is not available"
@@ -92,7 +92,7 @@ def test_a_vm_on_an_unreachable_host_is_not_reported_as_running() -> None:
 
 
 def test_a_vm_whose_host_failed_at_its_start_may_run_there() -> None:
-    silent = HostSilent(host=HOST, evidence="no heartbeat")
+    silent = HostBecameUnreachable(host=HOST, evidence="no heartbeat")
     (_, vm), (_, host) = told(
         VM, *a_pool(), vm_created(), operation_accepted(VmOperation.START), silent
     )
@@ -103,8 +103,8 @@ def test_a_vm_whose_host_failed_at_its_start_may_run_there() -> None:
 def test_a_vm_without_a_newer_backup_says_what_hinders_it() -> None:
     schedule = BackupSchedule(target="/srv/backups", time="02:00")
     made = {"2020-01-01T02-00-00Z": BackupState.BOOTED}
-    backups = bev.VmBackupsSeen(uuid=VM_UUID, name_label="vm", backups=made)
-    scheduled = [*a_pool(), vm_created(), bev.BackupsScheduled(schedule=schedule)]
+    backups = bev.VmBackupsReported(uuid=VM_UUID, name_label="vm", backups=made)
+    scheduled = [*a_pool(), vm_created(), bev.BackupScheduleSet(schedule=schedule)]
     assert told(VM, *scheduled)[1] == ("vm has no backup", "The next backup runs at 02:00 UTC.")
     failed = AlertRaised(
         message=MessageRef(derive_ref("failed", "message")),
@@ -143,10 +143,10 @@ def test_a_restart_is_explained_by_what_ended_the_guest() -> None:
     events = [
         event("OperationAccepted", "user:anna"),
         event("VmStarted", "host:1"),
-        event("VmReset", "master:1"),
-        event("VmRestartDue", "master:1"),
+        event("VmPowerStateReset", "master:1"),
+        event("VmRestartScheduled", "master:1"),
         event("OperationAccepted", "master:1"),
-        event("VmRestartTried", "master:1"),
+        event("VmRestartAttempted", "master:1"),
         event("VmStarted", "host:2"),
     ]
     assert causal_chain(events) == events[:1:-1]
@@ -154,8 +154,8 @@ def test_a_restart_is_explained_by_what_ended_the_guest() -> None:
 
 
 def test_an_overdue_replica_is_explained_by_its_error() -> None:
-    late = Replication(sr=SR, every_s=60, is_late=True, problem="SR_FULL")
-    ordered = ev.VmReplicationOrdered(vm=VM, replication=late)
+    late = Replication(sr=SR, every_s=60, is_overdue=True, error="SR_FULL")
+    ordered = ev.VmReplicationConfigured(vm=VM, replication=late)
     found = told(VM, *a_pool(), *an_sr(1, 2), vm_created(), ordered)[1]
     advice = "The last attempt failed, and will be retried: SR_FULL."
     assert found == ("The replica of vm on host-1, host-2 is overdue", advice)
@@ -163,14 +163,14 @@ def test_an_overdue_replica_is_explained_by_its_error() -> None:
 
 def test_failing_replication_to_another_pool_is_explained() -> None:
     def of(order: SiteReplication) -> list[tuple[str, str]]:
-        ordered = ev.VmSiteReplicationOrdered(vm=VM, replication=order)
+        ordered = ev.VmSiteReplicationConfigured(vm=VM, replication=order)
         return told(VM, *a_pool(), vm_created(), ordered)[1:]
 
     assert of(SiteReplication(pool="attic")) == []
-    ((state, advice),) = of(SiteReplication(pool="attic", problem="attic does not answer"))
+    ((state, advice),) = of(SiteReplication(pool="attic", error="attic does not answer"))
     assert state == "The replica of vm in pool attic has a problem"
     assert advice.endswith("attic does not answer.")
-    ((state, advice),) = of(SiteReplication(pool="attic", is_late=True))
+    ((state, advice),) = of(SiteReplication(pool="attic", is_overdue=True))
     assert state == "The replica of vm in pool attic is overdue"
     assert "Increase the interval" in advice
 
@@ -196,7 +196,7 @@ def test_in_a_large_pool_only_some_of_the_hosts_are_named_that_cannot_run_a_vm()
 
 def test_a_pool_that_cannot_protect_all_says_what_would_help() -> None:
     short = ev.FailoverPlanned(pool=POOL, plan_exists_for=0, is_overcommitted=True)
-    lost = ev.HostLost(host=HOST_2, evidence="no heartbeat")
+    lost = ev.HostDeclaredDead(host=HOST_2, evidence="no heartbeat")
     found = dict(told(POOL, *a_pool(3), ev.HaEnabled(pool=POOL), lost, short))
     assert "bring back host-2; or shut down" in found["High availability cannot protect all VMs"]
     assert "host-2 is not available" in found
@@ -226,7 +226,7 @@ def test_a_pool_says_which_master_has_failed_until_it_works_again() -> None:
             obj_uuid="",
             about="host-2",
         )
-        for name in ("MASTER_FAILS", "MASTER_WORKS")
+        for name in ("MASTER_DEGRADED", "MASTER_RECOVERED")
     )
     assert "The master of host-2 has failed" in dict(told(POOL, *a_pool(), fails))
     assert len(told(POOL, *a_pool(), fails, works)) == 1
@@ -269,7 +269,7 @@ def test_a_planned_host_stop_is_explained_by_its_request() -> None:
         host=HOST_2,
         incarnation=0,
     )
-    lost = ev.HostLost(host=HOST_2, evidence="no heartbeat")
+    lost = ev.HostDeclaredDead(host=HOST_2, evidence="no heartbeat")
     pool = given(*a_pool(), ev.HostDisabled(host=HOST_2), stopped, lost).pool
     reason = reasons_of(pool, HOST_2)[0]
     assert reason.advice.startswith("A shutdown was requested")
@@ -287,7 +287,7 @@ def test_a_host_without_a_network_that_others_have_says_how_it_gets_it() -> None
 
 
 def test_a_host_says_which_update_it_waits_for() -> None:
-    update = {"version": "1.0", "packages": "", "doing": "host-1 restarts"}
+    update = {"version": "1.0", "packages": "", "step": "host-1 restarts"}
     begun = ev.FieldSet(object_class="pool", ref=POOL, field="software_update", value=update)
     old, new = (
         with_changes(host_described(2), software_version={"vmpool": version})
@@ -302,7 +302,7 @@ def test_a_host_says_which_update_it_waits_for() -> None:
 def test_an_update_of_the_pool_says_what_it_waits_for() -> None:
     update = {"version": "1.0", "packages": ""}
     found = []
-    for value in (update, {**update, "problem": "host-1: no space."}):
+    for value in (update, {**update, "error": "host-1: no space."}):
         begun = ev.FieldSet(object_class="pool", ref=POOL, field="software_update", value=value)
         found.append(told(POOL, *a_pool(), begun)[1])
     assert found[0][0] == "The pool is being updated to 1.0"
@@ -313,6 +313,6 @@ def test_an_update_of_the_pool_says_what_it_waits_for() -> None:
 
 
 def test_reasons_about_the_pool_have_topics() -> None:
-    example = given(*a_pool(2), HostSilent(host=HOST_2, evidence="no lease"))
+    example = given(*a_pool(2), HostBecameUnreachable(host=HOST_2, evidence="no lease"))
     topics = [each.topic for each in reasons_of(example.pool, POOL)]
     assert topics == ["high_availability", "host_unavailable:host-2"]

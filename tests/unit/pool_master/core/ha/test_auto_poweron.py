@@ -51,7 +51,7 @@ def test_a_vm_with_auto_poweron_runs_again_once_its_host_is_back() -> None:
 def test_the_reason_for_a_wait_is_logged_once() -> None:
     example = after_power_failure(POOL_ON, *running(**ON), ev.HostDisabled(host=HOST))
     (waits,) = look(example)
-    assert isinstance(waits, ev.VmRestartDue)
+    assert isinstance(waits, ev.VmRestartScheduled)
     assert waits.reason == "its host was down; no host can start it yet: NO_HOSTS_AVAILABLE"
     assert look(example) == []
     example.record([ev.HostEnabled(host=HOST)])
@@ -65,7 +65,7 @@ def test_a_vm_starts_even_if_its_storage_returns_hours_after_its_host() -> None:
         seen_kinds += kinds(events := look(example.after(LATE_RETRY_DELAY_S)))
         if begun(events):
             failed_there(example)
-    assert seen_kinds.count("VmRestartGivenUp") == 1  # which raises an alert
+    assert seen_kinds.count("VmRestartAbandoned") == 1  # which raises an alert
     assert list(begun(look(example.after(LATE_RETRY_DELAY_S)))) == [VM]
     started_there(example)
     assert look(example) == [ev.VmRestartEnded(vm=VM, reason="it is Running")]

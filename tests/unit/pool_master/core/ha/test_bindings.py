@@ -9,7 +9,7 @@ import pytest
 
 from pool_master.core.ha.bindings import are_bindings_current
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import GuestsUnbound, HaEnabled, HostDeathConfirmed
+from pool_master.core.log.ha_events import FencingExemptionsChanged, HaEnabled, HostDeathConfirmed
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_power_fenced
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE
@@ -32,7 +32,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given, request_for
 
-KEEPS_ALL: Final = GuestsUnbound(host=HOST, added=(ALL_VMS,))
+KEEPS_ALL: Final = FencingExemptionsChanged(host=HOST, added=(ALL_VMS,))
 PROTECTED: Final[dict[str, Any]] = {"ha_restart_priority": "restart", "ha_always_run": True}
 
 
@@ -48,7 +48,7 @@ def half_protected() -> Example:
         HaEnabled(pool=POOL),
         *running(**PROTECTED),
         *running(OTHER_VM),
-        GuestsUnbound(host=HOST, added=(OTHER_VM_UUID,)),
+        FencingExemptionsChanged(host=HOST, added=(OTHER_VM_UUID,)),
     )
 
 
@@ -61,7 +61,7 @@ def look(example: Example) -> list[ev.Event]:
 
 def test_an_unprotected_vm_may_keep_running_after_its_host_is_lost() -> None:
     example = without_protection().when_lost(HOST).then_apply()
-    assert example.host().is_silent
+    assert example.host().is_unreachable
     assert example.vm().power_state is PowerState.RUNNING
     example.when(request_for("VM.power_state_reset", vm=VM)).then_refused(
         "HOST_IS_LIVE", HOST, UNREACHABLE
@@ -116,7 +116,7 @@ def test_protection_takes_effect_once_the_host_has_confirmed_it() -> None:
     example = without_protection().and_given(HaEnabled(pool=POOL))
     example.when_called("VM.set_ha_restart_priority", VM, "restart").then_apply()
     assert not are_bindings_current(example.pool)
-    example.and_given(GuestsUnbound(host=HOST, removed=(ALL_VMS,)))
+    example.and_given(FencingExemptionsChanged(host=HOST, removed=(ALL_VMS,)))
     assert are_bindings_current(example.pool)
 
 
@@ -124,7 +124,7 @@ def test_protection_takes_effect_once_the_host_has_confirmed_it() -> None:
 def test_a_vm_is_not_started_twice_if_its_host_has_not_confirmed_its_protection(
     *, is_heard_of: bool
 ) -> None:
-    heard = [GuestsUnbound(host=HOST, removed=(ALL_VMS,))] if is_heard_of else []
+    heard = [FencingExemptionsChanged(host=HOST, removed=(ALL_VMS,))] if is_heard_of else []
     facts = [*a_pool(), *running(**PROTECTED), KEEPS_ALL, HaEnabled(pool=POOL), *heard]
     example = given(*facts).when_lost(HOST).then_apply()
     look(example)

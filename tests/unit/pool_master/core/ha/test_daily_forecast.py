@@ -8,7 +8,11 @@ import pytest
 from pool_master.core.ha import daily_forecast as daily
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.log.ha_events import FailoverForecastFailed, FailoverForecastMade, HostSilent
+from pool_master.core.log.ha_events import (
+    FailoverForecastCompleted,
+    FailoverForecastFailed,
+    HostBecameUnreachable,
+)
 from pool_master.core.schema.sizes import VALUE_BYTES_MAX
 from pool_master.core.state.with_changes import with_changes
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
@@ -44,19 +48,19 @@ def case(name: str, *vms: VmForecast, **values: Any) -> CaseForecast:
     return CaseForecast(name=name, kind=kind, machines=machines, vms=vms, **values)
 
 
-def report_of(*cases: CaseForecast, problem: str = "", **values: Any) -> str:
+def report_of(*cases: CaseForecast, error: str = "", **values: Any) -> str:
     forecast = Forecast(pool=POOL, sequence=1, time_us=1, cases=cases, **values)
-    return msgspec.json.encode(summarize(forecast, problem)).decode()
+    return msgspec.json.encode(summarize(forecast, error)).decode()
 
 
 def next_day(example: Example, *cases: CaseForecast, **values: Any) -> list[str]:
     """End tomorrow's forecast with this result, and return the names of the new alerts."""
     (job,) = queued_jobs(example.after(DAY_S), ForecastJob)
     known = len(example.log)
-    example.when_called("task.end_work", job.id, "", [], report_of(*cases, **values)).then_apply()
+    example.when_called("task.end_job", job.id, "", [], report_of(*cases, **values)).then_apply()
     summary, *alerts = (x.event for x in example.log[known:])
     assert isinstance(
-        summary, FailoverForecastFailed if "problem" in values else FailoverForecastMade
+        summary, FailoverForecastFailed if "error" in values else FailoverForecastCompleted
     )
     assert queued_jobs(example, ForecastJob) == []
     return [getattr(alert, "name", "") for alert in alerts]
@@ -115,10 +119,10 @@ def test_only_protected_vms_within_the_tolerated_failures_are_at_risk() -> None:
 def test_a_case_that_was_left_out_does_not_end_its_risk() -> None:
     example, single = a_protected_pool(), case("host-1", outcome("db", 40))
     assert next_day(example, single, case("host-1+host-2", outcome("db", None))) == [daily.AT_RISK]
-    assert next_day(example, single, tolerated_left_out=2) == []
+    assert next_day(example, single, tolerated_skipped=2) == []
     assert example.answer("pool.ha_get_forecast")[vm_ref("db")]["risk"] == "stays-down"
     repaired = case("host-1+host-2", outcome("db", 50))
-    assert next_day(example, single, repaired, tolerated_left_out=1) == [daily.NO_RISK]
+    assert next_day(example, single, repaired, tolerated_skipped=1) == [daily.NO_RISK]
 
 
 def test_a_failed_forecast_raises_one_alert_and_keeps_the_known_risks() -> None:
@@ -140,14 +144,14 @@ def test_a_failed_forecast_raises_one_alert_and_keeps_the_known_risks() -> None:
 def test_a_violated_invariant_is_a_failure_that_does_not_end_a_risk() -> None:
     example = a_protected_pool()
     next_day(example, case("host-1", outcome("db", None)))
-    assert next_day(example, case("host-1", defects=("I1",)), problem="a bug") == [daily.FAILED]
+    assert next_day(example, case("host-1", defects=("I1",)), error="a bug") == [daily.FAILED]
     assert example.pool.record.forecast.summary.risks
 
 
 def test_a_risk_does_not_end_because_the_vm_is_down() -> None:
     example = a_protected_pool()
     next_day(example, case("host-1", outcome("db", None)))
-    example.record([ev.VmReset(vm=vm_ref("db"), evidence="test")])
+    example.record([ev.VmPowerStateReset(vm=vm_ref("db"), evidence="test")])
     assert next_day(example, case("host-1", outcome("web", 40))) == []
     assert status(example) == "at-risk"
 
@@ -178,7 +182,10 @@ def test_a_forecast_that_was_due_long_before_it_could_run_is_not_overdue() -> No
 @pytest.mark.parametrize("has_run", [False, True])
 @pytest.mark.parametrize(
     ("facts", "reason"),
-    [([], "vmpool-machine"), ([HostSilent(host=HOST_2, evidence="")], "not live: host-2")],
+    [
+        ([], "vmpool-machine"),
+        ([HostBecameUnreachable(host=HOST_2, evidence="")], "not live: host-2"),
+    ],
 )
 def test_a_forecast_that_never_runs_is_reported_as_failed(
     facts: list[ev.Event], reason: str, *, has_run: bool
@@ -196,7 +203,7 @@ def test_a_forecast_that_never_runs_is_reported_as_failed(
     "fact",
     [
         with_changes(host_described(2), software_version={"vmpool": "0.1.0"}),
-        ev.FieldSet(object_class="pool", ref=POOL, field="software_update", value={"problem": "x"}),
+        ev.FieldSet(object_class="pool", ref=POOL, field="software_update", value={"error": "x"}),
     ],
 )
 def test_a_pool_with_mixed_versions_gets_no_forecast_job_and_no_new_events(fact: ev.Event) -> None:
@@ -214,8 +221,8 @@ def test_the_job_is_queued_only_with_high_availability_and_after_the_startup() -
     assert queued_jobs(example.after(60), ForecastJob) == []
     example.when_called("pool.ha_request_forecast").then_apply()
     (job,) = queued_jobs(example, ForecastJob)
-    example.when_called("task.end_work", job.id, "", [], report_of()).then_apply()
-    example.when_called("task.end_work", job.id, "a late duplicate", []).then()
+    example.when_called("task.end_job", job.id, "", [], report_of()).then_apply()
+    example.when_called("task.end_job", job.id, "a late duplicate", []).then()
     assert queued_jobs(example.after(DAY_S - 1), ForecastJob) == []
     assert queued_jobs(example.after(1), ForecastJob)
     assert queued_jobs(example.and_given(ev.HaDisabled(pool=POOL)), ForecastJob) == []
@@ -244,7 +251,7 @@ def test_the_summary_of_a_large_pool_is_bounded(
     ]
     pairs = [case(f"a{n}+b") for n in range(4_950)]
     forecast = Forecast(
-        pool=POOL, sequence=1, time_us=1, cases=(*cases, *pairs), tolerated_left_out=1
+        pool=POOL, sequence=1, time_us=1, cases=(*cases, *pairs), tolerated_skipped=1
     )
     report = summarize(forecast, "x" * 5_000)
     assert len(encode(report.summary)) < kib_max * 1_024

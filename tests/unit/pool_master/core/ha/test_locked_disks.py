@@ -84,7 +84,7 @@ def test_a_locked_disk_is_retried_without_counting_attempts_or_keeping_tasks(
         fail_start(example, error=error)
         assert look(example) == []
         example.after(RETRY_DELAY_S)
-    assert (example.pool.restarts[VM].tries, len(example.pool.tasks)) == (0, 0)
+    assert (example.pool.restarts[VM].attempts, len(example.pool.tasks)) == (0, 0)
 
 
 def test_the_lock_is_shown_until_an_attempt_fails_for_another_reason() -> None:
@@ -102,7 +102,7 @@ def test_the_lock_is_shown_until_an_attempt_fails_for_another_reason() -> None:
 
     fail_start(example, error=InternalError("no"))
     assert example.answer("pool.ha_get_pending_restarts")[VM].endswith("was declared dead")
-    assert example.pool.restarts[VM].tries == 1
+    assert example.pool.restarts[VM].attempts == 1
 
 
 def test_a_lock_that_outlasts_the_timeout_counts_as_a_failure() -> None:
@@ -113,7 +113,7 @@ def test_a_lock_that_outlasts_the_timeout_counts_as_a_failure() -> None:
     for _ in range(BEST_EFFORT_ATTEMPTS_MAX):
         look(example)
         fail_start(example)
-    assert look(example) == [ev.VmRestartGivenUp(vm=VM, error_info=tuple(LOCKED.description))]
+    assert look(example) == [ev.VmRestartAbandoned(vm=VM, error_info=tuple(LOCKED.description))]
 
 
 def test_later_orders_wait_for_a_locked_vm_only_while_the_release_is_expected() -> None:

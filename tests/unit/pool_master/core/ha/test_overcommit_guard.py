@@ -123,7 +123,7 @@ def test_the_plan_is_protected_while_a_migration_suspends_it(host: HostRef, expe
 def test_an_automatic_start_keeps_a_plan_that_a_migration_suspends() -> None:
     config = {"affinity": HOST_2, "ha_restart_priority": "best-effort", **memory(3)}
     example = with_suspended_plan(vm_created(APP, derive("app", "VM"), **config))
-    example.and_given(ev.VmRestartDue(vm=APP, reason=START_REASON, is_owed=True))
+    example.and_given(ev.VmRestartScheduled(vm=APP, reason=START_REASON, is_unconditional=True))
     assert begun(look(example)) == {APP: HOST_3}
 
 

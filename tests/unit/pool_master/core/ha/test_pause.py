@@ -57,7 +57,7 @@ def test_a_pause_ends_automatically_after_an_alert() -> None:
     example.record(ended)
     assert not are_bindings_current(example.pool)
     names = [alert.name for alert in example.pool.alerts.values()]
-    assert names[-3:] == ["HA_PAUSED", "HA_PAUSE_ENDS", "HA_PAUSE_ENDED"]
+    assert names[-3:] == ["HA_PAUSED", "HA_PAUSE_EXPIRING", "HA_PAUSE_ENDED"]
 
 
 def test_an_operator_extends_or_ends_a_pause() -> None:

@@ -291,7 +291,7 @@ def test_a_hypothetical_configuration_counts_the_vms_it_names_alone() -> None:
     "fact",
     [
         ev.HostDisabled(host=HOST_2),
-        ev.HostLost(host=HOST_2, evidence="gone"),
+        ev.HostDeclaredDead(host=HOST_2, evidence="gone"),
         ev.FieldSet(object_class="VM", ref=VM, field="VCPUs_max", value=9),
         host_described(2, cpu_count=1),
         ev.HostForgotten(host=HOST_2),

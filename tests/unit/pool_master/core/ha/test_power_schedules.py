@@ -165,11 +165,11 @@ def test_no_template_is_started_and_no_replica_of_another_pools_vm(*, is_templat
 
 def test_the_schedule_state_is_deleted_with_its_vm() -> None:
     example = scheduled(halted("app", keys=TIMES)).and_given(ev.VmDestroyed(vm=APP))
-    assert (acting(example), len(example.pool.power_orders)) == ([], 0)
+    assert (acting(example), len(example.pool.power_schedules)) == ([], 0)
 
 
 def test_a_vm_that_another_pool_has_taken_over_is_not_started() -> None:
-    order = SiteReplication(pool="rome", runs_there=True)
+    order = SiteReplication(pool="rome", is_running_remotely=True)
     example = scheduled(
         halted("app", keys=TIMES), ev.VmSiteReplicationAdvanced(vm=APP, replication=order)
     )

@@ -10,8 +10,12 @@ from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.ha import headroom
 from pool_master.core.ha.headroom import Headroom
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import FenceDeviceVerified, HostUnresponsive, HostWatchdogSeen
-from pool_master.core.log.vm_group_events import VmGrouped
+from pool_master.core.log.ha_events import (
+    FenceDeviceVerified,
+    HostUnresponsive,
+    HostWatchdogChanged,
+)
+from pool_master.core.log.vm_group_events import VmGroupsSet
 from pool_master.core.state.ha.restart import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
@@ -60,7 +64,7 @@ def tolerating(failures: int) -> ev.Event:
 
 
 def grouped(placement: PlacementPolicy, *names: str) -> list[ev.Event]:
-    members = (VmGrouped(vm=vm_ref(name), groups=(GROUP,)) for name in names)
+    members = (VmGroupsSet(vm=vm_ref(name), groups=(GROUP,)) for name in names)
     return [made(GROUP, placement), *members]
 
 
@@ -90,7 +94,7 @@ def app_waits_for_db(*facts: ev.Event, hosts: int = 2) -> Example:
 @pytest.mark.parametrize("kind", [SPARE, WITH_HOST])
 def test_automatic_starts_leave_the_memory_of_a_waiting_vm(kind: dict[str, Any]) -> None:
     example = app_waits_for_db(POOL_ON, *guest("batch", **kind, **memory(5)))
-    example.record([ev.HostLost(host=HOST, evidence="again", survivors=(DB,))])
+    example.record([ev.HostDeclaredDead(host=HOST, evidence="again", survivors=(DB,))])
     assert begun(look(example)) == {}
     assert begun(look(example.after(301))) == {APP: HOST_2}
 
@@ -197,8 +201,8 @@ def test_an_unprotected_vm_is_held_back_with_a_reason_until_there_is_capacity(
     kind: dict[str, Any],
 ) -> None:
     example = batch_competes_with_the_second_failure(kind)
-    example.record([ev.VmReset(vm=BATCH, evidence="lost", incarnation_left=1)])
-    example.record([ev.VmRestartDue(vm=BATCH, reason="its host was lost")])
+    example.record([ev.VmPowerStateReset(vm=BATCH, evidence="lost", incarnation_left=1)])
+    example.record([ev.VmRestartScheduled(vm=BATCH, reason="its host was lost")])
     assert begun(look(example)) == {}
     assert look(example.after(1_000)) == []
     assert example.pool.record.ha_plan_exists_for == 1
@@ -209,12 +213,12 @@ def test_an_unprotected_vm_is_held_back_with_a_reason_until_there_is_capacity(
 
 def test_a_vm_held_back_after_a_failed_attempt_has_a_reason_and_keeps_its_count() -> None:
     example = batch_competes_with_the_second_failure(SPARE)
-    example.record([ev.VmReset(vm=BATCH, evidence="lost", incarnation_left=1)])
-    example.record([ev.VmRestartDue(vm=BATCH, reason="its host was lost")])
-    example.record([ev.VmRestartTried(vm=BATCH, host=HOST, task=TaskRef("OpaqueRef:failed"))])
+    example.record([ev.VmPowerStateReset(vm=BATCH, evidence="lost", incarnation_left=1)])
+    example.record([ev.VmRestartScheduled(vm=BATCH, reason="its host was lost")])
+    example.record([ev.VmRestartAttempted(vm=BATCH, host=HOST, task=TaskRef("OpaqueRef:failed"))])
     assert begun(look(example)) == {}
     assert HELD_BACK in reasons_of(example.pool, BATCH)[0].advice
-    assert example.pool.restarts[BATCH].tries == 1
+    assert example.pool.restarts[BATCH].attempts == 1
 
 
 @pytest.mark.parametrize("fact", [tolerating(1), setting("ha_allow_overcommit", value=True)])
@@ -279,7 +283,7 @@ def test_blocking_start_on_affects_neither_the_plan_nor_the_restart() -> None:
 
 
 def test_the_plan_warns_if_only_an_operator_could_confirm_the_failure() -> None:
-    example = given(*a_pool(2), *guest("db"), HostWatchdogSeen(host=HOST, has_watchdog=False))
+    example = given(*a_pool(2), *guest("db"), HostWatchdogChanged(host=HOST, has_watchdog=False))
     assert plan_for_first_host(example)[DB]["awaits_confirmation"] == "true"
     example.record([FenceDeviceVerified(host=HOST, fingerprint="ipmi")])
     assert "awaits_confirmation" not in plan_for_first_host(example)[DB]
@@ -295,7 +299,7 @@ def test_a_vm_that_remains_on_the_lost_host_does_not_hold_back_its_strict_group(
     together = grouped(PlacementPolicy.STRICT_AFFINITY, "db", "other")
     example = given(*a_pool(2), ENABLED, *guest("db"), *guest("other", **PLAIN), *together)
     assert plan_for_first_host(example)[DB]["host"] == HOST_2
-    example.record([ev.HostLost(host=HOST, evidence="no lease", survivors=(OTHER,))])
+    example.record([ev.HostDeclaredDead(host=HOST, evidence="no lease", survivors=(OTHER,))])
     assert begun(look(example)) == {DB: HOST_2}
 
 

@@ -113,7 +113,12 @@ def a_loss(*facts: ev.Event, hosts: int = 3, **described: Any) -> Example:
 def test_a_protected_vm_of_a_lost_host_is_reset_on_the_proof_and_started_elsewhere() -> None:
     example = a_loss(*running(**PROTECTED))
     events = look(example)
-    assert kinds(events) == ["VmReset", "VmRestartDue", "OperationAccepted", "VmRestartTried"]
+    assert kinds(events) == [
+        "VmPowerStateReset",
+        "VmRestartScheduled",
+        "OperationAccepted",
+        "VmRestartAttempted",
+    ]
     start = events[2]
     assert isinstance(start, ev.OperationAccepted)
     assert (start.operation, start.incarnation) == (VmOperation.START_ON, 2)
@@ -144,7 +149,12 @@ def test_an_unprotected_vm_that_its_host_had_to_stop_starts_again() -> None:
     """It had not been told yet that the VM may run on."""
     example = a_loss(*running())
     events = look(example)
-    assert kinds(events) == ["VmReset", "VmRestartDue", "OperationAccepted", "VmRestartTried"]
+    assert kinds(events) == [
+        "VmPowerStateReset",
+        "VmRestartScheduled",
+        "OperationAccepted",
+        "VmRestartAttempted",
+    ]
 
 
 def test_a_vm_that_is_being_stopped_is_not_kept_running() -> None:
@@ -250,7 +260,7 @@ def test_a_start_that_fails_everywhere_for_a_while_is_not_abandoned_in_a_large_p
         if begun(look(example)):
             failed_there(example)
         example.after(1)
-    assert example.pool.restarts[VM].tries < ATTEMPTS_MAX
+    assert example.pool.restarts[VM].attempts < ATTEMPTS_MAX
     assert any(begun(look(example.after(1))) for _ in range(int(BACKOFF_MAX_S)))
 
 
@@ -260,19 +270,19 @@ def test_a_start_that_always_fails_is_reported_once_and_tried_for_another_day() 
         assert begun(look(example))
         failed_there(example)
         example.after(BACKOFF_MAX_S + 1)
-    assert kinds(look(example)) == ["VmRestartGivenUp"]
+    assert kinds(look(example)) == ["VmRestartAbandoned"]
     for _ in range(LATE_ATTEMPTS_MAX - ATTEMPTS_MAX):
         assert begun(look(example.after(LATE_RETRY_DELAY_S)))
         failed_there(example)
-    assert look(example.after(100_000)) == [ev.VmRestartPlanned(vm=VM, host=NULL_HOST)]
+    assert look(example.after(100_000)) == [ev.VmRestartMemoryReserved(vm=VM, host=NULL_HOST)]
 
 
 def test_lack_of_capacity_delays_a_restart_without_counting_as_an_attempt() -> None:
     example = a_loss(*running(**PROTECTED), NO_ROOM, hosts=2)
     # The second says what the first waits for.
-    assert kinds(look(example)) == ["VmReset", "VmRestartDue", "VmRestartDue"]
+    assert kinds(look(example)) == ["VmPowerStateReset", "VmRestartScheduled", "VmRestartScheduled"]
     assert look(example.after(100_000)) == []
-    example.record([ev.HostCameAlive(host=HOST)])
+    example.record([ev.HostBecameLive(host=HOST)])
     assert begun(look(example)) == {VM: HOST}
 
 
@@ -317,7 +327,7 @@ def test_a_protected_vm_that_crashes_runs_again_but_not_in_a_tight_loop() -> Non
         domain_changed(DomainChange.CRASHED, domain_observation(DomainState.CRASHED))
     ).then_apply()
     assert example.pool.restarts[VM].reason == "it crashed"
-    assert look(example.after(BACKOFF_MAX_S - 1)) == [ev.VmRestartPlanned(vm=VM, host=HOST)]
+    assert look(example.after(BACKOFF_MAX_S - 1)) == [ev.VmRestartMemoryReserved(vm=VM, host=HOST)]
     assert begun(look(example.after(2))) == {VM: HOST}
 
 

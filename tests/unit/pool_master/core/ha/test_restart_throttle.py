@@ -7,7 +7,7 @@ import pytest
 from pool_master.core.ha.restart_throttle import SIMULTANEOUS_WINDOW_S
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.ha_events import HostsAwaited
+from pool_master.core.log.ha_events import RestartStormProtectionChanged
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_host_dead
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from pool_master.core.state.savepoint import decode_pool, encode_pool
@@ -57,7 +57,9 @@ def word_for(example: Example, number: int) -> None:
 
 def test_nothing_is_restarted_if_more_than_half_of_the_hosts_are_lost_together() -> None:
     example = lose(given(*FIVE), 1, 2, 3)
-    assert look(example) == [HostsAwaited(pool=POOL, hosts=tuple(map(host_ref, (1, 2, 3))))]
+    assert look(example) == [
+        RestartStormProtectionChanged(pool=POOL, hosts=tuple(map(host_ref, (1, 2, 3))))
+    ]
     assert look(example.after(1_000_000)) == []
     assert example.vm(vm_ref("vm1")).power_state is PowerState.RUNNING
     assert example.pool.is_host_offline(example.vm(vm_ref("vm1")))

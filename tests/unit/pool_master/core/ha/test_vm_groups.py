@@ -46,7 +46,7 @@ def member(name: str, host: HostRef | None = None, **config: Any) -> list[ev.Eve
     vm = vm_ref(name)
     facts: list[ev.Event] = [
         vm_created(vm, derive(name, "VM"), **config),
-        gev.VmGrouped(vm=vm, groups=(GROUP,)),
+        gev.VmGroupsSet(vm=vm, groups=(GROUP,)),
     ]
     return facts if host is None else [*facts, vm_started(vm, host)]
 
@@ -66,7 +66,7 @@ def test_a_group_can_be_created_and_named_and_lists_its_vms() -> None:
     record = {"name_label": "web", "placement": "anti_affinity"}
     example.when_called("VM_group.create", record).then_apply()
     (group,) = example.pool.vm_groups
-    example.when_called("VM.set_groups", VM, [group]).then(gev.VmGrouped(vm=VM, groups=(group,)))
+    example.when_called("VM.set_groups", VM, [group]).then(gev.VmGroupsSet(vm=VM, groups=(group,)))
     example.when_called("VM.set_groups", VM, [group]).then_nothing_new()
     example.when_called("VM_group.set_name_description", group, "behind the proxy").then_apply()
     shown = example.answer("VM_group.get_record", group)

@@ -202,7 +202,7 @@ def test_what_keeps_a_domain_from_being_adopted_is_listed_and_refused_alike(
 def test_a_disk_outside_of_all_srs_is_refused_and_its_directory_named() -> None:
     example, domain = a_host(), found(disks=(disk("/elsewhere/web.qcow2"),))
     told = describe_unknown_domain(example.pool, HOST, domain)
-    assert (told["folders"], told["obstacles"]) == ("/elsewhere", "")
+    assert (told["directories"], told["obstacles"]) == ("/elsewhere", "")
     asked(example, domain).then_refused(
         "OPERATION_NOT_ALLOWED", "/elsewhere is not an SR of this host; create the SR first"
     )

@@ -3,7 +3,7 @@
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostSilent, HostWatchdogSeen
+from pool_master.core.log.ha_events import HostBecameUnreachable, HostWatchdogChanged
 from pool_master.core.reconciler.inventory import decide_host_unreachable, decide_watchdog_seen
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from shared.xenapi.enums import PowerState, VmOperation
@@ -25,7 +25,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given, request_for
 
-SILENT = HostSilent(host=HOST, evidence="no lease since 10.0 s")
+SILENT = HostBecameUnreachable(host=HOST, evidence="no lease since 10.0 s")
 
 
 def a_guest_in_silence() -> Example:
@@ -57,8 +57,8 @@ def test_what_it_was_to_do_waits_for_it() -> None:
 
 def test_the_return_of_an_unreachable_host_differs_from_that_of_a_dead_one() -> None:
     example = a_guest_in_silence()
-    example.when_host_reports(inventory(1, domain_observation())).then(ev.HostCameAlive(host=HOST))
-    assert not example.pool.hosts[HOST].is_silent
+    example.when_host_reports(inventory(1, domain_observation())).then(ev.HostBecameLive(host=HOST))
+    assert not example.pool.hosts[HOST].is_unreachable
     assert example.pool.hosts[HOST].lost_count == 0
     told = [alert.body for alert in example.pool.alerts.values()]
     assert told[1].startswith(
@@ -69,33 +69,38 @@ def test_the_return_of_an_unreachable_host_differs_from_that_of_a_dead_one() -> 
 
 def test_evidence_of_death_ends_the_unreachable_status() -> None:
     example = a_guest_in_silence()
-    example.when_lost(HOST).then(ev.HostLost(host=HOST, evidence="lease expired"))
+    example.when_lost(HOST).then(ev.HostDeclaredDead(host=HOST, evidence="lease expired"))
     assert not example.pool.may_run_guests(HOST)
     example.when(request_for("VM.power_state_reset", vm=VM)).then_apply()
 
 
 def test_a_host_is_marked_unreachable_once_and_never_if_dead() -> None:
-    example = given(*a_pool(), SILENT, ev.HostLost(host=HOST_2, evidence=""))
+    example = given(*a_pool(), SILENT, ev.HostDeclaredDead(host=HOST_2, evidence=""))
     for host in (HOST, HOST_2):
         assert decide_host_unreachable(example.pool, host, "still") == []
-    example.and_given(HostSilent(host=HOST_2, evidence="too late"))
+    example.and_given(HostBecameUnreachable(host=HOST_2, evidence="too late"))
     assert not example.pool.may_run_guests(HOST_2)
     assert len(example.pool.alerts) == 2
 
 
 @pytest.mark.parametrize("has_watchdog", [True, False])
 def test_a_watchdog_is_noted_when_it_comes_or_goes(*, has_watchdog: bool) -> None:
-    before = HostWatchdogSeen(host=HOST, has_watchdog=not has_watchdog)
+    before = HostWatchdogChanged(host=HOST, has_watchdog=not has_watchdog)
     example = given(*a_pool(), before)
     noted = decide_watchdog_seen(example.pool, HOST, has_watchdog=has_watchdog)
-    assert noted == [HostWatchdogSeen(host=HOST, has_watchdog=has_watchdog)]
+    assert noted == [HostWatchdogChanged(host=HOST, has_watchdog=has_watchdog)]
     example.and_given(*noted)
     assert decide_watchdog_seen(example.pool, HOST, has_watchdog=has_watchdog) == []
 
 
 def test_events_about_a_removed_host_change_nothing() -> None:
-    forgotten: list[ev.Event] = [ev.HostLost(host=HOST, evidence=""), ev.HostForgotten(host=HOST)]
-    example = given(*a_pool(), *forgotten, SILENT, HostWatchdogSeen(host=HOST, has_watchdog=False))
+    forgotten: list[ev.Event] = [
+        ev.HostDeclaredDead(host=HOST, evidence=""),
+        ev.HostForgotten(host=HOST),
+    ]
+    example = given(
+        *a_pool(), *forgotten, SILENT, HostWatchdogChanged(host=HOST, has_watchdog=False)
+    )
     assert decide_watchdog_seen(example.pool, HOST, has_watchdog=False) == []
     assert example.pool.record.forgotten_hosts == {host_uuid(1): 1}
     example.and_given(host_joined(3), ev.HostForgotten(host=host_ref(3)))
@@ -105,4 +110,4 @@ def test_events_about_a_removed_host_change_nothing() -> None:
     # Its agent may remember that the host was declared dead once, and runs no command from before
     # the last time.
     assert example.pool.hosts[HOST].lost_count == 1
-    assert not example.pool.hosts[HOST].has_lived
+    assert not example.pool.hosts[HOST].has_been_live

@@ -11,10 +11,10 @@ from pool_master.core.hosts.unresponsive import decide_responsiveness, host_stat
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
     HaPaused,
+    HostBecameUnreachable,
     HostResponsive,
-    HostSilent,
     HostUnresponsive,
-    HostWatchdogSeen,
+    HostWatchdogChanged,
 )
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.storage.scans import decide_scans, reassign_scans
@@ -133,7 +133,7 @@ def test_restarts_and_evacuations_avoid_the_host(avoided: HostRef, chosen: HostR
 
 
 def test_a_restart_that_was_planned_on_the_host_goes_elsewhere() -> None:
-    due = ev.VmRestartDue(vm=VM, reason="its host was lost", host=HOST)
+    due = ev.VmRestartScheduled(vm=VM, reason="its host was lost", host=HOST)
     example = given(*a_pool(), ENABLED, vm_created(**PROTECTED), due, *marked(HOST))
     run_until_stable(example, decide_restarts)
     assert busy_hosts(example) == [HOST_2]
@@ -168,7 +168,7 @@ def test_the_return_of_a_guest_waits(host: HostRef) -> None:
 
 def test_a_scheduled_scan_waits() -> None:
     example = a_disk(
-        *host_lost_while_cloning(3, VDI), ev.HostCameAlive(host=HOST_3), *marked(HOST_3)
+        *host_lost_while_cloning(3, VDI), ev.HostBecameLive(host=HOST_3), *marked(HOST_3)
     )
     run_until_stable(example, decide_scans)
     assert busy_hosts(example) == []
@@ -202,7 +202,7 @@ def test_the_mark_changes_neither_the_failover_plan_nor_the_alerts() -> None:
     assert (layout_of(example.pool), len(example.pool.alerts)) == before
 
 
-@pytest.mark.parametrize("end", [ev.HostLost, HostSilent])
+@pytest.mark.parametrize("end", [ev.HostDeclaredDead, HostBecameUnreachable])
 def test_only_live_hosts_are_marked(end: Callable[..., ev.Event]) -> None:
     example = given(*a_pool(), *marked(HOST), end(host=HOST, evidence="no lease"))
     assert not example.host().is_unresponsive
@@ -221,7 +221,7 @@ def status(*facts: ev.Event, silent: tuple[HostRef, ...] = (HOST,)) -> str:
 
 def test_the_status_counts_down_to_the_failover() -> None:
     assert status(ENABLED, *guest("a")) == "unresponsive, failover in 42 s"
-    held = ev.HaRestartsHeld(pool=POOL, until_us=given().now_us + 100_000_000)
+    held = ev.HaRestartsSuspended(pool=POOL, until_us=given().now_us + 100_000_000)
     assert status(ENABLED, *guest("a"), held) == "unresponsive, failover in 100 s"
 
 
@@ -231,7 +231,7 @@ def test_the_status_counts_down_to_the_failover() -> None:
         guest("a"),
         [ENABLED, *guest("a", ha_restart_priority="")],
         [ENABLED, *guest("a"), HaPaused(pool=POOL, until_us=2**60 // 1_000)],
-        [ENABLED, *guest("a"), HostWatchdogSeen(host=HOST, has_watchdog=False)],
+        [ENABLED, *guest("a"), HostWatchdogChanged(host=HOST, has_watchdog=False)],
     ],
     ids=["HA is off", "no protected VM", "HA is paused", "no watchdog"],
 )

@@ -59,12 +59,12 @@ def test_the_scan_of_an_earlier_target_does_not_count_for_the_next() -> None:
     example = scheduled()
     (earlier,) = queued_jobs(example, BackupTargetJob)
     example.when_called("pool.set_backup_schedule", POOL, {"target": "/srv/other"}).then_apply()
-    example.when_called("task.end_work", earlier.id).then_nothing_new()
+    example.when_called("task.end_job", earlier.id).then_nothing_new()
 
 
 def test_one_backup_run_at_a_time_and_some_restores_beside_it() -> None:
     example = end_first_job(scheduled(), BackupTargetJob)
-    made = {"2024-04-20T01-00-00Z": "unproven"}
+    made = {"2024-04-20T01-00-00Z": "untested"}
     example.when_called("VM_backup.introduce", VM_UUID, "vm", made).then_apply()
     (backups,) = example.pool.vm_backups
     for asked in (*[("VM_backup.run", [])] * 2, *[("VM_backup.restore", backups)] * 4):
@@ -115,7 +115,7 @@ def test_a_replica_that_has_failed_lets_others_go_first() -> None:
 
 
 def test_a_vm_for_which_another_pool_waits_does_not_wait_for_replicas() -> None:
-    example = replicated().when_called("VM.hand_over", VMS["c"]).then_apply()
+    example = replicated().when_called("VM.switch_over", VMS["c"]).then_apply()
     assert turns(example)[-1] == "Switchover of c to attic running"
 
 
@@ -152,7 +152,7 @@ def test_only_end_work_ends_the_task_of_a_job() -> None:
 
 def test_the_restores_of_one_user_do_not_block_those_of_another() -> None:
     example = end_first_job(scheduled(), BackupTargetJob)
-    made = {"2024-04-20T01-00-00Z": "unproven"}
+    made = {"2024-04-20T01-00-00Z": "untested"}
     example.when_called("VM_backup.introduce", VM_UUID, "vm", made).then_apply()
     (backups,) = example.pool.vm_backups
     for _ in range(5):

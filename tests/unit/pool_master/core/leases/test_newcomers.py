@@ -49,7 +49,7 @@ def test_after_a_host_was_removed_a_newcomer_needs_a_steady_member() -> None:
 
     The new host has not made that promise.
     """
-    lost = ev.HostLost(host=HOST_2, evidence="silent")
+    lost = ev.HostDeclaredDead(host=HOST_2, evidence="silent")
     example = joined(2, lost, ev.HostForgotten(host=HOST_2))
     assert not may(example, knowing=(1,))
     assert may(example, knowing=(1,), steady=(1,))
@@ -60,7 +60,7 @@ def test_a_lost_host_that_was_alone_keeps_newcomers_out_until_it_is_back_or_forg
 
     A new host would start them a second time.
     """
-    example = joined(1, ev.HostLost(host=HOST, evidence="silent"))
+    example = joined(1, ev.HostDeclaredDead(host=HOST, evidence="silent"))
     assert not may(example)
     assert may(example.and_given(ev.HostForgotten(host=HOST)))
 
@@ -69,17 +69,17 @@ def test_a_lost_host_that_was_alone_keeps_newcomers_out_until_it_is_back_or_forg
 def test_a_lost_host_is_no_hindrance_once_a_peer_that_it_knows_holds_leases(
     witness: tuple[int, ...],
 ) -> None:
-    example = joined(2, ev.HostLost(host=HOST, evidence="silent"))
+    example = joined(2, ev.HostDeclaredDead(host=HOST, evidence="silent"))
     assert may(example, knowing=(2,), steady=witness) == bool(witness)
 
 
 def test_a_lost_host_is_no_evidence_that_another_has_stopped_its_guests() -> None:
-    lost = [ev.HostLost(host=host, evidence="silent") for host in (HOST, HOST_2)]
+    lost = [ev.HostDeclaredDead(host=host, evidence="silent") for host in (HOST, HOST_2)]
     assert not may(joined(2, *lost))
 
 
 def test_a_host_that_has_lived_is_no_newcomer() -> None:
-    example = joined(2, ev.HostLost(host=HOST, evidence="silent"))
+    example = joined(2, ev.HostDeclaredDead(host=HOST, evidence="silent"))
     host = example.pool.hosts[HOST]
     no_evidence = {"knows_all": lambda _uuid: False, "is_steady": lambda _uuid: False}
     assert may_be_full_member(example.pool, host, **no_evidence)
@@ -103,6 +103,6 @@ def test_peers_are_the_same_in_any_order() -> None:
 
 def test_provisional_members_become_full_members_when_all_older_hosts_are_removed() -> None:
     provisional = [HostAdmitted(host=host_ref(n), is_provisional=True) for n in (2, NEW)]
-    example = joined(2, ev.HostLost(host=HOST, evidence="")).and_given(*provisional)
+    example = joined(2, ev.HostDeclaredDead(host=HOST, evidence="")).and_given(*provisional)
     assert not may(example, knowing=(2,), steady=(2,))
     assert may(example.and_given(ev.HostForgotten(host=HOST)))

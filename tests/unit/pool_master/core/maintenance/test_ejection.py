@@ -4,7 +4,7 @@ import pytest
 
 from pool_master.core.explain.host_reasons import host_reasons
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.maintenance.ejection import decide_unstarted_ejections
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
@@ -38,7 +38,7 @@ def test_a_removal_is_queued_and_its_task_ends_with_the_job() -> None:
         "the VMs leave n1" in each.advice for each in host_reasons(example.pool, example.host())
     )
 
-    example.record([ev.HostLost(host=HOST, evidence="no lease since 10 s")])
+    example.record([ev.HostDeclaredDead(host=HOST, evidence="no lease since 10 s")])
     told = [alert.name for alert in example.pool.alerts.values()]
     assert told == ["HOST_STOPPED"], "nobody need look why"
     example.record([ev.HostForgotten(host=HOST)])
@@ -158,9 +158,9 @@ def test_a_machine_leaves_once_and_only_if_its_vms_have_somewhere_to_go() -> Non
 
 
 def test_an_unreachable_host_must_be_declared_dead_first() -> None:
-    example = joined().and_given(HostSilent(host=HOST, evidence="no lease since 10.0 s"))
+    example = joined().and_given(HostBecameUnreachable(host=HOST, evidence="no lease since 10.0 s"))
     example.when_called("pool.eject", HOST).then_refused("HOST_IS_LIVE", HOST, UNREACHABLE)
-    example.and_given(ev.HostLost(host=HOST, evidence="somebody has seen it"))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence="somebody has seen it"))
     example.when_called("pool.eject", HOST).then_apply()
 
 

@@ -396,7 +396,7 @@ def test_what_an_earlier_migration_left_at_the_destination_is_dropped_first() ->
     stale = ev.StaleDomainFound(host=HOST_2, vm_uuid=VM_UUID, incarnation=1)
     example = evacuating(*running(), stale, hosts=2)
     assert (moving(example), look(example)) == ({}, [])
-    example.record([ev.StaleDomainDropped(host=HOST_2, vm_uuid=VM_UUID, incarnation=1)])
+    example.record([ev.StaleDomainRemoved(host=HOST_2, vm_uuid=VM_UUID, incarnation=1)])
     look(example)
     assert moving(example) == {VM: HOST_2}
 

@@ -18,7 +18,7 @@ from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
     HostCommand,
-    MachineStops,
+    MachineStopping,
     StopMachine,
 )
 from shared.settings.definitions import GUESTS_AT_HOST_STOP
@@ -153,7 +153,7 @@ def test_its_guests_leave_first_and_come_back_after_its_boot() -> None:
     look(example)
     assert arrived(example) == HOST
     look(example)
-    assert (look(example), example.host().away) == ([], {})
+    assert (look(example), example.host().evacuated) == ([], {})
 
 
 def test_clients_see_at_once_which_guests_are_to_come_back() -> None:
@@ -161,7 +161,7 @@ def test_clients_see_at_once_which_guests_are_to_come_back() -> None:
     example = stopping()
 
     def returning() -> object:
-        return example.answer("host.get_record", HOST)["returning_VMs"]
+        return example.answer("host.get_record", HOST)["failback_VMs"]
 
     (move,) = example.pool.in_flight(Operation).values()
     example.and_given(ev.VmMigrated(vm=VM, host=move.destination, domid=1))
@@ -194,7 +194,7 @@ def test_stopped_guests_wait_for_their_host(
     look(example)
     assert stopped(example, vm_started(VM, HOST, 2)) is back
     look(example)
-    assert (example.vm().power_state, example.host().away) == (PowerState.RUNNING, {})
+    assert (example.vm().power_state, example.host().evacuated) == (PowerState.RUNNING, {})
 
 
 def test_guests_default_uses_the_pool_setting() -> None:
@@ -300,12 +300,12 @@ def test_one_that_does_not_stop_or_cannot_holds_the_next_up_for_a_while_at_most(
 
 
 def test_a_machine_that_is_stopped_by_its_own_system_is_emptied_as_far_as_that_goes() -> None:
-    roomy = given(*a_pool(3), BOOTED, *running()).when_host_reports(MachineStops()).then_apply()
+    roomy = given(*a_pool(3), BOOTED, *running()).when_host_reports(MachineStopping()).then_apply()
     (operation,) = roomy.pool.in_flight(Operation).values()
     assert operation.kind is VmOperation.POOL_MIGRATE
     example = given(*a_pool(1), BOOTED, *running())
-    example.when_host_reports(MachineStops()).then_apply()
-    example.when_host_reports(MachineStops()).then()
+    example.when_host_reports(MachineStopping()).then_apply()
+    example.when_host_reports(MachineStopping()).then()
     stopped(example, ev.VmHalted(vm=VM, reason="x"))
     look(example)
     answered(example)
@@ -385,7 +385,7 @@ def test_a_guest_that_somebody_has_moved_or_stopped_stays_so(meanwhile: ev.Event
     look(example)
     example.record([meanwhile])
     example.when_called("host.enable", HOST).then_apply()
-    assert look(example) == [ev.ReturnsEnded(host=HOST, vms=(VM,))]
+    assert look(example) == [ev.FailbackEnded(host=HOST, vms=(VM,))]
 
 
 def test_one_that_cannot_come_back_is_tried_again_for_an_hour() -> None:
@@ -401,7 +401,7 @@ def test_one_that_cannot_come_back_is_tried_again_for_an_hour() -> None:
     assert look(example.after(RETRY_DELAY_S))
     (operation,) = example.pool.in_flight(Operation).values()
     example.record([ev.TaskFailed(task=operation.task, error_info=("X",))])
-    assert look(example.after(3_600)) == [ev.ReturnsEnded(host=HOST, vms=(VM,))]
+    assert look(example.after(3_600)) == [ev.FailbackEnded(host=HOST, vms=(VM,))]
 
 
 def test_one_that_a_user_sends_to_where_it_is_stays_there() -> None:
@@ -414,7 +414,7 @@ def test_one_that_a_user_sends_to_where_it_is_stays_there() -> None:
     assert not example.vm().current_operations
     example.when_called("host.enable", HOST).then_apply()
     look(example)
-    assert (example.vm().current_operations, example.host().away) == ({}, {})
+    assert (example.vm().current_operations, example.host().evacuated) == ({}, {})
 
 
 def test_one_that_is_moved_on_by_the_next_hosts_maintenance_still_returns_to_its_own() -> None:
@@ -443,7 +443,7 @@ def test_one_that_the_next_hosts_maintenance_moves_to_its_own_is_back() -> None:
     assert arrived(example) == HOST
     look(example)
     assert not example.pool.in_flight(Operation)
-    assert not example.pool.hosts[HOST].away
+    assert not example.pool.hosts[HOST].evacuated
 
 
 def test_one_that_two_hosts_have_shut_down_starts_only_where_it_was_last() -> None:

@@ -21,7 +21,7 @@ def test_a_stopped_update_resumes_when_it_is_set_again() -> None:
     example.when_called("pool.report_software_update", POOL, PACKAGES, "n1").then_apply()
     end_first_job(example, UpdateJob, "no room")
     assert queued_jobs(example, UpdateJob) == []
-    assert example.pool.record.software_update == {**WANTED, "doing": "n1", "problem": "no room"}
+    assert example.pool.record.software_update == {**WANTED, "step": "n1", "error": "no room"}
     example.when_called("pool.set_software_update", POOL, WANTED).then_apply()
     assert example.pool.record.software_update == WANTED
     assert end_first_job(example, UpdateJob).pool.record.software_update == {}
@@ -34,7 +34,7 @@ def test_one_that_was_ended_or_replaced_does_not_come_back() -> None:
         example.when_called("pool.set_software_update", POOL, now).then_apply()
         late = example.when_called("pool.report_software_update", POOL, PACKAGES, "n1")
         assert isinstance(late.refusal, OperationNotAllowed)
-        example.when_called("task.end_work", first.id).then_nothing_new()
+        example.when_called("task.end_job", first.id).then_nothing_new()
         assert example.pool.record.software_update == now
 
 
@@ -44,7 +44,7 @@ def test_one_that_was_ended_or_replaced_does_not_come_back() -> None:
         {"version": "../0.2.0"},
         {"packages": "debian12_amd64=ab"},
         {"packages": ""},
-        {"doing": "nothing"},
+        {"step": "nothing"},
     ],
 )
 def test_only_packages_of_vmpool_are_taken(wrong: dict[str, str]) -> None:

@@ -14,7 +14,7 @@ from pool_master.core.maintenance.evacuation_steps import (
 )
 from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.messages import MachineStops
+from shared.protocol.messages import MachineStopping
 from shared.settings.definitions import GUESTS_AT_HOST_STOP
 from shared.xenapi.enums import VmOperation
 from tests.support.controllers import context_of
@@ -41,7 +41,7 @@ def two_hosts(*facts: ev.Event) -> Example:
 
 
 def shutting_down(*facts: ev.Event) -> Example:
-    return two_hosts(*facts).when_host_reports(MachineStops()).then_apply()
+    return two_hosts(*facts).when_host_reports(MachineStopping()).then_apply()
 
 
 def operations(example: Example) -> dict[str, VmOperation]:
@@ -99,7 +99,7 @@ def test_a_guest_that_is_shutting_down_takes_no_memory_from_a_migration() -> Non
 def test_a_busy_pinned_guest_takes_no_memory_from_a_migration() -> None:
     example = two_hosts(*guest("a", 2), *guest("b", 3, **PINNED), *guest("c", 4, HOST_2))
     example.when_called("VM.clean_reboot", B).then_apply()
-    example.when_host_reports(MachineStops()).then_apply()
+    example.when_host_reports(MachineStopping()).then_apply()
     assert operations(example) == {A: MIGRATE, B: VmOperation.CLEAN_REBOOT}
 
 
@@ -114,7 +114,7 @@ def test_a_guest_whose_disk_is_busy_migrates_afterwards() -> None:
     created, _ = guest("a")
     example = two_hosts(created, *an_sr(1, 2), vdi_created(), vbd_created(vm=A))
     example.when_called("VDI.resize", VDI, str(2 * GIB)).then_apply().and_given(vm_started(A, HOST))
-    example.when_host_reports(MachineStops()).then_apply()
+    example.when_host_reports(MachineStopping()).then_apply()
     assert operations(example) == {}
     example.and_given(ev.TaskSucceeded(task=task(1)))
     assert operations(example) == {A: MIGRATE}
@@ -175,7 +175,7 @@ def test_a_step_without_events_plans_each_forced_evacuation_once() -> None:
     guests = (x for n in numbers for x in guest(str(n), host=host_ref(n), order=n, **PINNED))
     example = given(*a_pool(5), *(with_changes(BOOTED, host=host_ref(n)) for n in numbers), *guests)
     for number in reversed(numbers):
-        example.when_host_reports(MachineStops(), number=number).then_apply()
+        example.when_host_reports(MachineStopping(), number=number).then_apply()
     assert operations(example) == {vm_ref("4"): SHUTDOWN}
 
     with cProfile.Profile() as profile:
@@ -189,7 +189,7 @@ def test_an_earlier_evacuation_stops_waiting_for_a_guest_that_cannot_migrate() -
     example = two_hosts(*guest("a"), *guest("b")).when_called("host.evacuate", HOST).then_apply()
     failed(example, B)
     assert operations(example.and_given(ev.VmPaused(vm=B))) == {A: MIGRATE}
-    example.when_host_reports(MachineStops()).then_apply()
+    example.when_host_reports(MachineStopping()).then_apply()
     assert operations(example) == {A: MIGRATE, B: SHUTDOWN}
 
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.log.storage_events import VdiMeasured
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.hand_over import decide_space_exhausted, incoming_permits
@@ -20,7 +20,7 @@ from shared.protocol.messages import (
     MigrateDomain,
     MoveDisk,
 )
-from shared.protocol.storage import MakeDisks, SpaceExhausted
+from shared.protocol.storage import CreateDisks, SpaceExhausted
 from shared.xenapi.enums import PowerState, VbdMode, VbdType
 from shared.xenapi.refs import NULL_VM, HostRef, SrRef, VdiRef, derive_ref
 from tests.support.facts import (
@@ -99,8 +99,8 @@ def test_a_guest_moves_with_its_disk_in_three_steps() -> None:
     example = migrating()
     ((host, command),) = plan_commands(example.pool, [task(1)])
     assert host == HOST_2
-    assert isinstance(command.action, MakeDisks)
-    (order,) = command.action.orders
+    assert isinstance(command.action, CreateDisks)
+    (order,) = command.action.specs
     assert (order.storage.sr_uuid, order.source) == (example.pool.srs[THERE].uuid, "")
 
     example.when_done(1, number=2).then(ev.OperationAdvanced(task=task(1), step=1, host=HOST))
@@ -150,8 +150,8 @@ def test_the_destination_receives_an_estimate_and_the_reserve() -> None:
         "VM.migrate_send", VM, TO_HOST_2, True, {VDI: THERE}, {}, {}, {}
     ).then_apply()
     ((_, command),) = plan_commands(example.pool, list(example.pool.operations))
-    assert isinstance(command.action, MakeDisks)
-    (order,) = command.action.orders
+    assert isinstance(command.action, CreateDisks)
+    (order,) = command.action.specs
     assert (order.incoming_bytes, order.storage.space_reserve) == (4096, 512)
 
 
@@ -205,7 +205,7 @@ def test_a_destination_that_is_declared_dead_while_it_creates_the_disks_scans_it
 
 
 def test_a_partial_disk_on_an_unreachable_destination_is_deleted_when_it_responds() -> None:
-    example = moving().and_given(HostSilent(host=HOST_2, evidence="no heartbeat"))
+    example = moving().and_given(HostBecameUnreachable(host=HOST_2, evidence="no heartbeat"))
     example.when_failed(1, "VM_MIGRATE_FAILED", observation=domain_observation()).then_apply()
     assert deleted(example) == []
     example.when_host_reports(inventory(number=2), number=2).then_apply()

@@ -134,7 +134,7 @@ def test_the_destination_instance_never_runs_if_the_source_dies() -> None:
     """Its answer may have been lost: then the guest has gone on at the source, and written to its disks."""
     example = migrating()
     example.when_lost(HOST).then(
-        ev.HostLost(host=HOST, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST)),
         COPY,
     )
@@ -144,7 +144,7 @@ def test_the_destination_instance_never_runs_if_the_source_dies() -> None:
 
 def test_a_source_that_dies_after_the_commit_point_changes_nothing() -> None:
     example = settling()
-    example.when_lost(HOST).then(ev.HostLost(host=HOST, evidence="lease expired"))
+    example.when_lost(HOST).then(ev.HostDeclaredDead(host=HOST, evidence="lease expired"))
     example.when_done(1, domain_observation()).then_apply()
     assert (example.vm().resident_on, example.vm().power_state) == (HOST_2, PowerState.RUNNING)
 
@@ -171,7 +171,7 @@ def test_a_migration_to_a_destination_that_is_lost_meanwhile_ends() -> None:
         migrating()
         .when_lost(HOST_2)
         .then(
-            ev.HostLost(host=HOST_2, evidence="lease expired"),
+            ev.HostDeclaredDead(host=HOST_2, evidence="lease expired"),
             # The host's guests count as dead from now on, so no guest may migrate to it.
             ev.CancelRequested(task=task(1)),
         )
@@ -184,7 +184,7 @@ def test_a_migration_to_a_destination_that_is_lost_meanwhile_ends() -> None:
 
 def test_a_destination_that_dies_after_the_commit_point_ends_the_migration() -> None:
     settling().when_lost(HOST_2).then(
-        ev.HostLost(host=HOST_2, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST_2, evidence="lease expired"),
         ev.VmHalted(vm=VM, reason="lost in migration"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST_2)),
         COPY,
@@ -302,7 +302,7 @@ def test_hard_shutdown_succeeds_if_the_guest_was_lost_in_transit() -> None:
 def test_waiting_operations_end_if_the_source_dies_with_the_guest() -> None:
     example = migrating().when(request_for("VM.hard_shutdown", vm=VM)).then_apply()
     example.when_lost(HOST).then(
-        ev.HostLost(host=HOST, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST)),
         COPY,
         ev.TaskFailed(task=task(2), error_info=("HOST_OFFLINE", HOST)),
@@ -313,7 +313,7 @@ def test_a_reboot_that_waited_goes_back_to_the_source_when_the_destination_is_lo
     example = migrating().when(request_for("VM.hard_reboot", vm=VM)).then_apply()
     example.when_done(1).then_apply()
     example.when_lost(HOST_2).then(
-        ev.HostLost(host=HOST_2, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST_2, evidence="lease expired"),
         ev.VmHalted(vm=VM, reason="lost in migration"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST_2)),
         ev.OperationAdvanced(task=task(2), step=1, host=HOST),
@@ -327,7 +327,7 @@ def test_operations_that_wait_for_a_reboot_on_a_dead_host_end_once() -> None:
     example.when(request_for("VM.hard_shutdown", vm=VM)).then_apply()
     example.and_given(ev.VmHalted(vm=VM, reason="lost in migration"))
     example.when_lost(HOST).then(
-        ev.HostLost(host=HOST, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST)),
         ev.StaleDomainFound(host=HOST, vm_uuid=VM_UUID, incarnation=2),
         ev.TaskFailed(task=task(2), error_info=("HOST_OFFLINE", NULL_HOST)),
@@ -359,15 +359,15 @@ def test_migration_to_an_unknown_host_is_refused() -> None:
 
 
 def test_migration_from_a_lost_host_is_refused() -> None:
-    given(*a_pool(), *running(), ev.HostLost(host=HOST, evidence="")).when(MIGRATE).then_refused(
-        "HOST_OFFLINE", HOST
-    )
+    given(*a_pool(), *running(), ev.HostDeclaredDead(host=HOST, evidence="")).when(
+        MIGRATE
+    ).then_refused("HOST_OFFLINE", HOST)
 
 
 def test_migration_to_a_lost_host_is_refused() -> None:
-    given(*a_pool(), *running(), ev.HostLost(host=HOST_2, evidence="")).when(MIGRATE).then_refused(
-        "HOST_NOT_LIVE"
-    )
+    given(*a_pool(), *running(), ev.HostDeclaredDead(host=HOST_2, evidence="")).when(
+        MIGRATE
+    ).then_refused("HOST_NOT_LIVE")
 
 
 def test_migration_to_a_full_host_is_refused() -> None:

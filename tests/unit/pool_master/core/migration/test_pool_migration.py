@@ -15,7 +15,7 @@ from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.storage.transfers import DiskTransfer, decide_export
 from pool_master.shell.leader.reconcile_loop import CONTROLLERS
 from shared.protocol.messages import MigrateDomain
-from shared.protocol.storage import ExportDisk, MakeDisks
+from shared.protocol.storage import CreateDisks, ExportDisk
 from shared.storage.disk_images import VHD
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import VdiContentIdMismatch
@@ -70,7 +70,7 @@ def _number(example: Example) -> int:
     return next(number for number in count(1) if task(number) == operation)
 
 
-def migrate(example: Example, host: HostRef = HOST_2) -> tuple[MakeDisks, MigrateDomain]:
+def migrate(example: Example, host: HostRef = HOST_2) -> tuple[CreateDisks, MigrateDomain]:
     """Let the VM migrate with its disks, and return what the hosts were told."""
     example.when_called("VM.pool_migrate", VM, host, {}).then_apply()
     told = []
@@ -80,7 +80,7 @@ def migrate(example: Example, host: HostRef = HOST_2) -> tuple[MakeDisks, Migrat
         told.append(command.action)
         example.when_done(_number(example), answer).then_apply()
     made, sent, _ = told
-    assert isinstance(made, MakeDisks)
+    assert isinstance(made, CreateDisks)
     assert isinstance(sent, MigrateDomain)
     return made, sent
 
@@ -98,7 +98,7 @@ def test_a_vm_migrates_to_its_replica_incrementally() -> None:
     (replica,) = replicas_of(example.pool, example.vm())
     here, there = disk_of(example), disk_of(example, replica.ref)
     made, sent = migrate(example)
-    (order,) = made.orders
+    (order,) = made.specs
     assert order.base == order.source == example.pool.vdis[there.parent].location
     assert sent.above == {"vda": example.pool.vdis[here.parent].location}
     assert example.vm().resident_on == HOST_2
@@ -135,11 +135,11 @@ def test_a_migrated_vm_fails_over_to_its_former_host() -> None:
     assert not [x for x in example.pool.alerts.values() if x.name.startswith("HA_POOL")]
     (left,) = replicas_of(example.pool, example.vm())
     assert left.snapshot_time == copy.snapshot_time
-    lost = ev.HostLost(host=HOST_2, evidence="no lease")
+    lost = ev.HostDeclaredDead(host=HOST_2, evidence="no lease")
     example = example.and_given(ev.VmHalted(vm=VM, reason="lost"), lost)
     example = example.when_called("VM.fail_over", left.ref).then_apply()
     assert disk_of(example).config.SR == SR
-    back = (vm_started(incarnation=2), ev.HostCameAlive(host=HOST_2))
+    back = (vm_started(incarnation=2), ev.HostBecameLive(host=HOST_2))
     told = go_on(example.and_given(*back).after(EVERY))
     assert [x.base is not None for x in told if isinstance(x, ExportDisk)] == [True]
 

@@ -6,7 +6,7 @@ from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.storage.disk_configs import disk_configs
 from shared.protocol.messages import CommitMigration, DomainState, MigrateDomain
-from shared.protocol.storage import MakeDisks
+from shared.protocol.storage import CreateDisks
 from shared.storage.sr_locations import CHAP_SECRET, CHAP_USER, LVM_ISCSI, SCSI_ID
 from shared.xenapi.enums import PowerState, TaskStatus
 from tests.support.facts import (
@@ -49,7 +49,7 @@ def test_the_destination_activates_the_disks_before_the_guest_is_sent() -> None:
     incoming = disk_configs(example.pool, VM, HOST_2)
     assert (host_of(example), action_of(example, 1)) == (
         HOST_2,
-        MakeDisks(orders=(), incoming=incoming),
+        CreateDisks(specs=(), incoming=incoming),
     )
     assert incoming_permits(example.pool, HOST_2, VM_UUID) == ()
 

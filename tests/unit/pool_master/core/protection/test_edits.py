@@ -122,7 +122,7 @@ def test_the_preview_counts_the_backups_that_an_edit_deletes(
 ) -> None:
     example, last = backed_up(), datetime(2024, 4, 20, 2, tzinfo=UTC)
     backups = {
-        f"{last - timedelta(days=day):{RESTORE_POINT_FORMAT}}": "unproven"
+        f"{last - timedelta(days=day):{RESTORE_POINT_FORMAT}}": "untested"
         for day in range(29, -1, -1)
     }
     call(example, "VM_backup.introduce", VM_UUID, "web", backups)
@@ -207,7 +207,7 @@ def test_a_stopped_replication_keeps_its_replica_until_that_is_deleted() -> None
     (replica,) = replicas_of(example.pool, example.vm())
     assert example.pool.linked_refs("VM.snapshots", VM) == (replica.ref,)
     order = record(example, "VM", VM)["replication"]
-    assert (order["state"], order["kept_replica"]) == ("off", order["moment"])
+    assert (order["state"], order["retained_replica"]) == ("off", order["snapshot_time"])
     go_on(call(example, "VM.stop_replication", VM, True))
     assert (example.vm().replication, example.pool.linked_refs("VM.snapshots", VM)) == (None, ())
 
@@ -216,14 +216,16 @@ def test_only_an_operator_fails_over_to_the_replica_of_a_stopped_replication() -
     example = stopped()
     (replica,) = replicas_of(example.pool, example.vm())
     assert protecting_replicas(example.pool, example.vm()) == []
-    example.and_given(ev.VmHalted(vm=VM, reason="lost"), ev.HostLost(host=HOST, evidence="none"))
+    example.and_given(
+        ev.VmHalted(vm=VM, reason="lost"), ev.HostDeclaredDead(host=HOST, evidence="none")
+    )
     (alert,) = decide_automatic_failover(
         example.pool, example.vm(), example.next_context("failover")
     )
     assert "its replication is stopped" in str(alert)
 
     call(example, "VM.fail_over", replica.ref)
-    example.and_given(vm_started(host=HOST_2, incarnation=2), ev.HostCameAlive(host=HOST))
+    example.and_given(vm_started(host=HOST_2, incarnation=2), ev.HostBecameLive(host=HOST))
     go_on(call(example.after(1), "VM.replicate", VM, NULL))
     assert record(example, "VM", VM)["replication"]["state"] == "ok"
     assert replica.ref in example.pool.vms, "it has what the VM wrote on the lost host"
@@ -231,7 +233,7 @@ def test_only_an_operator_fails_over_to_the_replica_of_a_stopped_replication() -
 
 def test_an_edit_neither_skips_a_due_backup_nor_hides_a_late_one() -> None:
     example = backed_up()
-    call(example, "VM_backup.introduce", VM_UUID, "vm", {"2024-04-19T02-00-00Z": "unproven"})
+    call(example, "VM_backup.introduce", VM_UUID, "vm", {"2024-04-19T02-00-00Z": "untested"})
     call(example.after(24 * 3_600), "pool.set_backup_schedule", POOL, {"keep_daily": "40"})
     assert overdue_backups(example.pool, "", context_of(example).now) == ["vm"]
     assert decide_scheduled_backup(example.pool, context_of(example), "") != []

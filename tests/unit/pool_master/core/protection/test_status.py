@@ -16,17 +16,19 @@ def test_one_list_has_all_replicas_and_backups_and_the_vms_without_any() -> None
     schedule = {"target": "/srv/backups", "time": "13:00", "VMs": VM_UUID}
     example.when_called("pool.set_backup_schedule", POOL, schedule).then_apply()
     now = datetime_from_us(example.now_us)
-    made = {f"{now:{RESTORE_POINT_FORMAT}}": "unproven"}
+    made = {f"{now:{RESTORE_POINT_FORMAT}}": "untested"}
     example.when_called("VM_backup.introduce", VM_UUID, "db", made).then_apply()
-    order = SiteReplication(pool="attic", every_s=60, moment=now, size=4096, is_late=True)
+    order = SiteReplication(pool="attic", every_s=60, snapshot_time=now, size=4096, is_overdue=True)
     bare = vm_created(OTHER_VM, derive(OTHER_VM, "VM"), name_label="web")
-    example.after(7 * HOUR_S).and_given(ev.VmSiteReplicationOrdered(vm=VM, replication=order), bare)
+    example.after(7 * HOUR_S).and_given(
+        ev.VmSiteReplicationConfigured(vm=VM, replication=order), bare
+    )
 
-    in_attic, backups, nothing = example.answer("VM.get_all_copies")
+    in_attic, backups, nothing = example.answer("VM.get_all_protection_statuses")
 
-    about = {"name_label": "db", "uuid": VM_UUID, "moment": f"{now:%Y-%m-%dT%H:%M:%SZ}"}
+    about = {"name_label": "db", "uuid": VM_UUID, "snapshot_time": f"{now:%Y-%m-%dT%H:%M:%SZ}"}
     next_copy = {"next": f"{now:%Y-%m-%dT%H}:01:00Z", "size": "4096"}
-    assert in_attic == {**about, **next_copy, "place": "in pool attic", "is_late": "true"}
+    assert in_attic == {**about, **next_copy, "location": "in pool attic", "is_overdue": "true"}
     next_backup = f"{now:%Y-%m}-{now.day + 1:02}T13:00:00Z"
-    assert backups == {**about, "next": next_backup, "place": "Backups", "is_late": "true"}
+    assert backups == {**about, "next": next_backup, "location": "Backups", "is_overdue": "true"}
     assert nothing == {"name_label": "web", "uuid": derive(OTHER_VM, "VM")}

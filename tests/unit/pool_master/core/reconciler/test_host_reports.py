@@ -218,7 +218,7 @@ def test_a_restarted_agent_continues_its_journal() -> None:
     outcome = example.when_host_reports(inventory(1), sequence=8, epoch=2)
     assert outcome.events == [
         ev.HostAgentStarted(host=HOST, journal="j1", epoch=2),
-        ev.HostReportsSeen(host=HOST, journal="j1", sequence=8),
+        ev.HostReportsRecorded(host=HOST, journal="j1", sequence=8),
     ]
     example = outcome.then_apply()
     assert (example.host().epoch, example.host().report_sequence) == (2, 8)
@@ -343,7 +343,7 @@ def test_a_stale_domain_is_forgotten_once_its_host_has_dropped_it() -> None:
     example.when_host_reports(dropped(found, incarnation=2)).then()
     example.when_host_reports(dropped(found), number=2).then()
     example.when_host_reports(dropped(found)).then(
-        ev.StaleDomainDropped(host=HOST, vm_uuid=VM_UUID, incarnation=1)
+        ev.StaleDomainRemoved(host=HOST, vm_uuid=VM_UUID, incarnation=1)
     )
     assert list(example.pool.stale_domains) == []
     example.when_host_reports(dropped(found)).then_nothing_new()
@@ -374,7 +374,7 @@ def test_a_failed_removal_is_retried_while_the_stale_domain_runs() -> None:
         parameters=("busy",),
     )
     example.when_host_reports(failed).then(
-        ev.StaleDomainKept(
+        ev.StaleDomainRemovalFailed(
             host=HOST, vm_uuid=VM_UUID, incarnation=1, error_info=("INTERNAL_ERROR", "busy")
         )
     )
@@ -390,7 +390,9 @@ def test_a_domain_that_its_host_cannot_end_adds_ever_fewer_events() -> None:
         ).then_apply()
         for _, command in plan_stale_removals(example.pool):
             found.append(minute)
-            kept = ev.StaleDomainKept(host=HOST, vm_uuid=VM_UUID, incarnation=1, error_info=("X",))
+            kept = ev.StaleDomainRemovalFailed(
+                host=HOST, vm_uuid=VM_UUID, incarnation=1, error_info=("X",)
+            )
             example.and_given(kept)
             assert command.incarnation == 1
         example.after(60.0 if minute < 10 else 3_600.0)
@@ -408,7 +410,7 @@ def test_a_command_that_nobody_has_begun_fails_and_leaves_the_guest_where_it_is(
     example = given(*a_pool(), *running())
     example.when_called(method, VM).then_apply()
 
-    example.when_failed(1, "NOT_IMPLEMENTED", was_begun=False).then(
+    example.when_failed(1, "NOT_IMPLEMENTED", was_started=False).then(
         ev.TaskFailed(task=task(1), error_info=("NOT_IMPLEMENTED",))
     )
 
@@ -433,7 +435,7 @@ def test_a_migration_that_nobody_has_begun_leaves_the_guest_on_its_source() -> N
     example = given(*a_pool(2), *running())
     example.when_called("VM.pool_migrate", VM, HOST_2, {}).then_apply()
 
-    example.when_failed(1, "NOT_IMPLEMENTED", was_begun=False).then(
+    example.when_failed(1, "NOT_IMPLEMENTED", was_started=False).then(
         ev.TaskFailed(task=task(1), error_info=("NOT_IMPLEMENTED",))
     )
 
@@ -474,7 +476,7 @@ def test_an_overdue_thaw_raises_an_alert_that_only_the_guests_host_ends() -> Non
 def test_a_cleanup_that_fails_repeatedly_raises_one_alert(kind: CleanupKind) -> None:
     example = given(*a_pool(1), *an_sr(1), *running())
     cleanup = Cleanup(kind=kind, vm_uuid=VM_UUID, sr_uuid=example.pool.srs[SR].uuid)
-    overdue = says.CleanupChanged(cleanup=cleanup, is_overdue=True, problem="{busy}")
+    overdue = says.CleanupChanged(cleanup=cleanup, is_overdue=True, error="{busy}")
     example.when_host_reports(overdue).then_apply()
     assert "{busy}" in [*example.pool.alerts.values()][-1].body
     example.when_host_reports(overdue).then()
@@ -499,4 +501,4 @@ def test_a_storage_stall_and_its_end_raise_alerts() -> None:
         example.when_host_reports(said).then_apply()
         example.when_host_reports(said, number=2).then()  # it does not run there
     alerts = [(alert.name, alert.priority) for alert in example.pool.alerts.values()]
-    assert alerts[-2:] == [("VM_STORAGE_STALLED", 2), ("VM_STORAGE_RESPONDS", 5)]
+    assert alerts[-2:] == [("VM_STORAGE_STALLED", 2), ("VM_STORAGE_RECOVERED", 5)]

@@ -49,8 +49,8 @@ def failures(events: list[ev.Event]) -> dict[str, str]:
 def test_a_command_that_cannot_be_planned_is_sent_as_one_that_fails() -> None:
     broken, sound = (command for _, command in plan_all_commands(broken_beside_a_sound_one().pool))
     assert isinstance(broken.action, FailCommand)
-    assert "clone" in broken.action.why
-    assert "sagas.py" in broken.action.why
+    assert "clone" in broken.action.reason
+    assert "sagas.py" in broken.action.reason
     assert isinstance(sound.action, PauseDomain)
 
 

@@ -194,9 +194,9 @@ def test_a_cancel_names_the_command_that_it_cancels() -> None:
 
 
 def test_hosts_that_are_not_live_get_no_commands_yet() -> None:
-    example = in_flight(VmOperation.PAUSE).and_given(ev.HostLost(host=HOST, evidence=""))
+    example = in_flight(VmOperation.PAUSE).and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     assert plan_all_commands(example.pool) == []
-    example.and_given(ev.HostCameAlive(host=HOST))
+    example.and_given(ev.HostBecameLive(host=HOST))
     assert len(plan_all_commands(example.pool)) == 1
 
 
@@ -215,7 +215,7 @@ def test_a_stale_domain_is_dropped_by_name_and_incarnation_until_it_is() -> None
     assert (host, command.vm_uuid, command.incarnation) == (HOST, VM_UUID, 5)
     assert isinstance(command.action, ForgetDomain)
     assert plan_stale_removals(example.pool) == plan_all_commands(example.pool)
-    example.and_given(ev.StaleDomainDropped(host=HOST, vm_uuid=VM_UUID, incarnation=5))
+    example.and_given(ev.StaleDomainRemoved(host=HOST, vm_uuid=VM_UUID, incarnation=5))
     assert plan_all_commands(example.pool) == []
 
 
@@ -225,7 +225,7 @@ def test_a_forgotten_host_gets_no_commands_and_stops_no_plan() -> None:
         *running(host=HOST_2),
         ev.StaleDomainFound(host=HOST, vm_uuid=VM_UUID, incarnation=1),
         operation_accepted(VmOperation.PAUSE, host=HOST_2),
-        ev.HostLost(host=HOST, evidence=""),
+        ev.HostDeclaredDead(host=HOST, evidence=""),
     )
     example.skip_commands(1).when_called("host.destroy", HOST).then_apply()
     assert [host for host, _ in plan_all_commands(example.pool)] == [HOST_2]

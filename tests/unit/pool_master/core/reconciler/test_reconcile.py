@@ -37,7 +37,7 @@ RESTART: Final = OnNormalExit.RESTART
 DESTROY: Final = OnNormalExit.DESTROY
 OFF: Final = DomainChange.POWERED_OFF
 LATER_S: Final = 121.0
-OWED: Final = ev.VmRestartDue(vm=VM, reason="its host self-fenced", is_owed=True)
+OWED: Final = ev.VmRestartScheduled(vm=VM, reason="its host self-fenced", is_unconditional=True)
 
 
 def restart_of(
@@ -216,7 +216,7 @@ def test_a_guest_that_acts_during_an_operation_is_left_to_the_operation() -> Non
 
 def test_a_report_of_a_dead_host_restarts_nothing() -> None:
     example = living(actions_after_shutdown=RESTART)
-    example.and_given(ev.HostLost(host=HOST, evidence=""))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     example.when_host_reports(domain_changed(OFF)).then(BY_ITSELF)
 
 
@@ -246,7 +246,9 @@ def test_an_inventory_that_agrees_says_nothing_new() -> None:
 def test_a_balloon_that_went_on_after_its_command_is_seen_by_the_inventory() -> None:
     example = given(*a_pool(), *running())
     less = inventory(1, domain_observation(memory_actual=384 * MIB))
-    example.when_host_reports(less).then(ev.VmTuned(vm=VM, memory_actual=384 * MIB, vcpus=1))
+    example.when_host_reports(less).then(
+        ev.VmResourcesChanged(vm=VM, memory_actual=384 * MIB, vcpus=1)
+    )
     metrics = example.pool.vm_metrics[example.vm().metrics]
     assert (metrics.memory_actual, metrics.VCPUs_number) == (384 * MIB, 1)
     assert example.vm().memory_target == 512 * MIB
@@ -394,7 +396,7 @@ def test_the_first_inventory_describes_the_host_and_makes_it_live() -> None:
         *a_pool(1), ev.HostJoined(host=HOST_2, uuid=derive("host-2", "host"), name_label="h")
     )
     example.when_host_reports(inventory(2), number=2).then(
-        host_described(2), ev.HostCameAlive(host=HOST_2)
+        host_described(2), ev.HostBecameLive(host=HOST_2)
     )
     assert example.pool.may_run_guests(HOST_2)
 
@@ -412,7 +414,7 @@ def test_a_host_description_is_logged_only_when_it_changed() -> None:
 
 def test_a_host_is_lost_once() -> None:
     example = given(*a_pool())
-    example.when_lost(HOST).then(ev.HostLost(host=HOST, evidence="lease expired"))
+    example.when_lost(HOST).then(ev.HostDeclaredDead(host=HOST, evidence="lease expired"))
     example.when_lost(HOST).then_nothing_new()
 
 
@@ -443,7 +445,7 @@ def test_what_a_lost_host_was_to_do_has_failed(
     is_making = operation in {VmOperation.START, VmOperation.HARD_REBOOT}
     stale = [ev.StaleDomainFound(host=HOST, vm_uuid=VM_UUID, incarnation=made)] if is_making else []
     example.when_lost(HOST).then(
-        ev.HostLost(host=HOST, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST)),
         *stale,
     )
@@ -455,13 +457,13 @@ def test_operations_on_other_hosts_continue() -> None:
     example = given(
         *a_pool(), *running(host=HOST_2), operation_accepted(VmOperation.PAUSE, host=HOST_2)
     )
-    example.when_lost(HOST).then(ev.HostLost(host=HOST, evidence="lease expired"))
+    example.when_lost(HOST).then(ev.HostDeclaredDead(host=HOST, evidence="lease expired"))
 
 
 def test_a_lost_host_that_returns_lives_again() -> None:
     example = given(*a_pool(), *running()).when_lost(HOST).then_apply()
     example.when_host_reports(inventory(1)).then(
-        halted("it stopped while host-1 was unreachable"), ev.HostCameAlive(host=HOST)
+        halted("it stopped while host-1 was unreachable"), ev.HostBecameLive(host=HOST)
     )
 
 

@@ -86,7 +86,7 @@ def test_what_a_host_says_from_before_the_restoration_does_not_count() -> None:
 def test_the_pool_waits_for_every_host_unless_it_is_dead_also_for_one_that_the_backup_has_as_lost() -> (
     None
 ):
-    example = restored(ev.HostLost(host=HOST_3, evidence="then"), hosts=3)
+    example = restored(ev.HostDeclaredDead(host=HOST_3, evidence="then"), hosts=3)
     assert example.pool.unconfirmed_hosts == (HOST, HOST_2, HOST_3)
     assert example.pool.may_run_guests(HOST_3)
     example = reports(example, 1)

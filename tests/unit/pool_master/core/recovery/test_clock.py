@@ -38,15 +38,15 @@ DAY_S: Final = 24 * HOUR_S
 MONTH_S: Final = 30 * DAY_S
 # Stored times that a step of the clock leaves unchanged.
 DATES: Final = {
-    *("HeldReplica.moment", "HeldReplica.kept_until"),
+    *("HeldReplica.snapshot_time", "HeldReplica.kept_until"),
     # backup/scrubs.py tolerates dates in the future.
-    *("BackupScheduleState.scrub_begun", "VmBackup.scrubbed", "VmBackup.scrub_due"),
+    *("BackupScheduleState.scrub_started", "VmBackup.scrubbed", "VmBackup.scrub_due"),
     "Alert.timestamp",
     "ClockStatus.alerted_at",
     "ClockSteps.arrived_at",
     "ClockSteps.left_at",
     "ClockSteps.lowest_us",
-    "ForecastState.made_at",
+    "ForecastState.completed_at",
     "ClockSteps.net_us",
     "PifMetrics.last_updated",
     "Subject.valid_until_us",
@@ -244,7 +244,7 @@ def test_a_failover_states_the_true_loss_after_the_clock_was_set_back(
     for by_s in steps_s:
         jump(example, by_s)
     example.after(38).and_given(
-        ev.HostLost(host=HOST, evidence="x"), ev.VmReset(vm=VM, evidence="x")
+        ev.HostDeclaredDead(host=HOST, evidence="x"), ev.VmPowerStateReset(vm=VM, evidence="x")
     )
     example.and_given(*decide_automatic_failover(example.pool, example.vm(), context_of(example)))
     assert "at most the last 40 s" in alerts(example, "VM_FAILED_OVER")[0]

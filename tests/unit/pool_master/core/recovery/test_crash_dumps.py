@@ -91,7 +91,7 @@ def test_a_crashed_guest_is_dumped_then_ended_then_started_again() -> None:
     assert (vdi["type"], vdi["SR"], vdi["virtual_size"]) == ("crashdump", SR, room)
     told = command.action
     assert isinstance(told, DumpDomain)
-    assert (host, told.image, told.room) == (HOST, vdi["location"], room)
+    assert (host, told.image, told.required_bytes) == (HOST, vdi["location"], room)
     assert told.storage.sr_uuid == SR_UUID
     assert record(example, "VM", VM)["crash_dumps"] == []
 

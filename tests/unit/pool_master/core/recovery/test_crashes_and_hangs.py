@@ -25,7 +25,7 @@ from tests.support.spec import Example, given
 from tests.unit.pool_master.core.recovery.test_guest_loops import finish_start
 from vmpool.client.vm_record import vm_record
 
-SILENT, RESPONDS = "VM_GUEST_AGENT_SILENT", "VM_GUEST_AGENT_RESPONDS"
+SILENT, RESPONDS = "VM_GUEST_AGENT_UNRESPONSIVE", "VM_GUEST_AGENT_RECOVERED"
 
 
 def a_guest(**changes: Any) -> Example:
@@ -127,7 +127,7 @@ def test_only_a_reset_by_the_watchdog_raises_its_alert(
 
 
 def test_a_silence_is_reported_once_and_so_is_its_end() -> None:
-    example = a_guest().and_given(ev.VmGuestSeen(vm=VM, live=True))
+    example = a_guest().and_given(ev.VmGuestInfoReported(vm=VM, live=True))
     # None is what a restarted or older host agent reports.
     for responds in (True, None, False, False, None, False):
         report_agent(example, responds=responds)
@@ -143,7 +143,7 @@ def test_a_silence_is_reported_once_and_so_is_its_end() -> None:
 def test_a_guest_without_an_agent_or_that_is_paused_or_busy_is_not_silent() -> None:
     example = a_guest()
     report_agent(example, responds=False)
-    example.and_given(ev.VmGuestSeen(vm=VM, live=True))
+    example.and_given(ev.VmGuestInfoReported(vm=VM, live=True))
     report_agent(example, responds=False, state=DomainState.PAUSED)
     report_agent(example, responds=None)
     example.when_called("VM.clean_reboot", VM).then_apply()

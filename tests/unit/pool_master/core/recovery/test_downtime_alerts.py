@@ -6,7 +6,7 @@ import pytest
 
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.recovery import downtime_alerts
 from pool_master.core.recovery.downtime_alerts import DOWN, ENDED, decide_downtime_alerts
 from pool_master.core.recovery.restarts import decide_restarts
@@ -30,7 +30,7 @@ from tests.unit.pool_master.core.rules.scheduling.test_dependencies import uuid
 
 ERP: Final = vm_ref("erp")
 BLOCKED: Final = {VmOperation.START: "ask first"}
-SILENT: Final = HostSilent(host=HOST, evidence="no watchdog")
+SILENT: Final = HostBecameUnreachable(host=HOST, evidence="no watchdog")
 
 
 def erp(**config: Any) -> list[ev.Event]:
@@ -94,7 +94,9 @@ def test_held_restarts_are_reported() -> None:
 
 def test_the_wait_after_many_host_failures_is_reported() -> None:
     example = given(*a_pool(3), ENABLED, *erp())
-    example.and_given(*(ev.HostLost(host=host, evidence="no lease") for host in (HOST, HOST_2)))
+    example.and_given(
+        *(ev.HostDeclaredDead(host=host, evidence="no lease") for host in (HOST, HOST_2))
+    )
     assert_one_alert(example, 30, "other hosts failed simultaneously")
 
 

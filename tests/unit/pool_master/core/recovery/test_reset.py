@@ -27,7 +27,7 @@ from tests.support.facts import (
 from tests.support.spec import assert_halted, given, request_for
 
 RESET: Final = request_for("VM.power_state_reset", vm=VM)
-PROVEN: Final = ev.VmReset(vm=VM, evidence="host-1 was declared dead", incarnation_left=1)
+PROVEN: Final = ev.VmPowerStateReset(vm=VM, evidence="host-1 was declared dead", incarnation_left=1)
 
 
 @pytest.mark.parametrize("facts", [running(), paused()], ids=["running", "paused"])
@@ -86,7 +86,7 @@ def test_a_host_that_may_have_the_guest_before_the_log_knows_keeps_it_from_a_res
         .when(request_for("VM.pool_migrate", vm=VM, host=HOST_2))
         .then_apply()
     )
-    example.and_given(vm_started(domid=8), ev.HostLost(host=HOST, evidence=""))
+    example.and_given(vm_started(domid=8), ev.HostDeclaredDead(host=HOST, evidence=""))
     assert example.vm().scheduled_to_be_resident_on == NULL_HOST
     example.when(RESET).then_refused("HOST_IS_LIVE", HOST_2)
 
@@ -94,7 +94,7 @@ def test_a_host_that_may_have_the_guest_before_the_log_knows_keeps_it_from_a_res
 def test_a_reset_ends_what_was_in_flight() -> None:
     example = given(*a_pool(), *running()).when(request_for("VM.hard_shutdown", vm=VM)).then_apply()
     # A log that knows of the loss, but not yet of what it means for the operation.
-    example.and_given(ev.HostLost(host=HOST, evidence=""))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     example.when(RESET).then(
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST, "power_state_reset")),
         PROVEN,

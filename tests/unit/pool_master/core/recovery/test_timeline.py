@@ -4,8 +4,8 @@ from typing import Any
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.log.ha_events import HostResponsive, HostSilent, HostUnresponsive
-from pool_master.core.log.live_events import VmAnswered
+from pool_master.core.log.ha_events import HostBecameUnreachable, HostResponsive, HostUnresponsive
+from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.recovery.timeline import FailoverTimeline, VmOutage, failover_timeline
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.with_changes import with_changes
@@ -54,7 +54,7 @@ def test_the_waits_of_a_vm_add_up_to_its_downtime() -> None:
     started_there(failover.example.after(5), DB)
     look(failover.example)
     started_there(failover.example.after(2), WEB)
-    failover.example.after(20).record([ev.VmGuestSeen(vm=WEB, live=True)])
+    failover.example.after(20).record([ev.VmGuestInfoReported(vm=WEB, live=True)])
     web = failover.outage(WEB)
     assert waits(web) == {
         "detection": 3,
@@ -72,8 +72,8 @@ def test_the_ready_port_takes_precedence_over_the_guest_agent() -> None:
     failover = Failover(*guest("db", other_config={"ready-port": "5432"}))
     failover.lose_host()
     started_there(failover.example, DB)
-    failover.example.after(10).record([ev.VmGuestSeen(vm=DB, live=True)])
-    failover.example.after(10).record([VmAnswered(vm=DB, incarnation=2)])
+    failover.example.after(10).record([ev.VmGuestInfoReported(vm=DB, live=True)])
+    failover.example.after(10).record([VmBecameReady(vm=DB, incarnation=2)])
     assert failover.outage().downtime_s == 50
 
 
@@ -86,7 +86,9 @@ def test_a_vm_that_stays_down_has_an_obstacle_and_no_downtime() -> None:
 
 def test_vms_of_a_host_that_cannot_be_declared_dead_stay_down() -> None:
     failover = Failover(*guest("db"), *guest("web", HOST_2))
-    failover.example.after(30).record([HostSilent(host=HOST, evidence="no lease for 30.0 s, and")])
+    failover.example.after(30).record(
+        [HostBecameUnreachable(host=HOST, evidence="no lease for 30.0 s, and")]
+    )
     assert failover.outage().down_us == failover.began_us
     assert "may still be running it" in failover.outage().obstacle
     assert failover.outage(WEB, still_down=[HOST_2]).obstacle.startswith("No leader")

@@ -45,7 +45,7 @@ def stopped_for_maintenance(**config: Any) -> Example:
     run_until_stable(example, decide_evacuations)
     (evacuation,) = example.pool.in_flight(Evacuation)
     example.record([ev.TaskSucceeded(task=evacuation)])
-    assert VM in example.host().away
+    assert VM in example.host().evacuated
     return example
 
 
@@ -94,7 +94,7 @@ def test_a_guest_that_its_host_cannot_restart_starts_elsewhere(
 
 
 def test_a_stored_hold_on_restarts_ends_after_a_week() -> None:
-    example = a_loss(*guest("erp"), ev.HaRestartsHeld(pool=POOL, until_us=2**62))
+    example = a_loss(*guest("erp"), ev.HaRestartsSuspended(pool=POOL, until_us=2**62))
     after(example, 6 * 86_400)
     assert not example.vm(vm_ref("erp")).current_operations
     after(example, 86_400)

@@ -84,7 +84,7 @@ def full() -> Example:
             incarnation=2,
         ),
         nev.VifCreated(vif=VIF, uuid="v", config=VifConfig(device="0", network=NETWORK, VM=VM)),
-        ev.HostReportsSeen(host=HOST, journal="j", sequence=9),
+        ev.HostReportsRecorded(host=HOST, journal="j", sequence=9),
         ev.HostAgentStarted(host=HOST, journal="k", epoch=2),
     )
 
@@ -109,7 +109,7 @@ def test_replay_from_a_savepoint_equals_a_full_replay() -> None:
             ev.TaskFailed(task=task(1), error_info=("TASK_CANCELLED",)),
             ev.VmHalted(vm=VM, reason=""),
             ev.MapKeySet(object_class="VM", ref=VM, field="other_config", key="k", value="v"),
-            ev.StaleDomainDropped(host=HOST_2, vm_uuid=VM_UUID, incarnation=1),
+            ev.StaleDomainRemoved(host=HOST_2, vm_uuid=VM_UUID, incarnation=1),
         )
     assert picture(twin.pool) == picture(example.pool)
 

@@ -216,7 +216,9 @@ def test_a_merge_does_not_hide_where_a_vm_can_start() -> None:
 
 
 def test_a_scheduled_start_waits_until_the_host_of_the_merge_is_declared_lost() -> None:
-    example = coalesce(chain(0, 0)).and_given(ev.VmRestartDue(vm=VM, reason="7:00", is_owed=True))
+    example = coalesce(chain(0, 0)).and_given(
+        ev.VmRestartScheduled(vm=VM, reason="7:00", is_unconditional=True)
+    )
 
     def starts() -> bool:
         events = decide_restarts(example.pool, example.next_context("restarts"))
@@ -233,7 +235,7 @@ def test_a_restart_that_waits_for_the_disk_of_a_running_guest_does_not_block_mer
     example = chain(0, 0).and_given(
         vm_started(),
         vbd_created(OTHER_VBD, vm=OTHER_VM),
-        ev.VmRestartDue(vm=OTHER_VM, reason="7:00", is_owed=True),
+        ev.VmRestartScheduled(vm=OTHER_VM, reason="7:00", is_unconditional=True),
     )
     assert not is_idle(example)
     assert not running_merge(coalesce(example)).is_cancelling

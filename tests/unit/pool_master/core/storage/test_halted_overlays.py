@@ -26,7 +26,7 @@ def test_a_halted_disk_moves_to_an_overlay_and_its_image_becomes_the_base() -> N
     example = a_disk_on_lvm()
     image = example.pool.vdis[VDI].location
     example.when_called("VDI.snapshot", VDI, {}).then_apply()
-    overlay, snapshot = action_of(example, 1).orders
+    overlay, snapshot = action_of(example, 1).specs
     assert (overlay.base, overlay.replaces_base, overlay.is_read_only) == (image, True, False)
     assert (snapshot.base, snapshot.is_read_only) == (image, True)
 
@@ -35,13 +35,13 @@ def test_a_halted_disk_moves_to_an_overlay_and_its_image_becomes_the_base() -> N
     disk = example.pool.vdis[VDI]
     assert (disk.location, example.pool.vdis[disk.parent].location) == (overlay.name, image)
     example.when_called("VDI.clone", VDI, {}).then_apply()
-    assert [spec.base for spec in action_of(example, 3).orders] == [image]
+    assert [spec.base for spec in action_of(example, 3).specs] == [image]
 
 
 def test_the_images_of_a_lost_host_are_recorded_for_deletion() -> None:
     example = a_disk_on_lvm()
     example.when_called("VDI.clone", VDI, {}).then_apply()
-    names = [spec.name for spec in action_of(example, 1).orders]
+    names = [spec.name for spec in action_of(example, 1).specs]
     operation = example.pool.in_flight(StorageOperationRecord)[task(1)]
 
     *created, failed = decide_storage_host_lost(example.pool, operation)
@@ -57,7 +57,7 @@ def test_a_disk_that_was_ordered_before_the_update_of_its_host_stays_raw() -> No
     updated = example.pool.hosts[HOST]
     example.pool.put(with_changes(updated, capabilities=()))
     example.when_called("VDI.copy", VDI, SR).then_apply()
-    (copy,) = action_of(example, 1).orders
+    (copy,) = action_of(example, 1).specs
     example.pool.put(updated)
 
     disk = DiskObservation(

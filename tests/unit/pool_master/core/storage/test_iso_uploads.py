@@ -7,10 +7,10 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.transfers import DiskTransfer, decide_import
 from shared.protocol.storage import (
     ConfiguredStorage,
+    CreateDisks,
     DeleteDisk,
     DiskObservation,
     ImportDisk,
-    MakeDisks,
 )
 from shared.xenapi.errors import SrOperationNotSupported, ValueNotSupported, XenApiError
 from shared.xenapi.refs import SrRef, VdiRef, derive_ref
@@ -99,8 +99,8 @@ def test_an_upload_is_a_medium_once_all_of_it_is_there() -> None:
 def test_its_file_has_the_name_that_the_client_has_chosen() -> None:
     example = a_library().when_called("VDI.create", wanted("Debian 13")).then_apply()
     made = action_of(example, 1)
-    assert isinstance(made, MakeDisks)
-    assert [order.name for order in made.orders] == ["Debian 13.iso"]
+    assert isinstance(made, CreateDisks)
+    assert [order.name for order in made.specs] == ["Debian 13.iso"]
     host_succeeded(example, 1).then_apply()
     vdi = record(example, "VDI", derive_ref("c1", "VDI/0"))
     assert (vdi["name_label"], vdi["location"]) == ("Debian 13", "Debian 13.iso")

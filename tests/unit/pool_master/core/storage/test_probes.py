@@ -6,7 +6,7 @@ import pytest
 from defusedxml.ElementTree import fromstring
 
 from pool_master.core.storage.probes import SrProbe, SrProbeExt, format_probe_result, plan_probe
-from shared.protocol.requests.probes import ProbeStorage, StorageFound
+from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
 from shared.xenapi.errors import XenApiError
 from tests.support.facts import HOST, a_pool
 from tests.support.spec import given
@@ -24,12 +24,14 @@ def test_probing_a_share_returns_its_sr() -> None:
     pool = given(*a_pool(1)).pool
     for request in (probe("nfs", **NAS), probe("nfs", **CENTER), probe("nfs", location="nas:/vms")):
         _, asked = plan_probe(pool, request)
-        assert asked == ProbeStorage(place="nas:/vms")
-        answer = fromstring(format_probe_result(request, asked, StorageFound(sr_uuid="its uuid")))
+        assert asked == ProbeStorage(location="nas:/vms")
+        answer = fromstring(
+            format_probe_result(request, asked, StorageProbeResult(sr_uuid="its uuid"))
+        )
         assert [found.text for found in answer.findall("SR/UUID")] == ["its uuid"]
         versions = answer.findall("SupportedVersions/Version")
         assert len(versions) == ("probeversion" in request.device_config)
-        nothing = fromstring(format_probe_result(request, asked, StorageFound()))
+        nothing = fromstring(format_probe_result(request, asked, StorageProbeResult()))
         assert nothing.tag == "SRlist"
         assert nothing.find("SR") is None
 
@@ -37,19 +39,19 @@ def test_probing_a_share_returns_its_sr() -> None:
 def test_probe_ext_returns_the_same_as_records() -> None:
     pool = given(*a_pool(1)).pool
 
-    def told(config: dict[str, str], found: StorageFound) -> Any:
+    def told(config: dict[str, str], found: StorageProbeResult) -> Any:
         request = SrProbeExt(host=HOST, device_config=config, type="nfs")
         _, asked = plan_probe(pool, request)
         assert isinstance(asked, ProbeStorage)
         return format_probe_result(request, asked, found)
 
-    (here,) = told(NAS, StorageFound(sr_uuid="its uuid", free_bytes=1, total_bytes=2))
+    (here,) = told(NAS, StorageProbeResult(sr_uuid="its uuid", free_bytes=1, total_bytes=2))
     assert (here["configuration"], here["complete"]) == (NAS, True)
     sr = here["sr"]
     assert (sr["uuid"], sr["free_space"], sr["total_space"]) == ("its uuid", 1, 2)
-    (free,) = told(NAS, StorageFound())
+    (free,) = told(NAS, StorageProbeResult())
     assert "sr" not in free
-    (share,) = told({"server": "nas"}, StorageFound(shares={"/vms": "*"}))
+    (share,) = told({"server": "nas"}, StorageProbeResult(shares={"/vms": "*"}))
     assert share["configuration"] == NAS
 
 
@@ -61,7 +63,7 @@ def test_a_probe_without_a_path_lists_the_shares_in_an_error() -> None:
     many = {f"/<{number:04}>": "10.0.0.0/24" for number in range(1000)}
     for shares in ({"/vms": "*", "/a&b": "nas2"}, many):
         with pytest.raises(XenApiError) as refused:
-            format_probe_result(request, asked, StorageFound(shares=shares))
+            format_probe_result(request, asked, StorageProbeResult(shares=shares))
         code, _, _, text = refused.value.description
         assert code == "SR_BACKEND_FAILURE_101"
         exports = fromstring(text).findall("Export")
@@ -91,5 +93,5 @@ def test_an_invalid_probe_is_refused(request_: SrProbe, code: str) -> None:
 def test_a_failed_probe_reports_the_hosts_error() -> None:
     with pytest.raises(XenApiError, match="Connection refused"):
         format_probe_result(
-            probe("nfs", **NAS), ProbeStorage(), StorageFound(problem="Connection refused")
+            probe("nfs", **NAS), ProbeStorage(), StorageProbeResult(error="Connection refused")
         )

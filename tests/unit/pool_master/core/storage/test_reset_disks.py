@@ -99,7 +99,7 @@ def test_a_reset_disk_cannot_be_captured_while_its_guest_runs(method: str, argum
 
 def test_a_clone_is_reset_too_and_begins_as_the_disk_does() -> None:
     example = a_reset_disk().when_called("VDI.clone", VDI, {}).then_apply()
-    (order,) = action_of(example, 2).orders
+    (order,) = action_of(example, 2).specs
     example = host_succeeded(
         example, 2, disk_observation(order.name), disk_observation(order.base)
     ).then_apply()

@@ -8,7 +8,7 @@ from pool_master.core.ha.fence_devices import needs_power_cut, needs_power_statu
 from pool_master.core.log import events as ev
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.log.ha_events import HostBootAccepted, HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable, HostBootAccepted
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.storage.sr_access import access_of
@@ -57,11 +57,11 @@ def booted(number: int, boot_id: str) -> ev.Event:
 
 
 def lost(number: int, *survivors: Any) -> ev.Event:
-    return ev.HostLost(host=host_ref(number), evidence="no lease", survivors=survivors)
+    return ev.HostDeclaredDead(host=host_ref(number), evidence="no lease", survivors=survivors)
 
 
 def alive(number: int) -> ev.Event:
-    return ev.HostCameAlive(host=host_ref(number))
+    return ev.HostBecameLive(host=host_ref(number))
 
 
 class San:
@@ -154,7 +154,9 @@ class San:
 
     def confirm(self, *numbers: int) -> None:
         for number in numbers:
-            self.given(ev.HostConfirmed(host=host_ref(number), lost_count=0), alive(number))
+            self.given(
+                ev.HostConfirmedAfterRestore(host=host_ref(number), lost_count=0), alive(number)
+            )
 
 
 # --- I38: a volume has one writing host
@@ -253,7 +255,9 @@ def test_a_request_for_another_leader_or_from_another_agent_releases_nothing(sen
 def test_the_lock_of_a_live_host_never_times_out() -> None:
     san = San()
     assert san.lock(1) == GRANTED
-    san.example.after(86_400).and_given(HostSilent(host=host_ref(1), evidence="no watchdog"))
+    san.example.after(86_400).and_given(
+        HostBecameUnreachable(host=host_ref(1), evidence="no watchdog")
+    )
     san.ask(1, holds_lock=True)
     assert "host-1 has not finished" in san.lock(2).error[3]
     assert san.state(1) is KeyState.VALID

@@ -15,9 +15,9 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.vdi import LIVE_RESIZE_CAPABILITY
 from shared.protocol.storage import (
     AttachStorage,
+    CreateDisks,
     DeleteDisk,
     DetachStorage,
-    MakeDisks,
     ResizeDisk,
     ScanStorage,
 )
@@ -195,8 +195,8 @@ def test_a_disk_is_in_the_log_when_it_is_whole() -> None:
     assert record(example, "SR", SR)["current_operations"] == {task(1): "vdi_create"}
     action = action_of(example, 1)
     uuid = derive("c1", "VDI/0")
-    assert isinstance(action, MakeDisks)
-    assert [(x.name, x.size, x.source) for x in action.orders] == [(f"{uuid}.qcow2", GIB, "")]
+    assert isinstance(action, CreateDisks)
+    assert [(x.name, x.size, x.source) for x in action.specs] == [(f"{uuid}.qcow2", GIB, "")]
 
     example = host_succeeded(example, 1, disk_observation(f"{uuid}.qcow2")).then_apply()
 
@@ -261,7 +261,7 @@ def test_an_invalid_disk_is_refused(wrong: Any, refusal: Any) -> None:
 def test_a_lost_host_fails_what_it_was_to_do_with_storage_exactly_once() -> None:
     example = given(*a_pool(1), *an_sr(1)).when_called("VDI.create", vdi_record()).then_apply()
     example = example.when_lost().then(
-        ev.HostLost(host=HOST, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST)),
     )
     assert not example.pool.in_flight(StorageOperationRecord)
@@ -275,7 +275,7 @@ def test_a_disk_that_a_lost_host_was_to_destroy_is_destroyed_by_another() -> Non
     lost = example.pool.in_flight(StorageOperationRecord)[task(1)].host
     other = HOST_2 if lost == HOST else HOST
     example = example.when_lost(lost).then(
-        ev.HostLost(host=lost, evidence="lease expired"),
+        ev.HostDeclaredDead(host=lost, evidence="lease expired"),
         sev.StorageOperationAdvanced(task=task(1), step=1, vdi=VDI, host=other),
     )
     ((host, command),) = plan_all_commands(example.pool)
@@ -290,7 +290,7 @@ def test_a_disk_that_a_lost_host_was_to_destroy_is_destroyed_by_another() -> Non
 def test_a_disk_that_no_other_host_could_destroy_stays_in_the_log() -> None:
     example = a_disk(hosts=1).when_called("VDI.destroy", VDI).then_apply()
     example = example.when_lost().then(
-        ev.HostLost(host=HOST, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST)),
     )
     assert list(example.pool.vdis) == [VDI]

@@ -111,7 +111,7 @@ def test_the_vdi_exists_from_acceptance_and_is_assigned_once_saved() -> None:
     assert host == HOST
     told = command.action
     assert isinstance(told, SuspendDomain)
-    assert (told.image, told.room) == (FILE, room)
+    assert (told.image, told.required_bytes) == (FILE, room)
     assert told.storage is not None
     assert told.storage.sr_uuid == SR_UUID
     example = saved(example).then(

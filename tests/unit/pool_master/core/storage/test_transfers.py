@@ -105,7 +105,7 @@ def test_an_import_that_failed_before_it_changed_the_disk_leaves_it_usable() -> 
         vm_uuid="",
         incarnation=0,
         code=VdiIoError.code,
-        was_begun=False,
+        was_started=False,
     )
     example = example.when_host_reports(body).then_apply()
     assert not record(example, "VDI", VDI)["missing"]
@@ -269,7 +269,7 @@ def test_a_disk_is_reverted_by_what_its_snapshot_holds_while_nobody_has_it() -> 
     example = a_disk(hosts=1)
     example.when_called("VDI.revert", VDI).then_refused("REVERT_ONLY_ALLOWED_ON_SNAPSHOT")
     example = example.when_called("VDI.snapshot", VDI).then_apply()
-    (order,) = action_of(example, 2).orders
+    (order,) = action_of(example, 2).specs
     example = host_succeeded(
         example, 2, disk_observation(order.name), disk_observation(order.base)
     ).then_apply()

@@ -12,7 +12,7 @@ from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.storage.suspend_images import suspend_image_size
 from pool_master.core.vm.checkpoints import CHECKPOINT_CAPABILITY
 from shared.protocol.messages import ResumeDomain
-from shared.protocol.storage import DiskObservation, MakeDisks, SnapshotLiveDisks
+from shared.protocol.storage import CreateDisks, DiskObservation, SnapshotLiveDisks
 from shared.xenapi.refs import NULL, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import VM, host_described, vm_started
 from tests.support.spec import Example
@@ -84,7 +84,7 @@ def test_memory_is_saved_at_the_instant_of_the_switch_to_overlays() -> None:
     assert action.memory is not None
     assert action.memory.name == f"{derive('c1', 'VDI/1')}.raw"
     assert action.memory.size == suspend_image_size(running().vm())
-    assert len(action.orders) == 1
+    assert len(action.specs) == 1
 
 
 def test_the_snapshot_is_suspended_with_its_own_memory_and_the_vm_runs_on() -> None:
@@ -104,7 +104,7 @@ def test_a_checkpoint_of_a_diskless_vm_has_memory_but_no_overlays() -> None:
     example = example.and_given(vm_started()).skip_commands(10)
     action = action_of(example.when_called("VM.checkpoint", VM, "then").then_apply(), 11)
     assert isinstance(action, SnapshotLiveDisks)
-    assert (action.overlays, action.orders) == ((), ())
+    assert (action.overlays, action.specs) == ((), ())
     assert action.memory is not None
 
 
@@ -112,8 +112,8 @@ def test_a_revert_copies_the_memory_so_that_the_snapshot_can_be_returned_to_agai
     example = kept().and_given(ev.VmHalted(vm=VM, reason="x"))
     example = example.skip_commands(10).when_called("VM.revert", KEPT).then_apply()
     action = action_of(example, 11)
-    assert isinstance(action, MakeDisks)
-    _, memory = action.orders
+    assert isinstance(action, CreateDisks)
+    _, memory = action.specs
     assert (memory.source, memory.base) == (f"{derive('c1', 'VDI/1')}.raw", "")
 
     example = host_succeeded(example, 11, *made("c11", "VDI/0", "VDI/1")).then_apply()

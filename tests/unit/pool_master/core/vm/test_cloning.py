@@ -6,7 +6,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.state.storage import StorageOperationRecord
-from shared.protocol.storage import DeleteDisk, MakeDisks, PostInstall
+from shared.protocol.storage import CreateDisks, DeleteDisk, PostInstall
 from shared.xenapi.refs import VdiRef, derive, derive_ref
 from tests.support.facts import (
     GIB,
@@ -97,8 +97,8 @@ def test_a_failed_clone_leaves_no_vm_and_no_disk() -> None:
 
 def order_of(example: Example, number: int) -> Any:
     action = action_of(example, number)
-    assert isinstance(action, MakeDisks)
-    (order,) = action.orders
+    assert isinstance(action, CreateDisks)
+    (order,) = action.specs
     return order
 
 
@@ -231,7 +231,7 @@ def test_a_script_that_no_host_would_run_is_refused_immediately() -> None:
 
     assert refusal is not None
     assert refusal.code == "OPERATION_NOT_ALLOWED"
-    assert "postinstall_folder" in refusal.parameters[0]
+    assert "postinstall_directory" in refusal.parameters[0]
 
 
 def test_a_script_that_fails_leaves_the_template_as_it_was() -> None:
@@ -250,7 +250,7 @@ def test_a_script_that_fails_leaves_the_template_as_it_was() -> None:
 def test_a_template_may_have_a_script_and_no_disks() -> None:
     example = a_template("", postinstall="debian").when_called("VM.provision", VM).then_apply()
     action = action_of(example, 1)
-    assert action == MakeDisks(orders=(), post_install=PostInstall(script="debian", vm=VM_UUID))
+    assert action == CreateDisks(specs=(), post_install=PostInstall(script="debian", vm=VM_UUID))
     assert record(example, "VM", VM)["is_a_template"]
     vm = record(host_succeeded(example, 1).then_apply(), "VM", VM)
     assert (vm["is_a_template"], vm["other_config"]) == (False, {})

@@ -7,7 +7,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
-from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.state.alert import AlertsDismissed
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.vm.guest_alerts import (
@@ -77,7 +77,7 @@ def ref(name: str) -> VmRef:
 
 
 def reports(name: str, address: str, *, live: bool = True) -> ev.Event:
-    return ev.VmGuestSeen(vm=ref(name), live=live, networks={"0/ipv4/0": address})
+    return ev.VmGuestInfoReported(vm=ref(name), live=live, networks={"0/ipv4/0": address})
 
 
 def guest(
@@ -143,7 +143,7 @@ NO_CONFLICTS: Final = {
     "unreachable host": [
         *guest("a"),
         *guest("b", host=HOST_2),
-        HostSilent(host=HOST_2, evidence="no lease"),
+        HostBecameUnreachable(host=HOST_2, evidence="no lease"),
     ],
     "shared in the network": [
         *guest("a"),

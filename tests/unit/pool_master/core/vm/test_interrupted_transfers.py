@@ -18,7 +18,9 @@ OWN = TaskRef("OpaqueRef:own")
 
 
 def next_step(example: Example) -> list[ev.Event]:
-    events = decide_transfer_cleanup(example.pool, example.next_context("broken transfer"))
+    events = decide_transfer_cleanup(
+        example.pool, example.next_context("cleanup of interrupted transfers")
+    )
     example.record(events)
     return events
 

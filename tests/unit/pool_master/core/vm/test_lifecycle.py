@@ -195,7 +195,7 @@ def test_an_operation_on_a_running_vm_goes_to_its_host(
     ],
 )
 def test_an_operation_on_a_vm_whose_host_is_lost_is_refused(request_: object) -> None:
-    lost = ev.HostLost(host=HOST, evidence="")
+    lost = ev.HostDeclaredDead(host=HOST, evidence="")
     given(*a_pool(), *running(), lost).when(request_).then_refused("HOST_OFFLINE", HOST)
 
 

@@ -81,7 +81,7 @@ def test_vcpus_are_plugged_in_before_the_settings_and_metrics_say_so() -> None:
     assert example.vm().config.VCPUs_at_startup == 1
     example.when_done(1, domain_observation(vcpus=3)).then(
         field("VCPUs_at_startup", 3),
-        ev.VmTuned(vm=VM, memory_actual=512 * MIB, vcpus=3),
+        ev.VmResourcesChanged(vm=VM, memory_actual=512 * MIB, vcpus=3),
         DONE,
     )
     assert example.vm().config.VCPUs_at_startup == 3
@@ -160,7 +160,7 @@ def test_the_balloon_follows_and_then_the_settings(
     assert told(example) == SetDomainMemory(target=bounds[1])
     example.when_done(1, domain_observation(memory_actual=bounds[1])).then(
         *range_set(*bounds),
-        ev.VmTuned(vm=VM, memory_actual=bounds[1], vcpus=1, memory_target=bounds[1]),
+        ev.VmResourcesChanged(vm=VM, memory_actual=bounds[1], vcpus=1, memory_target=bounds[1]),
         DONE,
     )
     vm = example.vm()
@@ -344,7 +344,7 @@ def test_only_a_running_guest_can_be_changed(method: str, arguments: tuple[Any, 
     given(*a_pool(1), *paused()).when_called(f"VM.{method}", VM, *arguments).then_refused(
         "VM_BAD_POWER_STATE", VM, "running", "paused"
     )
-    lost = a_guest().and_given(ev.HostLost(host=HOST, evidence="dead"))
+    lost = a_guest().and_given(ev.HostDeclaredDead(host=HOST, evidence="dead"))
     lost.when_called(f"VM.{method}", VM, *arguments).then_refused("HOST_OFFLINE", HOST)
 
 

@@ -20,8 +20,8 @@ from shared.protocol.messages import (
 )
 from shared.protocol.storage import (
     CopyLiveDisks,
+    CreateDisks,
     DeleteDisk,
-    MakeDisks,
     MergeImages,
     SnapshotLiveDisks,
 )
@@ -77,8 +77,8 @@ def test_a_running_guests_disks_are_copied_by_its_host_as_of_one_moment() -> Non
     action = command.action
     assert isinstance(action, CopyLiveDisks)
     assert (host, action.vm_uuid, action.incarnation) == (HOST, example.vm().uuid, 1)
-    first, second = action.orders
-    assert action.places == {first.name: "vda"}
+    first, second = action.specs
+    assert action.device_names == {first.name: "vda"}
     assert (first.source, first.base) == (example.pool.vdis[VDI].location, "")
     assert second.source == example.pool.vdis[OTHER_VDI].location
     again = decode_pool(encode_pool(example.pool))
@@ -110,8 +110,8 @@ def test_before_a_guest_writes_to_an_overlay_the_log_has_it() -> None:
     example = sharing().when_called("VM.snapshot", VM, "live", []).then_apply()
     before, overlay = example.pool.vdis[VDI].location, overlay_of("c1")
     made = action_of(example, 1)
-    assert isinstance(made, MakeDisks)
-    ((name, source, base),) = [(x.name, x.source, x.base) for x in made.orders]
+    assert isinstance(made, CreateDisks)
+    ((name, source, base),) = [(x.name, x.source, x.base) for x in made.specs]
     assert (name, source, base) == (overlay, before, before)
 
     example = host_succeeded(example, 1, disk_observation(overlay)).then_apply()
@@ -122,8 +122,8 @@ def test_before_a_guest_writes_to_an_overlay_the_log_has_it() -> None:
     action = action_of(example, 1)
     assert isinstance(action, SnapshotLiveDisks)
     assert [(x.device, x.source) for x in action.overlays] == [("vda", f"/srv/disks/{overlay}")]
-    assert [(x.source, x.base) for x in action.orders] == [(before, before)]
-    assert not action.orders[0].turns_source_into_base
+    assert [(x.source, x.base) for x in action.specs] == [(before, before)]
+    assert not action.specs[0].turns_source_into_base
 
 
 def test_a_running_guests_snapshot_shares_a_base_with_its_disk() -> None:
@@ -328,7 +328,7 @@ def test_the_overlays_of_a_snapshot_whose_host_was_lost_are_deleted(is_made: boo
     """No scan could tell them from disks of which the log does not know yet."""
     example = sharing().when_called("VM.snapshot", VM, "live", []).then_apply()
     disk, overlay = example.pool.vdis[VDI].location, overlay_of("c1")
-    example = example.when_lost(HOST).then_apply().and_given(ev.HostCameAlive(host=HOST))
+    example = example.when_lost(HOST).then_apply().and_given(ev.HostBecameLive(host=HOST))
     example = example.when_called("SR.scan", SR).then_apply()
     left = [replace(disk_observation(overlay), backing=disk)] if is_made else []
 
@@ -351,7 +351,7 @@ def test_a_scan_does_not_treat_an_unreported_merge_as_complete() -> None:
     example, (first, second) = snapped_live("first", "second")
     example = lose(lose(example, first), second)
     disk, top, base = (x.location for x in layers_of(example.pool, example.pool.vdis[VDI]))
-    example = example.when_lost(HOST).then_apply().and_given(ev.HostCameAlive(host=HOST))
+    example = example.when_lost(HOST).then_apply().and_given(ev.HostBecameLive(host=HOST))
     example = example.when_called("SR.scan", SR).then_apply()
     found = {disk: base, top: base, base: ""}
     seen_now = [replace(disk_observation(name), backing=below) for name, below in found.items()]
@@ -377,7 +377,7 @@ def test_a_disk_in_use_is_copied_as_of_one_moment() -> None:
     example = sharing().when_called("VDI.copy", VDI, NULL, NULL, NULL).then_apply()
     action = action_of(example, 1)
     assert isinstance(action, CopyLiveDisks)
-    assert list(action.places.values()) == ["vda"]
+    assert list(action.device_names.values()) == ["vda"]
     example.when_called("VM.snapshot", VM, "live", []).then_refused(
         "OTHER_OPERATION_IN_PROGRESS", "VM", VM, "snapshot", task(1)
     )
@@ -412,7 +412,7 @@ def test_a_suspended_guests_disks_are_copied_in_full_because_its_image_names_the
     example = example.when_called("VM.snapshot", VM, "saved", []).then_apply()
     action = action_of(example, 1)
     assert isinstance(action, CopyLiveDisks)
-    assert (action.places, action.orders[0].base) == ({}, "")
+    assert (action.device_names, action.specs[0].base) == ({}, "")
     example.when_called("VM.resume", VM, False, False).then_refused(
         "OTHER_OPERATION_IN_PROGRESS", "VM", VM, "snapshot", task(1)
     )

@@ -222,7 +222,7 @@ def test_a_failover_ignores_the_pending_size() -> None:
 
 @pytest.mark.parametrize(("gib", "expected"), [(6, 6), (9, 2)])
 def test_a_scheduled_start_applies_a_pending_size_that_fits(gib: int, expected: int) -> None:
-    due = ev.VmRestartDue(vm=VM, reason=START_REASON, is_owed=True)
+    due = ev.VmRestartScheduled(vm=VM, reason=START_REASON, is_unconditional=True)
     example = a_guest(pending(gib), HALTED, due)
     assert begun(look(example)) == {VM: HOST}
     assert size_of(example)[0] == expected

@@ -11,7 +11,7 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.vm.reverting import decide_reverts
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import DestroyDomain
-from shared.protocol.storage import MakeDisks
+from shared.protocol.storage import CreateDisks
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import TaskRef, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import HOST, MASTER, VM, a_pool, running, task, vm_started
@@ -59,7 +59,7 @@ def test_a_vm_that_runs_is_shut_down_and_then_reverted(state: str) -> None:
     look(example)
 
     ((host, command),) = plan_commands(example.pool, example.pool.operations)
-    assert (host, type(command.action)) == (HOST, MakeDisks)
+    assert (host, type(command.action)) == (HOST, CreateDisks)
     host_succeeded(example, 11, disk_observation(f"{derive('c11', 'VDI/0')}.qcow2")).then_apply()
     vm = record(example, "VM", VM)
     assert vm["power_state"] == "Halted"

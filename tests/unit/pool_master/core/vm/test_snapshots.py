@@ -8,8 +8,8 @@ from shared.protocol.messages import (
     HostNetwork,
 )
 from shared.protocol.storage import (
+    CreateDisks,
     DeleteDisk,
-    MakeDisks,
 )
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import NULL, VdiRef, VmRef, derive, derive_ref
@@ -104,8 +104,8 @@ def test_disks_that_are_ignored_are_not_kept() -> None:
     example = a_disk(vdi_created(OTHER_VDI), second, hosts=1)
     example = example.when_called("VM.snapshot", VM, "before", [OTHER_VDI]).then_apply()
     action = action_of(example, 1)
-    assert isinstance(action, MakeDisks)
-    assert [order.source for order in action.orders] == [example.pool.vdis[VDI].location]
+    assert isinstance(action, CreateDisks)
+    assert [order.source for order in action.specs] == [example.pool.vdis[VDI].location]
     example = host_succeeded(example, 1, *made_by("c1", "base/0", "VDI/0")).then_apply()
     assert len(record(example, "VM", KEPT)["VBDs"]) == 1
 

@@ -55,7 +55,7 @@ def one_key(key: str, value: str) -> ev.MapKeySet:
 
 def old_replica() -> Example:
     made = vm_created(other_config=REPLICA)
-    return logged(given(*a_pool(1)), "replicator", "VM.hold_replica", made)
+    return logged(given(*a_pool(1)), "replicator", "VM.prepare_replica", made)
 
 
 def old_snapshot(name: str, **config: Any) -> ev.VmCreated:
@@ -79,7 +79,7 @@ def test_replicas_of_an_old_log_keep_their_state() -> None:
     for vm in (example.vm(), example.vm(snapshot.vm)):
         assert (state_keys(vm), vm.config.other_config) == (state, {})
         assert record(example, "VM", vm.ref)["other_config"] == state
-    logged(example, "vm-admin", "VM.release_replica", whole_map({}))
+    logged(example, "vm-admin", "VM.promote_replica", whole_map({}))
     assert example.vm().held_replica is None
 
 
@@ -90,8 +90,8 @@ def test_an_old_request_counts_only_if_an_operator_made_it(role: str, count: int
     )
     # An administrator and the other pool later wrote the whole map back.
     logged(example, "pool-admin", "VM.set_other_config", whole_map(REPLICA | WANTED | {"a": "b"}))
-    logged(example, "replicator", "VM.hold_replica", whole_map(REPLICA | WANTED))
-    assert [(x.action, x.made) for x in queued_jobs(example, FailoverJob)] == count * [
+    logged(example, "replicator", "VM.prepare_replica", whole_map(REPLICA | WANTED))
+    assert [(x.action, x.restore_point) for x in queued_jobs(example, FailoverJob)] == count * [
         ("test-failover", "2026")
     ]
     assert example.vm().held_replica == HeldReplica(source="home")

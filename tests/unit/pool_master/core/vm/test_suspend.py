@@ -148,7 +148,7 @@ def test_a_host_that_dies_before_the_log_has_the_domain_leaves_the_image() -> No
     example = a_suspended_vm()
     example.when_called("VM.resume_on", VM, HOST_2, False, False).then_apply()
     example.when_lost(HOST_2).then(
-        ev.HostLost(host=HOST_2, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST_2, evidence="lease expired"),
         ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST_2)),
         ev.StaleDomainFound(
             host=HOST_2, vm_uuid=VM_UUID, incarnation=2
@@ -235,7 +235,7 @@ def test_a_vm_whose_image_was_being_removed_on_a_lost_host_is_never_resumed_from
     example = a_suspended_vm().when_called("VM.hard_shutdown", VM).then_apply()
     dropped = [ev.StaleDomainFound(host=h, vm_uuid=VM_UUID, incarnation=1) for h in (HOST, HOST_2)]
     example.when_lost(HOST).then(
-        ev.HostLost(host=HOST, evidence="lease expired"),
+        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
         *dropped,
         ev.VmHalted(vm=VM, reason="hard_shutdown of a suspended VM"),
         DONE,

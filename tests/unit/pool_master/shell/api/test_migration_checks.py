@@ -41,10 +41,12 @@ async def hosts_where(refusing: Container[int]) -> HostQueries:
             question: MigrationCheckRequest = decode(data, MigrationCheckRequest)  # type: ignore[arg-type]
             if isinstance(question, DescribeGuest):
                 assert (number, question.vm_uuid) == (1, VM_UUID)
-                return encode(MigrationCheckResponse(definition=question.there.destination_host))
+                return encode(
+                    MigrationCheckResponse(definition=question.migrate_command.destination_host)
+                )
             assert question.definition == host_uuid(number)
             assert question.arrival.vm_uuid == VM_UUID
-            return encode(MigrationCheckResponse(problem=WHY if number in refusing else ""))
+            return encode(MigrationCheckResponse(error=WHY if number in refusing else ""))
 
         agent = MemoryBus(broker, f"agent{number}")
         await agent.serve(TOPICS.console(host_uuid(number)), say)

@@ -92,13 +92,13 @@ def test_after_another_operation_on_the_vm_the_same_call_means_a_new_one(target:
     assert (taken(example, calls) is None) == (target == VM)
 
 
-@pytest.mark.parametrize("is_late", [False, True])
-def test_a_call_after_the_retry_window_is_a_new_call(is_late: bool) -> None:
+@pytest.mark.parametrize("is_overdue", [False, True])
+def test_a_call_after_the_retry_window_is_a_new_call(is_overdue: bool) -> None:
     example = started(is_takeover=True)
     calls = RepeatedCalls(example.pool)
     example.and_given(vm_started(), ev.TaskSucceeded(task=TASK))
-    example.after((RETRY_WINDOW + timedelta(seconds=1 if is_late else -1)).total_seconds())
-    assert (taken(example, calls) is None) == is_late
+    example.after((RETRY_WINDOW + timedelta(seconds=1 if is_overdue else -1)).total_seconds())
+    assert (taken(example, calls) is None) == is_overdue
 
 
 @pytest.mark.parametrize("may_be_answered", [False, True])

@@ -59,7 +59,7 @@ def test_the_role_limits_the_methods_and_the_scope_the_objects(teams: Teams) -> 
     assert anna.refusal("host.add_tags", teams.thief_ref, "mine")[0] == DENIED
     permissions = anna.call("session.get_rbac_permissions", anna.session)
     assert "vm.start" in permissions
-    assert {"host.add_tags", "session.look_back"}.isdisjoint(permissions)
+    assert {"host.add_tags", "session.create_historical"}.isdisjoint(permissions)
 
 
 def test_a_hidden_vm_is_answered_like_one_that_does_not_exist(teams: Teams) -> None:
@@ -262,9 +262,9 @@ def test_the_daily_forecast_shows_only_the_vms_in_the_scope(teams: Teams) -> Non
     pool = teams.pool.call("pool.get_all")[0]
     teams.pool.call("pool.enable_ha", [], {})
     teams.pool.call("pool.ha_request_forecast")
-    (job,) = teams.pool.call("task.get_work")
+    (job,) = teams.pool.call("task.get_jobs")
     result = msgspec.json.encode(ForecastReport(summary=summary)).decode()
-    teams.pool.call("task.end_work", job["id"], "", [], result)
+    teams.pool.call("task.end_job", job["id"], "", [], result)
     anna = teams.user("anna", Role.VM_OPERATOR, WEB)
     assert teams.pool.call("pool.ha_get_forecast").keys() == {pool, teams.web, teams.db}
     assert anna.call("pool.ha_get_forecast").keys() == {pool, teams.web}

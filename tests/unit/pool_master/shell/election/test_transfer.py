@@ -36,14 +36,14 @@ def test_callers_learn_which_transfers_pass_through_the_leader() -> None:
             transfers=lambda: passing,
         )
 
-        async def step_down(*, cuts_transfers: bool = False) -> None:
-            request = StepDownMaster(cuts_transfers=cuts_transfers)
+        async def step_down(*, interrupt_transfers: bool = False) -> None:
+            request = StepDownMaster(interrupt_transfers=interrupt_transfers)
             await transfer.handle_call("pool.step_down_master", request, Pool())
 
         with pytest.raises(HaAbortNewMaster, match="PUT /import by alice"):
             await step_down()
         assert given_to == []
-        await step_down(cuts_transfers=True)
+        await step_down(interrupt_transfers=True)
         waiting = asyncio.create_task(step_down())
         await asyncio.sleep(TRANSFER_DRAIN_TIMEOUT_S / 2)
         assert given_to == [ANY_OTHER_MASTER]

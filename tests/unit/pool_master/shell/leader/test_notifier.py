@@ -102,10 +102,10 @@ async def test_silenced_alerts_stay_silenced_when_a_new_maintenance_window_is_se
     async with leading(MemoryRecords(), receiver, tmp_path / "1") as writer:
         await until_recorded(writer, 0)
         await write(writer, window("2000-01-01T00:00Z/2100-01-01T00:00Z"))
-        await write(writer, ev.HostLost(host=HOST, evidence="unplugged"))
+        await write(writer, ev.HostDeclaredDead(host=HOST, evidence="unplugged"))
         await until_recorded(writer, writer.pool.sequence)
         await write(writer, window("2100-01-01T00:00Z/2100-01-02T00:00Z"))
-        await write(writer, ev.HostLost(host=HOST_2, evidence="burnt"))
+        await write(writer, ev.HostDeclaredDead(host=HOST_2, evidence="burnt"))
         await receiver.has_got.wait()
     (notice,) = receiver.got
     assert [alert.body for alert in notice.alerts] == ["host-2 was declared dead: burnt."]
@@ -117,12 +117,12 @@ async def test_an_alert_is_sent_once_despite_failures(tmp_path: Path) -> None:
         # Set up: what was before is not sent.
         await until_recorded(writer, 0)
         receiver.refusals = 3
-        await write(writer, ev.HostLost(host=HOST, evidence="unplugged"))
+        await write(writer, ev.HostDeclaredDead(host=HOST, evidence="unplugged"))
         await receiver.has_got.wait()
         await until_recorded(writer, receiver.got[0].sequence)
     receiver.has_got.clear()
     async with leading(records, receiver, tmp_path / "2") as writer:
-        await write(writer, ev.HostLost(host=HOST_2, evidence="burnt"))
+        await write(writer, ev.HostDeclaredDead(host=HOST_2, evidence="burnt"))
         await receiver.has_got.wait()
     assert [[x.body for x in notice.alerts] for notice in receiver.got] == [
         ["host-1 was declared dead: unplugged."],

@@ -111,15 +111,15 @@ async def test_the_failure_and_recovery_of_a_master_are_each_reported_once() -> 
     await writer.submit(Proposal(lambda _: rebooting(host_ref(1)), actor, "reboot", "test"))
     masters["host-1"] = {"trouble": "it does not respond"}
     async with watching(writer, masters):
-        await eventually(lambda: said() == ["MASTER_FAILS"])
+        await eventually(lambda: said() == ["MASTER_DEGRADED"])
     async with watching(writer, masters):
         # The next leader knows what was told: it says only what is new.
         masters["n1"] = {"trouble": "its log store is incomplete"}
-        await eventually(lambda: said() == ["MASTER_FAILS"] * 2)
+        await eventually(lambda: said() == ["MASTER_DEGRADED"] * 2)
         masters["n1"] = masters["n2"] = {"trouble": ""}
-        await eventually(lambda: said() == ["MASTER_FAILS"] * 2 + ["MASTER_WORKS"] * 2)
+        await eventually(lambda: said() == ["MASTER_DEGRADED"] * 2 + ["MASTER_RECOVERED"] * 2)
         masters["n2"] = {"trouble": "it does not respond"}
-        await eventually(lambda: said()[4:] == ["MASTER_FAILS"])
+        await eventually(lambda: said()[4:] == ["MASTER_DEGRADED"])
     last = [*writer.pool.alerts.values()][-1]
     assert last.body.startswith("n2: its master has failed: it does not respond.")
 

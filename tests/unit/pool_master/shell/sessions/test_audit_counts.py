@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 from pool_master.core.log.access_events import AccessDenied, AuditLogRead, CountedEvent
-from pool_master.core.log.events import Actor, ActorKind, SignedIn, SignInRefused
+from pool_master.core.log.events import Actor, ActorKind, LoginFailed, LoginSucceeded
 from pool_master.shell.log.rate_limit import BURST_BYTES, WriteRateLimiter
 from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
 from pool_master.shell.sessions.audit_counts import (
@@ -46,7 +46,7 @@ class Recorder:
         self.counts.record(cast("Writer", self), event, actor, cause="test", target=target)
 
     def log_in(self, actor: Actor = ANNA) -> None:
-        self.counts.record_login(cast("Writer", self), SignedIn(), actor, cause="test")
+        self.counts.record_login(cast("Writer", self), LoginSucceeded(), actor, cause="test")
 
     @property
     def events(self) -> list[Any]:
@@ -71,17 +71,17 @@ def test_failed_logins_are_written_before_the_success_that_follows_them() -> Non
     async def actions(recorder: Recorder) -> None:
         recorder.log_in()
         for _ in range(15):
-            recorder.record(SignInRefused())
+            recorder.record(LoginFailed())
         recorder.log_in(BERT)
         recorder.log_in()
         assert recorder.events == [
-            *(SignedIn(), SignInRefused(), SignInRefused(count=9, total=10)),
-            *(SignedIn(), SignInRefused(count=5, total=15), SignedIn()),
+            *(LoginSucceeded(), LoginFailed(), LoginFailed(count=9, total=10)),
+            *(LoginSucceeded(), LoginFailed(count=5, total=15), LoginSucceeded()),
         ]
         recorder.log_in()
         assert len(recorder.events) == 6
 
-    assert after_an_hour(actions).events[6:] == [SignedIn()]
+    assert after_an_hour(actions).events[6:] == [LoginSucceeded()]
 
 
 def test_100_000_repeats_of_a_denial_take_at_most_20_events_despite_logins() -> None:
@@ -100,7 +100,7 @@ def test_100_000_repeats_of_a_denial_take_at_most_20_events_despite_logins() -> 
 def test_alternating_failures_and_logins_do_not_write_an_event_each() -> None:
     async def actions(recorder: Recorder) -> None:
         for _ in range(500):
-            recorder.record(SignInRefused())
+            recorder.record(LoginFailed())
             recorder.log_in()
 
     events = after_an_hour(actions).events
@@ -126,9 +126,7 @@ def test_the_first_100_objects_of_a_user_are_named_and_other_users_are_unaffecte
 def test_failed_logins_from_many_addresses_are_counted_together() -> None:
     async def actions(recorder: Recorder) -> None:
         for number in range(2_000):
-            recorder.record(
-                SignInRefused(), Actor(ActorKind.USER, f"{number}", address=f"{number}")
-            )
+            recorder.record(LoginFailed(), Actor(ActorKind.USER, f"{number}", address=f"{number}"))
 
     written = after_an_hour(actions).written
     assert sum(1 for actor, _ in written if actor.address) == 200
@@ -165,7 +163,7 @@ def test_a_user_cannot_hide_denials_by_exhausting_the_rate_limit() -> None:
 def test_failures_that_a_term_could_not_write_are_written_once_in_the_next_term() -> None:
     async def actions(recorder: Recorder) -> None:
         for _ in range(3):
-            recorder.record(SignInRefused())
+            recorder.record(LoginFailed())
         recorder.failure = ProposalDropped()
         recorder.record(DENIED)
         recorder.failure = HostStillBooting()  # This event may have reached the log.
@@ -176,5 +174,5 @@ def test_failures_that_a_term_could_not_write_are_written_once_in_the_next_term(
             recorder.counts.end_term()
             recorder.counts.begin_term(cast("Writer", recorder))
 
-    expected = [SignInRefused(), DENIED, SignInRefused(count=2, total=3)]
+    expected = [LoginFailed(), DENIED, LoginFailed(count=2, total=3)]
     assert after_an_hour(actions).written == [(ANNA, event) for event in expected]

@@ -173,7 +173,7 @@ def test_every_message_that_can_return_a_credential_has_been_reviewed() -> None:
         and model.name != "event"
         and not name.startswith("session.get_")
     }
-    revoked = {"session.login_with_password", "session.look_back", "VDI.get_nbd_info"}
+    revoked = {"session.login_with_password", "session.create_historical", "VDI.get_nbd_info"}
     revoked |= {"host.migrate_receive", "pool.create_join_token"}
     revoked |= {"session.begin_totp_enrolment", "session.confirm_totp_enrolment"}
     independent = {"subject.create_token", "pool.get_backup_secrets", "pool.get_site_account"}

@@ -273,12 +273,12 @@ async def test_an_enrolment_lifts_the_restriction_and_cannot_be_undone(
 
 
 async def test_tokens_the_password_file_and_programs_are_exempt(pool: Example) -> None:
-    await pool.call("subject.set_is_program", pool.root, "OpaqueRef:xo", True)
+    await pool.call("subject.set_is_service_account", pool.root, "OpaqueRef:xo", True)
     await pool.require()
     exempt = {"root": "secret", "ci": TOKEN, "xo": PASSWORD, "site": PASSWORD}
     sessions = {name: await pool.log_in(name, password) for name, password in exempt.items()}
     assert not any(pool.sessions.use(ref).must_enrol_totp for ref in sessions.values())
-    await pool.call("subject.set_is_program", pool.root, "OpaqueRef:xo", False)
+    await pool.call("subject.set_is_service_account", pool.root, "OpaqueRef:xo", False)
     assert "SESSION_INVALID" in await pool.refusal("VM.get_all", sessions["xo"])
 
 

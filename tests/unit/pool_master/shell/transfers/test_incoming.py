@@ -72,4 +72,4 @@ async def test_a_large_request_must_start_with_its_credentials(
         answer = await client.post(f"http://{LOOPBACK}:{server.port}{PATH}", content=body)
     assert answer.status_code == status
     recorded = [(each.actor.address, each.decide(pool)) for each in written]
-    assert recorded == ([(LOOPBACK, [ev.SignInRefused()])] if status == 403 else [])
+    assert recorded == ([(LOOPBACK, [ev.LoginFailed()])] if status == 403 else [])

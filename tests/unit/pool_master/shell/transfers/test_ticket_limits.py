@@ -105,7 +105,7 @@ def test_a_revoked_ticket_only_finishes_a_migration_past_step_4(teams: Teams, ho
     assert sender.vm("before step 4") is None
     # The guest has left its host while this request was under way.
     sender.ask(Stage.MOVE, "after step 4")
-    assert sender.ask(Stage.SETTLE, "after step 4").state is MigrationState.ARRIVED
+    assert sender.ask(Stage.COMMIT, "after step 4").state is MigrationState.ARRIVED
     assert sender.vm("after step 4") is not None
 
 

@@ -120,14 +120,14 @@ CASES = (
         facts=(*a_pool(2), ENABLED),
         refused=("pool.enable_ha", [], {}),
         code="HA_IS_ENABLED",
-        named="vmpool pool disable-ha",
+        named="vmpool ha disable",
         cure=("pool.disable_ha",),
     ),
     Case(
         facts=(*a_pool(2),),
         refused=("pool.disable_ha",),
         code="HA_NOT_ENABLED",
-        named="vmpool pool enable-ha",
+        named="vmpool ha enable",
         cure=("pool.enable_ha", [], {}),
     ),
     Case(
@@ -235,7 +235,7 @@ def test_a_command_that_a_refusal_names_helps(case: Case) -> None:
 
 
 def test_a_vm_of_a_host_that_somebody_declares_dead_starts_elsewhere() -> None:
-    example = given(*a_pool(2), *running(), ev.HostLost(host=HOST, evidence="no lease"))
+    example = given(*a_pool(2), *running(), ev.HostDeclaredDead(host=HOST, evidence="no lease"))
     refusal = example.when_called("VM.hard_shutdown", VM).refusal
     assert refusal is not None
     assert "vmpool host declare-dead" in explain(ApiError([*map(str, refusal.description)]))

@@ -195,9 +195,9 @@ def host_of(name: str) -> dict[str, Any]:
         "enabled": True,
         "metrics": f"m-{name}",
         "resident_VMs": [],
-        "is_silent": False,
+        "is_unreachable": False,
         "has_watchdog": True,
-        "stops_for": "",
+        "pending_power_action": "",
     }
 
 
@@ -275,18 +275,20 @@ def test_hosts_say_whether_they_live_and_what_they_promised() -> None:
     ]
     assert (rows["alive"].status, rows["dead"].status) == ("live", "not available")
     assert (rows["alive"].is_master, rows["dead"].is_master) == (True, False)
-    assert (rows["alive"].memory_promised, rows["alive"].memory_total) == (MIB, 2**30)
+    assert (rows["alive"].reserved_memory, rows["alive"].memory_total) == (MIB, 2**30)
 
 
 def test_a_host_that_may_run_guests_in_silence_is_not_called_lost() -> None:
-    hosts = {"h2": {**HOSTS["h2"], "is_silent": True, "has_watchdog": False}}
+    hosts = {"h2": {**HOSTS["h2"], "is_unreachable": True, "has_watchdog": False}}
     (row,) = view.host_rows(hosts, METRICS, {}, "h1")
     assert (row.state, row.has_watchdog) == ("unreachable", False)
 
 
 @pytest.mark.parametrize(("told", "shown"), [("reboot", "rebooting"), ("shutdown", "off")])
 def test_a_host_that_was_told_to_stop_is_not_called_lost(told: str, shown: str) -> None:
-    (row,) = view.host_rows({"h2": {**HOSTS["h2"], "stops_for": told}}, METRICS, {}, "h1")
+    (row,) = view.host_rows(
+        {"h2": {**HOSTS["h2"], "pending_power_action": told}}, METRICS, {}, "h1"
+    )
     assert row.state == shown
 
 

@@ -51,7 +51,7 @@ def test_a_certificate_that_strict_clients_refuse_is_found_and_explained(tmp_pat
         connect(server, client)
     assert "reissue the certificate" in explain_verification_error(refused.value)
     (found, _) = check_certificate(tls.certificate, datetime.now(UTC))
-    assert (found.level, "an authority key identifier" in found.text) == ("wrong", True)
+    assert (found.level, "an authority key identifier" in found.text) == ("error", True)
 
 
 def test_pool_clients_also_trust_the_system_cas(

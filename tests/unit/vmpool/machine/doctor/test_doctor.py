@@ -60,7 +60,7 @@ def test_an_old_configuration_has_four_security_risks() -> None:
     )
     master = MasterConfig(listen="0.0.0.0:80", tls="off", nats_urls=("nats://n1:4222",))
     found = [*check_agent_encryption(agent), *check_api_encryption(master)]
-    assert [finding.level for finding in found] == ["open"] * 4
+    assert [finding.level for finding in found] == ["warning"] * 4
     assert all(finding.advice for finding in found)
 
 
@@ -75,7 +75,7 @@ def test_a_shared_directory_that_follows_symlinks_is_a_risk() -> None:
     assert found.advice.endswith("`mount -o remount,nosymfollow /srv/vms`")
 
 
-@pytest.mark.parametrize(("days_left", "level"), [(200, "ok"), (20, "wrong"), (-1, "wrong")])
+@pytest.mark.parametrize(("days_left", "level"), [(200, "ok"), (20, "error"), (-1, "error")])
 def test_a_certificate_that_was_not_renewed_is_found(
     tmp_path: Path, days_left: int, level: str
 ) -> None:
@@ -92,7 +92,7 @@ def test_a_single_point_of_failure_is_reported(tmp_path: Path) -> None:
     for name in ("n1", "n2", "n3"):
         plan = admit(plan, Machine(name=name, address=name))
     lost = revoke(plan, plan.machines[2])
-    for held, expected in ((plan, []), (replace(plan, arbiter="n1"), ["ok"]), (lost, ["wrong"])):
+    for held, expected in ((plan, []), (replace(plan, arbiter="n1"), ["ok"]), (lost, ["error"])):
         file.write_bytes(msgspec.json.encode(held))
         assert [each.level for each in check_log_redundancy(file)] == expected
 
@@ -113,15 +113,15 @@ def test_a_machine_in_no_pool_is_told_how_to_join_one(tmp_path: Path) -> None:
 
 def test_a_machine_whose_vms_reach_no_network_is_told_how_to_connect_them() -> None:
     (found,) = check_networks([HostNetwork(bridge="virbr0")])
-    assert (found.level, "vmpool network bridge" in found.advice) == ("wrong", True)
+    assert (found.level, "vmpool network bridge" in found.advice) == ("error", True)
     bridges = [HostNetwork(bridge="virbr0"), HostNetwork(bridge="br0", device="eth0")]
-    for passes, level in ((True, "ok"), (False, "wrong")):
+    for passes, level in ((True, "ok"), (False, "error")):
         (found,) = check_networks(bridges, lambda *_, passes=passes: passes)
         assert (found.level, "br0 (eth0)" in found.text) == (level, True)
 
 
 def test_a_migration_endpoint_that_allows_administration_is_a_risk() -> None:
-    for why, level in (("", "open"), (f"error: {REFUSAL}", "ok"), ("no route", "wrong")):
+    for why, level in (("", "warning"), (f"error: {REFUSAL}", "ok"), ("no route", "error")):
 
         def answer(_uri: str, _command: str, why: str = why) -> str:
             return why
@@ -139,7 +139,7 @@ def test_another_process_on_the_api_port_is_not_mistaken_for_vmpool() -> None:
         (found,) = check_api_port(other.server_port, "vmpool-master", has_tls=False)
         other.shutdown()
         thread.join()
-    assert (found.level, found.text.split()[:2]) == ("wrong", ["another", "process"])
+    assert (found.level, found.text.split()[:2]) == ("error", ["another", "process"])
     (found,) = check_api_port(other.server_port, "vmpool-master")
     assert found.text.startswith("nothing listens on the API port")
 
@@ -148,7 +148,7 @@ def test_the_directory_that_blocks_qemu_is_named() -> None:
     """As after a strict umask, where all others on the way are open."""
     folder, door = "/var/lib/vmpool/storage", Path("/var/lib/vmpool")
     (found,) = assess_directory_access([folder, "/srv/iso"], lambda each: each != door)
-    assert (found.level, found.advice.split("`")[1]) == ("wrong", f"chmod o+x {door}")
+    assert (found.level, found.advice.split("`")[1]) == ("error", f"chmod o+x {door}")
 
 
 def test_missing_tools_are_named_with_their_packages(
@@ -206,9 +206,9 @@ def test_a_failed_disk_is_reported_and_all_others_are_listed(tmp_path: Path) -> 
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{content}\n")
     assert [(each.level, each.text) for each in check_disks(tmp_path)] == [
-        ("wrong", "the RAID array md0 is missing 1 of 2 disks"),
+        ("error", "the RAID array md0 is missing 1 of 2 disks"),
         ("ok", "disk sda: 447 GiB, Samsung SSD 870, SSD"),
-        ("wrong", "the disk sdb is offline"),
+        ("error", "the disk sdb is offline"),
     ]
 
 
@@ -219,12 +219,12 @@ PROFILE = "libvirt-0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
     ("model", "label", "is_permissive", "level"),
     [
         ("apparmor", f"{PROFILE} (enforce)", False, "ok"),
-        ("apparmor", f"{PROFILE} (complain)", False, "open"),
-        ("apparmor", "libvirtd (enforce)", False, "open"),
-        ("apparmor", "unconfined", False, "open"),
+        ("apparmor", f"{PROFILE} (complain)", False, "warning"),
+        ("apparmor", "libvirtd (enforce)", False, "warning"),
+        ("apparmor", "unconfined", False, "warning"),
         ("selinux", "system_u:system_r:svirt_t:s0:c1,c2", False, "ok"),
-        ("selinux", "system_u:system_r:svirt_t:s0:c1,c2", True, "open"),
-        ("none", None, False, "open"),
+        ("selinux", "system_u:system_r:svirt_t:s0:c1,c2", True, "warning"),
+        ("none", None, False, "warning"),
     ],
 )
 def test_unconfined_guests_are_reported(

@@ -49,12 +49,12 @@ class Pool:
         """Answer."""
         if self.is_away:
             raise Unreachable("no master responds")
-        if method == "task.end_work":
+        if method == "task.end_job":
             self.ended[told[0]] = told[1:]
             self.queue = [work for work in self.queue if work.id != told[0]]
         if method == "message.create":
             self.alerts.append(told[4])
-        return [encode_job(work) for work in self.queue] if method == "task.get_work" else [""]
+        return [encode_job(work) for work in self.queue] if method == "task.get_jobs" else [""]
 
     def has(self, name: str) -> bool:
         """Return whether a process has said this."""

@@ -230,10 +230,10 @@ def test_a_machine_can_report_only_its_own_installation(store: PlanStore) -> Non
 
     def problem(machine: str) -> str:
         plan = store.change(lambda plan: with_installation(plan, Installation(machine=machine)))
-        failed = replace(plan.installation, machine=uuid, problem="no room")
+        failed = replace(plan.installation, machine=uuid, error="no room")
         body = msgspec.json.encode(MemberRequest(uuid=uuid, failed=failed))
         handle_member_request(store, body, own.host.sign(body).decode())
-        return store.read().installation.problem
+        return store.read().installation.error
 
     assert problem(store.read().machines[0].uuid) == ""
     assert problem(uuid) == "no room"
@@ -296,11 +296,11 @@ def test_an_installation_failure_reaches_all_masters_until_the_next_request(
     begun = pending_installation(plan, machine)
     assert begun == plan.installation
 
-    body = msgspec.json.encode(MemberRequest(uuid=uuid, failed=replace(begun, problem="no room")))
+    body = msgspec.json.encode(MemberRequest(uuid=uuid, failed=replace(begun, error="no room")))
     told = handle_member_request(store, body, own.host.sign(body).decode()).plan
     assert pending_installation(told, machine) is None
     both = [merge(plan, store.read()), merge(store.read(), plan)]
-    assert [each.installation.problem for each in both] == ["no room"] * 2
+    assert [each.installation.error for each in both] == ["no room"] * 2
 
     again = store.change(lambda plan: with_installation(plan, wanted))
     handle_member_request(store, body, own.host.sign(body).decode())

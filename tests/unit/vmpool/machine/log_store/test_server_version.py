@@ -80,7 +80,7 @@ async def test_only_the_store_of_a_supported_version_is_repaired(
 def test_the_doctor_reports_the_version_instead_of_damage(prefix: Path) -> None:
     install(prefix, NEWER)
     (finding,) = check_log_store(prefix, "sim")
-    assert finding.level == "wrong"
+    assert finding.level == "error"
     assert f"neither checked nor repaired: the version of nats-server is {NEWER}" in finding.text
 
 

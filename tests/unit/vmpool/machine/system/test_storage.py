@@ -88,7 +88,7 @@ def test_a_storage_change_reaches_all_machines_and_preserves_manual_settings() -
     for known in (merge(plan, changed), merge(changed, plan)):
         settings = tomllib.loads(with_storage(files[AGENT].decode(), known))
         assert settings["storage_share"] == "nas:/vms"
-        assert settings["storage_folder"] == f"{mount_point_of('nas:/vms')}/storage"
+        assert settings["storage_directory"] == f"{mount_point_of('nas:/vms')}/storage"
         assert settings["storage_shared"] is True
     own = files[AGENT].decode().replace("/var/lib/vmpool/storage", "/data")
     assert with_storage(own, changed) == own

@@ -87,7 +87,7 @@ def test_hashes_stay_in_the_log() -> None:
 
 def test_the_log_keeps_role_and_address_and_reads_what_had_none() -> None:
     anna = ev.Actor(ev.ActorKind.USER, "anna", "session", "vm-operator", "192.0.2.7")
-    recorded = ev.RecordedEvent(1, 1, 0, anna, "c", "VM.start", ev.SignedIn())
+    recorded = ev.RecordedEvent(1, 1, 0, anna, "c", "VM.start", ev.LoginSucceeded())
     plain = event_to_plain(recorded)
     assert event_from_bytes(encode(plain), sequence=1, term=1) == recorded
     old = event_from_bytes(encode(plain[:9]), sequence=1, term=1)

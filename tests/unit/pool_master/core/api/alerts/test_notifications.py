@@ -7,7 +7,11 @@ import pytest
 
 from pool_master.core.api.alerts.notifications import Notification, next_notification
 from pool_master.core.log import events as ev
-from pool_master.core.state.alert import AlertsDismissed, AlertsDue, AlertsSent
+from pool_master.core.state.alert import (
+    AlertNotificationSent,
+    AlertNotificationStarted,
+    AlertsDismissed,
+)
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.recurrence import Recurrence
 from shared.settings.definitions import MAINTENANCE
@@ -26,7 +30,7 @@ from tests.support.spec import Example, given
 
 CHANNEL = "mail.operators"
 NOW = datetime_from_us(BEGINNING_US)  # at noon
-LOST = ev.HostLost(host=HOST, evidence="unplugged")
+LOST = ev.HostDeclaredDead(host=HOST, evidence="unplugged")
 
 
 def noticed(
@@ -39,7 +43,7 @@ def noticed(
 def started() -> Example:
     """A pool whose channel has just been set up."""
     example = given(*a_pool(), *running())
-    return example.and_given(AlertsSent(channel=CHANNEL, sequence=example.pool.sequence))
+    return example.and_given(AlertNotificationSent(channel=CHANNEL, sequence=example.pool.sequence))
 
 
 def window(begin: timedelta, end: timedelta) -> str:
@@ -53,11 +57,14 @@ def test_alerts_are_sent_once_and_vm_lifecycle_alerts_never() -> None:
     assert notice is not None
     assert [alert.name for alert in notice.alerts] == ["HA_HOST_FAILED"]
     assert "unplugged" in notice.text
-    assert noticed(example.and_given(AlertsSent(channel=CHANNEL, sequence=notice.sequence))) is None
+    assert (
+        noticed(example.and_given(AlertNotificationSent(channel=CHANNEL, sequence=notice.sequence)))
+        is None
+    )
 
 
 def test_each_alert_leads_to_its_object_in_the_current_leaders_web_ui() -> None:
-    example = started().and_given(LOST, ev.VmRestartGivenUp(vm=VM, error_info=("HOST_OFFLINE",)))
+    example = started().and_given(LOST, ev.VmRestartAbandoned(vm=VM, error_info=("HOST_OFFLINE",)))
     for number in (1, 2):
         url = f"https://n{number}"
         example.and_given(ev.MasterElected(term=number + 1, master="m", address="m", url=url))
@@ -72,11 +79,13 @@ def test_a_recorded_notification_is_resent_unchanged() -> None:
     begun = noticed(example)
     assert begun is not None
     assert not begun.is_recorded
-    example.and_given(AlertsDue(channel=CHANNEL, sequence=begun.sequence))
+    example.and_given(AlertNotificationStarted(channel=CHANNEL, sequence=begun.sequence))
     # Its leader fails, about which there is an alert, too.
-    again = noticed(example.and_given(ev.HostLost(host=HOST_2, evidence="burnt")))
+    again = noticed(example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence="burnt")))
     assert again == replace(begun, is_recorded=True)
-    later = noticed(example.and_given(AlertsSent(channel=CHANNEL, sequence=again.sequence)))
+    later = noticed(
+        example.and_given(AlertNotificationSent(channel=CHANNEL, sequence=again.sequence))
+    )
     assert later is not None
     assert [alert.body for alert in later.alerts] == ["host-2 was declared dead: burnt."]
 
@@ -86,11 +95,13 @@ def test_a_dismissed_unsent_alert_does_not_block_later_ones() -> None:
     begun = noticed(example)
     assert begun is not None
     example.and_given(
-        AlertsDue(channel=CHANNEL, sequence=begun.sequence),
+        AlertNotificationStarted(channel=CHANNEL, sequence=begun.sequence),
         AlertsDismissed(messages=tuple(alert.ref for alert in begun.alerts)),
     )
     assert noticed(example) is None
-    assert noticed(example.and_given(ev.HostLost(host=HOST_2, evidence="burnt"))) is not None
+    assert (
+        noticed(example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence="burnt"))) is not None
+    )
 
 
 @pytest.mark.parametrize(
@@ -116,7 +127,7 @@ def test_what_happens_in_a_maintenance_window_is_not_sent(object_class: str, ref
 
 def test_a_summary_is_sent_once_a_day() -> None:
     example, at = started().and_given(LOST), time(7)
-    example.and_given(AlertsSent(channel=CHANNEL, sequence=example.pool.sequence))
+    example.and_given(AlertNotificationSent(channel=CHANNEL, sequence=example.pool.sequence))
     notice = noticed(example, at=at)
     assert notice is not None
     assert (notice.day, notice.alerts) == ("2024-04-20", ())
@@ -125,7 +136,9 @@ def test_a_summary_is_sent_once_a_day() -> None:
         "VMs: 1 of 1 are running",
         "Alerts in the last 24 hours: HA_HOST_FAILED (1)",
     ]
-    example.and_given(AlertsSent(channel=CHANNEL, sequence=notice.sequence, day=notice.day))
+    example.and_given(
+        AlertNotificationSent(channel=CHANNEL, sequence=notice.sequence, day=notice.day)
+    )
     assert noticed(example, at=at) is None
     early = datetime(2024, 4, 21, 6, 59, tzinfo=UTC)
     assert noticed(example, at=at, now=early) is None

@@ -2,7 +2,7 @@
 
 from pool_master.core.api.guards.access_audit import access_events, denial_of
 from pool_master.core.log.access_events import AccessDenied, DataRead
-from pool_master.core.log.backup_events import VmBackupsSeen
+from pool_master.core.log.backup_events import VmBackupsReported
 from pool_master.core.schema.datamodel import Audit
 from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import VbdRef, VmRef
@@ -14,7 +14,9 @@ OTHER_VM = VmRef("OpaqueRef:other-vm")
 
 
 def test_files_from_a_backup_are_data_of_the_vm_that_was_backed_up() -> None:
-    seen = VmBackupsSeen(uuid=VM_UUID, backups={"2026-12-24T02-00-00Z": next(iter(BackupState))})
+    seen = VmBackupsReported(
+        uuid=VM_UUID, backups={"2026-12-24T02-00-00Z": next(iter(BackupState))}
+    )
     pool = given(*a_pool(1), vm_created(), seen).pool
     (backup,) = pool.tables["VM_backup"]
     events = access_events(pool, Audit.GUEST_DATA, method="http/backup_files", target=backup)

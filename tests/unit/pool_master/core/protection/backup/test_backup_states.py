@@ -7,7 +7,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.protection.backup.schedules import overdue_backups
 from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scrubs
-from pool_master.core.state.protection.backup import BackupWork
+from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.shell.metrics.prometheus import ReplicaCollector
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.errors import InvalidValue
@@ -27,7 +27,7 @@ OTHER_UUID = "1e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
 
 def introduce(example: Example, days: int = 0, uuid: str = VM_UUID, **details: str) -> str:
     made = f"{datetime_from_us(example.now_us) + timedelta(days=days):{RESTORE_POINT_FORMAT}}"
-    known = ({made: "unproven"}, "", {made: {"sequence": "1", **details}})
+    known = ({made: "untested"}, "", {made: {"sequence": "1", **details}})
     example.when_called("VM_backup.introduce", uuid, "web", *known).then_apply()
     return made
 
@@ -43,32 +43,34 @@ def test_a_backup_that_is_damaged_or_dated_in_the_future_does_not_count_as_recen
     now = datetime_from_us(example.now_us)
 
     assert overdue_backups(example.pool, "", now) == ["web"]
-    (copy,) = example.answer("VM.get_all_copies")
-    assert "moment" not in copy
-    assert problem in copy["problem"]
+    (copy,) = example.answer("VM.get_all_protection_statuses")
+    assert "snapshot_time" not in copy
+    assert problem in copy["error"]
     samples = [
         x for family in ReplicaCollector(example.pool, now).collect() for x in family.samples
     ]
-    assert [(x.name, x.value) for x in samples] == [("vmpool_vm_copy_missing", 1)]
+    assert [(x.name, x.value) for x in samples] == [("vmpool_vm_restore_point_missing", 1)]
 
 
 def test_the_status_says_whether_the_latest_backup_was_quiesced() -> None:
     example = scheduled(AT_ONE, name_label="web")
     introduce(example, quiescence="failed")
-    assert [copy["quiescence"] for copy in example.answer("VM.get_all_copies")] == ["failed"]
+    assert [copy["quiescence"] for copy in example.answer("VM.get_all_protection_statuses")] == [
+        "failed"
+    ]
 
 
 def test_invalid_details_are_refused() -> None:
     made = "2020-01-01T00-00-00Z"
-    known = ({made: "unproven"}, "", {made: {"sequence": "many"}})
+    known = ({made: "untested"}, "", {made: {"sequence": "many"}})
     refusal = scheduled(TARGET).when_called("VM_backup.introduce", VM_UUID, "web", *known).refusal
     assert isinstance(refusal, InvalidValue)
 
 
-def begin_scrub(example: Example) -> list[BackupWork]:
+def begin_scrub(example: Example) -> list[BackupJobRecord]:
     """Let the leader begin a scrub if one is due; return the work in progress."""
     example.record(decide_scrub(example.pool, context(example, "scrub"), ""))
-    return list(example.pool.in_flight(BackupWork).values())
+    return list(example.pool.in_flight(BackupJobRecord).values())
 
 
 def test_a_scrub_is_due_after_three_weeks_continues_where_it_stopped_and_becomes_overdue() -> None:

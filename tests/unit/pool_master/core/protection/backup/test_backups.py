@@ -11,7 +11,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.protection.backup.backups import decide_scheduled_backup
 from pool_master.core.protection.backup.schedules import backup_that_resolves_alert, overdue_backups
 from pool_master.core.rules.state_keys import set_state
-from pool_master.core.state.protection.backup import BackupAction, BackupWork
+from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import BackupState, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
@@ -47,10 +47,10 @@ def due(example: Example, name: str = "") -> list[TaskRef]:
     """The task of what a leader begins at this moment; it is recorded."""
     events = decide_scheduled_backup(example.pool, context(example, name), name)
     example.record(events)
-    return [event.task for event in events if isinstance(event, bev.BackupWorkAccepted)]
+    return [event.task for event in events if isinstance(event, bev.BackupJobAccepted)]
 
 
-def seen(example: Example, state: str = "unproven", schedule: str = "") -> str:
+def seen(example: Example, state: str = "untested", schedule: str = "") -> str:
     """Let a backup of the VM be made now; return when that is."""
     made = f"{datetime_from_us(example.now_us):{RESTORE_POINT_FORMAT}}"
     example.when_called("VM_backup.introduce", VM_UUID, "web", {made: state}, schedule).then_apply()
@@ -71,7 +71,7 @@ def test_without_a_time_backups_are_made_only_on_demand() -> None:
     example = scheduled(TARGET)
     assert due(example.after(2 * DAY_S)) == []
     example.when_called("VM_backup.run", [VM]).then_apply()
-    (work,) = example.pool.in_flight(BackupWork).values()
+    (work,) = example.pool.in_flight(BackupJobRecord).values()
     assert (work.action, work.vms, work.is_scheduled) == (BackupAction.RUN, (VM_UUID,), False)
 
 
@@ -196,7 +196,7 @@ def test_the_pool_forgets_its_backups_with_their_target() -> None:
     elsewhere = {"target": "nas:/backups"}
     refusal = example.when_called("pool.set_backup_schedule", POOL, elsewhere).refusal
     assert isinstance(refusal, OperationNotAllowed), "some are being made"
-    (work,) = example.pool.in_flight(BackupWork)
+    (work,) = example.pool.in_flight(BackupJobRecord)
     example.record([ev.TaskSucceeded(task=work)])
     example.when_called("pool.set_backup_schedule", POOL, elsewhere).then_apply()
     assert not example.pool.vm_backups
@@ -207,11 +207,11 @@ def test_a_vm_is_restored_only_from_an_existing_backup() -> None:
     made = seen(example)
     (ref,) = example.pool.vm_backups
     example.when_called("VM_backup.restore", ref, "2020-01-01T00-00-00Z").then_refused(
-        "INVALID_VALUE", "made", "2020-01-01T00-00-00Z"
+        "INVALID_VALUE", "restore_point", "2020-01-01T00-00-00Z"
     )
     example.skip_commands(10).when_called("VM_backup.restore", ref, made, "new").then_apply()
-    work = example.pool.in_flight(BackupWork)[task(11)]
-    assert (work.action, work.vms, work.made) == (BackupAction.RESTORE, (VM_UUID,), made)
+    work = example.pool.in_flight(BackupJobRecord)[task(11)]
+    assert (work.action, work.vms, work.restore_point) == (BackupAction.RESTORE, (VM_UUID,), made)
 
 
 def test_files_are_read_only_from_an_existing_backup() -> None:
@@ -220,14 +220,14 @@ def test_files_are_read_only_from_an_existing_backup() -> None:
     (ref,) = example.pool.vm_backups
     read = ("VM_backup.read_files", ref)
     example.when_called(*read, "2020-01-01T00-00-00Z", "", False).then_refused(
-        "INVALID_VALUE", "made", "2020-01-01T00-00-00Z"
+        "INVALID_VALUE", "restore_point", "2020-01-01T00-00-00Z"
     )
     example.when_called(*read, made, "x" * 5_000, False).then_refused(
         "INVALID_VALUE", "path", "x" * 4_096
     )
     example.skip_commands(10).when_called(*read, made, "sda1/etc", True).then_apply()
-    (work,) = example.pool.in_flight(BackupWork).values()
-    assert (work.action, work.made, work.path) == (BackupAction.TAKE, made, "sda1/etc")
+    (work,) = example.pool.in_flight(BackupJobRecord).values()
+    assert (work.action, work.restore_point, work.path) == (BackupAction.DOWNLOAD, made, "sda1/etc")
 
 
 def test_without_a_target_there_are_no_backups() -> None:

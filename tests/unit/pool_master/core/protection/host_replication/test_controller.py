@@ -24,11 +24,11 @@ from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.protocol.storage import (
+    CreateDisks,
     DeleteDisk,
     DiskObservation,
     ExportDisk,
     ImportDisk,
-    MakeDisks,
     SnapshotLiveDisks,
     StorageObservation,
 )
@@ -94,10 +94,10 @@ def _done(example: Example, operation: StorageOperationRecord) -> None:
     ((_, command),) = plan_commands(example.pool, [operation.task])
     action = command.action
     disks: tuple[DiskObservation, ...] = ()
-    if isinstance(action, MakeDisks | SnapshotLiveDisks):
+    if isinstance(action, CreateDisks | SnapshotLiveDisks):
         disks = tuple(
             DiskObservation(location=x.name, virtual_size=x.size, physical_utilisation=4096)
-            for x in action.orders
+            for x in action.specs
         )
     if isinstance(action, ImportDisk):
         sender = example.pool.in_flight(StorageOperationRecord)
@@ -193,7 +193,7 @@ def test_a_one_time_replica_restarts_if_its_snapshot_fails() -> None:
     (operation,) = example.pool.in_flight(StorageOperationRecord).values()
     _fail(example, operation, "VM_BAD_POWER_STATE")
     step(example)
-    assert record(example, "VM", VM)["replication"]["problem"] == "VM_BAD_POWER_STATE"
+    assert record(example, "VM", VM)["replication"]["error"] == "VM_BAD_POWER_STATE"
     go_on(example.after(EVERY))
     assert record(example, "VM", VM)["replication"]["state"] == "ok"
 
@@ -226,7 +226,7 @@ def test_a_partial_replica_is_discarded_and_recreated() -> None:
         _fail(example, operation, "VDI_IO_ERROR", "the transfer broke off")
     step(example)
     assert replicas_of(example.pool, example.vm()) == []
-    assert "broke off" in record(example, "VM", VM)["replication"]["problem"]
+    assert "broke off" in record(example, "VM", VM)["replication"]["error"]
     assert step(example) == [], "it waits a little"
     (half,) = [vdi.ref for vdi in example.pool.vdis.values() if vdi.missing]
     told = go_on(example.after(EVERY))
@@ -254,9 +254,9 @@ def test_a_failure_after_the_replica_is_complete_is_cleared_by_its_retry(kind: S
     go_on(example)
     _fail_next(example.after(EVERY), kind)
     shown = record(example, "VM", VM)["replication"]
-    assert (shown["is_copying"], shown["problem"]) == ("false", "VDI_IO_ERROR")
+    assert (shown["is_copying"], shown["error"]) == ("false", "VDI_IO_ERROR")
     go_on(example.after(RETRY_DELAY_S_MIN))
-    assert "problem" not in record(example, "VM", VM)["replication"]
+    assert "error" not in record(example, "VM", VM)["replication"]
 
 
 def test_a_failed_deletion_of_a_stopped_replication_is_cleared_by_its_retry() -> None:
@@ -265,9 +265,9 @@ def test_a_failed_deletion_of_a_stopped_replication_is_cleared_by_its_retry() ->
     _fail_next(
         example.when_called("VM.stop_replication", VM, False).then_apply(), StorageTask.DESTROY
     )
-    assert record(example, "VM", VM)["replication"]["problem"] == "VDI_IO_ERROR"
+    assert record(example, "VM", VM)["replication"]["error"] == "VDI_IO_ERROR"
     go_on(example.after(RETRY_DELAY_S_MIN))
-    assert "problem" not in record(example, "VM", VM)["replication"]
+    assert "error" not in record(example, "VM", VM)["replication"]
 
 
 def test_a_replica_in_progress_waits_for_its_dead_host() -> None:
@@ -276,9 +276,9 @@ def test_a_replica_in_progress_waits_for_its_dead_host() -> None:
     while snapshots := example.pool.in_flight(StorageOperationRecord):
         for operation in snapshots.values():
             _done(example, operation)
-    example = example.and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
+    example = example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence="no lease"))
     assert not [event for event in step(example) if isinstance(event, AlertRaised)]
-    assert record(example, "VM", VM)["replication"]["problem"] == "host-2 does not respond"
+    assert record(example, "VM", VM)["replication"]["error"] == "host-2 does not respond"
 
 
 def test_a_huge_max_loss_in_an_old_log_does_not_prevent_the_failover() -> None:
@@ -286,8 +286,12 @@ def test_a_huge_max_loss_in_an_old_log_does_not_prevent_the_failover() -> None:
     go_on(example)
     order = example.vm().replication
     assert order is not None
-    huge = ev.VmReplicationOrdered(vm=VM, replication=replace(order, loss_s_max=10**18))
-    example.and_given(huge, ev.HostLost(host=HOST, evidence="x"), ev.VmReset(vm=VM, evidence="x"))
+    huge = ev.VmReplicationConfigured(vm=VM, replication=replace(order, loss_s_max=10**18))
+    example.and_given(
+        huge,
+        ev.HostDeclaredDead(host=HOST, evidence="x"),
+        ev.VmPowerStateReset(vm=VM, evidence="x"),
+    )
     events = decide_automatic_failover(example.pool, example.vm(), example.next_context("failover"))
     assert "VM_FAILED_OVER" in [x.name for x in events if isinstance(x, AlertRaised)]
 
@@ -295,10 +299,10 @@ def test_a_huge_max_loss_in_an_old_log_does_not_prevent_the_failover() -> None:
 def test_replication_resumes_as_soon_as_the_host_returns() -> None:
     example = ordered()
     go_on(example)
-    example = example.and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
+    example = example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence="no lease"))
     told = [event for _ in range(20) for event in step(example.after(EVERY))]
     assert len(told) <= 3, "that it waits, and that the replica is late"
-    example = example.and_given(ev.HostCameAlive(host=HOST_2))
+    example = example.and_given(ev.HostBecameLive(host=HOST_2))
     step(example)
     assert example.pool.in_flight(StorageOperationRecord)
 
@@ -316,7 +320,7 @@ def test_a_replica_on_a_dead_host_does_not_block_other_replicas(
     step(example)
     example = example.when_called("VM.replicate", OTHER_VM, NULL, third, EVERY, 0).then_apply()
     assert not step(example), "one after the other"
-    example = example.and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
+    example = example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence="no lease"))
     go_on(example)
     assert replicas_of(example.pool, example.vm()) == []
     assert len(replicas_of(example.pool, example.vm(OTHER_VM))) == 1
@@ -358,10 +362,12 @@ def test_a_vm_whose_replica_could_exceed_max_loss_can_still_be_protected() -> No
 def test_an_overdue_replica_gives_no_protection() -> None:
     example = ordered()
     go_on(example)
-    example = example.and_given(ev.HostLost(host=HOST_2, evidence="no lease")).after(4 * EVERY + 60)
+    example = example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence="no lease")).after(
+        4 * EVERY + 60
+    )
     events = [event for event in step(example) if isinstance(event, AlertRaised)]
-    assert [event.name for event in events] == ["VM_REPLICATION_LATE"]
-    assert record(example, "VM", VM)["replication"]["state"] == "late"
+    assert [event.name for event in events] == ["VM_REPLICATION_OVERDUE"]
+    assert record(example, "VM", VM)["replication"]["state"] == "overdue"
     assert protecting_replicas(example.pool, example.vm()) == []
     assert not any(isinstance(event, AlertRaised) for event in step(example.after(EVERY)))
 
@@ -388,7 +394,7 @@ def place_of(example: Example) -> SrRef:
 
 @pytest.mark.parametrize(("host", "place"), [(NULL, THIRD), (HOST_2, THERE)])
 def test_replicas_move_if_an_automatically_chosen_host_stays_down(host: str, place: SrRef) -> None:
-    example = among_three(host).and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
+    example = among_three(host).and_given(ev.HostDeclaredDead(host=HOST_2, evidence="no lease"))
     go_on(example.after(EVERY))
     assert place_of(example) == THERE, "it may only be rebooted"
     go_on(example.after(controller.HOST_GRACE_PERIOD_S))
@@ -399,7 +405,7 @@ def test_replicas_go_elsewhere_if_their_sr_is_full() -> None:
     full = sev.SrMeasured(sr=THERE, physical_size=100 * GIB, physical_utilisation=99 * GIB)
     example = among_three(NULL).and_given(full)
     go_on(example.after(EVERY))
-    assert record(example, "VM", VM)["replication"]["problem"].startswith("SR_FULL")
+    assert record(example, "VM", VM)["replication"]["error"].startswith("SR_FULL")
     go_on(example.after(EVERY))
     assert place_of(example) == THIRD
 
@@ -409,11 +415,11 @@ def test_reconfiguring_replication_keeps_existing_replicas() -> None:
         sev.SrMeasured(sr=THIRD, physical_size=900 * GIB, physical_utilisation=0)
     )
     shown = record(example, "VM", VM)["replication"]
-    assert (shown["is_as_ordered"], shown["is_anywhere"]) == ("true", "true")
+    assert (shown["is_config_applied"], shown["is_anywhere"]) == ("true", "true")
     example = (
         example.after(1).when_called("VM.replicate", VM, NULL, NULL, 2 * EVERY, 0).then_apply()
     )
-    assert record(example, "VM", VM)["replication"]["is_as_ordered"] == "false"
+    assert record(example, "VM", VM)["replication"]["is_config_applied"] == "false"
     go_on(example)
     assert place_of(example) == THERE
 
@@ -426,7 +432,7 @@ def test_replicas_leave_free_space_for_the_vms_in_their_sr() -> None:
         step(example)
         for operation in example.pool.in_flight(StorageOperationRecord).values():
             _done(example, operation)
-    assert record(example, "VM", VM)["replication"]["problem"].startswith("SR_FULL")
+    assert record(example, "VM", VM)["replication"]["error"].startswith("SR_FULL")
 
 
 def test_stopping_replication_frees_the_space() -> None:
@@ -459,7 +465,7 @@ def test_a_replica_marked_for_deletion_no_longer_counts() -> None:
     go_on(example)
     (replica,) = replicas_of(example.pool, example.vm())
     example = example.when_called("VM.stop_replication", VM, True).then_apply()
-    lost = ev.HostLost(host=HOST, evidence="no lease")
+    lost = ev.HostDeclaredDead(host=HOST, evidence="no lease")
     example = example.and_given(ev.VmHalted(vm=VM, reason="lost"), lost)
     assert replicas_of(example.pool, example.vm()) == []
     refusal = example.when_called("VM.fail_over", replica.ref).refusal
@@ -498,11 +504,11 @@ def test_nothing_is_left_of_a_destroyed_vm_whose_replicated_data_was_deleted() -
 def test_inaccessible_objects_are_deleted_when_their_host_returns() -> None:
     example = ordered()
     go_on(example)
-    example = example.and_given(ev.HostLost(host=HOST_2, evidence="no lease"))
+    example = example.and_given(ev.HostDeclaredDead(host=HOST_2, evidence="no lease"))
     example = example.when_called("VM.stop_replication", VM, True).then_apply()
     go_on(example)
     assert record(example, "VM", VM)["replication"]["state"] == "ending"
-    go_on(example.and_given(ev.HostCameAlive(host=HOST_2)))
+    go_on(example.and_given(ev.HostBecameLive(host=HOST_2)))
     assert example.vm().replication is None
     assert [x for x in example.pool.vdis.values() if x.config.SR == THERE] == []
 
@@ -514,9 +520,9 @@ def test_data_on_a_dead_host_is_deleted_only_after_the_configured_retention() ->
     go_on(example)
     (replica,) = replicas_of(example.pool, example.vm())
     example = example.and_given(ev.VmHalted(vm=VM, reason="lost"))
-    example = example.and_given(ev.HostLost(host=HOST, evidence="no lease"))
+    example = example.and_given(ev.HostDeclaredDead(host=HOST, evidence="no lease"))
     example = example.when_called("VM.fail_over", replica.ref).then_apply()
-    example = example.and_given(ev.HostCameAlive(host=HOST)).after(2 * 24 * 3600)
+    example = example.and_given(ev.HostBecameLive(host=HOST)).after(2 * 24 * 3600)
     go_on(example)
     assert replica.ref in example.pool.vms
     go_on(example.after(2 * 24 * 3600))
@@ -540,12 +546,14 @@ def test_reverse_replication_is_incremental_and_keeps_the_newer_data() -> None:
     go_on(example)
     (replica,) = replicas_of(example.pool, example.vm())
     example = example.and_given(
-        ev.VmHalted(vm=VM, reason="lost"), ev.HostLost(host=HOST, evidence="no lease")
+        ev.VmHalted(vm=VM, reason="lost"), ev.HostDeclaredDead(host=HOST, evidence="no lease")
     )
     example = example.when_called("VM.fail_over", replica.ref).then_apply()
     go_on(example)
     assert record(example, "VM", VM)["replication"]["state"] == "first", "it has no replica now"
-    example = example.and_given(vm_started(host=HOST_2, incarnation=2), ev.HostCameAlive(host=HOST))
+    example = example.and_given(
+        vm_started(host=HOST_2, incarnation=2), ev.HostBecameLive(host=HOST)
+    )
     told = go_on(example.after(EVERY))
     assert [x.base is not None for x in told if isinstance(x, ExportDisk)] == [True]
     assert record(example, "VM", VM)["replication"]["state"] == "ok"

@@ -51,7 +51,7 @@ from tests.support.storage import (
 
 THERE: Final = SrRef(derive_ref("there", "SR"))
 COPY: Final = VdiRef(derive_ref("copy", "VDI"))
-LOST: Final = ev.HostLost(host=HOST, evidence="no lease")
+LOST: Final = ev.HostDeclaredDead(host=HOST, evidence="no lease")
 
 
 def a_snapshot(*facts: ev.Event) -> tuple[Example, VmRef, VdiRef]:
@@ -112,7 +112,7 @@ def test_a_vm_whose_tpm_is_on_its_host_alone_has_no_replica() -> None:
     example = example.and_given(tpm)
     refused = example.when_called("VM.add_replica", snapshot, "on n2", {disk: COPY}).refusal
     assert refused is not None
-    assert "vtpm_folder" in refused.parameters[0]
+    assert "vtpm_directory" in refused.parameters[0]
 
 
 def test_a_vm_fails_over_only_when_it_has_certainly_stopped() -> None:
@@ -283,9 +283,11 @@ def test_a_protected_vm_whose_disks_are_lost_with_its_host_restarts_from_its_new
     example = example.and_given(protected, always, ev.HaEnabled(pool=POOL), LOST)
     if is_stopped_in_order:
         host = example.pool.hosts[HOST]
-        example.pool.hosts[HOST] = replace(host, enabled=False, stops_for=HostOperation.SHUTDOWN)
+        example.pool.hosts[HOST] = replace(
+            host, enabled=False, pending_power_action=HostOperation.SHUTDOWN
+        )
     events = decide_restarts(example.pool, example.next_context("restart"))
-    exchanged = [event.other for event in events if isinstance(event, sev.VdisExchanged)]
+    exchanged = [event.other for event in events if isinstance(event, sev.VdisSwapped)]
     started = [event.host for event in events if isinstance(event, ev.OperationAccepted)]
     assert exchanged == ([] if is_stopped_in_order else [newer])
     assert started == ([] if is_stopped_in_order else [HOST_2])
@@ -336,4 +338,4 @@ def test_a_busy_replica_does_not_make_the_pool_fail_over_to_an_older_one() -> No
     )
     host_succeeded(example, cloning, host=2).then_apply()
     events = decide_automatic_failover(example.pool, example.vm(), example.next_context("failover"))
-    assert sev.VdisExchanged(vdi=VDI, other=newer_disk) in events
+    assert sev.VdisSwapped(vdi=VDI, other=newer_disk) in events

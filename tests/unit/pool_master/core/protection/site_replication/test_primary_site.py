@@ -38,7 +38,7 @@ def refused(example: Example, method: str, *asked: object) -> str:
 def a_copy(**changes: object) -> Example:
     return (
         given(*a_pool(1))
-        .when_called("VM.hold_replica", UUID, vm_record("db", **changes), "home", False)
+        .when_called("VM.prepare_replica", UUID, vm_record("db", **changes), "home", False)
         .then_apply()
     )
 
@@ -55,14 +55,14 @@ def test_a_replica_has_the_vms_uuid_and_is_not_started() -> None:
 def test_a_replica_needs_a_uuid_and_the_name_of_its_pool() -> None:
     example = given(*a_pool(1))
     for uuid, source in (("db", "home"), (UUID.upper().replace("1", "A"), "home"), (UUID, "")):
-        asked = ("VM.hold_replica", uuid, vm_record("db"), source, False)
+        asked = ("VM.prepare_replica", uuid, vm_record("db"), source, False)
         assert refused(example, *asked) == "INVALID_VALUE"
 
 
 def test_a_replica_follows_the_settings_of_the_vm() -> None:
     example = a_copy()
     copy = held(example)
-    asked = ("VM.hold_replica", UUID, vm_record("db2", VCPUs_max="4"), "home", False)
+    asked = ("VM.prepare_replica", UUID, vm_record("db2", VCPUs_max="4"), "home", False)
     example = example.when_called(*asked).then_apply()
     changed = record(example, "VM", copy)
     assert (changed["name_label"], changed["VCPUs_max"]) == ("db2", 4)
@@ -73,7 +73,7 @@ def test_a_replica_follows_the_settings_of_the_vm() -> None:
 def test_a_local_vm_becomes_a_replica_only_on_request() -> None:
     example = given(*a_pool(1), vm_created())
     uuid = example.pool.vms[VM].uuid
-    asked = ("VM.hold_replica", uuid, vm_record("db"), "home")
+    asked = ("VM.prepare_replica", uuid, vm_record("db"), "home")
     assert refused(example, *asked, False) == "OPERATION_NOT_ALLOWED"
     example = example.and_given(vm_started())
     assert refused(example, *asked, True) == "VM_BAD_POWER_STATE"
@@ -83,7 +83,7 @@ def test_a_halted_vm_is_taken_over() -> None:
     example = given(*a_pool(1), vm_created())
     uuid = example.pool.vms[VM].uuid
     example = example.when_called(
-        "VM.hold_replica", uuid, vm_record("db"), "home", True
+        "VM.prepare_replica", uuid, vm_record("db"), "home", True
     ).then_apply()
     assert record(example, "VM", VM)["other_config"]["replica-of-pool"] == "home"
 
@@ -95,18 +95,18 @@ def test_a_request_for_a_replica_survives_its_next_update() -> None:
     asked = ("VM.add_to_other_config", copy, "site-replica-wanted", "planned-failover")
     example = example.when_called(*asked).then_apply()
     theirs = vm_record("db", other_config={"site-replica-wanted": "test-failover"})
-    example = example.when_called("VM.hold_replica", UUID, theirs, "home", False).then_apply()
+    example = example.when_called("VM.prepare_replica", UUID, theirs, "home", False).then_apply()
     assert [work.action for work in queued_jobs(example, FailoverJob)] == ["planned-failover"]
 
 
 def test_a_released_replica_is_a_vm_like_any_other() -> None:
     example = a_copy(blocked_operations={"destroy": "mine"})
     copy = held(example)
-    example = example.when_called("VM.release_replica", copy).then_apply()
+    example = example.when_called("VM.promote_replica", copy).then_apply()
     assert record(example, "VM", copy)["blocked_operations"] == {"destroy": "mine"}
     assert "replica-of-pool" not in record(example, "VM", copy)["other_config"]
     assert "start" in record(example, "VM", copy)["allowed_operations"]
-    example.when_called("VM.release_replica", copy).then_nothing_new()
+    example.when_called("VM.promote_replica", copy).then_nothing_new()
 
 
 def test_a_replica_reverted_to_a_local_snapshot_is_released_too() -> None:
@@ -114,7 +114,7 @@ def test_a_replica_reverted_to_a_local_snapshot_is_released_too() -> None:
     copy = held(example)
     mark = {"object_class": "VM", "field": "other_config", "key": "replica-of-pool"}
     example.and_given(ev.MapKeyRemoved(ref=copy, **mark))
-    example.when_called("VM.release_replica", copy).then_apply()
+    example.when_called("VM.promote_replica", copy).then_apply()
     assert "start" in record(example, "VM", copy)["allowed_operations"]
 
 
@@ -170,17 +170,17 @@ def test_a_replica_is_overdue_after_three_intervals_with_one_alert() -> None:
     made = example.next_context("copy").now
     example = example.when_called("VM.report_site_replica", VM, "", "", made, 4096, -1).then_apply()
     for after_s, told in ((2_760, 0), (1, 1), (900, 0)):
-        example, context = example.after(after_s), example.next_context("late")
+        example, context = example.after(after_s), example.next_context("overdue")
         events = decide_overdue_replicas(example.pool, context)
         assert sum(isinstance(x, AlertRaised) for x in events) == told
         example = example.and_given(*events)
-    assert record(example, "VM", VM)["site_replication"]["state"] == "late"
+    assert record(example, "VM", VM)["site_replication"]["state"] == "overdue"
 
 
 def test_a_halted_vm_is_replicated_once() -> None:
     example = an_ordered_vm()
     (work,) = queued_jobs(example, SiteReplicationJob)
-    told = ("", "", example.next_context("copy").now, 4096, work.at_rest)
+    told = ("", "", example.next_context("copy").now, 4096, work.halted_incarnation)
     example = example.when_called("VM.report_site_replica", VM, *told).then_apply()
     assert queued_jobs(example, SiteReplicationJob) == []
     example = example.and_given(vm_started())

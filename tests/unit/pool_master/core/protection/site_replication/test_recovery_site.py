@@ -67,7 +67,7 @@ def replica_of(example: Example) -> VmRef:
 
 def a_replica(*more: ev.Event, keep: tuple[int, ...] = (1,)) -> Example:
     """A replica without disks, of which some last complete ones are ordered to stay."""
-    asked = ("VM.hold_replica", UUID, vm_record("db"), "home", False)
+    asked = ("VM.prepare_replica", UUID, vm_record("db"), "home", False)
     default = ev.FieldSet(object_class="pool", ref=POOL, field="default_SR", value=SR)
     example = given(*a_pool(1), *an_sr(1), default, *more).when_called(*asked).then_apply()
     order = ("VM.replicate_to_pool", replica_of(example), "home", 900, [*keep])
@@ -75,7 +75,7 @@ def a_replica(*more: ev.Event, keep: tuple[int, ...] = (1,)) -> Example:
 
 
 def completed(example: Example, number: int, **asked: Any) -> Example:
-    moment = asked.get("moment", example.next_context("").now)
+    moment = asked.get("snapshot_time", example.next_context("").now)
     asked_for = ("VM.complete_replica", replica_of(example), original(number), moment)
     return example.when_called(*asked_for).then_apply()
 
@@ -143,11 +143,11 @@ def a_disk_of(example: Example) -> list[ev.Event]:
 def test_a_replica_completes_once_and_cannot_be_backdated() -> None:
     example = a_replica(keep=(9,)).after(HOURS)
     now = example.next_context("").now
-    example = completed(example, 1, moment=now)
+    example = completed(example, 1, snapshot_time=now)
     asked = ("VM.complete_replica", replica_of(example), original(1), now)
     example.when_called(*asked).then_nothing_new()
     for number, moment in ((2, now - timedelta(days=9)), (3, now + timedelta(days=9))):
-        example = completed(example, number, moment=moment)
+        example = completed(example, number, snapshot_time=moment)
     found = complete_replicas(example.pool, example.pool.vms[replica_of(example)])
     moments = [state_keys(each)[SITE_TIMESTAMP] for each in found]
     assert moments == [f"{now:%Y-%m-%dT%H:%M:%SZ}"] * 3
@@ -156,7 +156,7 @@ def test_a_replica_completes_once_and_cannot_be_backdated() -> None:
 def test_a_replica_gets_the_disks_of_its_original() -> None:
     example = a_replica()
     vm = replica_of(example)
-    example = example.when_called("VM.hold_disks", vm, DISKS).then_apply()
+    example = example.when_called("VM.set_replica_disks", vm, DISKS).then_apply()
     example = host_succeeded(
         example, example._commands, disk_observation("a", GIB), disk_observation("b", 2 * GIB)
     ).then_apply()
@@ -166,12 +166,14 @@ def test_a_replica_gets_the_disks_of_its_original() -> None:
         ("root", GIB),
         ("data", 2 * GIB),
     ]
-    example.when_called("VM.hold_disks", vm, DISKS).then_nothing_new()
+    example.when_called("VM.set_replica_disks", vm, DISKS).then_nothing_new()
     mark = ev.MapKeySet(
         object_class="VM", ref=vm, field="other_config", key="site-replica-holds-1", value="x"
     )
     example = (
-        example.and_given(mark).when_called("VM.hold_disks", vm, {"0": DISKS["0"]}).then_apply()
+        example.and_given(mark)
+        .when_called("VM.set_replica_disks", vm, {"0": DISKS["0"]})
+        .then_apply()
     )
     assert len(record(example, "VM", vm)["VBDs"]) == 1
     assert "site-replica-holds-1" not in record(example, "VM", vm)["other_config"]
@@ -180,7 +182,7 @@ def test_a_replica_gets_the_disks_of_its_original() -> None:
 def test_only_replicas_get_disks_and_become_complete() -> None:
     example = given(*a_pool(1), vm_created())
     now = example.next_context("").now
-    for method, *values in (("VM.hold_disks", DISKS), ("VM.complete_replica", UUID, now)):
+    for method, *values in (("VM.set_replica_disks", DISKS), ("VM.complete_replica", UUID, now)):
         refusal = example.when_called(str(method), VM, *values).refusal
         assert refusal is not None
         assert refusal.code == "OPERATION_NOT_ALLOWED"
@@ -191,7 +193,7 @@ def test_blocked_operations_also_apply_to_a_replica() -> None:
     example = a_replica()
     vm, now = replica_of(example), example.next_context("").now
     example = example.when_called("VM.set_blocked_operations", vm, blocked).then_apply()
-    for method, *values in (("VM.hold_disks", DISKS), ("VM.complete_replica", UUID, now)):
+    for method, *values in (("VM.set_replica_disks", DISKS), ("VM.complete_replica", UUID, now)):
         refusal = example.when_called(str(method), vm, *values).refusal
         assert refusal is not None
         assert refusal.code == "OPERATION_BLOCKED"
@@ -203,7 +205,7 @@ def test_a_full_sr_refuses_replicas_deletes_none_and_alerts_daily() -> None:
     full = sev.SrMeasured(sr=SR, physical_size=100 * GIB, physical_utilisation=91 * GIB)
     example = example.and_given(full)
     for asked in (
-        ("VM.hold_disks", DISKS),
+        ("VM.set_replica_disks", DISKS),
         ("VM.complete_replica", original(1), "20260101T00:00:00Z"),
     ):
         method, *values = asked
@@ -224,7 +226,7 @@ def test_no_replica_is_taken_inside_a_reserve_that_exceeds_a_tenth() -> None:
     measured = sev.SrMeasured(sr=SR, physical_size=100 * GIB, physical_utilisation=80 * GIB)
     example = a_replica().and_given(measured)
     example = example.when_called("SR.set_space_reserve", SR, 30 * GIB).then_apply()
-    refusal = example.when_called("VM.hold_disks", replica_of(example), DISKS).refusal
+    refusal = example.when_called("VM.set_replica_disks", replica_of(example), DISKS).refusal
     assert refusal is not None
     assert "20 GiB free, 30 GiB reserved" in refusal.parameters[0]
 
@@ -245,13 +247,13 @@ def work(example: Example) -> SiteReplicationJob:
 def test_a_switchover_request_lasts_while_it_is_renewed() -> None:
     example = a_replicated_vm(*[vm_started()])
     assert not work(example).is_awaited
-    outcome = example.when_called("VM.hand_over", VM)
+    outcome = example.when_called("VM.switch_over", VM)
     assert [x.name for x in outcome.events if isinstance(x, AlertRaised)] == [SWITCHOVER_ALERT]
     example = outcome.then_apply()
     until = example.answer("VM.get_site_replication", VM)["handover_until"]
-    example.when_called("VM.hand_over", VM).then_nothing_new()
+    example.when_called("VM.switch_over", VM).then_nothing_new()
     outcome = example.after(SWITCHOVER_REQUEST_TIMEOUT.total_seconds() * 0.8).when_called(
-        "VM.hand_over", VM
+        "VM.switch_over", VM
     )
     assert not [x for x in outcome.events if isinstance(x, AlertRaised)], "it is the same wish"
     example = outcome.then_apply()
@@ -263,11 +265,11 @@ def test_a_switchover_request_lasts_while_it_is_renewed() -> None:
 
 def test_a_halted_vm_that_was_copied_completely_can_be_handed_over() -> None:
     example = a_replicated_vm()
-    told = ("", "", example.next_context("copy").now, 4096, work(example).at_rest)
+    told = ("", "", example.next_context("copy").now, 4096, work(example).halted_incarnation)
     example = example.when_called("VM.report_site_replica", VM, *told).then_apply()
     assert queued_jobs(example, SiteReplicationJob) == []
-    example = example.when_called("VM.hand_over", VM, True).then_apply()
-    assert (work(example).status, work(example).runs_there) == (JobStatus.RUNNING, True)
+    example = example.when_called("VM.switch_over", VM, True).then_apply()
+    assert (work(example).status, work(example).is_running_remotely) == (JobStatus.RUNNING, True)
     example.after(SWITCHOVER_REQUEST_TIMEOUT.total_seconds() + 1)
     assert work(example).status is JobStatus.SCHEDULED, "no replica is due"
 
@@ -278,14 +280,14 @@ def test_a_switchover_is_refused_if_forbidden_or_the_vm_is_not_replicated(
 ) -> None:
     forbidden = setting(SITE_HANDOVER.key, "refused")
     example = a_replicated_vm(forbidden) if is_forbidden else given(*a_pool(1), vm_created())
-    refusal = example.when_called("VM.hand_over", VM).refusal
+    refusal = example.when_called("VM.switch_over", VM).refusal
     assert refusal is not None
     assert refusal.code == "OPERATION_NOT_ALLOWED"
 
 
 def test_a_completed_switchover_is_not_requested_again() -> None:
     example = a_replica()
-    example.when_called("VM.hand_over", replica_of(example)).then_nothing_new()
+    example.when_called("VM.switch_over", replica_of(example)).then_nothing_new()
 
 
 def test_a_replica_has_the_quiescence_of_its_original() -> None:

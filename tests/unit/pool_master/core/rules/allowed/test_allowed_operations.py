@@ -437,6 +437,6 @@ def test_clients_can_ask_whether_an_operation_would_be_refused() -> None:
     with pytest.raises(VmBadPowerState) as refused:
         example.answer("VM.assert_operation_valid", VM, "start")
     assert refused.value.parameters == (VM, "halted", "running")
-    example.and_given(ev.HostLost(host=HOST, evidence=""))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     with pytest.raises(HostOffline):
         example.answer("VM.assert_operation_valid", VM, "pause")

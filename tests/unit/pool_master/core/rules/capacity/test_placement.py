@@ -193,7 +193,7 @@ def test_reasons_come_in_xenapis_order() -> None:
     assert code_at(example) == "HOST_NOT_ENOUGH_FREE_MEMORY"
     example.and_given(ev.HostDisabled(host=HOST))
     assert code_at(example) == "HOST_DISABLED"
-    example.and_given(ev.HostLost(host=HOST, evidence=""))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence=""))
     assert code_at(example) == "HOST_NOT_LIVE"
     assert code_at(example, HostRef("OpaqueRef:nowhere")) == "HANDLE_INVALID"
     example.when_called("VM.set_actions_after_crash", VM, "rename_restart").then_apply()
@@ -223,7 +223,7 @@ def test_a_disabled_host_keeps_its_resident_vms() -> None:
 def test_possible_hosts_lists_only_suitable_hosts() -> None:
     example = a_vm()
     assert possible_hosts(example.pool, example.vm()) == [HOST, HOST_2, HOST_3]
-    example.and_given(ev.HostDisabled(host=HOST), ev.HostLost(host=HOST_2, evidence=""))
+    example.and_given(ev.HostDisabled(host=HOST), ev.HostDeclaredDead(host=HOST_2, evidence=""))
     assert possible_hosts(example.pool, example.vm()) == [HOST_3]
 
 

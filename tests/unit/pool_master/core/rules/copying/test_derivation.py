@@ -156,7 +156,7 @@ def held(example: Example) -> tuple[Example, VmRef]:
         *a_pool(1),
         NetworkCreated(network=NETWORK, uuid=derive("n", "n"), config=NetworkConfig(bridge="lan")),
     )
-    there.when_called("VM.hold_replica", VM_UUID, vm, "rome", False).then_apply()
+    there.when_called("VM.prepare_replica", VM_UUID, vm, "rome", False).then_apply()
     made = VmRef(derive_ref("c1", "VM"))
     there.when_called("VIF.create", {**vif, "VM": made}).then_apply()
     return there, made

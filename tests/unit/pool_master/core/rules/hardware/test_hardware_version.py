@@ -166,7 +166,7 @@ def test_an_updated_template_has_the_platform_of_a_new_one() -> None:
         assert old.vm(ref).config.platform == template.config.platform
 
 
-def kvm_host(number: int, hyperv: str) -> ev.HostDescribed:
+def kvm_host(number: int, hyperv: str) -> ev.HostPropertiesChanged:
     described = host_described(number, capabilities=UPDATED)
     return with_changes(described, cpu_info={**described.cpu_info, "hyperv": hyperv})
 

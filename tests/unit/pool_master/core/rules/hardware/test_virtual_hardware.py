@@ -17,7 +17,7 @@ from pool_master.core.rules.networks.vifs import nics_on
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.templates import TEMPLATES
-from shared.protocol.messages import EfiVariablesSeen, StartDomain, UefiConfig
+from shared.protocol.messages import EfiVariablesChanged, StartDomain, UefiConfig
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NetworkRef, VifRef, VmRef, derive_ref
@@ -145,8 +145,8 @@ def a_guest_with_uefi() -> Example:
     return example.when_host_reports(variables("new")).then_apply()
 
 
-def variables(value: str, incarnation: int = 1) -> EfiVariablesSeen:
-    return EfiVariablesSeen(vm_uuid=VM_UUID, incarnation=incarnation, variables=value)
+def variables(value: str, incarnation: int = 1) -> EfiVariablesChanged:
+    return EfiVariablesChanged(vm_uuid=VM_UUID, incarnation=incarnation, variables=value)
 
 
 def test_variables_that_the_guest_has_changed_are_logged_once() -> None:

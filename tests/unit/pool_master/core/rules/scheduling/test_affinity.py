@@ -121,9 +121,9 @@ def test_placement_uses_the_measured_load_of_guests() -> None:
         return choose_host(example.pool, example.vm(vm_ref("new")), 0.0)
 
     assert chosen() != HOST_2
-    example.and_given(ev.VmLoadSeen(vm=VM, vcpus=(0.1,) * 8))
+    example.and_given(ev.VmLoadReported(vm=VM, vcpus=(0.1,) * 8))
     assert chosen() == HOST_2
-    example.and_given(ev.VmLoadSeen(vm=VM, vcpus=(1.0,) * 8))
+    example.and_given(ev.VmLoadReported(vm=VM, vcpus=(1.0,) * 8))
     assert chosen() != HOST_2
 
 
@@ -134,7 +134,7 @@ def grouped(policy: PlacementPolicy, *hosts: HostRef | None) -> list[ev.Event]:
     for number, host in enumerate(hosts):
         vm = vm_ref(f"vm{number}")
         facts += [vm_created(vm, derive(f"vm{number}", "VM"))]
-        facts += [gev.VmGrouped(vm=vm, groups=(LICENCE,))]
+        facts += [gev.VmGroupsSet(vm=vm, groups=(LICENCE,))]
         facts += [] if host is None else [vm_started(vm, host)]
     return facts
 

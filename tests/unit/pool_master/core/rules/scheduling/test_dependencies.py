@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostSilent
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.maintenance.evacuation_steps import decide_evacuations
 from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.recovery.restarts import decide_restarts
@@ -54,7 +54,7 @@ def starts(example: Example, name: str) -> None:
 
 
 def agent_answers(example: Example, name: str) -> None:
-    example.record([ev.VmGuestSeen(vm=vm_ref(name), live=True)])
+    example.record([ev.VmGuestInfoReported(vm=vm_ref(name), live=True)])
 
 
 def port_answers(example: Example, *names: str) -> None:
@@ -125,7 +125,9 @@ def test_a_needed_vm_that_is_not_started_or_is_deleted_delays_no_start() -> None
 
 def test_the_wait_for_a_vm_on_an_unreachable_host_times_out() -> None:
     example = given(*a_pool(2), POOL_ON, *runs("app", "db"), halted("db"))
-    example.and_given(vm_started(vm_ref("db"), HOST_2), HostSilent(host=HOST_2, evidence="x"))
+    example.and_given(
+        vm_started(vm_ref("db"), HOST_2), HostBecameUnreachable(host=HOST_2, evidence="x")
+    )
     example.after(1_000).when_host_reports(inventory(1)).then_apply()
     assert acting(example.after(WAIT_S - 1)) == []
     assert acting(example.after(1)) == ["app"]

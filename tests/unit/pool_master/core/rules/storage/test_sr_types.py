@@ -11,7 +11,7 @@ from host_agent.core.domains.xml import DomainEmulation, disk_xml, read_disks
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
 from pool_master.core.storage.disk_configs import disk_configs
 from pool_master.core.storage.suspend_images import suspend_sr
-from shared.protocol.storage import AttachStorage, DiskConfig, MakeDisks, StorageConfig
+from shared.protocol.storage import AttachStorage, CreateDisks, DiskConfig, StorageConfig
 from shared.storage.sr_locations import RbdAccess, host_and_port, nfs_share_of, sr_location
 from shared.xenapi.refs import NULL, PbdRef, SrRef, derive_ref
 from tests.support.facts import HOST, VM, a_pool, host_ref, task, vm_created, vm_started
@@ -118,8 +118,8 @@ def test_ceph_disks_are_always_raw() -> None:
     disk |= {"read_only": False, "other_config": {}}
     example = given(*events).when_called("VDI.create", disk).then_apply()
     action = action_of(example, 1)
-    assert isinstance(action, MakeDisks)
-    (order,) = action.orders
+    assert isinstance(action, CreateDisks)
+    (order,) = action.specs
     assert (order.format, order.name.rpartition(".")[2]) == ("raw", "raw")
     example = host_succeeded(example, 1, disk_observation(order.name)).then_apply()
     vdi = record(example, "VDI", derive_ref("c1", "VDI/0"))
@@ -134,7 +134,7 @@ def test_a_qcow2_disk_that_is_copied_to_a_ceph_is_raw_there() -> None:
     more = an_sr(1, sr=OTHER_SR, type="rbd", device_config=CEPH)
     example = given(*a_pool(1), *an_sr(1), *more, vdi_created())
     example = example.when_called("VDI.copy", VDI, OTHER_SR, NULL, NULL).then_apply()
-    (order,) = action_of(example, 1).orders
+    (order,) = action_of(example, 1).specs
     assert (order.source_format, order.format) == ("qcow2", "raw")
     assert order.name.endswith(".raw")
     assert order.source_storage.type == "nfs"
