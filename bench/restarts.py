@@ -186,8 +186,10 @@ def _is_healthy(machines: Sequence[CleanMachine]) -> bool:
     """Return whether all hosts are live, and all masters run and have a complete log."""
     with suppress(ClientError), client_of(machines) as client:
         masters = client.call("pool.get_masters").values()
-        are_running = all(master["state"] in {"leads", "follows"} for master in masters)
-        is_replicated = len(masters) == 1 or all(x["log_copy"] == "complete" for x in masters)
+        are_running = all(master["state"] in {"leader", "standby"} for master in masters)
+        is_replicated = len(masters) == 1 or all(
+            x["log_store_state"] == "complete" for x in masters
+        )
         return are_running and is_replicated and live(machines) == len(machines)
     return False
 

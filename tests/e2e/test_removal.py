@@ -104,7 +104,7 @@ class BusyPool(PoolClient):
         answer = super().call(method, *parameters)
         if method == "pool.get_masters":
             self.looks += 1
-            answer["m1"] = {"log_copy": "behind" if self.looks % 2 else "complete"}
+            answer["m1"] = {"log_store_state": "behind" if self.looks % 2 else "complete"}
         return answer
 
 

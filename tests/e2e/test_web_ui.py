@@ -767,7 +767,7 @@ def test_logging_in_at_a_provider_returns_to_the_open_view(
     done = session_handoff_page(simulated_pool.log_in())
     context = new_context(browser)
     page = context.new_page()
-    health = {"is_leader": True, "has_sign_in": True}
+    health = {"is_leader": True, "has_sso": True}
     page.route("**/health", lambda route: route.fulfill(json=health))
     page.route(
         "**/sign-in", lambda route: route.fulfill(body=done.body, headers=dict(done.headers))

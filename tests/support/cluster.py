@@ -273,7 +273,7 @@ class RunningCluster:
     def leader(self) -> str:
         """Return the name of the master that responds as the leader, or "" if there is none."""
         for name, address in self.addresses.items():
-            if self.parts[name].is_running and _probe_role(address) == "leads":
+            if self.parts[name].is_running and _probe_role(address) == "leader":
                 return name
         return ""
 
@@ -333,7 +333,7 @@ class RunningCluster:
     def standbys(self) -> list[str]:
         """Return the names of the masters that respond with HOST_IS_SLAVE."""
         return [
-            name for name, address in self.addresses.items() if _probe_role(address) == "follows"
+            name for name, address in self.addresses.items() if _probe_role(address) == "standby"
         ]
 
     @contextmanager
@@ -374,11 +374,11 @@ def are_hosts_live(xenapi: Any) -> bool:
 
 
 def _probe_role(address: str) -> str:
-    """Return "leads" for the leader, "follows" for a standby master, and otherwise ""."""
+    """Return "leader" for the leader, "standby" for a standby master, and otherwise ""."""
     status, description = _try_login(address)
     if status == "Success":
-        return "leads"
-    return "follows" if description[:1] == ["HOST_IS_SLAVE"] else ""
+        return "leader"
+    return "standby" if description[:1] == ["HOST_IS_SLAVE"] else ""
 
 
 def _try_login(address: str) -> tuple[str, list[str]]:

@@ -49,7 +49,9 @@ class LoginPool:
         self.now = datetime(2030, 1, 1, tzinfo=UTC)
         self.log: list[RecordedEvent] = []
         self.store = empty_store()
-        self.masters = {"a": {"log_format": str(LOG_FORMAT), "log_copy": "complete", "state": ""}}
+        self.masters = {
+            "a": {"log_format": str(LOG_FORMAT), "log_store_state": "complete", "state": ""}
+        }
         self.root = ""
         self._directory = directory
 

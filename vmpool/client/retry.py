@@ -166,7 +166,7 @@ def assert_log_replicated(masters: Mapping[str, Mapping[str, Any]]) -> None:
         OperationError: A log store is behind or its state is unknown, so no other master may be
             stopped.
     """
-    states = {name: each.get("log_copy") for name, each in sorted(masters.items())}
+    states = {name: each.get("log_store_state") for name, each in sorted(masters.items())}
     if behind := [name for name, state in states.items() if state == "behind"]:
         raise OperationError(f"the log store on {', '.join(behind)} is incomplete")
     if "unknown" in states.values():

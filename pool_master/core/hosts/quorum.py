@@ -71,13 +71,13 @@ class Quorum:
 def quorum_loss(pool: Pool, masters: Masters, request: ComputeQuorumLoss) -> dict[str, str]:
     """Return the result of pool.ha_compute_quorum_loss, given that of pool.get_masters.
 
-    It has only the key `warning` if the `log_copy` of any master is unknown.
+    It has only the key `warning` if the `log_store_state` of any master is unknown.
 
     Raises:
         HandleInvalid: one of `request.failed_hosts` does not exist.
     """
     failed = [host_of(pool, ref).ref for ref in request.failed_hosts]
-    if any(master["log_copy"] == "unknown" for master in masters.values()):
+    if any(master["log_store_state"] == "unknown" for master in masters.values()):
         return {"warning": "The state of the masters is not known. Check the quorum again later."}
     quorum = _quorum_of(pool, masters)
     hosts = [ref for ref in pool.hosts if pool.is_reachable(ref) and ref not in failed]
@@ -103,7 +103,7 @@ def quorum_loss(pool: Pool, masters: Masters, request: ComputeQuorumLoss) -> dic
 
 
 def _quorum_of(pool: Pool, masters: Masters) -> Quorum:
-    voters = sorted(name for name, master in masters.items() if master["log_copy"] != "none")
+    voters = sorted(name for name, master in masters.items() if master["log_store_state"] != "none")
     reachable = sorted(name for name, master in masters.items() if master["state"] != UNREACHABLE)
     if not voters:
         # NATS does not name the masters: assume that each has a server. Of the unreachable masters,
@@ -112,7 +112,7 @@ def _quorum_of(pool: Pool, masters: Masters) -> Quorum:
         unreachable = sorted(masters.keys() - reachable)
         voters = [*reachable, *unreachable][: max(len(reachable), REDUNDANT_MASTERS)]
     needed = len(voters) // 2 + 1
-    down = [name for name in voters if masters[name]["trouble"] or name not in reachable]
+    down = [name for name in voters if masters[name]["error"] or name not in reachable]
     hosts = {x: _host_of_master(pool, x, masters[x]["address"]) for x in voters if x not in down}
     on_hosts = {name: host for name, host in hosts.items() if host is not None}
     return Quorum(voters=voters, needed=needed, down=down, on_hosts=on_hosts)

@@ -12,7 +12,7 @@ from typing import Any, Final
 from shared.settings.definitions import EVACUATED_FOR_UPDATE
 from shared.xenapi.errors import OperationNotAllowed
 
-LEADER_STATE: Final = "leads"
+LEADER_STATE: Final = "leader"
 UNREACHABLE: Final = "unreachable"
 
 

@@ -166,11 +166,11 @@ class Api:
     def health(self) -> Health:
         """Return the leadership status, the masters' addresses, and whether OIDC is set up."""
         is_leader = self.leader.services is not None
-        has_sign_in = self.sessions.accounts.provider is not None
+        has_sso = self.sessions.accounts.provider is not None
         return Health(
             is_leader=is_leader,
             masters=self.master_addresses(),
-            details={"leader": self.leader.address(), "has_sign_in": has_sign_in},
+            details={"leader": self.leader.address(), "has_sso": has_sso},
         )
 
     def is_session(self, ref: str) -> bool:

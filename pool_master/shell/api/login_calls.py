@@ -237,13 +237,14 @@ async def _assert_masters_updated(services: LeaderServices) -> None:
     masters = await services.leadership_transfer.masters()
     # If the log store runs on the masters' machines, an unreachable master without a copy of it has
     # left the pool.
-    masters_host_log_store = any(each["log_copy"] == "complete" for each in masters.values())
+    masters_host_log_store = any(each["log_store_state"] == "complete" for each in masters.values())
     outdated = [
         name
         for name, each in masters.items()
         if int(each["log_format"] or LOG_FORMAT) < LOG_FORMAT
         and not (
-            masters_host_log_store and (each["state"], each["log_copy"]) == ("unreachable", "none")
+            masters_host_log_store
+            and (each["state"], each["log_store_state"]) == ("unreachable", "none")
         )
     ]
     if outdated:

@@ -30,7 +30,7 @@ from shared.messaging.topics import Topics
 from shared.xenapi.errors import HaAbortNewMaster, HaIsEnabled
 from shared.xenapi.refs import HostRef
 
-LEADS: Final = "leads"
+LEADS: Final = "leader"
 SUCCESSOR_TIMEOUT_S: Final = 15.0
 POLL_INTERVAL_S: Final = 0.05
 STORE_STATUS_TIMEOUT_S: Final = 3.0
@@ -39,16 +39,16 @@ STORE_STATUS_TIMEOUT_S: Final = 3.0
 TRANSFER_DRAIN_TIMEOUT_S: Final = 240.0
 
 
-def _describe_problem(state: str, log_copy: str) -> str:
+def _describe_problem(state: str, log_store_state: str) -> str:
     """Return a description of a master's problems, or "" if it has none.
 
-    `state` and `log_copy` are the values of those keys in `pool.get_masters`. No problem is
+    `state` and `log_store_state` are the values of those keys in `pool.get_masters`. No problem is
     reported unless the master is known to store the event log, because it may have been removed
     long ago.
     """
     problems = ["it does not respond"] if state == "unreachable" else []
-    problems += ["its log store is incomplete"] if log_copy == "behind" else []
-    return ", and ".join(problems) if log_copy in {"complete", "behind"} else ""
+    problems += ["its log store is incomplete"] if log_store_state == "behind" else []
+    return ", and ".join(problems) if log_store_state in {"complete", "behind"} else ""
 
 
 class LeadershipTransfer:
@@ -115,8 +115,8 @@ class LeadershipTransfer:
     async def masters(self) -> dict[str, dict[str, str]]:
         """Return the result of `pool.get_masters`: the status of each master, by name.
 
-        `state` is "leads", "follows" or "unreachable". `log_copy` describes the master's log store:
-        "complete", "behind", "none" or "unknown". `trouble` describes its problems. `extra_s` (the
+        `state` is "leader", "standby" or "unreachable". `log_store_state` describes the master's log store:
+        "complete", "behind", "none" or "unknown". `error` describes its problems. `extra_s` (the
         grace period) and `transfers` are set only for the leader.
         """
         me, live_names = self._master_registry.me, self._master_registry.live_names()
@@ -131,17 +131,19 @@ class LeadershipTransfer:
 
         def status(entry: MasterEntry) -> dict[str, str]:
             is_me, is_live = entry.name == me.name, entry.name in live_names
-            state = LEADS if is_me else "follows" if is_live else "unreachable"
-            log_copy = "unknown" if store_states is None else store_states.get(entry.name, "none")
+            state = LEADS if is_me else "standby" if is_live else "unreachable"
+            log_store_state = (
+                "unknown" if store_states is None else store_states.get(entry.name, "none")
+            )
             return {
                 "address": entry.address,
                 "state": state,
                 "version": entry.version,
                 "system": entry.system,
                 "log_format": str(entry.reads or ""),
-                "log_copy": log_copy,
+                "log_store_state": log_store_state,
                 "extra_s": f"{self._grace_s():g}" if is_me else "",
-                "trouble": _describe_problem(state, log_copy),
+                "error": _describe_problem(state, log_store_state),
                 "transfers": ", ".join(self._transfers()) if is_me else "",
             }
 

@@ -50,7 +50,7 @@ async def report_masters(
     `masters` returns the result of `pool.get_masters`. `first_seen_at` persists between calls, and
     has the loop time at which this leader first saw each failure.
     """
-    problems = {name: master["trouble"] for name, master in (await masters()).items()}
+    problems = {name: master["error"] for name, master in (await masters()).items()}
     faults = {name: trouble for name, trouble in problems.items() if trouble}
     now = asyncio.get_running_loop().time()
     _update_first_seen(first_seen_at, faults, now)

@@ -135,7 +135,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "FailoverPlanned": "the failover plan covers {failures}{shortage}",
     "FailoverForecastRequested": "a failover forecast was requested",
     "FailoverForecastCompleted": "the failover forecast found {at_risk} at risk",
-    "FailoverForecastFailed": "the failover forecast failed: {problem}",
+    "FailoverForecastFailed": "the failover forecast failed: {error}",
     "VmDowntimeChanged": "the downtime of the protected VM {vm} was updated",
     "VmGuestAlertsChanged": "the active alerts about the guest of {vm} were updated",
     "VmRestartScheduled": "a restart of {vm} was scheduled: {reason}",

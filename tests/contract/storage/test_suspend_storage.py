@@ -134,7 +134,7 @@ async def test_a_guest_whose_memory_does_not_fit_keeps_running_and_leaves_nothin
         assert outcome.code == SrSuspendSpaceInsufficient.code
         sr_uuid, needed, available = outcome.parameters
         assert sr_uuid == sr.sr_uuid
-        assert not room or int(needed) == room > int(available) > 0
+        assert not required_bytes or int(needed) == required_bytes > int(available) > 0
         seen = await guest.hypervisor.observe(guest.config.vm_uuid)
         assert seen is not None
         assert seen.state is DomainState.RUNNING

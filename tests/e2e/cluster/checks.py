@@ -34,7 +34,7 @@ def running_vm(cluster: RunningCluster, name: str, on: str = "") -> tuple[str, s
 def followers(cluster: RunningCluster) -> dict[str, str]:
     """Return the standbys that the leader knows to live, each with the format of the log it reads."""
     masters = cluster.call_with_retry(lambda x: x.pool.get_masters())
-    return {name: at["log_format"] for name, at in masters.items() if at["state"] == "follows"}
+    return {name: at["log_format"] for name, at in masters.items() if at["state"] == "standby"}
 
 
 def fabric(cluster: RunningCluster) -> SimulatedFabric:

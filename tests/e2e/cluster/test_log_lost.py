@@ -87,7 +87,7 @@ def test_a_log_that_every_server_has_lost_is_restored_from_the_log_replicas(
         assert (told["stream_records"], told["restored"]) == (0, 0)
         assert "--yes" in restore(cluster, "--json", other, code=1)
         told = json.loads(restore(cluster, "--json", "--yes", other))
-        assert told["restored"] == told["missing"] == told["copy_records"] > 0
+        assert told["restored"] == told["missing"] == told["replica_records"] > 0
         assert "nothing to restore" in restore(cluster, other)
 
         for name in cluster.addresses:

@@ -355,7 +355,7 @@ def test_load_balancers_are_told_who_leads(cluster: RunningCluster) -> None:
     first = all_known(cluster)
     second, _ = (name for name in cluster.addresses if name != first)
     until(lambda: health(cluster, first)[0] == 200, what="the leader knows that it leads")
-    told = (503, {"is_leader": False, "leader": cluster.addresses[first], "has_sign_in": False})
+    told = (503, {"is_leader": False, "leader": cluster.addresses[first], "has_sso": False})
     until(lambda: health(cluster, second) == told, what="the standby knows the leader")
     step_down(cluster, second)
     until(lambda: health(cluster, second)[0] == 200, what="the standby leads")

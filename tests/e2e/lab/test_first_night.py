@@ -221,4 +221,4 @@ def are_complete(machines: Sequence[BootedMachine]) -> bool:
     """Return whether all masters have the complete event log."""
     with client_of(machines) as client:
         masters = client.call("pool.get_masters").values()
-    return [each["log_copy"] for each in masters] == ["complete"] * len(machines)
+    return [each["log_store_state"] for each in masters] == ["complete"] * len(machines)

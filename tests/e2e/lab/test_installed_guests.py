@@ -306,7 +306,7 @@ class Trial:
     def _leader(self) -> str:
         with client_of(self.machines) as client:
             masters: dict[str, dict[str, str]] = client.call("pool.get_masters")
-        return next(name for name, line in masters.items() if line["state"] == "leads")
+        return next(name for name, line in masters.items() if line["state"] == "leader")
 
     def _order(self) -> dict[str, Any]:
         with client_of(self.machines) as client:

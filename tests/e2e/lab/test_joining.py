@@ -280,7 +280,7 @@ def copies(machines: Sequence[CleanMachine]) -> set[str]:
     """Which masters have all of the log."""
     with client_of(machines) as client:
         masters = client.call("pool.get_masters")
-    return {name for name, master in masters.items() if master["log_copy"] == "complete"}
+    return {name for name, master in masters.items() if master["log_store_state"] == "complete"}
 
 
 def assert_clients_are_led_from(host: CleanMachine, master: CleanMachine) -> None:

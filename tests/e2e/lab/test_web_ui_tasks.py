@@ -74,7 +74,7 @@ class Pool:
     def leader(self) -> BootedMachine:
         """The machine whose master leads."""
         masters = self.calling(lambda x: x.pool.get_masters())
-        (name,) = (name for name, master in masters.items() if master["state"] == "leads")
+        (name,) = (name for name, master in masters.items() if master["state"] == "leader")
         return next(machine for machine in self.machines if machine.name == name)
 
 

@@ -86,7 +86,7 @@ def leader_of(machines: Sequence[CleanMachine]) -> CleanMachine | None:
             masters = client.call("pool.get_masters")
     except ClientError:
         return None
-    return next((x for x in machines if masters.get(x.name, {}).get("state") == "leads"), None)
+    return next((x for x in machines if masters.get(x.name, {}).get("state") == "leader"), None)
 
 
 def wait_for_leader(machines: Sequence[CleanMachine]) -> CleanMachine:

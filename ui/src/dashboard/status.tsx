@@ -29,8 +29,8 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
     yield { severity: hasFailed(host) ? "critical" : "warning", text: `Host ${host.name_label} is ${statusOf(host)}.`, remedy, alert: `HA_HOST_FAILED ${host.uuid}` };
   }
   const remedy = { label: "View pool", to: linkTo({ view: "pool" }) };
-  for (const [name, { state, trouble }] of Object.entries(masters)) {
-    if (state === "unreachable" || trouble) yield { severity: "warning", text: `Master ${name}: ${trouble || state}`, remedy, alert: `MASTER_DEGRADED ${pool.value?.uuid}` };
+  for (const [name, { state, error }] of Object.entries(masters)) {
+    if (state === "unreachable" || error) yield { severity: "warning", text: `Master ${name}: ${error || state}`, remedy, alert: `MASTER_DEGRADED ${pool.value?.uuid}` };
   }
   if (pool.value?.ha_enabled && pool.value.ha_overcommitted) {
     yield { severity: "warning", text: "The pool tolerates fewer host failures than configured.", remedy, alert: `HA_POOL_OVERCOMMITTED ${pool.value.uuid}` };

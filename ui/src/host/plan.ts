@@ -81,9 +81,9 @@ async function fetchRemovalImpact({ ref, uuid, live }: HostView): Promise<Remova
   if (!machine) return undefined;
   if (live && (await call<boolean>("pool.get_ha_enabled", pool.value!.ref))) machine.needed ||= await fetchHaBlocker(ref);
   const { [machine.name]: master, ...others } = await call<Record<string, Master>>("pool.get_masters");
-  const isMaster = (entry?: Master) => entry !== undefined && (entry.log_copy !== "none" || entry.state !== "unreachable");
+  const isMaster = (entry?: Master) => entry !== undefined && (entry.log_store_state !== "none" || entry.state !== "unreachable");
   if (!isMaster(master)) return { needed: machine.needed, warning: "" };
-  const behind = Object.keys(others).filter((name) => others[name]!.log_copy === "behind");
+  const behind = Object.keys(others).filter((name) => others[name]!.log_store_state === "behind");
   const needed = machine.needed || (behind.length > 0 ? `the log store on ${behind.join(", ")} is incomplete` : "");
   const hasSuccessor = Object.values(machines).some(({ name }) => name !== machine.name && !isMaster(others[name]));
   const warning = hasSuccessor

@@ -112,12 +112,12 @@ function Masters({ masters }: { masters: Record<string, Master> }) {
       <p class={unreachable.length ? "attention" : "detail"} role="status">{describeQuorum(count, unreachable, removed)}</p>
       {pool.value && <Explanation of={pool.value.ref} stateKey={`${masterAlertCount()} ${hosts.value.map(({ live }) => live).join()}`} topics={["master", ...unreachable.map((name) => `host_unavailable:${name}`)]} />}
       <ul class="devices">
-        {Object.entries(masters).map(([name, { address, state, trouble }]) => (
+        {Object.entries(masters).map(([name, { address, state, error }]) => (
           <li key={name}>
             <span>
               {name} <span class="detail">{address}</span>
             </span>
-            {trouble && !removed.includes(name) ? <span class="attention">{trouble}</span> : <Badge tone={state === "leads" ? "info" : state === "unreachable" ? "warning" : undefined}>{removed.includes(name) ? "removed" : (MASTER_STATE_LABELS[state] ?? state)}</Badge>}
+            {error && !removed.includes(name) ? <span class="attention">{error}</span> : <Badge tone={state === "leader" ? "info" : state === "unreachable" ? "warning" : undefined}>{removed.includes(name) ? "removed" : (MASTER_STATE_LABELS[state] ?? state)}</Badge>}
             <RemoveMasterButton name={name} />
           </li>
         ))}

@@ -42,7 +42,7 @@ function machinesOf(masters: Record<string, Master>): Machine[] {
     return { name: host.name_label, host, master, versions: versionsOf(host.software_version.vmpool, master?.version) };
   });
   for (const [name, master] of remaining) machines.push({ name, master, versions: versionsOf(master.version) });
-  const rank = ({ master }: Machine) => (!master ? 0 : master.state === "leads" ? 2 : 1);
+  const rank = ({ master }: Machine) => (!master ? 0 : master.state === "leader" ? 2 : 1);
   return machines.sort((a, b) => rank(a) - rank(b) || compareNames(a.name, b.name));
 }
 

@@ -29,7 +29,7 @@ export function LoginDialog() {
    */
   async function checkMaster() {
     const health = await fetch(`${server.peek()}/health`).then((response) => response.json(), () => ({})); // the login attempt will report the error
-    hasSso.value = health.has_sign_in === true;
+    hasSso.value = health.has_sso === true;
     const isUntouched = [...(dialog.current?.querySelectorAll("input") ?? [])].every((input) => !input.value);
     if (!health.is_leader && health.leader && session.peek() === "" && connection.peek() === "" && isUntouched) redirectTo(originOf(health.leader));
   }

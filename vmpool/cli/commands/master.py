@@ -12,7 +12,7 @@ from vmpool.client.retry import transfer_leadership
 app = typer.Typer(no_args_is_help=True, help="List the masters, or transfer the leadership.")
 
 # The displayed names of the states that `pool.get_masters` returns.
-STATE_LABELS: Final = {"leads": "leader", "follows": "standby"}
+STATE_LABELS: Final = {"leader": "leader", "standby": "standby"}
 
 
 @app.command("list")
@@ -25,7 +25,7 @@ def list_masters(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         terminal.print_json(masters)
         return
     listing = table("NAME", "STATE", "ADDRESS", "VERSION", "LOG FORMAT", "LOG STORE")
-    columns = ("address", "version", "log_format", "log_copy")
+    columns = ("address", "version", "log_format", "log_store_state")
     for name, line in sorted(masters.items()):
         state = STATE_LABELS.get(line["state"], line["state"])
         listing.add_row(name, state, *(line[key] for key in columns))
@@ -63,6 +63,6 @@ def step_down(
     duration_s = time.monotonic() - started_at
     with pool_session(context) as client:
         masters = client.call("pool.get_masters")
-    leader = next((name for name, line in masters.items() if line["state"] == "leads"), "")
+    leader = next((name for name, line in masters.items() if line["state"] == "leader"), "")
     terminal.print_json({"leader": leader, "seconds": round(duration_s, 3)})
     terminal.print_text(f"{leader} is the leader; the transfer took {duration_s:.1f} s.", "green")

@@ -95,7 +95,7 @@ def read_failing_masters(
             raise
         return {}
     members = {machine["name"] for machine in machines.values()} or {*masters}
-    problems = {name: why for name, each in masters.items() if (why := each.get("trouble"))}
+    problems = {name: why for name, each in masters.items() if (why := each.get("error"))}
     return {name: why if name in members else MASTER_NOT_REPLACED for name, why in problems.items()}
 
 

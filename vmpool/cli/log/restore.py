@@ -123,7 +123,7 @@ async def _restore(location: LogLocation, paths: list[Path], confirm_plan: Any) 
     async with restore_log(location, paths, remedy, confirm_plan) as (plan, count, _log, _replica):
         return {
             "stream_records": plan.stream.position,
-            "copy_records": plan.replica.position,
+            "replica_records": plan.replica.position,
             "copy": str(paths[plan.source]),
             "missing": plan.missing,
             "restored": count,

@@ -262,10 +262,10 @@ class MachineRemoval:
             OperationError: either condition is not met.
         """
         masters: Any = self._client.call("pool.get_masters")
-        states = {name: masters.get(name, {}).get("log_copy") for name in names}
+        states = {name: masters.get(name, {}).get("log_store_state") for name in names}
         if missing := [name for name, state in states.items() if state != "complete"]:
             raise OperationError(f"the log store on {', '.join(missing)} is incomplete")
-        if masters.get(self._name, {}).get("log_copy", "none") != "none":
+        if masters.get(self._name, {}).get("log_store_state", "none") != "none":
             raise OperationError(f"the event log still has a replica on {self._name}")
 
     def _retry(self, action: Callable[[], None], until: str, timeout_s: float) -> None:

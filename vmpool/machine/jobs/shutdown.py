@@ -33,13 +33,15 @@ def would_lose_quorum(masters: Mapping[str, Mapping[str, str]], name: str) -> bo
     towards the quorum.
     """
     replicas = [
-        each for each, master in masters.items() if master["log_copy"] in {"complete", "behind"}
+        each
+        for each, master in masters.items()
+        if master["log_store_state"] in {"complete", "behind"}
     ]
     remaining = [
         each
         for each in replicas
         if each != name
-        and (masters[each]["log_copy"], masters[each]["state"] != "unreachable")
+        and (masters[each]["log_store_state"], masters[each]["state"] != "unreachable")
         == ("complete", True)
     ]
     return len(remaining) <= len(replicas) // 2

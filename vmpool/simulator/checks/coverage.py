@@ -130,7 +130,7 @@ class Observer:
             self.timeline.set_state(node.name, state)
         for host in self._cluster.hosts:
             self._poll_host(host, pool)
-        return "leads" in masters and all(x == "lease" for x in self._states.values())
+        return "leader" in masters and all(x == "lease" for x in self._states.values())
 
     def _poll_host(self, host: Host, pool: Pool) -> None:
         before, now = self._states.get(host.name, ""), self._host_state(host)
@@ -277,7 +277,7 @@ def _master_state(node: MasterNode) -> str:
         return ""
     if node.process.is_stopped:
         return "stopped"
-    return "leads" if node.leads else "follows"
+    return "leader" if node.leads else "standby"
 
 
 def _host_name(pool: Pool, host: HostRef) -> str:

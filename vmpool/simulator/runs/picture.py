@@ -27,8 +27,8 @@ FAULT_CHAR_WIDTH: Final = 5.4
 LEGEND_CHAR_WIDTH: Final = 6.6
 GUEST_COLOURS: Final = ("#8ecae6", "#b5e48c", "#ffd6a5", "#cdb4db", "#f4acb7", "#a8dadc", "#e9c46a")
 COLOURS: Final = {
-    "leads": "#2a6f97",
-    "follows": "#cfe3f0",
+    "leader": "#2a6f97",
+    "standby": "#cfe3f0",
     "stopped": "#9a9a9a",
     "no agent": "#e0e0e0",
     "off": "#333333",
@@ -40,8 +40,8 @@ COLOURS: Final = {
     "twice": "#d00000",
 }
 LEGEND: Final = (
-    ("leads", "leader"),
-    ("follows", "standby master"),
+    ("leader", "leader"),
+    ("standby", "standby master"),
     ("stopped", "process paused"),
     ("lease", "valid lease"),
     ("expiring", "renewal overdue"),

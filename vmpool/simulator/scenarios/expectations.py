@@ -87,14 +87,14 @@ class Expectations:
     def state_of(self, name: str) -> str:
         """Return the state of the named master, VM, host or task, in scenario notation.
 
-        Examples are "leads", "Running on host1", "unreachable" and "pending". An object that does
+        Examples are "leader", "Running on host1", "unreachable" and "pending". An object that does
         not exist is "gone". A running or paused VM whose host is offline is "stranded on HOST". For
         other VMs, "(in truth ...)" is appended if the hypervisors disagree with the event log.
         """
         masters = {node.name: node for node in self._cluster.masters}
         if name in masters:
             node = masters[name]
-            return "down" if not node.is_up else "leads" if node.leads else "follows"
+            return "down" if not node.is_up else "leader" if node.leads else "standby"
         ref = self._names.refs.get(name, "")
         pool = self._checks.pool
         if (vm := self._checks.vm(ref)) is not None:

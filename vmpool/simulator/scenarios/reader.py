@@ -41,7 +41,7 @@ EXTRA_FIELDS: Final = {
 STATES: Final = {
     "vm": ("Running", "Halted", "Paused", "Suspended", "stranded", "gone"),
     "host": ("live", "unreachable", "lost", "gone"),
-    "master": ("leads", "follows", "down"),
+    "master": ("leader", "standby", "down"),
 }
 
 

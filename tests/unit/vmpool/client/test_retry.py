@@ -24,6 +24,10 @@ def test_what_would_be_cut_is_waited_for_and_named_once(monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("copy", ["behind", "unknown"])
 def test_no_master_goes_down_while_a_copy_of_the_log_may_be_incomplete(copy: str) -> None:
-    assert_log_replicated({"n1": {"log_copy": "complete"}, "n9": {"log_copy": "none"}})
+    assert_log_replicated(
+        {"n1": {"log_store_state": "complete"}, "n9": {"log_store_state": "none"}}
+    )
     with pytest.raises(OperationError, match="log"):
-        assert_log_replicated({"n1": {"log_copy": "complete"}, "n2": {"log_copy": copy}})
+        assert_log_replicated(
+            {"n1": {"log_store_state": "complete"}, "n2": {"log_store_state": copy}}
+        )

@@ -19,9 +19,9 @@ def master(example: Example, number: int, **changes: str) -> dict[str, str]:
     address = f"{host.address if host else NOT_A_HOST}:443"
     return {
         "address": address,
-        "state": "follows",
-        "log_copy": "complete",
-        "trouble": "",
+        "state": "standby",
+        "log_store_state": "complete",
+        "error": "",
         **changes,
     }
 
@@ -38,7 +38,7 @@ def test_the_count_equals_that_of_trying_every_combination(
     example = given(*a_pool(hosts))
     masters = three_masters(example)
     for name in down:
-        masters[name]["trouble"] = "it does not respond"
+        masters[name]["error"] = "it does not respond"
     for n in range(hosts + 1):
         cases = list(combinations([f"n{number + 1}" for number in range(hosts)], n))
         fatal = sum(len(masters.keys() - {*case, *down}) < 2 for case in cases)
@@ -67,7 +67,7 @@ def test_the_warning_gives_the_share(hosts: int, n: int, start: str) -> None:
 
 def test_two_machines_depend_on_the_one_that_stores_the_log() -> None:
     example = given(*a_pool(2))
-    masters = {"n1": master(example, 1), "n2": master(example, 2, log_copy="none")}
+    masters = {"n1": master(example, 1), "n2": master(example, 2, log_store_state="none")}
     warning = quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["warning"]
     assert warning.startswith("1 of the 2 possible failures of one host loses the quorum")
     assert "depends on the master on n1. Add machines" in warning
@@ -76,15 +76,17 @@ def test_two_machines_depend_on_the_one_that_stores_the_log() -> None:
 @pytest.mark.parametrize(("number", "fatal"), [(1, "1"), (9, "0")])
 def test_a_single_master_counts_only_if_it_is_on_a_host(number: int, fatal: str) -> None:
     example = given(*a_pool(3))
-    masters = {"only": master(example, number, log_copy="none")}
+    masters = {"only": master(example, number, log_store_state="none")}
     found = quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))
     assert found["combinations_without_quorum"] == fatal
 
 
 def test_without_known_copies_each_master_is_assumed_to_store_the_log() -> None:
     example = given(*a_pool(3))
-    masters = {f"n{number}": master(example, number, log_copy="none") for number in (1, 2, 3)}
-    masters["removed"] = master(example, 9, log_copy="none", state="unreachable")
+    masters = {
+        f"n{number}": master(example, number, log_store_state="none") for number in (1, 2, 3)
+    }
+    masters["removed"] = master(example, 9, log_store_state="none", state="unreachable")
     assert quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["tolerated_failures"] == "1"
     masters["n3"]["state"] = "unreachable"
     assert quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["tolerated_failures"] == "0"
@@ -108,5 +110,5 @@ def test_a_machine_that_joined_is_recognized_by_its_name_at_any_address() -> Non
 
 def test_an_unknown_state_of_the_masters_is_not_reported_as_safe() -> None:
     example = given(*a_pool(3))
-    masters = {"n1": master(example, 1, log_copy="unknown")}
+    masters = {"n1": master(example, 1, log_store_state="unknown")}
     assert "not known" in quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["warning"]

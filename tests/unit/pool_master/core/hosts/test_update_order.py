@@ -24,14 +24,14 @@ def master(number: int, state: str, version: str = "0.1.0") -> dict[str, str]:
 
 def test_the_leader_is_updated_last_and_what_only_votes_is_not_forgotten() -> None:
     hosts = {f"ref{number}": host(number) for number in (1, 2, 4)}
-    masters = {"n1": master(1, "leads"), "n2": master(2, "follows"), "n3": master(3, "follows")}
+    masters = {"n1": master(1, "leader"), "n2": master(2, "standby"), "n3": master(3, "standby")}
     found = machines_in_update_order(hosts, masters)
     assert [each.name for each in found] == ["n4", "n2", "n3", "n1"]
     assert all(each.is_at_version("0.1.0") for each in found)
 
 
 def test_a_machine_is_updated_only_when_its_agent_and_master_are() -> None:
-    (found,) = machines_in_update_order({"ref1": host(1)}, {"n1": master(1, "leads", "0.2.0")})
+    (found,) = machines_in_update_order({"ref1": host(1)}, {"n1": master(1, "leader", "0.2.0")})
     assert not found.is_at_version("0.1.0")
     assert not found.is_at_version("0.2.0")
 
@@ -42,7 +42,7 @@ def test_an_interrupted_update_is_recognized_by_the_evacuated_machine() -> None:
 
 
 def test_a_master_that_is_long_gone_is_not_waited_for() -> None:
-    masters = {"n1": master(1, "leads"), "n9": master(9, "unreachable")}
+    masters = {"n1": master(1, "leader"), "n9": master(9, "unreachable")}
     assert [each.name for each in machines_in_update_order({"ref1": host(1)}, masters)] == ["n1"]
 
 

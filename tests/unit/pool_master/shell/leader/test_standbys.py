@@ -107,18 +107,18 @@ async def test_the_failure_and_recovery_of_a_master_are_each_reported_once() -> 
     def said() -> list[str]:
         return [alert.name for alert in writer.pool.alerts.values()]
 
-    masters = {"n1": {"trouble": ""}, "n2": {"trouble": "it does not respond"}}
+    masters = {"n1": {"error": ""}, "n2": {"error": "it does not respond"}}
     await writer.submit(Proposal(lambda _: rebooting(host_ref(1)), actor, "reboot", "test"))
-    masters["host-1"] = {"trouble": "it does not respond"}
+    masters["host-1"] = {"error": "it does not respond"}
     async with watching(writer, masters):
         await eventually(lambda: said() == ["MASTER_DEGRADED"])
     async with watching(writer, masters):
         # The next leader knows what was told: it says only what is new.
-        masters["n1"] = {"trouble": "its log store is incomplete"}
+        masters["n1"] = {"error": "its log store is incomplete"}
         await eventually(lambda: said() == ["MASTER_DEGRADED"] * 2)
-        masters["n1"] = masters["n2"] = {"trouble": ""}
+        masters["n1"] = masters["n2"] = {"error": ""}
         await eventually(lambda: said() == ["MASTER_DEGRADED"] * 2 + ["MASTER_RECOVERED"] * 2)
-        masters["n2"] = {"trouble": "it does not respond"}
+        masters["n2"] = {"error": "it does not respond"}
         await eventually(lambda: said()[4:] == ["MASTER_DEGRADED"])
     last = [*writer.pool.alerts.values()][-1]
     assert last.body.startswith("n2: its master has failed: it does not respond.")
@@ -126,7 +126,7 @@ async def test_the_failure_and_recovery_of_a_master_are_each_reported_once() -> 
     machines = {"uuid": {"name": "n1", "needed": ""}}
     left = ev.FieldSet(object_class="pool", ref=POOL, field="machines", value=machines)
     await writer.submit(Proposal(lambda _: [left], actor, "removal", "test"))
-    masters["n3"] = {"trouble": "it does not respond"}
+    masters["n3"] = {"error": "it does not respond"}
     async with watching(writer, masters):
         await eventually(lambda: len(said()) == 6)
     assert [*writer.pool.alerts.values()][-1].body.startswith("n3: it has left the pool")

@@ -292,12 +292,12 @@ async def test_an_administrator_enrols_before_requiring_it(pool: Example) -> Non
 
 
 async def test_it_cannot_be_enabled_while_a_master_is_outdated(pool: Example) -> None:
-    pool.masters["old"] = {"log_format": "3", "log_copy": "behind", "state": "unreachable"}
+    pool.masters["old"] = {"log_format": "3", "log_store_state": "behind", "state": "unreachable"}
     session = await pool.log_in("anna", PASSWORD)
     assert ": old." in await pool.refusal("session.begin_totp_enrolment", session, PASSWORD)
     with pytest.raises(XenApiError, match="Update or remove"):
         await pool.require()
-    pool.masters["old"]["log_copy"] = "none"
+    pool.masters["old"]["log_store_state"] = "none"
     await pool.require()
 
 

@@ -12,8 +12,8 @@ class PoolOfMasters(FakePool):
     def call(self, method: str, *_parameters: Any) -> Any:
         """Answer for `pool.get_masters` alone."""
         assert method == "pool.get_masters"
-        silent = {"trouble": "it does not respond"}
-        return {"n1": {"trouble": ""}, "n2": silent, "n3": silent}
+        silent = {"error": "it does not respond"}
+        return {"n1": {"error": ""}, "n2": silent, "n3": silent}
 
 
 def test_a_master_that_was_taken_out_of_the_pool_has_not_failed() -> None:

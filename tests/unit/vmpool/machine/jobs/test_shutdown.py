@@ -4,10 +4,10 @@ import pytest
 
 from vmpool.machine.jobs.shutdown import would_lose_quorum
 
-WHOLE = {"log_copy": "complete", "state": "follows"}
-BEHIND = {"log_copy": "behind", "state": "follows"}
-AWAY = {"log_copy": "behind", "state": "unreachable"}
-NO_COPY = {"log_copy": "none", "state": "follows"}
+WHOLE = {"log_store_state": "complete", "state": "standby"}
+BEHIND = {"log_store_state": "behind", "state": "standby"}
+AWAY = {"log_store_state": "behind", "state": "unreachable"}
+NO_COPY = {"log_store_state": "none", "state": "standby"}
 
 
 @pytest.mark.parametrize(
