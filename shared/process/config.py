@@ -56,10 +56,12 @@ def load_settings(
     for name in values:
         if name not in known:
             raise ConfigError(f"{name}: no such key")
-    for name in known:
-        text = environment.get(prefix + name.upper())
-        if text is not None:
-            values[name] = text
+    keys_by_variable = {prefix + name.upper(): name for name in known}
+    for variable, text in environment.items():
+        if variable in keys_by_variable:
+            values[keys_by_variable[variable]] = text
+        elif variable.startswith(prefix):
+            raise ConfigError(f"{variable}: no such key")
     typed = {name: _convert_value(name, known[name].type, value) for name, value in values.items()}
     return settings(**typed)
 

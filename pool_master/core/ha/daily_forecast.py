@@ -185,39 +185,39 @@ def ha_request_forecast(pool: Pool) -> list[Event]:
 # --- the result
 
 
-def end_forecast(pool: Pool, context: Context, *, problem: str, result: str = "") -> list[Event]:
+def end_forecast(pool: Pool, context: Context, *, error: str, result: str = "") -> list[Event]:
     """Return the event that records the end of a forecast, and the alerts about any change.
 
     Args:
-        problem: why the forecast failed, or "" if it has a result.
+        error: why the forecast failed, or "" if it has a result.
         result: a `ForecastReport` as JSON. An invalid one counts as a failure.
     """
     summary, events = None, list[Event]()
-    if not problem:
+    if not error:
         try:
             report = msgspec.json.decode(result, type=ForecastReport)
-        except msgspec.DecodeError as error:
-            problem = f"its result is invalid ({error}); report this as a bug in vmpool"
+        except msgspec.DecodeError as invalid:
+            error = f"its result is invalid ({invalid}); report this as a bug in vmpool"
         else:
             known = outcomes_by_vm(pool.record.forecast.summary.risks)
             risks = _current_risks(pool, report, known)
             machines = truncate_cases(report.summary.machines, PREDICTIONS_MAX)
             summary = with_changes(report.summary, machines=machines, risks=_by_case(risks))
             events += _risk_alert(pool, context, known, outcomes_by_vm(summary.risks))
-            problem = report.error
+            error = report.error
     ref, has_failed = pool.record.ref, pool.record.forecast.failures > 0
-    if summary is not None and not problem:
+    if summary is not None and not error:
         if has_failed:
             events.append(_alert(pool, context, WORKS, "The daily failover forecast works again."))
         return [FailoverForecastCompleted(pool=ref, summary=summary), *events]
-    problem = problem[:PROBLEM_CHARACTERS_MAX]
+    error = error[:PROBLEM_CHARACTERS_MAX]
     if not has_failed:
         text = (
-            f"The daily failover forecast has failed: {problem.rstrip('.')}. Until it works again, "
+            f"The daily failover forecast has failed: {error.rstrip('.')}. Until it works again, "
             "a change that puts a protected VM at risk may go unnoticed."
         )
         events.append(_alert(pool, context, FAILED, text))
-    return [FailoverForecastFailed(pool=ref, error=problem, summary=summary), *events]
+    return [FailoverForecastFailed(pool=ref, error=error, summary=summary), *events]
 
 
 def outcomes_by_vm(cases: tuple[CaseSummary, ...]) -> dict[str, CaseOutcome]:

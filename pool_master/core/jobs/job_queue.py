@@ -112,42 +112,42 @@ def end_job(  # noqa: PLR0911 - one return per kind of job
     context: Context,
     job: str,
     *,
-    problem: str = "",
+    error: str = "",
     error_info: tuple[str, ...] = (),
     result: str = "",
 ) -> list[ev.Event]:
     """vmpool extension: report that the job with this id has ended.
 
-    `problem` describes the error if the job has failed. The job's task, if it has one, receives
-    `result`, or fails with `error_info` or else `problem`. After a failure, a replication is
+    `error` describes the failure if the job has failed. The job's task, if it has one, receives
+    `result`, or fails with `error_info` or else `error`. After a failure, a replication is
     retried after a delay, a failover is abandoned with an alert, and an update waits until it is
     requested again. A job that is no longer in the queue is ignored. XenAPI reference 4.5.
     """
-    problem = problem or " ".join(error_info)
+    error = error or " ".join(error_info)
     ended = next((each for each in current_jobs(pool, context.now) if each.id == job), None)
     match ended:
         case None:
             return []
         case BackupTargetJob(task=""):
             return [BackupTargetScanned(name=ended.schedule)]
-        case BackupTargetJob() | RemovalJob() if not problem:
+        case BackupTargetJob() | RemovalJob() if not error:
             return [ev.TaskSucceeded(task=TaskRef(ended.task), result=result)]
         case BackupTargetJob():
-            error = error_info or (BACKUP_FAILED, problem)
-            return [ev.TaskFailed(task=TaskRef(ended.task), error_info=error)]
+            failure = error_info or (BACKUP_FAILED, error)
+            return [ev.TaskFailed(task=TaskRef(ended.task), error_info=failure)]
         case RemovalJob():
-            error = error_info or (OperationNotAllowed.code, problem)
-            return fail_ejection(pool, TaskRef(ended.task), error)
+            failure = error_info or (OperationNotAllowed.code, error)
+            return fail_ejection(pool, TaskRef(ended.task), failure)
         case UpdateJob():
-            return [end_update(pool.record, problem)]
+            return [end_update(pool.record, error)]
         case ForecastJob():
-            return end_forecast(pool, context, error=problem, result=result)
+            return end_forecast(pool, context, error=error, result=result)
         case FailoverJob():
-            return end_failover_request(context, pool.vms[VmRef(ended.vm)], ended.action, problem)
+            return end_failover_request(context, pool.vms[VmRef(ended.vm)], ended.action, error)
         case SiteReplicationJob():
             return (
-                record_site_replica_failure(context, pool.vms[VmRef(ended.vm)], problem)
-                if problem
+                record_site_replica_failure(context, pool.vms[VmRef(ended.vm)], error)
+                if error
                 else []
             )
     assert_never(ended)

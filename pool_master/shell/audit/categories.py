@@ -53,8 +53,9 @@ _TYPES_BY_CATEGORY: Final = {
     """,
     Category.SYSTEM: """
         PoolCreated PoolRestored CertificateRenewed ClockStepped RecordsArchived MasterElected
-        HostPropertiesChanged HostBecameLive HostConfirmedAfterRestore HostDeclaredDead HostUnresponsive HostResponsive
-        HostBecameUnreachable HostDeathConfirmed RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
+        HostPropertiesChanged HostBecameLive HostConfirmedAfterRestore HostDeclaredDead
+        HostUnresponsive HostResponsive HostBecameUnreachable HostDeathConfirmed
+        RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
         FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
         EvacuationForced
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed

@@ -30,7 +30,7 @@ from shared.messaging.topics import Topics
 from shared.xenapi.errors import HaAbortNewMaster, HaIsEnabled
 from shared.xenapi.refs import HostRef
 
-LEADS: Final = "leader"
+LEADER: Final = "leader"
 SUCCESSOR_TIMEOUT_S: Final = 15.0
 POLL_INTERVAL_S: Final = 0.05
 STORE_STATUS_TIMEOUT_S: Final = 3.0
@@ -131,7 +131,7 @@ class LeadershipTransfer:
 
         def status(entry: MasterEntry) -> dict[str, str]:
             is_me, is_live = entry.name == me.name, entry.name in live_names
-            state = LEADS if is_me else "standby" if is_live else "unreachable"
+            state = LEADER if is_me else "standby" if is_live else "unreachable"
             log_store_state = (
                 "unknown" if store_states is None else store_states.get(entry.name, "none")
             )

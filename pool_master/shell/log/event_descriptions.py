@@ -98,7 +98,10 @@ _SENTENCES: Final[dict[str, str]] = {
     "HostReportsRecorded": "the reports of {host} up to number {sequence} were processed",
     "StaleDomainFound": "{host} has a stale domain of {vm_uuid} (incarnation {incarnation}), which must be removed",
     "StaleDomainRemoved": "{host} removed the stale domain of {vm_uuid} (incarnation {incarnation})",
-    "StaleDomainRemovalFailed": "{host} failed to remove the stale domain of {vm_uuid} (incarnation {incarnation}): {error_info}",
+    "StaleDomainRemovalFailed": (
+        "{host} failed to remove the stale domain of {vm_uuid} (incarnation {incarnation}): "
+        "{error_info}"
+    ),
     "VmCreated": "{kind} {vm} was created",
     "VmDestroyed": "{vm} was deleted",
     "VmStarted": "{vm} is {power_state} on {host} (incarnation {incarnation})",
@@ -315,8 +318,7 @@ _METHOD_DESCRIPTIONS: Final = {
     "VM.revert": "a revert to a snapshot",
     "VM.provision": "provisioning of a new VM's disks",
 }
-# The descriptions of causes: host reports, and controllers whose stored names are unclear. The
-# cause of a user's change is shown as the API method's name.
+# The descriptions of host reports as causes. Controllers and API methods are shown by name.
 _CAUSE_DESCRIPTIONS: Final = {
     "CommandSucceeded": "the host completed a command",
     "CommandFailed": "a command failed on the host",

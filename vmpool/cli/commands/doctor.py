@@ -61,7 +61,7 @@ def _print_findings(terminal: Terminal, findings: list[dict[str, str]]) -> None:
     styles = {"ok": "green", "warning": "yellow", "error": "red"}
     for finding in findings:
         level = finding["level"]
-        line = Text.assemble((f"{level:<6}", styles[level]), finding["text"])
+        line = Text.assemble((f"{level:<8}", styles[level]), finding["text"])
         terminal.out.print(line, soft_wrap=True)
         if finding["advice"]:
-            terminal.out.print(Text(f"      → {finding['advice']}", style="dim"), soft_wrap=True)
+            terminal.out.print(Text(f"        → {finding['advice']}", style="dim"), soft_wrap=True)

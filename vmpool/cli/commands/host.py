@@ -327,7 +327,7 @@ def _print_evacuation_obstacles(
         api_error = ApiError(error)
         api_error.names = {word: found for word in error[1:] if (found := name_of(client, word))}
         name = client.call("VM.get_name_label", vm)
-        rows.append({"vm": name, "ref": vm, "error": error, "why": explain(api_error)})
+        rows.append({"vm": name, "ref": vm, "error": error, "reason": explain(api_error)})
     if not rows:
         # The evacuation may still break the failover plan.
         client.call("host.assert_can_evacuate", ref, *allowed)
@@ -338,7 +338,7 @@ def _print_evacuation_obstacles(
     else:
         listing = table("VM", "REASON")
         for row in rows:
-            listing.add_row(row["vm"], Text(row["why"], style="yellow"))
+            listing.add_row(row["vm"], Text(row["reason"], style="yellow"))
         terminal.out.print(listing)
 
 

@@ -72,7 +72,7 @@ def _print_hosts(lab: Any, terminal: Terminal) -> None:
             "uuid": host.uuid,
             "address": host.address,
             "netns": host.netns,
-            "answers": lab.is_responding(host),
+            "is_responding": lab.is_responding(host),
             "migrate_uri": host.migrate_uri,
         }
         for host in lab.hosts
@@ -84,7 +84,7 @@ def _print_hosts(lab: Any, terminal: Terminal) -> None:
     for row in rows:
         state = (
             Text("responds", style="green")
-            if row["answers"]
+            if row["is_responding"]
             else Text("does not respond", style="red")
         )
         listing.add_row(

@@ -1,7 +1,7 @@
 """`vmpool master`: lists the pool's masters, and transfers the leadership."""
 
 import time
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
@@ -10,9 +10,6 @@ from vmpool.client.output.render import Terminal, table
 from vmpool.client.retry import transfer_leadership
 
 app = typer.Typer(no_args_is_help=True, help="List the masters, or transfer the leadership.")
-
-# The displayed names of the states that `pool.get_masters` returns.
-STATE_LABELS: Final = {"leader": "leader", "standby": "standby"}
 
 
 @app.command("list")
@@ -27,8 +24,7 @@ def list_masters(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     listing = table("NAME", "STATE", "ADDRESS", "VERSION", "LOG FORMAT", "LOG STORE")
     columns = ("address", "version", "log_format", "log_store_state")
     for name, line in sorted(masters.items()):
-        state = STATE_LABELS.get(line["state"], line["state"])
-        listing.add_row(name, state, *(line[key] for key in columns))
+        listing.add_row(name, line["state"], *(line[key] for key in columns))
     terminal.out.print(listing)
 
 

@@ -44,7 +44,7 @@ def list_schedules(context: typer.Context, *, as_json: JsonFlag = False) -> None
             _schedule_row(ref, x, vms) for ref, x in client.call("VMSS.get_all_records").items()
         ]
     rows += [
-        {"ref": ref, "name_label": "", "what": action, "VMs": [vm["name_label"]]}
+        {"ref": ref, "name_label": "", "action": action, "VMs": [vm["name_label"]]}
         | {"when": split_zone(when)[0], "time_zone": zone_of(when)}
         for ref, vm in vms.items()
         for action, setting in (("start", START_AT), ("stop", STOP_AT))
@@ -57,14 +57,14 @@ def list_schedules(context: typer.Context, *, as_json: JsonFlag = False) -> None
     for row in sorted(rows, key=lambda row: (row["name_label"], row["VMs"])):
         when = _format_time(row) if row.get("enabled", True) else f"{_format_time(row)} (disabled)"
         retention = str(row.get("retained_snapshots", ""))
-        listing.add_row(row["what"], when, ", ".join(row["VMs"]), row["name_label"], retention)
+        listing.add_row(row["action"], when, ", ".join(row["VMs"]), row["name_label"], retention)
     terminal.out.print(listing)
 
 
 def _schedule_row(ref: str, record: dict[str, Any], vms: dict[str, Any]) -> dict[str, Any]:
     """Return a VMSS record for output, with its time as text and its VMs as sorted names.
 
-    The added keys are "ref", "what" (the snapshot type) and "when", such as ":15", "02:00" or
+    The added keys are "ref", "action" (the snapshot type) and "when", such as ":15", "02:00" or
     "Sat,Sun 02:00". `vms` has the VM records by reference; VMs that it lacks are omitted.
     """
     schedule = record["schedule"]
@@ -74,7 +74,7 @@ def _schedule_row(ref: str, record: dict[str, Any], vms: dict[str, Any]) -> dict
     if record["frequency"] == "weekly":
         when = f"{','.join(day[:3] for day in schedule.get('days', DAYS[0]).split(','))} {when}"
     names = sorted(vms[vm]["name_label"] for vm in record["VMs"] if vm in vms)
-    return {"ref": ref, **record, "what": record["type"], "when": when, "VMs": names}
+    return {"ref": ref, **record, "action": record["type"], "when": when, "VMs": names}
 
 
 def _format_time(row: dict[str, Any]) -> str:

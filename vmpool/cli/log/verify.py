@@ -381,7 +381,7 @@ def _report_as_json(report: Any) -> dict[str, Any]:
         }
 
     findings = [
-        {"where": x.where, "record": x.position, "event": x.sequence, "what": x.error}
+        {"location": x.where, "record": x.position, "event": x.sequence, "error": x.error}
         for x in report.findings
     ]
     return {

@@ -304,7 +304,7 @@ def check_log_redundancy(file: Path) -> Iterator[Finding]:
     """Report whether one failure would stop the pool, according to the plan in `file`.
 
     A pool that still has its arbiter gets an "ok" finding with advice, and a replicated pool that
-    lacks a master gets a "error" one. Nothing is reported otherwise, or if the file is missing.
+    lacks a master gets an "error" one. Nothing is reported otherwise, or if the file is missing.
     """
     try:
         plan = parse_plan(file.read_bytes())

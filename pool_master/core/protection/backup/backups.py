@@ -142,15 +142,15 @@ def unpin(pool: Pool, context: Context, self: VmBackup, restore_point: str) -> l
 
 @call(operation, role=Role.POOL_OPERATOR)
 def delete(
-    pool: Pool, context: Context, self: VmBackup, restore_point: tuple[str, ...]
+    pool: Pool, context: Context, self: VmBackup, restore_points: tuple[str, ...]
 ) -> list[ev.Event]:
     """Start a job that deletes backups, including damaged ones.
 
-    `restore_point` lists the timestamps of the backups, which are keys of `backups`. The task fails if a
+    `restore_points` lists the timestamps of the backups, which are keys of `backups`. The task fails if a
     backup is pinned, or if a damaged backup depends on it.
     """
     return _accept_backup_change(
-        pool, context, self, action=BackupAction.DELETE, names=restore_point
+        pool, context, self, action=BackupAction.DELETE, names=restore_points
     )
 
 
@@ -162,9 +162,9 @@ def _accept_backup_change(
     Raises:
         InvalidValue: `names` is empty, or contains a name that is not a backup of this VM.
     """
-    for made in names or ("",):
-        if made not in self.backups:
-            raise InvalidValue("restore_point", made)
+    for name in names or ("",):
+        if name not in self.backups:
+            raise InvalidValue("restore_point", name)
     joined = ",".join(dict.fromkeys(names))
     return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), restore_point=joined)
 
@@ -242,11 +242,11 @@ def introduce(
     value of the field with that name.
     """
     validate(uuid, is_uuid, "uuid")
-    for made in backups:
+    for name in backups:
         try:
-            datetime.strptime(made, RESTORE_POINT_FORMAT)  # noqa: DTZ007 - checks only the format
+            datetime.strptime(name, RESTORE_POINT_FORMAT)  # noqa: DTZ007 - checks only the format
         except ValueError as error:
-            raise InvalidValue("backups", made) from error
+            raise InvalidValue("backups", name) from error
     try:
         details = {
             x.made: x.details for x in parse_restore_points(backups, details) if x.made in details
