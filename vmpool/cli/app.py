@@ -59,14 +59,13 @@ GROUPS: Final = {
     "group": "commands.group:app",
     "schedule": "commands.schedule:app",
     "alert": "commands.alert:app",
-    "message": "commands.alert:app",
     "task": "commands.task:app",
     "master": "commands.master:app",
     "user": "commands.user:app",
     "token": "commands.token:app",
     "totp": "commands.totp:app",
     "directory": "commands.directory:app",
-    "pool": "commands.ha:pool_app",
+    "pool": "pool.group:app",
     "ha": "commands.ha:app",
     "log": "log.verify:app",
     "lab": "commands.lab:app",
@@ -82,7 +81,6 @@ SUBCOMMANDS: Final = {
         "copy": "vm.snapshot_clone:copy",
         "replicate": "vm.replicas:replicate",
         "restore-points": "vm.replicas:list_restore_points",
-        "copies": "vm.replicas:list_restore_points",
         "failover": "vm.replicas:failover",
         "protect": "commands.ha:protect",
         "set": "vm.settings:set_vm",
@@ -142,8 +140,6 @@ COMMANDS: Final = {
     "support-bundle": "log.support_bundle:support_bundle",
     "sim": "sim.command:sim",
 }
-# Commands that --help omits: an internal one, and the old names of `vm restore-points` and `alert`.
-HIDDEN: Final = frozenset({"work", "copies", "message"})
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -309,10 +305,10 @@ def app_for(words: list[str], prefix: str = "") -> "typer.Typer":
     for each in _select_names([*COMMANDS, *GROUPS, XE], name, prefix):
         section = root.help_section(each)
         if each in COMMANDS:
-            app.command(each, hidden=each in HIDDEN, rich_help_panel=section)(_load(COMMANDS[each]))
+            app.command(each, rich_help_panel=section)(_load(COMMANDS[each]))
         elif each in GROUPS:
             group = _load_group(each, command, prefix)
-            app.add_typer(group, name=each, hidden=each in HIDDEN, rich_help_panel=section)
+            app.add_typer(group, name=each, rich_help_panel=section)
     return _unwrap_help(app)
 
 
@@ -325,7 +321,7 @@ def _load_group(name: str, command: str, prefix: str) -> "typer.Typer":
     group = _with_commands(full_group, selected)
     for each in subcommands:
         if each in selected:
-            group.command(each, hidden=each in HIDDEN)(_load(subcommands[each]))
+            group.command(each)(_load(subcommands[each]))
     return _unwrap_help(group)
 
 

@@ -151,7 +151,7 @@ def become_a_pool(
     for machine in machines:
         machine.boot()
         install(machine)
-    told = first.vmpool("pool", "init", "--shared", "/srv/vms", "--own-disk", "--bridge")
+    told = first.vmpool("pool", "init", "--shared", "/srv/vms", "--allow-local-disk", "--bridge")
     until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
     for machine in others:
         machine.vmpool("pool", "join", told.split()[-1], "--bridge")

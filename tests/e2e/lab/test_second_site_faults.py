@@ -82,7 +82,7 @@ def test_a_guest_fails_over_to_an_old_replica_and_its_latest_data_is_retained(si
     until(lambda: len(copies(attic)) == KEPT, what="the other pool has deleted the oldest")
     made = copies(attic)[-1]
     last = max(guest.runs[-1].printed_at)
-    there, _ = sites.fail_over(attic, "--made", made)
+    there, _ = sites.fail_over(attic, "--restore-point", made)
     assert there.found_at_boot["vda"] < last
     assert state_of(sites.home) == "Halted"
 

@@ -30,7 +30,7 @@ pytestmark = BOOTED
 PROGRAMS = ("vmpool-nats", "vmpool-master", "vmpool-agent", "vmpool-machine")
 # Runs the backup every second instead of every night, and without a boot test.
 SOON = """
-sed 's/^VERIFY=.*/VERIFY=--at-most 0/' /opt/vmpool/deploy/config/backup.env >/etc/vmpool/backup.env
+sed 's/^VERIFY=.*/VERIFY=--limit 0/' /opt/vmpool/deploy/config/backup.env >/etc/vmpool/backup.env
 mkdir -p /srv/backups /etc/systemd/system/vmpool-backup.timer.d
 printf '[Timer]\\nOnCalendar=*:*:*\\nRandomizedDelaySec=0\\n' >/etc/systemd/system/vmpool-backup.timer.d/soon.conf
 systemctl daemon-reload

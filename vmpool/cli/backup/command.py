@@ -38,7 +38,6 @@ from vmpool.cli.backup.options import (
     TARGET_VARIABLE,
     BackedUpVm,
     FromOption,
-    MadeAlias,
     RestorePointOption,
     ToOption,
     reject_unused_options,
@@ -75,10 +74,7 @@ app.command()(schedule)
 app.command("list")(maintenance.list_backups)
 
 # The options of `verify` that the pool's own boot tests do not have.
-BOOT_TEST_OPTIONS: Final = (
-    *("--restore-point", "--made", "--limit", "--at-most"),
-    *("--expect", "--port", "--timeout"),
-)
+BOOT_TEST_OPTIONS: Final = ("--restore-point", "--limit", "--expect", "--port", "--timeout")
 
 NetworkOption = Annotated[
     str,
@@ -100,7 +96,6 @@ ExpectOption = Annotated[
         f"backup-expect in the VM's other_config, or {DEFAULT_PATTERN}",
     ),
 ]
-AtMostAlias = Annotated[int | None, typer.Option(hidden=True, min=0)]  # Alias of --limit.
 PortOption = Annotated[
     int,
     typer.Option(
@@ -237,7 +232,6 @@ def restore_vm(
     *,
     source: FromOption = None,
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     schedule_name: ScheduleOption = "",
     name: Annotated[str, typer.Option(metavar="NAME", help="Name of the restored VM.")] = "",
     sr: SrOption = "",
@@ -250,7 +244,7 @@ def restore_vm(
 
     If the original VM no longer exists, the restored VM takes over its identity.
     """
-    terminal, restore_point = Terminal(is_json=as_json), restore_point or made
+    terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source)
     if source is None:
         with pool_session(context) as client:
@@ -318,7 +312,6 @@ def serve_disks(
         ),
     ],
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     duration: Annotated[
         str,
         typer.Option(
@@ -327,7 +320,6 @@ def serve_disks(
     ] = "1m",
 ) -> None:
     """Serve a backup's disks read-only over NBD on this machine, and print their URIs."""
-    restore_point = restore_point or made
     from vmpool.backup.file_restore.files import export_disks
 
     now, backup = datetime.now(UTC), select_backup(source, vm, restore_point, progress=Terminal())
@@ -358,7 +350,6 @@ def read_files(
     *,
     source: FromOption = None,
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     schedule_name: ScheduleOption = "",
     to: ExtractToOption = None,
     close: Annotated[
@@ -371,7 +362,6 @@ def read_files(
     as_json: JsonFlag = False,
 ) -> None:
     """List or extract the files in a backup."""
-    restore_point = restore_point or made
     from vmpool.backup.file_restore.files import backup_id, extract, list_files
     from vmpool.backup.file_restore.helper_vms import close_helper_vms
 
@@ -408,7 +398,6 @@ def verify(
     *,
     source: FromOption = None,
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     schedule_name: ScheduleOption = "",
     limit: Annotated[
         int,
@@ -419,7 +408,6 @@ def verify(
             "first.",
         ),
     ] = 1_000,
-    at_most: AtMostAlias = None,
     expect: ExpectOption = "",
     port: PortOption = 0,
     timeout: Annotated[
@@ -432,7 +420,7 @@ def verify(
     --restore-point, --limit, --expect, --port and --timeout require --from. Without it, the pool
     tests the latest backups.
     """
-    terminal, restore_point = Terminal(is_json=as_json), restore_point or made
+    terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source, *BOOT_TEST_OPTIONS)
     if source is None:
         with pool_session(context) as client:
@@ -440,7 +428,7 @@ def verify(
         return
     if restore_point and not vms:
         raise UsageError("--restore-point requires a VM. Name the VMs whose backups to test.")
-    passed, limit = list[dict[str, str]](), limit if at_most is None else at_most
+    passed: list[dict[str, str]] = []
     with pool_session(context) as client, interruptible("no test VM remains"):
         batch = AlertingBatch(client, terminal, BACKUP_NOT_VERIFIED)
         with batch.item(), source.boot_test_lock():

@@ -27,7 +27,6 @@ from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.cli.backup.options import (
     BackedUpVm,
     FromOption,
-    MadeAlias,
     PruneFromOption,
     RestorePointOption,
     reject_unused_options,
@@ -119,7 +118,7 @@ def _item_row(target: BackupTarget, item: Item, point: RestorePoint, name: str) 
 
     An unreadable item gets a placeholder description with the VM name `name`.
     """
-    backup = item.backup or Backup(vm=item.vm, name=name, made=item.made, record={})
+    backup = item.backup or Backup(vm=item.vm, name=name, restore_point=item.made, record={})
     state = {"checksums": point.checksums, "pinned": point.pinned, "damage": point.damage}
     return backup_row(target, backup) | state
 
@@ -150,13 +149,16 @@ def pin(
     *,
     source: FromOption = None,
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     schedule_name: ScheduleOption = "",
 ) -> None:
     """Pin a backup, so that retention does not delete it."""
-    restore_point = restore_point or made
     _set_pin(
-        context, vm, source=source, made=restore_point, schedule_name=schedule_name, verb="pin"
+        context,
+        vm,
+        source=source,
+        restore_point=restore_point,
+        schedule_name=schedule_name,
+        verb="pin",
     )
 
 
@@ -166,13 +168,16 @@ def unpin(
     *,
     source: FromOption = None,
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     schedule_name: ScheduleOption = "",
 ) -> None:
     """Unpin a backup, so that retention may delete it."""
-    restore_point = restore_point or made
     _set_pin(
-        context, vm, source=source, made=restore_point, schedule_name=schedule_name, verb="unpin"
+        context,
+        vm,
+        source=source,
+        restore_point=restore_point,
+        schedule_name=schedule_name,
+        verb="unpin",
     )
 
 
@@ -181,7 +186,7 @@ def _set_pin(
     vm: str,
     *,
     source: BackupTarget | None,
-    made: str,
+    restore_point: str,
     schedule_name: str,
     verb: str,
 ) -> None:
@@ -189,18 +194,18 @@ def _set_pin(
 
     Args:
         source: The backup store, or None to use the pool's schedules.
-        made: A prefix of the backup's timestamp, or "" for the latest backup.
+        restore_point: A prefix of the backup's timestamp, or "" for the latest backup.
         verb: "pin" or "unpin".
     """
     terminal = Terminal()
     reject_unused_options(context, source)
     if source is None:
         with pool_session(context) as client:
-            ref, chosen = select_in_pool(client, vm, schedule_name, made)
+            ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
             label = f"Updating the backup {chosen}"
             run_command_task(client, terminal, f"VM_backup.{verb}", ref, chosen, label=label)
     else:
-        item = select_item(source.listing(), vm, made, source.name)
+        item = select_item(source.listing(), vm, restore_point, source.name)
         source.pin(item, is_pinned=verb == "pin")
         chosen = item.made
     state = "pinned" if verb == "pin" else "no longer pinned"
@@ -215,7 +220,6 @@ def delete(
     restore_point: Annotated[
         str, typer.Option(metavar="TIME", help="Delete the backup with exactly this timestamp.")
     ] = "",
-    made: MadeAlias = "",
     damaged: Annotated[
         bool, typer.Option("--damaged", help="Delete all damaged backups of the VM.")
     ] = False,
@@ -226,7 +230,6 @@ def delete(
 
     The other backups are not affected.
     """
-    restore_point = restore_point or made
     if bool(restore_point) == damaged:
         raise UsageError("specify either --restore-point or --damaged")
 

@@ -45,7 +45,6 @@ PruneFromOption = Annotated[
 BackedUpVm = Annotated[
     str, typer.Argument(metavar="VM", help="Name or UUID of the VM at the time of the backup.")
 ]
-MadeAlias = Annotated[str, typer.Option("--made", hidden=True)]  # Alias of --restore-point.
 RestorePointOption = Annotated[
     str,
     typer.Option(

@@ -113,7 +113,7 @@ def restore_in_pool(
     terminal: Terminal,
     vm: str,
     *,
-    made: str,
+    restore_point: str,
     name: str,
     sr: str,
     network: str,
@@ -125,7 +125,7 @@ def restore_in_pool(
 
     Args:
         vm: The VM's UUID, or its name at the time of the backup.
-        made: A prefix of the backup's timestamp, or "" for the latest backup.
+        restore_point: A prefix of the backup's timestamp, or "" for the latest backup.
         name: The name of the new VM, or "" for the default.
         sr: The name or UUID of the SR for the disks, or "" for the default.
         network: The name or UUID of the network for the NICs, or "" for the original networks.
@@ -133,7 +133,7 @@ def restore_in_pool(
         force: Whether to restore the readable data of a damaged backup.
         is_disconnected: Whether to disconnect the NICs.
     """
-    ref, chosen = select_in_pool(client, vm, schedule_name, made)
+    ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
     destination = (
         find(client, "SR", sr) if sr else NULL,
         find(client, "network", network) if network else NULL,
@@ -152,13 +152,13 @@ def restore_in_pool(
 
 
 def files_in_pool(
-    client: PoolClient, backup: str, made: str, path: str, to: Path | None
+    client: PoolClient, backup: str, restore_point: str, path: str, to: Path | None
 ) -> "list[Entry] | Path":
     """List a directory of a backup through the pool, or extract `path` if `to` is given.
 
     Args:
         backup: The reference of the VM_backup.
-        made: The timestamp of the restore point.
+        restore_point: The timestamp of the restore point.
         to: The local directory to extract to.
 
     Returns:
@@ -168,7 +168,7 @@ def files_in_pool(
 
     query = {
         "backup": backup,
-        "restore_point": made,
+        "restore_point": restore_point,
         "path": path,
         "download": str(to is not None).lower(),
     }
@@ -302,8 +302,10 @@ def _continue_on_error(
         failed.append(name)
 
 
-def select_in_pool(client: PoolClient, vm: str, schedule_name: str, made: str) -> tuple[str, str]:
-    """Select the VM's latest restore point whose timestamp starts with `made`.
+def select_in_pool(
+    client: PoolClient, vm: str, schedule_name: str, restore_point: str
+) -> tuple[str, str]:
+    """Select the VM's latest restore point whose timestamp starts with `restore_point`.
 
     `vm` is the VM's UUID, or its name at the time of the backup. If `schedule_name` is "", all
     schedules are searched.
@@ -318,9 +320,11 @@ def select_in_pool(client: PoolClient, vm: str, schedule_name: str, made: str) -
     found = sorted(
         (x.order, x.made, ref) for ref, record in records.items() for x in restore_points_of(record)
     )
-    matches = [(ref, each) for _, each, ref in found if each.startswith(made)]
+    matches = [(ref, each) for _, each, ref in found if each.startswith(restore_point)]
     if not matches:
-        raise NotFound(f"{vm} has no backup from {made}; the latest is from {found[-1][1]}")
+        raise NotFound(
+            f"{vm} has no backup from {restore_point}; the latest is from {found[-1][1]}"
+        )
     return matches[-1]
 
 

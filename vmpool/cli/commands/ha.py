@@ -1,4 +1,4 @@
-"""The high availability commands of `vmpool ha`, `vmpool pool` and `vmpool vm protect`."""
+"""The high availability commands of `vmpool ha` and `vmpool vm protect`."""
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -21,11 +21,8 @@ from vmpool.client.pool_client import PoolClient
 from vmpool.client.restarts import restart_lines
 
 app = typer.Typer(
-    no_args_is_help=True, help="Show the failover plan, and pause or resume high availability."
-)
-pool_app = typer.Typer(
     no_args_is_help=True,
-    help="Manage the pool: membership, settings, high availability, updates and backups.",
+    help="Enable, pause or disable high availability, and show the failover plan.",
 )
 
 PRIORITIES: Final = {"restart": "restart", "best-effort": "best-effort", "off": ""}

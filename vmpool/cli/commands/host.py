@@ -212,7 +212,6 @@ def evacuate(
     context: typer.Context,
     host: HostName,
     *,
-    at_once: Annotated[int, typer.Option(hidden=True, min=0)] = 0,  # Alias of --batch-size.
     batch_size: Annotated[
         int,
         typer.Option(
@@ -240,7 +239,7 @@ def evacuate(
         if check:
             _print_evacuation_obstacles(client, terminal, ref, allow_overcommit)
             return
-        arguments = (ref, NULL, batch_size or at_once, allow_overcommit)
+        arguments = (ref, NULL, batch_size, allow_overcommit)
         label = f"Evacuating {client.call('host.get_name_label', ref)}"
         if (
             run_command_task(

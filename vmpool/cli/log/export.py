@@ -100,7 +100,6 @@ def export(
             "--from-replica", help="Read the master's log replica instead of the log in NATS."
         ),
     ] = False,
-    from_copy: Annotated[bool, typer.Option("--from-copy", hidden=True)] = False,  # Old spelling.
     config: ConfigOption = None,
     data: DataOption = "",
 ) -> None:
@@ -111,7 +110,6 @@ def export(
 
     categories, outcomes = _parse_filters(export_format, category, outcome)
     location = locate_log(data or options_of(context).data, config)
-    from_replica = from_replica or from_copy
     if from_replica and not location.replica_path.is_file():
         raise OperationError(f"there is no log replica at {location.replica_path}")
     try:

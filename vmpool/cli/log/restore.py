@@ -43,7 +43,6 @@ def restore(
         bool,
         typer.Option("--from-replica", help="Restore from the masters' log replicas (required)."),
     ] = False,
-    from_copy: Annotated[bool, typer.Option("--from-copy", hidden=True)] = False,  # Old spelling.
     config: ConfigOption = None,
     data: DataOption = "",
     dry_run: Annotated[
@@ -57,7 +56,7 @@ def restore(
     The restore is refused if the replicas contradict the log. You are asked for confirmation
     unless --yes is given.
     """
-    if not (from_replica or from_copy):
+    if not from_replica:
         raise UsageError("--from-replica is required")
     terminal = Terminal(is_json=as_json)
     location = locate_log(data or options_of(context).data, config)

@@ -123,7 +123,6 @@ def verify(
     data: DataOption = "",
     checkpoints: CheckpointsOption = None,
     tsa_certificate: TsaCertificateOption = None,
-    stamped_by: Annotated[Path | None, typer.Option(hidden=True)] = None,  # The old spelling.
     as_json: JsonFlag = False,
 ) -> None:
     """Verify the event log, an export or inclusion proofs. The exit status is 1 on failure.
@@ -147,7 +146,7 @@ def verify(
         are_keys_given=bool(key) and not files,
         files=checkpoints or [],
         pool=location.pool if location else None,
-        authority=tsa_certificate or stamped_by,
+        authority=tsa_certificate,
         terminal=terminal,
     )
     is_valid = (

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from vmpool.cli.pool.bridge import BridgeFlag, offer_bridge
-from vmpool.cli.pool.options import AllowLocalDiskFlag, OwnDiskAlias
+from vmpool.cli.pool.options import AllowLocalDiskFlag
 from vmpool.client.errors import UsageError
 from vmpool.client.output.render import Terminal
 from vmpool.machine.system.privileges import as_root
@@ -72,7 +72,6 @@ def init(
     masters: MastersOption = 3,
     shared: SharedOption = "",
     allow_local_disk: AllowLocalDiskFlag = False,
-    own_disk: OwnDiskAlias = False,
     address: AddressOption = "",
     name: NameOption = "",
     bridge: BridgeFlag = None,
@@ -97,9 +96,7 @@ def init(
             master_key=identity.master.public,
         )
         create_pool(
-            set_up_shared_storage(
-                new_plan(pool, masters), shared, allow_local=allow_local_disk or own_disk
-            ),
+            set_up_shared_storage(new_plan(pool, masters), shared, allow_local=allow_local_disk),
             machine,
             identity,
         )

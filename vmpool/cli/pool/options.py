@@ -4,7 +4,6 @@ from typing import Annotated
 
 import typer
 
-OwnDiskAlias = Annotated[bool, typer.Option("--own-disk", hidden=True)]  # Of --allow-local-disk.
 AllowLocalDiskFlag = Annotated[
     bool,
     typer.Option(

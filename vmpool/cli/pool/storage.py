@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shared.storage.sr_locations import FILE, ISO, LOCATION, NFS, share_config
-from vmpool.cli.pool.options import AllowLocalDiskFlag, OwnDiskAlias
+from vmpool.cli.pool.options import AllowLocalDiskFlag
 from vmpool.client.errors import OperationError
 from vmpool.client.options import pool_session
 from vmpool.client.output.render import Terminal
@@ -30,7 +30,6 @@ def storage(
     ],
     *,
     allow_local_disk: AllowLocalDiskFlag = False,
-    own_disk: OwnDiskAlias = False,
 ) -> None:
     """Change the shared storage for the disks of new VMs. Run this on a master.
 
@@ -39,7 +38,7 @@ def storage(
     from vmpool.machine.joining.membership import change_storage, prepare_storage_change
 
     with as_root():
-        plan = prepare_storage_change(location, allow_local=allow_local_disk or own_disk)
+        plan = prepare_storage_change(location, allow_local=allow_local_disk)
     terminal = Terminal()
     with pool_session(context) as client:
         disks = _ensure_sr(client, terminal, plan, "storage", location)

@@ -117,7 +117,6 @@ SCENARIO_OPTIONS: Final = (
     "--scenario",
     "--from-log",
     "--timeline",
-    "--picture",
     "--jobs",
     "--json",
 )
@@ -143,11 +142,9 @@ def sim(
     only: FaultNumbers = "",
     operations: Operations = 0,
     fault_rate: FaultRate = 0,
-    troubles: Annotated[int, typer.Option(hidden=True, min=0)] = 0,  # Alias of --fault-rate.
     ha: HaFlag = False,
     san: SanFlag = False,
     timeline: TimelineFile = None,
-    picture: Annotated[Path | None, typer.Option(hidden=True)] = None,  # Alias of --timeline.
     resume: LedgerFile = None,
     reruns: Reruns = 40,
     jobs: JobsOption = 0,
@@ -158,7 +155,7 @@ def sim(
     """Simulate pools with random faults, and check for split brain and data loss."""
     from vmpool.simulator.world.config import FAULT_PHASE_S, S_PER_HOUR, SimulationConfig
 
-    terminal, timeline = Terminal(is_json=as_json), timeline or picture
+    terminal = Terminal(is_json=as_json)
     reject_conflicting_options(context)
     assert_writable(timeline)
     if scenario:
@@ -174,7 +171,7 @@ def sim(
         is_protected=ha,
         uses_san=san,
         operations=operations,
-        fault_rate=fault_rate or troubles,
+        fault_rate=fault_rate,
         log="" if from_log is None else validate_log_file(from_log),
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)

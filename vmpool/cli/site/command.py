@@ -38,7 +38,6 @@ TagsOption = Annotated[
     list[str] | None,
     typer.Option("--tag", metavar="TAG", help="Select the replicas with this tag (repeatable)."),
 ]
-MadeAlias = Annotated[str, typer.Option("--made", hidden=True)]  # Alias of --restore-point.
 RestorePointOption = Annotated[
     str,
     typer.Option(
@@ -58,7 +57,6 @@ def failover(
     tag: TagsOption = None,
     select_all: AllFlag = False,
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     is_lost: Annotated[
         bool,
         typer.Option(
@@ -74,7 +72,6 @@ def failover(
     By default, this is a switchover without data loss: the VMs are shut down and replicated first.
     With --lost, they start from their latest replicas.
     """
-    restore_point = restore_point or made
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client, ExitStack() as stack:
         attempts, started = AlertingBatch(client, terminal, SITE_FAILOVER_FAILED), []
@@ -135,14 +132,12 @@ def try_failover(
         float, typer.Option(metavar="SECONDS", help="Maximum time for a guest to boot, in seconds.")
     ] = BOOT_TIMEOUT_S,
     restore_point: RestorePointOption = "",
-    made: MadeAlias = "",
     as_json: JsonFlag = False,
 ) -> None:
     """Run a test failover: boot clones of replicas in an isolated network.
 
     The result and the duration are recorded.
     """
-    restore_point = restore_point or made
     terminal = Terminal(is_json=as_json)
     criteria = BootCriteria(expected=expect, port=port, timeout_s=timeout)
     with pool_session(context) as client:
@@ -156,7 +151,6 @@ def try_failover(
         attempts.finish("test failover failed")
 
 
-@app.command("work", hidden=True)  # The old name.
 @app.command()
 def run_jobs(
     context: typer.Context,

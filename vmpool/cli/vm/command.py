@@ -466,7 +466,7 @@ def console(
 
 
 @app.command()
-def reset(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> None:
+def reset_power_state(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> None:
     """Mark a VM on a lost host as halted.
 
     The command is refused while the guest may still be running.

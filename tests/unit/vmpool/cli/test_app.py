@@ -46,12 +46,6 @@ def run(words: list[str], **environment: str) -> tuple[str, set[str]]:
     return printed, set(modules.split())
 
 
-def test_the_old_name_of_the_alert_command_works_but_is_not_listed() -> None:
-    assert "silence" in run(["message", "--help"])[0]
-    first_words = {word for line in run(["--help"])[0].splitlines() for word in line.split()[:2]}
-    assert first_words & {"alert", "message"} == {"alert"}
-
-
 def test_the_version_is_printed_without_importing_commands() -> None:
     printed, modules = run(["--version"])
     assert printed == f"vmpool {installed_version()}"
@@ -73,7 +67,7 @@ def test_common_commands_avoid_unneeded_slow_imports(command: str) -> None:
     [
         ("vmpool v", ["vm", "vdi"]),
         ("vmpool --data x sta", ["status"]),
-        ("vmpool vm res", ["resume", "reset", "restore-points"]),
+        ("vmpool vm res", ["resume", "reset-power-state", "restore-points"]),
         ("vmpool host a", ["add", "adopt"]),
         ("vmpool vm list --s", ["--state", "--snapshots"]),
         ("vmpool task ", ["list", "queue", "cancel"]),
