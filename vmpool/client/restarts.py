@@ -5,9 +5,9 @@ from typing import Final
 from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
 
-# The errors that mean that the list is not available: the master is older than this client, the
-# user has a scoped role, or the session shows a past state.
-_UNAVAILABLE: Final = ("MESSAGE_METHOD_UNKNOWN", "RBAC_PERMISSION_DENIED", "OPERATION_NOT_ALLOWED")
+# The errors that mean that the list is not available: the user has a scoped role, or the session
+# shows a past state.
+_UNAVAILABLE: Final = ("RBAC_PERMISSION_DENIED", "OPERATION_NOT_ALLOWED")
 LINES_MAX: Final = 20
 
 

@@ -113,8 +113,7 @@ export async function logIn(user: string, password: string, code = ""): Promise<
     server.value = originOf(error.parameters[0] ?? "");
     ref = await createSession(user, password + code);
   }
-  // Older masters do not have this API method.
-  if (await post("session.get_must_enrol_totp", [ref, ref]).catch(() => false)) throw new EnrolmentRequired(ref);
+  if (await post("session.get_must_enrol_totp", [ref, ref])) throw new EnrolmentRequired(ref);
   credentials = code ? null : [user, password]; // a code works only once
   adoptSession(ref);
 }

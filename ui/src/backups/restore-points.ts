@@ -31,7 +31,7 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
   (backupsByVm.value.get(uuid) ?? [])
     .flatMap((record) =>
       Object.keys(record.backups).map((made) => {
-        const { sequence = "0", damage = "", pinned, checksums, stored = "0", quiescence = "unknown" } = record.details?.[made] ?? {};
+        const { sequence = "0", damage = "", pinned, checksums, stored = "0", quiescence = "unknown" } = record.details[made] ?? {};
         return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums, quiescence, stored: Number(stored) };
       }),
     )

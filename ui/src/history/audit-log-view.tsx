@@ -43,7 +43,7 @@ export function Activity() {
   );
 }
 
-const categoryOf = ({ event }: Entry) => CATEGORIES[event.category ?? ""] ?? "";
+const categoryOf = ({ event }: Entry) => CATEGORIES[event.category] ?? "";
 
 const COLUMNS: Column<Entry>[] = [
   { label: "Event", kind: "prose", cell: ({ events, event, refusal }) => <div title={event.cause}>{refusal && <RefusalBadge refusal={refusal} />}<EventSummary events={events} /></div> },

@@ -193,7 +193,7 @@ const isRequest = ({ type, outcome }: LogEvent) => type === "OperationAccepted" 
 /** Group the events of each action. Neighbours are merged if they belong to one command, or are repetitions or setting changes by one actor. */
 function groupEvents(events: LogEvent[]): LogEvent[][] {
   const groups: LogEvent[][] = [];
-  for (const action of Map.groupBy(events, (event) => event.action ?? event.sequence).values()) {
+  for (const action of Map.groupBy(events, (event) => event.action).values()) {
     const previous = groups.at(-1)?.at(-1);
     const event = action[0]!;
     const isSimple = action.length === 1 && !groups.at(-1)?.some(({ part }) => part === "result");

@@ -17,16 +17,16 @@ export interface LogEvent {
   /** A description of the event, with references in place of object names. */
   text: string;
   /** The description with the names that the objects had at that time. */
-  message?: string;
-  actor_name?: string;
+  message: string;
+  actor_name: string;
   /** The actor who started the action to which the event belongs. */
-  initiator?: string;
-  object_name?: string;
-  category?: string;
-  outcome?: string;
+  initiator: string;
+  object_name: string;
+  category: string;
+  outcome: string;
   /** Events with the same value belong to one thing that an actor did. */
-  action?: string;
-  part?: "start" | "step" | "result";
+  action: string;
+  part: "start" | "step" | "result";
   /** The event's fields, as JSON. */
   detail: string;
   /** Set by `fetchMainEventsBefore`: the steps of the event's action have not been loaded. */

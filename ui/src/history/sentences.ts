@@ -1,8 +1,7 @@
 // Adapts the audit log's sentences to the web UI. The pool writes them for the CLI and for exports, where they follow the
 // actor's name in lower case and use XenAPI's field names.
 
-import { NULL_REF } from "../api/xenapi";
-import { formatBytes, hosts, nameOf } from "../model/view";
+import { formatBytes } from "../model/view";
 import type { LogEvent } from "./log";
 
 /** The names of fields. Any other field is shown with spaces in place of its underscores. */
@@ -36,9 +35,6 @@ export const isSetting = (event: LogEvent) => ["FieldSet", "MapKeySet", "MapKeyR
 
 export const capitalize = (text: string): string => text.charAt(0).toUpperCase() + text.slice(1);
 
-/** Replace the references in a text by the current names of their objects. */
-const withNames = (text: string): string => text.replace(/OpaqueRef:[\w-]+/g, (ref) => (ref === NULL_REF ? "none" : nameOf(ref) || "an unnamed or deleted object"));
-
 /** Reword "FIELD of OBJECT was ..." and "FIELD:KEY of OBJECT was ...". A sentence about a map may have several such parts. */
 function describeSetting(sentence: string): string {
   const field = /^\w+/.exec(sentence)?.[0] ?? "";
@@ -53,17 +49,16 @@ function startsWithName({ type, text }: LogEvent, sentence: string): boolean {
   return text.startsWith("OpaqueRef:") || type === "MasterElected";
 }
 
-/** Return an event's description without the incarnation number. A master of an older version sends no names. */
+/** Return an event's description without the incarnation number. */
 export function describeEvent(event: LogEvent): string {
-  const message = (event.message ?? withNames(event.text)).replace(/ \(incarnation \d+\)/, "");
+  const message = event.message.replace(/ \(incarnation \d+\)/, "");
   const sentence = isSetting(event) ? describeSetting(message) : message;
   return startsWithName(event, sentence) ? sentence : capitalize(sentence);
 }
 
 /** Return the name of the user who asked for an event, or else of the host or program that caused it. */
 export function actorName({ actor, actor_name, initiator }: LogEvent): string {
-  if (initiator?.startsWith("user:")) return initiator.slice("user:".length);
+  if (initiator.startsWith("user:")) return initiator.slice("user:".length);
   if (actor.startsWith("master:")) return "the pool";
-  const name = actor.replace(/^\w+:/, "");
-  return actor_name ?? hosts.value.find(({ uuid }) => uuid === name)?.name_label ?? name;
+  return actor_name;
 }

@@ -102,14 +102,8 @@ function HaForm({ pool, onDone }: { pool: Pool; onDone: () => void }) {
   );
 }
 
-/**
- * Return the HA timeout in effect, in seconds. This is the default if the stored value is missing,
- * malformed or out of range; an earlier version may have stored such a value.
- */
-function timeoutOf({ ha_configuration: { timeout = "" } }: Pool): number {
-  const seconds = /^\d+$/.test(timeout) ? Number(timeout) : 0;
-  return seconds >= TIMEOUT_S.min && seconds <= TIMEOUT_S.max ? seconds : TIMEOUT_S.default;
-}
+/** Return the HA timeout in effect, in seconds. */
+const timeoutOf = ({ ha_configuration: { timeout } }: Pool): number => Number(timeout) || TIMEOUT_S.default;
 
 /** Set the restart priority of each VM to "restart", and list the failures in a dialog. */
 async function protectAll(vms: Vm[]): Promise<void> {

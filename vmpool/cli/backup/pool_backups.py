@@ -138,13 +138,11 @@ def restore_in_pool(
         find(client, "SR", sr) if sr else NULL,
         find(client, "network", network) if network else NULL,
     )
-    # A master of version 0.1.0 accepts neither parameter, so send them only if necessary.
-    flags = [force, True] if is_disconnected else [True] if force else []
     result = run_command_task(
         client,
         terminal,
         "VM_backup.restore",
-        *(ref, chosen, name, *destination, *flags),
+        *(ref, chosen, name, *destination, force, is_disconnected),
         label=f"Restoring {client.call('VM_backup.get_name_label', ref)}",
     )
     assert result

@@ -122,9 +122,9 @@ def show(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         hosts = client.call("host.get_all")
         host = client.call("host.get_record", hosts[0]) if hosts else {}
     settings = {
-        "type": host.get("external_auth_type", ""),
-        "name": host.get("external_auth_service_name", ""),
-        **host.get("external_auth_configuration", {}),
+        "type": host["external_auth_type"],
+        "name": host["external_auth_service_name"],
+        **host["external_auth_configuration"],
     }
     if terminal.is_json:
         terminal.print_json(settings)

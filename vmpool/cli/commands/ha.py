@@ -129,7 +129,7 @@ def plan(
 
 def _srs_without_reservations(client: PoolClient) -> list[str]:
     srs = client.call("SR.get_all_records").values()
-    return sorted(sr["name_label"] for sr in srs if sr.get("lacks_reservations"))
+    return sorted(sr["name_label"] for sr in srs if sr["lacks_reservations"])
 
 
 def _print_unplanned_vms(terminal: Terminal, others: list[dict[str, str]]) -> None:
@@ -280,7 +280,7 @@ def enable_ha(
         if warning := _quorum_loss(client, _fetch_pool(client)[1]).get("warning"):
             terminal.print_text(warning, "yellow")
         for host in client.call("host.get_all_records").values():
-            if host.get("is_unresponsive"):
+            if host["is_unresponsive"]:
                 terminal.print_text(UNRESPONSIVE_WARNING.format(host=host["name_label"]), "yellow")
 
 

@@ -71,13 +71,13 @@ def read_rejected_hosts(client: PoolClient) -> dict[str, dict[str, str]]:
 def query_leader_state(client: PoolClient, method: str, *arguments: Any) -> dict[str, Any]:
     """Call a method that returns a map of the leader's state that is not in the event log.
 
-    The result is empty in a session that shows the past (OPERATION_NOT_ALLOWED), or if the leader's
-    version lacks the method (MESSAGE_METHOD_UNKNOWN). Other API errors propagate.
+    The result is empty in a session that shows the past (OPERATION_NOT_ALLOWED). Other API errors
+    propagate.
     """
     try:
         return dict(client.call(method, *arguments))
     except ApiError as error:
-        if error.code not in {"OPERATION_NOT_ALLOWED", "MESSAGE_METHOD_UNKNOWN"}:
+        if error.code != "OPERATION_NOT_ALLOWED":
             raise
         return {}
 

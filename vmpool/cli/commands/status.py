@@ -66,7 +66,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
         awaited=view.awaited_hosts(pool, hosts),
         ha_timeout_s=view.ha_timeout_s(pool),
         ha_pause=view.ha_pause_notice(pool),
-        retention_hold=pool.get("retention_hold", ""),
+        retention_hold=pool["retention_hold"],
         pending_restarts=restart_lines(client),
         without_storage=view.missing_storage(
             client.call("SR.get_all_records"), client.call("PBD.get_all_records"), hosts, lost
@@ -75,7 +75,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
             client.call("network.get_all_records"), client.call("PIF.get_all_records"), hosts, lost
         ),
         without_kvm=view.hosts_without_kvm(hosts),
-        failing_masters=read_failing_masters(client, pool.get("machines", {})),
+        failing_masters=read_failing_masters(client, pool["machines"]),
     )
 
 
@@ -95,7 +95,7 @@ def read_failing_masters(
             raise
         return {}
     members = {machine["name"] for machine in machines.values()} or {*masters}
-    problems = {name: why for name, each in masters.items() if (why := each.get("error"))}
+    problems = {name: why for name, each in masters.items() if (why := each["error"])}
     return {name: why if name in members else MASTER_NOT_REPLACED for name, why in problems.items()}
 
 

@@ -73,7 +73,7 @@ def _other_zone_schedules(client: PoolClient) -> tuple[str, list[OtherZoneSchedu
     are searched. Templates and replicas are skipped.
     """
     ((ref, pool),) = client.call("pool.get_all_records").items()
-    zone = pool.get("time_zone", UTC_NAME)
+    zone = pool["time_zone"]
     found = [
         OtherZoneSchedule(
             name=f"The backup schedule {name or 'without a name'}",

@@ -24,14 +24,13 @@ from vmpool.cli.log.history import (
     Filter,
     LogEvent,
     actor_filter,
-    has_audit_index,
     newest_actions,
     newest_events,
     read_pages,
     vm_filter,
 )
 from vmpool.cli.log.proofs import ProofOption, write_proofs
-from vmpool.client.errors import ApiError, OperationError, Unreachable
+from vmpool.client.errors import ApiError, Unreachable
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, as_json
 from vmpool.client.output.sizes import format_span, parse_time
@@ -216,11 +215,6 @@ def _build_filter(client: PoolClient, vm: str, actor: str, others: Filter) -> Fi
     if is_user and "outcome" in given and actor != MACHINE_ORIGINATOR:
         # A host records the outcome of a user's operation, so the user is not its actor.
         by_actor = {"initiator": actor}
-    if given.keys() & {"category", "outcome"} and not has_audit_index(client):
-        raise OperationError(
-            "the leader runs an older version, which cannot filter by category or outcome: "
-            "update the pool, or use `vmpool log export --format json` on a master"
-        )
     return {**vm_filter(client, vm), **by_actor, **given}
 
 
@@ -262,7 +256,7 @@ class EventPrinter:
         start = action.start
         results = {each["message"]: each for each in action.results}.values()
         for result in results or [start]:
-            self._write(start | {key: result[key] for key in ("type", "message") if key in result})
+            self._write(start | {key: result[key] for key in ("type", "message")})
         main = {each["sequence"] for each in (start, *action.results)}
         if has_all_steps or not any(each["sequence"] in main for each in action.matches):
             for event in action.matches:

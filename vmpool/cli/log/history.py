@@ -92,12 +92,11 @@ def newest_actions(client: PoolClient, query: Filter, *, limit: int) -> tuple[li
     is_partial = False
     events = read_backwards(client, {**query, "bookkeeping": "false"}, page_size=4 * limit)
     for count, event in enumerate(events):
-        # An older master does not group events.
-        action = event.get("action", event["sequence"])
+        action = event["action"]
         if is_partial := count == EVENTS_MAX or (action not in matches and len(matches) == limit):
             break
         matches.setdefault(action, []).append(event | {"detail": ""})
-    main = _main_events(client, [key for key, found in matches.items() if "action" in found[0]])
+    main = _main_events(client, list(matches))
     actions = [
         Action(
             start=(main.get(action) or found[::-1])[0],
@@ -141,39 +140,24 @@ def vm_filter(client: PoolClient, vm: str) -> Filter:
     except NotFound:
         if not (found := _deleted_vm(client, vm)):
             raise
-    if has_audit_index(client):
-        return {"vm": found}
-    note = "the leader runs an older version: events of the VM's disks and backups are missing"
-    Terminal(is_json=False).print_note(note, "yellow")
-    return {"ref": found}
+    return {"vm": found}
 
 
 def _deleted_vm(client: PoolClient, vm: str) -> str:
     """Return the UUID of the deleted VM with this name, UUID or reference; "" if there is none.
 
-    If the leader has no audit index, or has not indexed the VM yet, the result is a reference.
+    If the leader has not indexed the VM yet, the result is a reference.
     """
     for event_type in ("VmDestroyed", "VmCreated", "VmBackupsReported"):
         for event in read_backwards(client, {"type": event_type}, page_size=100):
-            ref, uuid = event["refs"].partition(" ")[0], event.get("object_uuid", "")
-            names = [ref, uuid, event.get("object_name")]
+            ref, uuid = event["refs"].partition(" ")[0], event["object_uuid"]
+            names = [ref, uuid, event["object_name"]]
             if event_type == "VmCreated":  # The event itself has these, even without the index.
                 detail = json.loads(event["detail"])
                 names += [detail.get("uuid"), detail.get("config", {}).get("name_label")]
             if vm in names:
                 return uuid or ref or vm
     return ""
-
-
-def has_audit_index(client: PoolClient) -> bool:
-    """Return whether the leader's version can filter events by VM, category and outcome."""
-    try:
-        client.call("event.get_log", {"category": "", "limit": "0"})
-    except ApiError as refusal:
-        if refusal.code != "INVALID_VALUE":
-            raise
-        return False
-    return True
 
 
 def actor_filter(client: PoolClient, actor: str) -> Filter:

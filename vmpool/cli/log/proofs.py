@@ -61,12 +61,6 @@ def _fetch_proof(client: PoolClient, sequence: int) -> str | None:
     try:
         return str(client.call("event.get_proof", str(sequence)))
     except ApiError as error:
-        match error.description[0]:
-            case "VALUE_NOT_SUPPORTED":
-                return None
-            case "MESSAGE_METHOD_UNKNOWN":
-                raise OperationError(
-                    "the leader's version of vmpool cannot create proofs: update the pool"
-                ) from error
-            case _:
-                raise
+        if error.code != "VALUE_NOT_SUPPORTED":
+            raise
+        return None

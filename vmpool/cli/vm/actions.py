@@ -81,7 +81,7 @@ def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: flo
     duration = f" ({seconds:.1f} s)" if seconds is not None else ""
     state = state_text(row.style, row.state)
     terminal.out.print(Text.assemble(f"{row.name} is ", state, on_host, (duration, "dim")))
-    pending = describe_pending(record.get("pending_changes", {}))
+    pending = describe_pending(record["pending_changes"])
     if pending and row.power_state == "Running":
         terminal.print_note(
             f"Still pending: {pending}. If a start or reboot has refused the change, an alert "

@@ -44,7 +44,7 @@ def _earlier_output(client: PoolClient, vm: str) -> str:
     try:
         text = sanitize_text(client.call("VM.get_console_log", vm))
     except ApiError:
-        return ""  # The master may be older. The console itself reports any other problem.
+        return ""  # The log is optional, and the console reports its own errors.
     return "\n".join(text.split("\n")[-REPLAYED_LINES_MAX:])
 
 

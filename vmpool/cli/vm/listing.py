@@ -53,7 +53,7 @@ def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
     metrics = tables["vm_metrics"].get(vm["metrics"], {}) if has_memory else {}
     guest = tables["vm_guest_metrics"].get(vm["guest_metrics"], {}) if is_active else {}
     boot_memory = min(int(vm["memory_dynamic_max"]), row.memory) or row.memory
-    pending = vm.get("pending_changes", {})  # An older leader does not have this field.
+    pending = vm["pending_changes"]
     return ListedVm(
         **{each.name: getattr(row, each.name) for each in fields(row)},
         current_vcpus=int(metrics.get("VCPUs_number", 0)) or int(vm["VCPUs_at_startup"]),

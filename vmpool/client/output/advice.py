@@ -327,10 +327,6 @@ ADVICE: Final[dict[str, str]] = {
 
 # Templates for the same codes with only one parameter, such as a VM that cannot be evacuated.
 SINGLE_PARAMETER_ADVICE: Final[dict[str, str]] = {
-    # Hosts of version 0.1.0 name only the SR.
-    "SR_SUSPEND_SPACE_INSUFFICIENT": (
-        "the SR has too little space for the guest's memory: free some space, or choose another SR."
-    ),
     "HOST_NOT_ENOUGH_FREE_MEMORY": (
         "no other host has enough memory for {1} and the VMs that move with it: stop a VM, or "
         "enable a host."

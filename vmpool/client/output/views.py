@@ -364,8 +364,7 @@ def host_rows(
             reserved_memory=reserved.get(ref, 0),
             vms=len(host["resident_VMs"]),
             pending_power_action=host["pending_power_action"],
-            # A master of the previous version does not have this field.
-            unresponsive=UNRESPONSIVE if host.get("is_unresponsive") else "",
+            unresponsive=UNRESPONSIVE if host["is_unresponsive"] else "",
         )
         for ref, host in hosts.items()
     ]
