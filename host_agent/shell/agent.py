@@ -306,9 +306,10 @@ class Agent:
     async def _prepare_to_exit(self) -> None:
         """Request an evacuation if the machine is stopping, or else a restart grace period.
 
-        To request the evacuation, the agent reports MachineStopping every STOP_REPORT_INTERVAL_S until
-        the leader sends StopMachine. It waits for at most `evacuation_timeout_s` seconds, and gives up if it
-        gets no lease. Self-fencing during an evacuation kills the guests instead of freezing them.
+        To request the evacuation, the agent reports MachineStopping every STOP_REPORT_INTERVAL_S
+        until the leader sends StopMachine. It waits for at most `evacuation_timeout_s` seconds, and
+        gives up if it gets no lease. Self-fencing during an evacuation kills the guests instead of
+        freezing them.
         """
         if not self._may_stop.is_set() and not await self._power.is_stopping():
             await self.lease.request_restart_grace()

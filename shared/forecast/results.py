@@ -183,7 +183,8 @@ class ForecastProgress(Struct, frozen=True, tag="progress"):
 class ForecastRefused(Struct, frozen=True, tag="refused"):
     """The last message from a process that cannot make the forecast.
 
-    `is_not_applicable` means that the input is valid, but that the pool has no failover to forecast.
+    `is_not_applicable` means that the input is valid, but that the pool has no failover to
+    forecast.
     """
 
     reason: str

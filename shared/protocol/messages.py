@@ -242,8 +242,8 @@ class CancelCommand(Action, frozen=True, kw_only=True):
 class FailCommand(Action, frozen=True, kw_only=True):
     """Fail without changing anything, and report the domain's current state.
 
-    The master sends this when an internal error, given in `reason`, prevents it from building the real
-    action. If the host has already executed the command, it repeats its earlier result.
+    The master sends this when an internal error, given in `reason`, prevents it from building the
+    real action. If the host has already executed the command, it repeats its earlier result.
     """
 
     reason: str
@@ -388,8 +388,8 @@ class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
 class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report that a command failed with the XenAPI error `code`.
 
-    `observation` is the domain's state afterwards, or None if there is no domain. If `was_started` is
-    False, nothing was changed and the domain was not read, so `observation` is meaningless.
+    `observation` is the domain's state afterwards, or None if there is no domain. If `was_started`
+    is False, nothing was changed and the domain was not read, so `observation` is meaningless.
     """
 
     command_id: str

@@ -103,8 +103,8 @@ class SiteReplicationJob(QueuedJob, frozen=True, kw_only=True, tag="replica"):
         is_running_remotely: The destination already runs the VM.
         has_failed: The previous attempt failed.
         progress: The last reported progress of a long transfer.
-        halted_incarnation: The VM's last incarnation if it is halted, otherwise -1. The worker reports this
-            value back with the result.
+        halted_incarnation: The VM's last incarnation if it is halted, otherwise -1. The worker
+            reports this value back with the result.
     """
 
     vm: str

@@ -118,11 +118,8 @@ def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
     assert made[1]["restore_point"] in messages(xenapi, "VM_BACKUP_BOOT_TEST_PASSED")[-1]
     vmpool(pool, "backup", "prune", "--keep-daily", "1", "--from", str(store))
     (left,) = json_output(pool, "backup", "list", "--from", str(store))
-    assert (left["restore_point"], bool(left["booted"]), left["failed"]) == (
-        made[1]["restore_point"],
-        True,
-        "",
-    )
+    assert left["restore_point"] == made[1]["restore_point"]
+    assert (bool(left["booted"]), left["failed"]) == (True, "")
     assert "backup check" not in json.dumps([*xenapi.VM.get_all_records().values()], default=str)
 
     vmpool(pool, "vm", "destroy", copy, "--yes")

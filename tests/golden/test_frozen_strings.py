@@ -36,7 +36,8 @@ FROZEN: Final = (
     *("it crashed", "its guest stops so often that its restarts are rate-limited"),
     "; no host can start it yet: ",
     "the free memory is reserved for protected VMs, in case another host fails",
-    # Parts of `HostDeclaredDead.evidence` and `VmHalted.reason`, which the timeline of a failover reads.
+    # Parts of `HostDeclaredDead.evidence` and `VmHalted.reason`, which the timeline of a failover
+    # reads.
     *("no lease for", "{} lost power or was restarted", "it stopped while {} was unreachable"),
     "its host could not reach the pool, and stopped it by self-fencing",
     # Values of `Downtime.cause`.

@@ -102,8 +102,8 @@ class CommandRunner:
         """Execute a storage command once, and convert its errors into a failure.
 
         An OSError becomes SrBackendFailure, and Cancelled becomes TaskCancelled. DiskUntouched
-        gives a failure with `was_started=False`. The command fails with HostNotLive if the lease was
-        lost since its admission, because the pool may then use the disks for a guest on another
+        gives a failure with `was_started=False`. The command fails with HostNotLive if the lease
+        was lost since its admission, because the pool may then use the disks for a guest on another
         host.
         """
         command = pending.command

@@ -67,12 +67,12 @@ class GetMasters:
 
     The keys are address, state, version, system, log_format, log_store_state, extra_s, error and
     transfers. `state` is leader, standby or unreachable. `system` is the package platform, such as
-    debian12_amd64. `log_store_state` shows whether the master's nats-server has the whole event log:
-    complete, behind, none (no copy is expected) or unknown. `extra_s`, which only the leader has,
-    is the grace period in seconds for which a host keeps its guests after its lease has expired. It
-    covers the HA timeout and planned restarts of the pool's services. `error` describes a fault,
-    if there is one. `transfers` lists the imports and exports that pass through the leader, for
-    which a leadership transfer waits.
+    debian12_amd64. `log_store_state` shows whether the master's nats-server has the whole event
+    log: complete, behind, none (no copy is expected) or unknown. `extra_s`, which only the leader
+    has, is the grace period in seconds for which a host keeps its guests after its lease has
+    expired. It covers the HA timeout and planned restarts of the pool's services. `error` describes
+    a fault, if there is one. `transfers` lists the imports and exports that pass through the
+    leader, for which a leadership transfer waits.
     """
 
 

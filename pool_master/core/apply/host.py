@@ -238,8 +238,8 @@ def _(
 ) -> Touched:
     """Record that a host is live, declared dead, or unreachable with guests that may still run.
 
-    `HostDeclaredDead` also raises the host epoch, schedules SR scans, and ends a restored pool's wait for
-    the host.
+    `HostDeclaredDead` also raises the host epoch, schedules SR scans, and ends a restored pool's
+    wait for the host.
     """
     survivors = event.survivors if isinstance(event, ev.HostDeclaredDead) else ()
     # A host that is declared dead with all its guests may not keep any of them running. If one

@@ -138,8 +138,8 @@ def update_state_after_revert(vm: Vm, snapshot: Vm | None) -> Vm:
 def new_vm_state(pool: Pool, vm: Vm, recorded: ev.RecordedEvent) -> Vm:
     """Return a new VM with `held_replica` or `job` set according to the call that created it.
 
-    VM.prepare_replica makes the VM a replica. A trusted caller's VM.import_record or VM.clone can link
-    it to a backup check, restore or test failover. Any other VM is returned unchanged.
+    VM.prepare_replica makes the VM a replica. A trusted caller's VM.import_record or VM.clone can
+    link it to a backup check, restore or test failover. Any other VM is returned unchanged.
     """
     stored, name = vm.config.other_config, vm.config.name_label
     operation = _operation_creating(pool, vm.ref)

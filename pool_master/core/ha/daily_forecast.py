@@ -1,7 +1,7 @@
 """The daily failover forecast: when it is due, and which alerts its result causes (ADR 90).
 
-The forecast is an entry of the job queue, and its result is one `FailoverForecastCompleted` event. The
-leader compares the VMs at risk with those of the previous result, and raises at most one alert
+The forecast is an entry of the job queue, and its result is one `FailoverForecastCompleted` event.
+The leader compares the VMs at risk with those of the previous result, and raises at most one alert
 about the difference. That alert concerns the pool, so scoped roles cannot read its names (I32).
 
 Safety: only a result can end a risk. A run that fails, skips the VM's case, or never starts leaves

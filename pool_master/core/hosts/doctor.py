@@ -22,8 +22,8 @@ _FINDINGS: Final = set_of(map_of(STRING, STRING))
 class GetHostFindings:
     """vmpool extension: check a host's machine for faults and security exposures.
 
-    Each finding has the keys level, text and advice. The level is ok, open (exposed to others) or
-    wrong (a fault). The call takes up to 40 s if other machines do not respond to the host.
+    Each finding has the keys level, text and advice. The level is ok, warning (exposed to others)
+    or error (a fault). The call takes up to 40 s if other machines do not respond to the host.
     """
 
     host: HostRef

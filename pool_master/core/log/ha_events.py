@@ -213,8 +213,8 @@ class VmRestartScheduled(Event, frozen=True, kw_only=True):
     Attributes:
         host: the host on which to restart the VM, if it still fits there.
         not_before_us: the earliest time of the restart (UTC, microseconds).
-        is_unconditional: the VM is started regardless of its restart priority, for example because the pool
-            itself stopped the guest.
+        is_unconditional: the VM is started regardless of its restart priority, for example because
+            the pool itself stopped the guest.
         keeps_attempts: the restart was already scheduled, and only its reason changes.
     """
 

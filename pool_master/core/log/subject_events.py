@@ -109,8 +109,8 @@ class LoginSucceeded(Event, frozen=True, kw_only=True):
 class LoginFailed(Event, frozen=True, kw_only=True):
     """A login under the actor's name failed, or under unknown names if that name is empty.
 
-    `count` and `via` are the same as in `LoginSucceeded`. `total` also includes the failures that earlier events of
-    the same hour have counted, and is 0 if there are no such events.
+    `count` and `via` are the same as in `LoginSucceeded`. `total` also includes the failures that
+    earlier events of the same hour have counted, and is 0 if there are no such events.
     """
 
     count: int = 1

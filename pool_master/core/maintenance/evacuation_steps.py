@@ -82,7 +82,8 @@ from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 ATTEMPTS_WITHOUT_BACKOFF: Final = 3
 BACKOFF_INITIAL_S: Final = 15.0
 BACKOFF_MAX_S: Final = 120.0
-# Half of the agent's default `evacuation_timeout_s`, so that the last guests still have time to shut down.
+# Half of the agent's default `evacuation_timeout_s`, so that the last guests still have time to
+# shut down.
 FORCED_WAIT_MAX: Final = timedelta(minutes=5)
 # The maximum number of VMs that the task's description lists.
 VMS_LISTED_MAX: Final = 5

@@ -1,7 +1,7 @@
 """Returns evacuated guests to their host when it is enabled again after maintenance.
 
-The host's record lists the guests that left it (`Host.evacuated`). Within a return window of one hour,
-each is migrated back, started or resumed, depending on its power state. The window allows for
+The host's record lists the guests that left it (`Host.evacuated`). Within a return window of one
+hour, each is migrated back, started or resumed, depending on its power state. The window allows for
 temporary obstacles, such as storage that becomes available later than the host.
 
 Rules:

@@ -1,7 +1,7 @@
 """The operation that reboots or shuts down a host: its command and its result.
 
-After the command, the host is expected to stop responding (`Host.pending_power_action`). That does not count
-as a host failure while the host is out of service.
+After the command, the host is expected to stop responding (`Host.pending_power_action`). That does
+not count as a host failure while the host is out of service.
 """
 
 from dataclasses import replace

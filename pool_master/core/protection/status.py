@@ -1,7 +1,7 @@
 """The location and age of each VM's replicas and backups, and alerts for RPO violations.
 
-VM.get_all_protection_statuses returns one list for the web UI, the CLI and the metrics. Only this module decides
-that a replica is overdue, and the decision is recorded in the event log.
+VM.get_all_protection_statuses returns one list for the web UI, the CLI and the metrics. Only this
+module decides that a replica is overdue, and the decision is recorded in the event log.
 """
 
 from collections.abc import Iterator

@@ -6,7 +6,8 @@ brain.
 
 There are two levels of evidence:
 - The host's lease and grace period have expired, so it has self-fenced. It is declared dead
-  (`HostDeclaredDead`), but guests that self-fencing does not stop may still run. These are the survivors.
+  (`HostDeclaredDead`), but guests that self-fencing does not stop may still run. These are the
+  survivors.
 - A fence agent or an operator (host.declare_dead) confirms that the machine is off. There are no
   survivors, and `HostDeathConfirmed` is logged too.
 
@@ -15,8 +16,8 @@ survivors.
 
 Safety: the callers establish the evidence (I12). A survivor is never reset, and its operations wait
 for the host. Migrations to the host that have not reached their commit point are cancelled, so no
-guest arrives on a host that counts as dead. `HostDeclaredDead` raises the host's epoch, which invalidates
-the commands that were sent to it before.
+guest arrives on a host that counts as dead. `HostDeclaredDead` raises the host's epoch, which
+invalidates the commands that were sent to it before.
 """
 
 from dataclasses import dataclass

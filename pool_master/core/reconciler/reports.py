@@ -57,8 +57,8 @@ def decide_report(pool: Pool, report: msg.HostReport, context: Context) -> list[
 
     The result is empty if the report is a duplicate, is from an earlier run of the agent, or
     changes nothing. A new journal or epoch is always recorded, even if the report changes nothing
-    else. A non-empty result ends with `HostReportsRecorded`. After a pool restore, only an inventory
-    counts until the host is confirmed.
+    else. A non-empty result ends with `HostReportsRecorded`. After a pool restore, only an
+    inventory counts until the host is confirmed.
 
     Raises:
         UnknownHost: the host is not in the pool.

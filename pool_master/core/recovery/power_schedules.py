@@ -1,7 +1,7 @@
 """Power schedules: starts VMs at their `start-at` time and stops them at `stop-at`.
 
-A `PowerScheduleState` in the pool state records each VM's schedule, its latest scheduled time, and the
-start or stop in progress.
+A `PowerScheduleState` in the pool state records each VM's schedule, its latest scheduled time, and
+the start or stop in progress.
 
 Rules:
 - A scheduled time is logged together with its first action, so no leader repeats it. Between

@@ -5,7 +5,8 @@ so measured and predicted times have the same definition.
 
     failure      detection      fencing                  restart     first response
        |-----------|--------------|---- other waits ------|---- boot ----|
-           HostUnresponsive    HostDeclaredDead               VmStarted    VmBecameReady, VmGuestInfoReported
+           HostUnresponsive    HostDeclaredDead       VmStarted    VmBecameReady,
+                                                                   VmGuestInfoReported
 
 The event log does not record the failure itself. Its time is the host's last lease renewal if the
 evidence of `HostDeclaredDead` states it, and otherwise the time of the detection.

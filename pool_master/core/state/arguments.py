@@ -326,8 +326,8 @@ class Clone(Arguments, frozen=True):
 class Snapshot(Clone, frozen=True):
     """Arguments of a VM snapshot.
 
-    `device_names` maps each disk to which the running domain of `incarnation` writes to its device name.
-    `quiescence` applies unless the host reports the result of a freeze.
+    `device_names` maps each disk to which the running domain of `incarnation` writes to its device
+    name. `quiescence` applies unless the host reports the result of a freeze.
     """
 
     incarnation: int = 0
@@ -349,7 +349,8 @@ class Checkpoint(Snapshot, frozen=True):
 class LiveDisk(Arguments, frozen=True):
     """Arguments for copying one disk that a running VM uses.
 
-    `device_names` maps each disk to which the running domain of `incarnation` writes to its device name.
+    `device_names` maps each disk to which the running domain of `incarnation` writes to its device
+    name.
     """
 
     incarnation: int

@@ -64,7 +64,8 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             (ha/bindings.py).
         survivors: the exempt VMs that may still run although the host was declared dead.
         pending_power_action: the reboot or shutdown that the pool has ordered, if any.
-        evacuated: the guests that were evacuated for maintenance, and return when the host is enabled.
+        evacuated: the guests that were evacuated for maintenance, and return when the host is
+            enabled.
         failback_until: the deadline for their failback.
         trusted_fence_device: the fingerprint of the verified fence device configuration. The next
             two fields have fingerprints too (ha/fence_devices.py).

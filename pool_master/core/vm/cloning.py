@@ -272,8 +272,8 @@ def provision(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     also gets a VTPM.
 
     Before the template becomes a VM, a host runs the script that other_config["postinstall"] names
-    on the new disks. The script must be in the postinstall_directory of the host's agent. If it fails,
-    the template remains a template, and the new disks are deleted. XenAPI reference 1.2.
+    on the new disks. The script must be in the postinstall_directory of the host's agent. If it
+    fails, the template remains a template, and the new disks are deleted. XenAPI reference 1.2.
     """
     assert_vm_operation_allowed(vm, VmOperation.PROVISION)
     vtpm = create_template_vtpm(pool, context, vm)

@@ -1,9 +1,9 @@
 """VM.suspend, VM.resume and VM.resume_on: save and restore a guest's memory.
 
 A memory image is valid only while the guest's disks are unchanged, so a guest must never both run
-and have an image that can be resumed. The image is stored in a VDI or in the hosts' suspend_directory.
-A resume has two steps: the host restores the domain paused, and then removes the image and unpauses
-the guest.
+and have an image that can be resumed. The image is stored in a VDI or in the hosts'
+suspend_directory. A resume has two steps: the host restores the domain paused, and then removes the
+image and unpauses the guest.
 
 Safety:
 

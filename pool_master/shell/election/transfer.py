@@ -115,9 +115,9 @@ class LeadershipTransfer:
     async def masters(self) -> dict[str, dict[str, str]]:
         """Return the result of `pool.get_masters`: the status of each master, by name.
 
-        `state` is "leader", "standby" or "unreachable". `log_store_state` describes the master's log store:
-        "complete", "behind", "none" or "unknown". `error` describes its problems. `extra_s` (the
-        grace period) and `transfers` are set only for the leader.
+        `state` is "leader", "standby" or "unreachable". `log_store_state` describes the master's
+        log store: "complete", "behind", "none" or "unknown". `error` describes its problems.
+        `extra_s` (the grace period) and `transfers` are set only for the leader.
         """
         me, live_names = self._master_registry.me, self._master_registry.live_names()
         store_states = await self._fetch_store_states()

@@ -1,7 +1,7 @@
 """Failure detection: declares hosts dead or unreachable (I12, XenAPI reference 6.2).
 
-Problem: once a host is declared dead (`HostDeclaredDead`), its VMs may restart elsewhere. If the host is
-only isolated and still runs them, the result is split brain.
+Problem: once a host is declared dead (`HostDeclaredDead`), its VMs may restart elsewhere. If the
+host is only isolated and still runs them, the result is split brain.
 
 Mechanism: the leader declares a host dead only on proof. Either its lease, grace period and
 self-fencing time have expired (core/leases/lease.py), or its fence device confirms that the power

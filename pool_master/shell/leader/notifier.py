@@ -1,15 +1,15 @@
 """Delivers alerts through every channel, at least once and with deduplication.
 
 A leader can fail while it sends a notification, and its successor cannot know whether that arrived.
-The leader therefore records which alerts a notification contains before sending it (`AlertNotificationStarted`), and
-records the delivery afterwards (`AlertNotificationSent`). A failing channel is retried with exponential backoff,
-and does not delay the other channels.
+The leader therefore records which alerts a notification contains before sending it
+(`AlertNotificationStarted`), and records the delivery afterwards (`AlertNotificationSent`). A
+failing channel is retried with exponential backoff, and does not delay the other channels.
 
 Notifications are rate-limited, so that an outage does not cause hundreds of emails. After BURST_MAX
 notifications within an hour, a channel sends at most one every THROTTLED_INTERVAL_S.
 
-Safety: no alert is lost, because only `AlertNotificationSent` advances a channel's position. A new leader
-repeats an unconfirmed notification with the same content and ID, so receivers can drop the
+Safety: no alert is lost, because only `AlertNotificationSent` advances a channel's position. A new
+leader repeats an unconfirmed notification with the same content and ID, so receivers can drop the
 duplicate.
 """
 

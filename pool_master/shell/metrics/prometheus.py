@@ -71,8 +71,8 @@ class ReplicaCollector(Collector):
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """Yield the gauges, with one series for each VM and each location of a copy.
 
-        A copy without a restore point appears only in `vmpool_vm_restore_point_missing`. A size of 0 is
-        omitted.
+        A copy without a restore point appears only in `vmpool_vm_restore_point_missing`. A size of
+        0 is omitted.
         """
         labels = ("vm", "uuid", "location")
         age = GaugeMetricFamily(

@@ -8,7 +8,8 @@ Query parameters of GET:
 - `backup`: a VM_backup.
 - `restore_point`: one of its restore points.
 - `path`: a file or directory in the restore point.
-- `download`: "true" to download the path instead of listing it. A directory is sent as a tar archive.
+- `download`: "true" to download the path instead of listing it. A directory is sent as a tar
+  archive.
 """
 
 import asyncio

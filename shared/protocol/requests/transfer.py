@@ -109,8 +109,8 @@ class OfferVmExport(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
             nothing is offered, and the response only names the server that the client would have to
             use.
         compression: The compression format, or "".
-        alternate_target: Another request target for the same download. XCP-ng Center repeats its original
-            request at the host.
+        alternate_target: Another request target for the same download. XCP-ng Center repeats its
+            original request at the host.
     """
 
     index: bytes = b""

@@ -104,8 +104,8 @@ def boot_test_each(
     descriptions.
 
     Returns:
-        For each backup that passed, the VM's UUID (`vm`), the backup's name (`restore_point`), and the
-        evidence of the boot (`evidence`).
+        For each backup that passed, the VM's UUID (`vm`), the backup's name (`restore_point`), and
+        the evidence of the boot (`evidence`).
     """
     client, progress = attempts.client, attempts.progress
     passed = []

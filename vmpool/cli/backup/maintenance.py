@@ -118,7 +118,7 @@ def _item_row(target: BackupTarget, item: Item, point: RestorePoint, name: str) 
 
     An unreadable item gets a placeholder description with the VM name `name`.
     """
-    backup = item.backup or Backup(vm=item.vm, name=name, restore_point=item.made, record={})
+    backup = item.backup or Backup(vm=item.vm, name=name, made=item.made, record={})
     state = {"checksums": point.checksums, "pinned": point.pinned, "damage": point.damage}
     return backup_row(target, backup) | state
 

@@ -22,8 +22,8 @@ def doctor(
 ) -> None:
     """Check this machine for faults and security risks, and suggest fixes.
 
-    Each finding is marked "ok", "warning" (a security risk) or "error" (a fault). The exit status is 1
-    if there is a fault.
+    Each finding is marked "ok", "warning" (a security risk) or "error" (a fault). The exit status
+    is 1 if there is a fault.
 
     Requires root unless --all is given.
     """

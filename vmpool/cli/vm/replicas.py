@@ -269,8 +269,8 @@ def replicate(
 def _full_copy_warning(client: PoolClient, vm: str, status: dict[str, str]) -> str:
     """Return a warning with a remedy if raw disks force a full copy per replica, else "".
 
-    The key "full_copy_side" of the replication's `status` says whether the raw disks are the replica's or
-    the VM's. The remedy is to choose another SR, or to fail over to a qcow2 replica.
+    The key "full_copy_side" of the replication's `status` says whether the raw disks are the
+    replica's or the VM's. The remedy is to choose another SR, or to fail over to a qcow2 replica.
     """
     from shared.storage.disk_images import RAW  # Lazy: msgspec would slow down `vm show`.
 

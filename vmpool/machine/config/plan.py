@@ -160,8 +160,8 @@ class Plan(Struct, kw_only=True):
         arbiter: the name of the machine that runs a second, vote-only nats-server until the event
             log is replicated to all masters; otherwise "".
         shared_directory: a directory that all machines share; "" if each has only local storage.
-        share: the NFS share (SERVER:/PATH) that each machine mounts at `shared_directory`; "" if the
-            administrator mounts the directory.
+        share: the NFS share (SERVER:/PATH) that each machine mounts at `shared_directory`; "" if
+            the administrator mounts the directory.
         earlier_storage: the previously shared directories or shares, with "" for none.
         machines: all machines that have ever joined, including revoked ones.
         password: the password of the API user root.

@@ -64,11 +64,11 @@ def restore(
 ) -> list[ev.Event]:
     """Restore a backup as a halted VM, and return the VM.
 
-    `restore_point` is the timestamp of the backup, by default the latest. If the original VM no longer
-    exists, the restored VM takes over its identity. Otherwise it gets a new identity. By default,
-    the VM has the original's name and networks, and its disks are in the pool's default SR.
-    `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay disconnected
-    until VIF.set_disconnected connects them.
+    `restore_point` is the timestamp of the backup, by default the latest. If the original VM no
+    longer exists, the restored VM takes over its identity. Otherwise it gets a new identity. By
+    default, the VM has the original's name and networks, and its disks are in the pool's default
+    SR. `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay
+    disconnected until VIF.set_disconnected connects them.
 
     The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the
     VM is created from the readable data, and the error lists the bad byte ranges.
@@ -102,8 +102,8 @@ def read_files(
 ) -> list[ev.Event]:
     """Start a job that lists the files at `path` in a backup or, with `download`, downloads them.
 
-    `restore_point` is the backup's timestamp, a key of `backups`. This method is used by GET /backup_files,
-    which passes the result to its client.
+    `restore_point` is the backup's timestamp, a key of `backups`. This method is used by GET
+    /backup_files, which passes the result to its client.
     """
     if restore_point not in self.backups:
         raise InvalidValue("restore_point", restore_point)
@@ -120,9 +120,9 @@ def read_files(
 def pin(pool: Pool, context: Context, self: VmBackup, restore_point: str) -> list[ev.Event]:
     """Start a job that pins a backup, which protects it from retention and from deletion.
 
-    `restore_point` is the backup's timestamp, a key of `backups` such as 2026-12-24T02-00-00Z. Any other
-    value is refused with INVALID_VALUE. The job stores the pin with the backup on the target, and
-    the task ends with the job.
+    `restore_point` is the backup's timestamp, a key of `backups` such as 2026-12-24T02-00-00Z. Any
+    other value is refused with INVALID_VALUE. The job stores the pin with the backup on the target,
+    and the task ends with the job.
     """
     return _accept_backup_change(
         pool, context, self, action=BackupAction.PIN, names=(restore_point,)
@@ -146,8 +146,8 @@ def delete(
 ) -> list[ev.Event]:
     """Start a job that deletes backups, including damaged ones.
 
-    `restore_points` lists the timestamps of the backups, which are keys of `backups`. The task fails if a
-    backup is pinned, or if a damaged backup depends on it.
+    `restore_points` lists the timestamps of the backups, which are keys of `backups`. The task
+    fails if a backup is pinned, or if a damaged backup depends on it.
     """
     return _accept_backup_change(
         pool, context, self, action=BackupAction.DELETE, names=restore_points

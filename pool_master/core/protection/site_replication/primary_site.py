@@ -128,9 +128,9 @@ def report_site_replica(
     """vmpool extension: report a complete replica in the other pool, or the next one's progress.
 
     With `snapshot_time`, the call records the time and `size` (in bytes) of a complete replica, and
-    `missing` describes anything that is missing from it. `halted_incarnation` is the VM's last incarnation if
-    the VM was Halted during the transfer, and otherwise -1. Without `snapshot_time`, the call records the
-    text `progress`.
+    `missing` describes anything that is missing from it. `halted_incarnation` is the VM's last
+    incarnation if the VM was Halted during the transfer, and otherwise -1. Without `snapshot_time`,
+    the call records the text `progress`.
     """
     replication = self.site_replication
     if replication is None:
@@ -163,9 +163,10 @@ def switch_over(
 ) -> list[ev.Event]:
     """vmpool extension: switch the VM over to its recovery site, and keep it here as a replica.
 
-    The VM is shut down, and the remaining changes are sent. If `is_running_remotely` is true, the VM already
-    runs at the recovery site, and its data in this pool is kept as a snapshot. The caller must
-    repeat the call every minute while it waits, or else the request expires. XenAPI reference 6.9.
+    The VM is shut down, and the remaining changes are sent. If `is_running_remotely` is true, the
+    VM already runs at the recovery site, and its data in this pool is kept as a snapshot. The
+    caller must repeat the call every minute while it waits, or else the request expires. XenAPI
+    reference 6.9.
     """
     replication, name = self.site_replication, self.config.name_label
     if source_of(self):
@@ -221,8 +222,8 @@ def request_failover(
     """vmpool extension: request a failover or a test failover of another pool's VM.
 
     `action` is planned-failover, unplanned-failover or test-failover, or "" to withdraw a request.
-    `restore_point` is a prefix of the timestamp of the replica to use. By default, the newest replica is
-    used. XenAPI reference 6.9.
+    `restore_point` is a prefix of the timestamp of the replica to use. By default, the newest
+    replica is used. XenAPI reference 6.9.
     """
     if not action:
         return [set_state(self.ref, "failover_request", None)] if self.failover_request else []

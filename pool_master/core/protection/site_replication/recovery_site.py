@@ -223,9 +223,9 @@ def complete_replica(
 ) -> list[ev.Event]:
     """vmpool extension: snapshot the disks of a replica as a complete replica.
 
-    `copied` is the UUID of the snapshot that was copied, and `snapshot_time` is its time by this pool's
-    clock. `quiescence` is its `snapshot_quiescence`. The complete replica is kept for at least this
-    pool's minimum retention period. XenAPI reference 6.9.
+    `copied` is the UUID of the snapshot that was copied, and `snapshot_time` is its time by this
+    pool's clock. `quiescence` is its `snapshot_quiescence`. The complete replica is kept for at
+    least this pool's minimum retention period. XenAPI reference 6.9.
     """
     _check_replica(self)
     _check_uuid(copied)

@@ -62,8 +62,8 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         tried_at: when the last attempt began, under `task`.
         is_abandoned: the attempts are exhausted. The record is retained so that the restart is not
             scheduled again automatically.
-        is_unconditional: the VM starts regardless of its restart priority, because the pool itself stopped
-            the guest or the VM's schedule requires the start.
+        is_unconditional: the VM starts regardless of its restart priority, because the pool itself
+            stopped the guest or the VM's schedule requires the start.
         waits_until: if set, the time after which the restart ignores the start order and `needs`.
         is_locked: the last finished attempt was postponed because `locked_image` was locked.
         locked_since: the time of the first such attempt.

@@ -12,8 +12,8 @@ class Replication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     """The replication of a VM to another host, with the state that a new leader needs to continue.
 
     After a failover, the direction reverses. `replica` is then the failed host's snapshot from the
-    time of the last replica, and `snapshot_time` is EPOCH, because it does not reflect the VM's current
-    disks.
+    time of the last replica, and `snapshot_time` is EPOCH, because it does not reflect the VM's
+    current disks.
 
     Attributes:
         sr: the SR that receives the replicas.
@@ -112,7 +112,8 @@ class SiteReplication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
         takes_over: a VM that the other pool has run itself may be turned into a replica. It is
             cleared when a replica is complete.
         progress: the progress of a long-running transfer, as text.
-        halted_incarnation: the VM's last incarnation if it was Halted during the last copy; otherwise -1.
+        halted_incarnation: the VM's last incarnation if it was Halted during the last copy;
+            otherwise -1.
         handover_until: the other pool waits for a switchover of the VM. By this time it has either
             repeated its request or abandoned it.
         is_running_remotely: the other pool already runs the VM.

@@ -60,8 +60,8 @@ async def test_an_operator_reads_which_jobs_fail_or_hang(tmp_path: Path) -> None
         "ok: vmpool-master runs all of its 2 periodic jobs on time"
     ]
     wrong = await found(expiry=hanging, tidying=failed, third=well)
-    assert wrong[0].startswith("wrong: vmpool-master, expiry: has not finished for 7")
-    assert wrong[1:] == ["wrong: vmpool-master, tidying: the disk is full"]
+    assert wrong[0].startswith("error: vmpool-master, expiry: has not finished for 7")
+    assert wrong[1:] == ["error: vmpool-master, tidying: the disk is full"]
 
     written = (tmp_path / JOB_STATES_FILE).stat().st_mtime - OVERDUE_S - 60
     os.utime(tmp_path / JOB_STATES_FILE, (written, written))

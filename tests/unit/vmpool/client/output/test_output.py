@@ -196,6 +196,7 @@ def host_of(name: str) -> dict[str, Any]:
         "metrics": f"m-{name}",
         "resident_VMs": [],
         "is_unreachable": False,
+        "is_unresponsive": False,
         "has_watchdog": True,
         "pending_power_action": "",
     }
