@@ -91,3 +91,8 @@ def test_a_wrong_file_is_refused(tmp_path: Path, text: str) -> None:
 def test_a_missing_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         load_config(tmp_path / "nowhere.toml", NEEDED)
+
+
+def test_an_unknown_environment_variable_is_refused() -> None:
+    with pytest.raises(ConfigError, match="VMPOOL_AGENT_ISO_FOLDER: no such key"):
+        load_config(None, {"VMPOOL_AGENT_ISO_FOLDER": "/srv/iso"})
