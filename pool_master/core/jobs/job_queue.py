@@ -153,9 +153,9 @@ def end_job(  # noqa: PLR0911 - one return per kind of job
     assert_never(ended)
 
 
-def _failover_task(pool: Pool, context: Context, work: str) -> TaskRef:
-    """Return the task reference for the failover job with the ID `work`, or NULL_TASK."""
-    found = (each for each, _ in failover_entries(pool, context.now) if each.id == work)
+def _failover_task(pool: Pool, context: Context, job: str) -> TaskRef:
+    """Return the task reference for the failover job with the ID `job`, or NULL_TASK."""
+    found = (each for each, _ in failover_entries(pool, context.now) if each.id == job)
     return TaskRef(next((each.task for each in found), NULL_TASK))
 
 
