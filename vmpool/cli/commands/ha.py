@@ -1,4 +1,4 @@
-"""The high availability commands of `vmpool ha`, `vmpool pool` and `vmpool vm protect`."""
+"""The high availability commands of `vmpool ha` and `vmpool vm protect`."""
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -21,11 +21,8 @@ from vmpool.client.pool_client import PoolClient
 from vmpool.client.restarts import restart_lines
 
 app = typer.Typer(
-    no_args_is_help=True, help="Show the failover plan, and pause or resume high availability."
-)
-pool_app = typer.Typer(
     no_args_is_help=True,
-    help="Manage the pool: membership, settings, high availability, updates and backups.",
+    help="Enable, pause or disable high availability, and show the failover plan.",
 )
 
 PRIORITIES: Final = {"restart": "restart", "best-effort": "best-effort", "off": ""}
@@ -132,7 +129,7 @@ def plan(
 
 def _srs_without_reservations(client: PoolClient) -> list[str]:
     srs = client.call("SR.get_all_records").values()
-    return sorted(sr["name_label"] for sr in srs if sr.get("lacks_reservations"))
+    return sorted(sr["name_label"] for sr in srs if sr["lacks_reservations"])
 
 
 def _print_unplanned_vms(terminal: Terminal, others: list[dict[str, str]]) -> None:
@@ -283,7 +280,7 @@ def enable_ha(
         if warning := _quorum_loss(client, _fetch_pool(client)[1]).get("warning"):
             terminal.print_text(warning, "yellow")
         for host in client.call("host.get_all_records").values():
-            if host.get("is_unresponsive"):
+            if host["is_unresponsive"]:
                 terminal.print_text(UNRESPONSIVE_WARNING.format(host=host["name_label"]), "yellow")
 
 

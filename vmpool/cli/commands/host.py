@@ -71,13 +71,13 @@ def read_rejected_hosts(client: PoolClient) -> dict[str, dict[str, str]]:
 def query_leader_state(client: PoolClient, method: str, *arguments: Any) -> dict[str, Any]:
     """Call a method that returns a map of the leader's state that is not in the event log.
 
-    The result is empty in a session that shows the past (OPERATION_NOT_ALLOWED), or if the leader's
-    version lacks the method (MESSAGE_METHOD_UNKNOWN). Other API errors propagate.
+    The result is empty in a session that shows the past (OPERATION_NOT_ALLOWED). Other API errors
+    propagate.
     """
     try:
         return dict(client.call(method, *arguments))
     except ApiError as error:
-        if error.code not in {"OPERATION_NOT_ALLOWED", "MESSAGE_METHOD_UNKNOWN"}:
+        if error.code != "OPERATION_NOT_ALLOWED":
             raise
         return {}
 
@@ -212,7 +212,6 @@ def evacuate(
     context: typer.Context,
     host: HostName,
     *,
-    at_once: Annotated[int, typer.Option(hidden=True, min=0)] = 0,  # Alias of --batch-size.
     batch_size: Annotated[
         int,
         typer.Option(
@@ -240,7 +239,7 @@ def evacuate(
         if check:
             _print_evacuation_obstacles(client, terminal, ref, allow_overcommit)
             return
-        arguments = (ref, NULL, batch_size or at_once, allow_overcommit)
+        arguments = (ref, NULL, batch_size, allow_overcommit)
         label = f"Evacuating {client.call('host.get_name_label', ref)}"
         if (
             run_command_task(
@@ -327,7 +326,7 @@ def _print_evacuation_obstacles(
         api_error = ApiError(error)
         api_error.names = {word: found for word in error[1:] if (found := name_of(client, word))}
         name = client.call("VM.get_name_label", vm)
-        rows.append({"vm": name, "ref": vm, "error": error, "why": explain(api_error)})
+        rows.append({"vm": name, "ref": vm, "error": error, "reason": explain(api_error)})
     if not rows:
         # The evacuation may still break the failover plan.
         client.call("host.assert_can_evacuate", ref, *allowed)
@@ -338,7 +337,7 @@ def _print_evacuation_obstacles(
     else:
         listing = table("VM", "REASON")
         for row in rows:
-            listing.add_row(row["vm"], Text(row["why"], style="yellow"))
+            listing.add_row(row["vm"], Text(row["reason"], style="yellow"))
         terminal.out.print(listing)
 
 

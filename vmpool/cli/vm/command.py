@@ -182,8 +182,8 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
                 ("hardware", f"version {record['platform'].get(HARDWARE_VERSION) or 1}"),
                 *devices,
                 *(("replica", f"{x['name_label']}, as of {replica_time(x)}") for x in replicas),
-                ("replication", describe_replication(record.get("replication", {}))),
-                ("replication", describe_replication(record.get("site_replication", {}))),
+                ("replication", describe_replication(record["replication"])),
+                ("replication", describe_replication(record["site_replication"])),
                 ("origin", describe_replica_source(record["other_config"])),
                 *load,
             ]
@@ -229,10 +229,10 @@ def _detail_rows(
         ("up since", metrics.get("start_time", "") if row.power_state != "Halted" else ""),
         ("VCPUs", f"{record['VCPUs_at_startup']} at start, {record['VCPUs_max']} at most"),
         ("memory", format_size(row.memory)),
-        ("pending", describe_pending(record.get("pending_changes", {}))),
+        ("pending", describe_pending(record["pending_changes"])),
         ("boot", boot),
         ("firmware", record["HVM_boot_params"].get("firmware", "bios").upper()),
-        ("certificates", _CERTIFICATES.get(record.get("secureboot_certificates_state", ""), "")),
+        ("certificates", _CERTIFICATES.get(record["secureboot_certificates_state"], "")),
         ("ramdisk", record["PV_ramdisk"]),
         ("arguments", record["PV_args"]),
         ("consoles", "  ".join(consoles)),
@@ -466,7 +466,7 @@ def console(
 
 
 @app.command()
-def reset(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> None:
+def reset_power_state(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> None:
     """Mark a VM on a lost host as halted.
 
     The command is refused while the guest may still be running.

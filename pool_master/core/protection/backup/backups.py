@@ -64,11 +64,11 @@ def restore(
 ) -> list[ev.Event]:
     """Restore a backup as a halted VM, and return the VM.
 
-    `restore_point` is the timestamp of the backup, by default the latest. If the original VM no longer
-    exists, the restored VM takes over its identity. Otherwise it gets a new identity. By default,
-    the VM has the original's name and networks, and its disks are in the pool's default SR.
-    `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay disconnected
-    until VIF.set_disconnected connects them.
+    `restore_point` is the timestamp of the backup, by default the latest. If the original VM no
+    longer exists, the restored VM takes over its identity. Otherwise it gets a new identity. By
+    default, the VM has the original's name and networks, and its disks are in the pool's default
+    SR. `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay
+    disconnected until VIF.set_disconnected connects them.
 
     The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the
     VM is created from the readable data, and the error lists the bad byte ranges.
@@ -102,8 +102,8 @@ def read_files(
 ) -> list[ev.Event]:
     """Start a job that lists the files at `path` in a backup or, with `download`, downloads them.
 
-    `restore_point` is the backup's timestamp, a key of `backups`. This method is used by GET /backup_files,
-    which passes the result to its client.
+    `restore_point` is the backup's timestamp, a key of `backups`. This method is used by GET
+    /backup_files, which passes the result to its client.
     """
     if restore_point not in self.backups:
         raise InvalidValue("restore_point", restore_point)
@@ -120,9 +120,9 @@ def read_files(
 def pin(pool: Pool, context: Context, self: VmBackup, restore_point: str) -> list[ev.Event]:
     """Start a job that pins a backup, which protects it from retention and from deletion.
 
-    `restore_point` is the backup's timestamp, a key of `backups` such as 2026-12-24T02-00-00Z. Any other
-    value is refused with INVALID_VALUE. The job stores the pin with the backup on the target, and
-    the task ends with the job.
+    `restore_point` is the backup's timestamp, a key of `backups` such as 2026-12-24T02-00-00Z. Any
+    other value is refused with INVALID_VALUE. The job stores the pin with the backup on the target,
+    and the task ends with the job.
     """
     return _accept_backup_change(
         pool, context, self, action=BackupAction.PIN, names=(restore_point,)
@@ -142,15 +142,15 @@ def unpin(pool: Pool, context: Context, self: VmBackup, restore_point: str) -> l
 
 @call(operation, role=Role.POOL_OPERATOR)
 def delete(
-    pool: Pool, context: Context, self: VmBackup, restore_point: tuple[str, ...]
+    pool: Pool, context: Context, self: VmBackup, restore_points: tuple[str, ...]
 ) -> list[ev.Event]:
     """Start a job that deletes backups, including damaged ones.
 
-    `restore_point` lists the timestamps of the backups, which are keys of `backups`. The task fails if a
-    backup is pinned, or if a damaged backup depends on it.
+    `restore_points` lists the timestamps of the backups, which are keys of `backups`. The task
+    fails if a backup is pinned, or if a damaged backup depends on it.
     """
     return _accept_backup_change(
-        pool, context, self, action=BackupAction.DELETE, names=restore_point
+        pool, context, self, action=BackupAction.DELETE, names=restore_points
     )
 
 
@@ -162,9 +162,9 @@ def _accept_backup_change(
     Raises:
         InvalidValue: `names` is empty, or contains a name that is not a backup of this VM.
     """
-    for made in names or ("",):
-        if made not in self.backups:
-            raise InvalidValue("restore_point", made)
+    for name in names or ("",):
+        if name not in self.backups:
+            raise InvalidValue("restore_point", name)
     joined = ",".join(dict.fromkeys(names))
     return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), restore_point=joined)
 
@@ -242,11 +242,11 @@ def introduce(
     value of the field with that name.
     """
     validate(uuid, is_uuid, "uuid")
-    for made in backups:
+    for name in backups:
         try:
-            datetime.strptime(made, RESTORE_POINT_FORMAT)  # noqa: DTZ007 - checks only the format
+            datetime.strptime(name, RESTORE_POINT_FORMAT)  # noqa: DTZ007 - checks only the format
         except ValueError as error:
-            raise InvalidValue("backups", made) from error
+            raise InvalidValue("backups", name) from error
     try:
         details = {
             x.made: x.details for x in parse_restore_points(backups, details) if x.made in details
