@@ -1,6 +1,6 @@
 """Runs the `vmpool` command without computing checksums, as the baseline of `bench.backups`.
 
-A backup is written as by version 0.1.0. A restore reads the same blocks as usual, but does not hash
+A backup is written without checksums. A restore reads the same blocks as usual, but does not hash
 them.
 """
 

@@ -340,7 +340,7 @@ async def _serve_requests(
             streaming,
             serving_requests(
                 bus,
-                Topics(config.pool).console(config.host_uuid),
+                Topics(config.pool).requests(config.host_uuid),
                 *(consoles.handle_request, logs.read, logs.sweep),
                 *(backends.probe_storage, backends.probe_port),
                 *(backends.hypervisor.find_domains, agent.transfers.handle),

@@ -15,8 +15,9 @@ from typing import Final
 
 from host_agent.core.domains.migration_destinations import is_destination
 from shared.limits.names import is_guest_address, is_share
-from shared.process.config import ConfigError, load_settings, setting
+from shared.process.config import ConfigError, UnknownKeyError, load_settings, setting
 from shared.protocol.messages import REPORTS_PER_MESSAGE_MAX
+from shared.protocol.version import earlier_build_error
 
 ENVIRONMENT_PREFIX: Final = "VMPOOL_AGENT_"
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
@@ -202,7 +203,12 @@ def load_config(path: Path | None, environment: Mapping[str, str] = os.environ) 
     Raises:
         ConfigError: a key is unknown, missing or invalid.
     """
-    return load_settings(AgentConfig, path, prefix=ENVIRONMENT_PREFIX, environment=environment)
+    try:
+        return load_settings(AgentConfig, path, prefix=ENVIRONMENT_PREFIX, environment=environment)
+    except UnknownKeyError as error:
+        if error.key.endswith("_folder"):  # These keys now end in "_directory".
+            raise ConfigError(f"{error}: {earlier_build_error('this configuration')}") from None
+        raise
 
 
 def _validate(config: AgentConfig) -> None:

@@ -22,7 +22,7 @@ from pool_master.core.apply import alerts, sr_access_alerts
 from pool_master.shell.leader import floods, log_check
 from pool_master.shell.log import foreign_messages
 from pool_master.shell.process.nats_server import find_binary
-from shared.protocol.versions import is_prerelease
+from shared.protocol.package_versions import is_prerelease
 from tests.support.pool import running_pool
 from tests.test_house_rules import text_files
 from vmpool.machine.log_store import monitor as store_keeper

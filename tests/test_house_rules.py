@@ -313,7 +313,7 @@ def test_a_port_without_admission_control_is_found(source: str) -> None:
 # resources or sandbox it.
 READERS: Final = (
     (r"tarfile\.open\((?!fileobj=io\.BytesIO|.*\"w:)", ("shared/untrusted/archives.py",)),
-    (r"\bread_ovf\(", ("pool_master/shell/transfers/ovf_apart.py",)),
+    (r"\bread_ovf\(", ("pool_master/shell/transfers/ovf_sandbox.py",)),
     (r"\bread_index\b(?![`\"])", ("pool_master/shell/transfers/xva_index.py",)),
     # Reads only the master's own archived log records.
     (r"zipfile\.ZipFile\(", ("pool_master/shell/archive/segments.py",)),

@@ -21,7 +21,7 @@ STARTED_DURING_UPDATES: Final = (
     "host_agent.shell.streams.packing",
     "host_agent.shell.transfers.image_check",
     "pool_master.shell.leader.savepoints",
-    "pool_master.shell.transfers.ovf_apart",
+    "pool_master.shell.transfers.ovf_sandbox",
     "pool_master.shell.transfers.xva_index",
     "shared.process.launcher",
     "vmpool.backup.file_restore.helper_vm",

@@ -35,7 +35,7 @@ main() {
     chmod 755 "$root"
     build_environment "$root" "$DIST/vmpool-$version-py3-none-any.whl"
     # dpkg needs 0.2.0~dev0 in place of 0.2.0.dev0.
-    version=$("$PYTHON" -c 'import sys, shared.protocol.versions as v; print(v.to_debian_version(sys.argv[1]))' "$version")
+    version=$("$PYTHON" -c 'import sys, shared.protocol.package_versions as v; print(v.to_debian_version(sys.argv[1]))' "$version")
     build_package "$root" "$version"
 }
 

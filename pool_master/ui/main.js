@@ -1,1 +1,1 @@
-import"./chunk-QHGERYJW.js";
+import"./chunk-5G2MQRZ3.js";

@@ -52,7 +52,7 @@ class Topics:
         """Return the request subject for a host's lease requests."""
         return f"vmpool.{self.pool}.host.{host_uuid}.lease"
 
-    def console(self, host_uuid: str) -> str:
+    def requests(self, host_uuid: str) -> str:
         """Return the subject for requests that a host answers directly, such as console I/O."""
         return f"vmpool.{self.pool}.host.{host_uuid}.request"
 

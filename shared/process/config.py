@@ -22,6 +22,14 @@ class ConfigError(ValueError):
     """The configuration is invalid. The one-line message names the key or file and the reason."""
 
 
+class UnknownKeyError(ConfigError):
+    """The file or the environment sets `key`, which the service does not have."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"{key}: no such key")
+        self.key = key
+
+
 def setting(default: Any, meaning: str) -> Any:
     """Declare a configuration key with its default and its description."""
     return field(default=default, metadata={"meaning": meaning})
@@ -45,13 +53,13 @@ def load_settings(
     known: dict[str, Field[Any]] = {each.name: each for each in fields(settings)}  # type: ignore[arg-type]
     for name in values:
         if name not in known:
-            raise ConfigError(f"{name}: no such key")
+            raise UnknownKeyError(name)
     keys_by_variable = {prefix + name.upper(): name for name in known}
     for variable, text in environment.items():
         if variable in keys_by_variable:
             values[keys_by_variable[variable]] = text
         elif variable.startswith(prefix):
-            raise ConfigError(f"{variable}: no such key")
+            raise UnknownKeyError(variable)
     typed = {name: _convert_value(name, known[name].type, value) for name, value in values.items()}
     return settings(**typed)
 

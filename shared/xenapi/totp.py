@@ -1,8 +1,8 @@
 """Login and two-factor authentication constants for masters and clients.
 
-A XenAPI error has a fixed number of parameters, and clients of 0.1.0 compare them, so the reason for
-a refused login is transmitted only as a sentence. `decode_login_refusal` is its only reader in
-Python, and `loginRefusalOf` in the web UI.
+A XenAPI error has a fixed number of parameters, so the reason for a refused login is transmitted
+only as a sentence. `decode_login_refusal` is its only reader in Python, and `loginRefusalOf` in the
+web UI.
 """
 
 import re

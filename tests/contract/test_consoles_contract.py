@@ -36,7 +36,7 @@ from tests.contract.hypervisors import config
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
 
-SUBJECT = Topics("contract").console("11111111-0000-0000-0000-000000000000")
+SUBJECT = Topics("contract").requests("11111111-0000-0000-0000-000000000000")
 SIMULATED, REAL = "simulated", "a real guest"
 WAIT_S = 60.0
 

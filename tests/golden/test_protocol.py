@@ -8,21 +8,13 @@ import json
 from tests.golden.write import PROTOCOL, protocol
 
 KNOWN = json.loads(PROTOCOL.read_text(encoding="utf-8"))
-# Optional members that version 0.1.0 sends and later versions ignore. They must not be used again.
-RETIRED = {
-    "HeldHosts": {"hosts", "all_s"},
-    "LeaseGranted": {"dead_peers"},
-    "LeaseRequest": {"late_s", "promised_to"},
-    "WitnessAnswer": {"held"},
-    "WitnessQuestion": {"held_host"},
-}
 
 
 def test_no_name_that_was_ever_sent_or_kept_is_gone_and_none_has_become_needed() -> None:
     today = protocol()
     for name, known in KNOWN.items():
-        members, retired = today.get(name, {}), RETIRED.get(name, set())
-        assert known.keys() - members.keys() == retired, name
+        members = today.get(name, {})
+        assert known.keys() - members.keys() == set(), name
         needed = [member for member, is_needed in members.items() if is_needed]
         assert [member for member in needed if not known.get(member)] == [], name
 

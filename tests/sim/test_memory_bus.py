@@ -187,7 +187,7 @@ async def refused_by_account(bus: HostBus) -> list[str]:
     """Return what a host cannot do, of all that one could try."""
     tries = {
         "ask": bus.request(TOPICS.witness("master1"), b"", timeout_s=1),
-        "hear": bus.serve(TOPICS.console("other"), lambda _subject, _data: None),
+        "hear": bus.serve(TOPICS.requests("other"), lambda _subject, _data: None),
         "report": bus.request(TOPICS.reports("other"), b"", timeout_s=1),
         "write": bus.publish_expecting(TOPICS.log, b"", last_sequence=0),
         "read": bus.read(TOPICS.log_stream, after=0, limit=1),

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from deploy.package.signing import SigningKey, signing_key
-from shared.protocol.versions import is_prerelease, to_debian_version
+from shared.protocol.package_versions import is_prerelease, to_debian_version
 from tests.support.http import short_directory
 
 CHANGES: Final = """\

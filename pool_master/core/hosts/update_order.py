@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from shared.protocol.versions import to_debian_version, version_key
+from shared.protocol.package_versions import to_debian_version, version_key
 from shared.settings.definitions import EVACUATED_FOR_UPDATE
 from shared.xenapi.errors import OperationNotAllowed
 

@@ -91,7 +91,7 @@ class ConsoleAccess:
     ) -> AsyncIterator[HostConsole]:
         """Open the console on its host, record the access in the event log, and yield it."""
         name = self._sources.new_id()
-        console = HostConsole(self._bus, self._topics.console(target.host), name)
+        console = HostConsole(self._bus, self._topics.requests(target.host), name)
         try:
             await console.open(target)
             decide = partial(decide_console_opened, target=target)

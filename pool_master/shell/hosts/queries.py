@@ -78,7 +78,7 @@ class HostQueries:
         Raises:
             CannotContactHost: no response arrived in time, or it cannot be decoded.
         """
-        topic = self._topics.console(host.uuid)
+        topic = self._topics.requests(host.uuid)
         try:
             data = await self._bus.request(topic, encode(request), timeout_s=timeout_s)
             return decode(data, response_type), len(data)

@@ -100,7 +100,7 @@ class ReplicaTransfers:
         operation = pool.operations.get(task)
         if not isinstance(operation, StorageOperationRecord) or operation.host not in pool.hosts:
             return None
-        topic = self._topics.console(pool.hosts[operation.host].uuid)
+        topic = self._topics.requests(pool.hosts[operation.host].uuid)
         return HostDisk(self._bus, topic, operation.command_id, task)
 
     async def _transfer(self, source: HostDisk, target: HostDisk) -> None:

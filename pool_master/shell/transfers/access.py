@@ -229,7 +229,7 @@ class TransferCaller:
         if not isinstance(operation, StorageOperationRecord):
             # The transfer is logged, but this master can no longer execute it.
             raise HostStillBooting
-        topic = self.access.topics.console(host_of(self.pool, operation.host).uuid)
+        topic = self.access.topics.requests(host_of(self.pool, operation.host).uuid)
         disk = HostDisk(self.access.bus, topic, operation.command_id, task)
         disk.owner = self.owner
         try:

@@ -78,7 +78,7 @@ async def _request_export_url(caller: TransferCaller, host: HostRef, offer: Offe
     Raises:
         TransferBroken: the host does not respond, or rejects the offer.
     """
-    topic = caller.access.topics.console(host_of(caller.pool, host).uuid)
+    topic = caller.access.topics.requests(host_of(caller.pool, host).uuid)
     response = await send_transfer_request(caller.access.bus, topic, offer)
     assert isinstance(response, TransferOpened), response
     return response.url

@@ -31,8 +31,8 @@ from pool_master.core.vm.creation import created_vm
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
 from pool_master.shell.transfers.new_disk import import_new_disk
 from pool_master.shell.transfers.ovf import OvfDisk, OvfError, OvfVm
-from pool_master.shell.transfers.ovf_apart import parse_ovf_async
 from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
+from pool_master.shell.transfers.ovf_sandbox import parse_ovf_async
 from pool_master.shell.transfers.streamed_file import StreamedFile
 from shared.xenapi.errors import FeatureRestricted, ImportFailed
 from shared.xenapi.refs import SrRef

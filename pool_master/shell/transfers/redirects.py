@@ -170,7 +170,7 @@ class DirectUpload:
             await self._request(FinishUpload(upload_id=self.name, error=text))
 
     async def _request(self, request: UploadRequest) -> TransferResponse:
-        topic = self.caller.access.topics.console(host_of(self.caller.pool, self.host).uuid)
+        topic = self.caller.access.topics.requests(host_of(self.caller.pool, self.host).uuid)
         return await send_transfer_request(self.caller.access.bus, topic, request)
 
 

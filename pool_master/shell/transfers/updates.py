@@ -26,7 +26,7 @@ from pool_master.shell.transfers.http import UploadEndpoint, rechunk
 from pool_master.shell.transfers.relay import content_length, stream_body
 from pool_master.shell.transfers.scratch import scratch_directory
 from pool_master.shell.transfers.streamed_file import StreamedFile
-from shared.protocol.versions import from_debian_version
+from shared.protocol.package_versions import from_debian_version
 from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.paths import UPDATE_PATH

@@ -130,7 +130,7 @@ def questions(victim: str, vm: str) -> Iterator[tuple[str, bytes]]:
     lies = encode(ReportBatch(reports=(lie,)))
     lease = encode(LeaseRequest(host=victim, journal="x", epoch=9, protocol=PROTOCOL_VERSION))
     yield TOPICS.commands(victim), encode(CommandBatch(commands=(end,)))
-    yield TOPICS.console(victim), encode(console)
+    yield TOPICS.requests(victim), encode(console)
     yield TOPICS.reports(victim), lies
     yield TOPICS.lease(victim), lease
     yield TOPICS.witness("master1"), b""

@@ -212,7 +212,7 @@ def reports(pool: Attacked, key: Key, host: str = "") -> bool:
 
 def asks_for_console(pool: Attacked, key: Key) -> bool:
     asked = OpenConsole(console="x", vm_uuid=REPLICA, incarnation=1, protocol=ConsoleProtocol.VT100)
-    return answered(pool, key, pool.topics.console(pool.host), encode(asked)) is not None
+    return answered(pool, key, pool.topics.requests(pool.host), encode(asked)) is not None
 
 
 def opens_route(pool: Attacked, key: Key) -> bool:

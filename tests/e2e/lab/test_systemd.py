@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from pool_master.shell.transfers.updates import PACKAGES
-from shared.protocol.versions import to_debian_version
+from shared.protocol.package_versions import to_debian_version
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.existing_services import (

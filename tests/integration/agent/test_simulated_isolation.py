@@ -64,7 +64,7 @@ async def host_with_guest(directory: Path) -> AsyncIterator[FakeLeader]:
 
 
 async def query(leader: FakeLeader, request: ProbePort | ProbeStorage, result: type[T]) -> T:
-    topic = leader.topics.console(HOST)
+    topic = leader.topics.requests(HOST)
     response = await leader.bus.request(topic, encode(request), timeout_s=PROBE_TIMEOUT_S)
     return decode(response, result)
 

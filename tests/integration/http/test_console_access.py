@@ -134,7 +134,7 @@ async def stage(*, has_host: bool = True) -> AsyncIterator[Stage]:
         return None if said is None else encode(said)
 
     if has_host:
-        await host.serve(TOPICS.console(host_uuid(1)), answer)
+        await host.serve(TOPICS.requests(host_uuid(1)), answer)
     yield made
     await host.close()
 

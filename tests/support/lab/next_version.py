@@ -7,7 +7,7 @@ from typing import Final
 
 from deploy.package.signing import SigningKey, signing_key
 from shared.process.version import installed_version
-from shared.protocol.versions import to_debian_version, version_key
+from shared.protocol.package_versions import to_debian_version, version_key
 
 
 def _later_release(steps: int) -> str:

@@ -96,3 +96,9 @@ def test_a_missing_file_is_refused(tmp_path: Path) -> None:
 def test_an_unknown_environment_variable_is_refused() -> None:
     with pytest.raises(ConfigError, match="VMPOOL_AGENT_ISO_FOLDER: no such key"):
         load_config(None, {"VMPOOL_AGENT_ISO_FOLDER": "/srv/iso"})
+
+
+def test_the_configuration_of_an_earlier_build_is_refused_with_advice(tmp_path: Path) -> None:
+    (tmp_path / "agent.toml").write_text('storage_folder = "/srv/vms"')
+    with pytest.raises(ConfigError, match=r"^storage_folder: no such key: .*upgrade\.md$"):
+        load_config(tmp_path / "agent.toml", {})

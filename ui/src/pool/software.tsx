@@ -48,7 +48,7 @@ function machinesOf(masters: Record<string, Master>): Machine[] {
 
 const versionsOf = (...versions: (string | undefined)[]) => [...new Set(versions.filter((version) => version !== undefined))];
 
-/** Sorts as shared/protocol/versions.py does: 0.2.0.dev0 < 0.2.0rc1 < 0.2.0 < 0.2.1. */
+/** Sorts as shared/protocol/package_versions.py does: 0.2.0.dev0 < 0.2.0rc1 < 0.2.0 < 0.2.1. */
 function compareVersions(a: string, b: string): number {
   const [releaseA = "", suffixA = ""] = a.split(/\.?((?:dev|rc)\d+)$/);
   const [releaseB = "", suffixB = ""] = b.split(/\.?((?:dev|rc)\d+)$/);

@@ -81,7 +81,7 @@ class OvfPackage:
 
     def __init__(self, files: _PackageFiles, descriptor: str) -> None:
         # Imported lazily, because it loads the event loop library, which slows down other commands.
-        from pool_master.shell.transfers.ovf_apart import parse_ovf
+        from pool_master.shell.transfers.ovf_sandbox import parse_ovf
 
         self._files = files
         self._directory = dirname(descriptor)

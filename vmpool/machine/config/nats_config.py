@@ -240,7 +240,7 @@ def accounts_block(
         reports=topics.all_reports,
         host_imports="".join(
             _HOST_IMPORTS.format(
-                user=user, commands=topics.commands(uuid), console=topics.console(uuid)
+                user=user, commands=topics.commands(uuid), console=topics.requests(uuid)
             )
             for user, uuid in hosts.items()
         ),
@@ -250,7 +250,7 @@ def accounts_block(
         text += _HOST.format(
             user=user,
             login=_users(user, logins),
-            console=topics.console(uuid),
+            console=topics.requests(uuid),
             lease=topics.lease(uuid),
             commands=topics.commands(uuid),
             reports=topics.reports(uuid),

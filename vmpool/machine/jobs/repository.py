@@ -16,7 +16,7 @@ from typing import Final
 
 from pool_master.core.hosts.update_order import Machine, oldest_version
 from shared.limits.names import SystemName, is_system_name
-from shared.protocol.versions import from_debian_version, is_prerelease, version_key
+from shared.protocol.package_versions import from_debian_version, is_prerelease, version_key
 from vmpool.client.errors import OperationError
 
 SOURCES: Final = Path("/etc/apt/sources.list.d/vmpool.sources")

@@ -504,7 +504,7 @@ class Cluster:
             agent.transfers.streams = MemoryStreamServer(
                 self.direct_links, process, agent.transfers
             )
-        await bus.serve(self.topics.console(host.uuid), self._request_router(host, agent).dispatch)
+        await bus.serve(self.topics.requests(host.uuid), self._request_router(host, agent).dispatch)
         await agent.run()
         if agent.has_old_journal:
             host.disk.reset()

@@ -24,7 +24,7 @@ class HostBus(ProcessBus):
     ) -> None:
         super().__init__(broker, name, process)
         self._request_subjects = (topics.lease(uuid), topics.reports(uuid))
-        self._subscribe_subjects = (topics.commands(uuid), topics.console(uuid))
+        self._subscribe_subjects = (topics.commands(uuid), topics.requests(uuid))
 
     async def serve(self, subject: str, handler: Handler) -> MemoryService:
         assert subject in self._subscribe_subjects, (

@@ -49,7 +49,7 @@ async def hosts_where(refusing: Container[int]) -> HostQueries:
             return encode(MigrationCheckResponse(error=WHY if number in refusing else ""))
 
         agent = MemoryBus(broker, f"agent{number}")
-        await agent.serve(TOPICS.console(host_uuid(number)), say)
+        await agent.serve(TOPICS.requests(host_uuid(number)), say)
     return HostQueries(MemoryBus(broker, "master"), TOPICS)
 
 

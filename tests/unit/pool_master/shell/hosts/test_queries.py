@@ -24,7 +24,7 @@ async def read(*answers: MetricRows) -> MetricRows:
     async def answer(_subject: str, _data: bytes) -> bytes:
         return encode(left.pop(0) if len(left) > 1 else left[0])
 
-    await MemoryBus(broker, "host").serve(topics.console(host_uuid(1)), answer)
+    await MemoryBus(broker, "host").serve(topics.requests(host_uuid(1)), answer)
     hosts = HostQueries(MemoryBus(broker, "master"), topics)
     return await hosts.read_metrics(given(*a_pool(1)).pool.hosts[HOST], ReadMetrics())
 

@@ -57,8 +57,8 @@ async def test_a_host_is_not_compared_with_itself_after_its_record_changes() -> 
         pool.put(replace(pool.hosts[HOST], name_label="renamed"))
         return await answer(subject, data)
 
-    await hosts.serve(TOPICS.console(host_uuid(1)), change_and_answer)
-    await hosts.serve(TOPICS.console(host_uuid(2)), answering())
+    await hosts.serve(TOPICS.requests(host_uuid(1)), change_and_answer)
+    await hosts.serve(TOPICS.requests(host_uuid(2)), answering())
 
     told = await UnknownDomains(bus, TOPICS).list_for_host(pool, HOST)
 
@@ -70,9 +70,9 @@ async def test_unknown_domains_are_listed_and_duplicates_are_marked() -> None:
     bus, hosts = MemoryBus(broker, "master"), MemoryBus(broker, "hosts")
     of_vm, left = domain(VM_UUID, incarnation=1), domain("f" * 36, incarnation=3)
     await hosts.serve(
-        TOPICS.console(host_uuid(1)), answering(domain(FIRST), domain(SECOND), of_vm, left)
+        TOPICS.requests(host_uuid(1)), answering(domain(FIRST), domain(SECOND), of_vm, left)
     )
-    await hosts.serve(TOPICS.console(host_uuid(2)), answering(domain(SECOND)))
+    await hosts.serve(TOPICS.requests(host_uuid(2)), answering(domain(SECOND)))
     pool = given(*a_pool(), *running()).pool
 
     told = await UnknownDomains(bus, TOPICS).list_for_host(pool, HOST)

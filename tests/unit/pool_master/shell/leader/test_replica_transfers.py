@@ -63,8 +63,8 @@ async def test_a_host_is_not_kept_waiting_for_a_disk_that_the_other_cannot_send(
         return encode(answer)
 
     broker, changes = MemoryBroker(random.Random(0)), ChangeNotifier()
-    await MemoryBus(broker, "1").serve(TOPICS.console(host_uuid(1)), send)
-    await MemoryBus(broker, "2").serve(TOPICS.console(host_uuid(2)), receive)
+    await MemoryBus(broker, "1").serve(TOPICS.requests(host_uuid(1)), send)
+    await MemoryBus(broker, "2").serve(TOPICS.requests(host_uuid(2)), receive)
     log = MemoryLog(MemoryRecords())
     writer = Writer(log, example.pool, Tail(), term=1, wall_clock_us=lambda: BEGINNING_US)
     copies = ReplicaTransfers(writer, changes, MemoryBus(broker, "master"), TOPICS)

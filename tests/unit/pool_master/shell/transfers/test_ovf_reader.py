@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from pool_master.shell.transfers.ovf import EMULATED_HARDWARE, OvfError
-from pool_master.shell.transfers.ovf_apart import parse_ovf_async
 from pool_master.shell.transfers.ovf_reader import bytes_per_unit, read_manifest, read_ovf
+from pool_master.shell.transfers.ovf_sandbox import parse_ovf_async
 from shared.xenapi.errors import ImportFailed
 from tests.support.ovf import CPUS, VM, disk, item, ovf
 

@@ -26,7 +26,7 @@ async def visit_of(*answers: Any) -> DirectUpload:
     def answer(*_: Any) -> bytes:
         return encode(left.pop(0) if len(left) > 1 else left[0])
 
-    await MemoryBus(broker, "host").serve(topics.console(host_uuid(1)), answer)
+    await MemoryBus(broker, "host").serve(topics.requests(host_uuid(1)), answer)
     access = SimpleNamespace(bus=MemoryBus(broker, "master"), topics=topics)
     caller = SimpleNamespace(access=access, pool=given(*a_pool(1)).pool)
     return DirectUpload(cast("Any", caller), HOST, "visit")

@@ -1,1 +1,0 @@
-import{a}from"./chunk-MYJZRE6P.js";import"./chunk-QHGERYJW.js";export{a as addHost};

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-BI6TI3EI.js";import"./chunk-QNQVZ4TF.js";import"./chunk-UZQ4U5EP.js";import"./chunk-IMOUFOQW.js";import"./chunk-YGTU3OXJ.js";import"./chunk-QHGERYJW.js";export{a as CreateVm,c as images,b as isos};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-CUUBBBEH.js";import"./chunk-GWHNK25N.js";import"./chunk-NIM7H45C.js";import"./chunk-FNZ5BBS4.js";import"./chunk-I4CRKAKS.js";import"./chunk-QHGERYJW.js";export{a as UsersView,b as issueToken};
