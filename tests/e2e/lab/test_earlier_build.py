@@ -109,6 +109,8 @@ def test_the_services_refuse_the_earlier_pool_and_its_data(
         ("pool_master", "--config", "/etc/vmpool/master.toml"),
         ("host_agent", "--config", "/etc/vmpool/agent.toml"),
         ("vmpool.cli.app", "pool", "run"),
+        ("vmpool.cli.app", "doctor"),
+        ("vmpool.cli.app", "log", "export"),
     ):
         user = "vmpool" if module == "pool_master" else "root"
         command = ("runuser", f"--user={user}", "--", python, "-m", module, *arguments)
@@ -124,6 +126,8 @@ def test_backups_and_exports_restore_in_a_new_pool(machines: Machines, package: 
     list_macs = ("vif-list", "vm-name-label=web", "params=MAC", "--minimal")
     macs = machine.vmpool(*list_macs).strip()
     machine.vmpool("log", "export", "/srv/audit.jsonl")
+    (machine.shared / "audit.keys").write_text(machine.vmpool("log", "keys"))
+    machine.vmpool("log", "verify", "/srv/audit.jsonl", "--key", "/srv/audit.keys")
     machine.vmpool("backup", "run", "--to", "/srv/backups", "--new")
     machine.vmpool("vm", "stop", "web", "--force")
     machine.vmpool("backup", "run", "--to", "/srv/backups")

@@ -78,7 +78,7 @@ def restart_master(machines: Sequence[CleanMachine], *, stands_still_s: float) -
 def are_all_masters_there(machines: Sequence[CleanMachine]) -> bool:
     with client_of(machines) as client:
         states = [master["state"] for master in client.call("pool.get_masters").values()]
-    return sorted(states) == ["standby", "standby", "leader"]
+    return sorted(states) == ["leader", "standby", "standby"]
 
 
 def master_of(machine: CleanMachine) -> int:

@@ -6,11 +6,12 @@ import resource
 import socketserver
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
+from pool_master.core.log.hash_chain import FIRST_FORMAT
 from tests.integration.log.test_checkpoints import archive
 from tests.integration.log.test_follower import an_example, records_of
 from tests.support.pool import until
@@ -37,6 +38,17 @@ HOSTILE = 'x"] \\ \n<13>1 - - - - - forged \x1b[2J\u2028ü'
 
 def sequences(lines: Sequence[bytes]) -> list[int]:
     return [int(json.loads(line)["sequence"]) for line in lines]
+
+
+@pytest.mark.parametrize("export_format", Format)
+def test_the_log_of_an_earlier_build_is_not_exported(tmp_path: Path, export_format: Format) -> None:
+    records = list(enumerate(records_of(an_example(), FIRST_FORMAT - 1), 1))
+    destination = open_destination(str(tmp_path / "export"), export_format, append=False)
+    with (
+        closing(LogExporter("lab", export_format, destination, None, follows=False)) as exporter,
+        pytest.raises(OperationError, match=r"before vmpool 0\.2\.0"),
+    ):
+        exporter.export_batch(records)
 
 
 def test_an_export_resumes_where_it_stopped(tmp_path: Path) -> None:

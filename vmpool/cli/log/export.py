@@ -15,7 +15,7 @@ position, so that the next run need not read the log from its start.
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -202,9 +202,11 @@ class LogExporter:
         position.
 
         Raises:
-            OperationError: The log has a gap, or differs from the log that was exported before.
+            OperationError: The log has a gap, is from a build before 0.2.0, or differs from the log
+                that was exported before.
             OSError: The delivery failed, or the position cannot be saved.
         """
+        _refuse_earlier_build(batch)
         read = batch
         if not self._is_same_log:
             batch = [each for each in read if each[0] >= self.position.record]
@@ -314,6 +316,21 @@ def sign_export(key: "Nkey", record: int, data: bytes, *, pool: str, master: str
         is_export=True,
     )
     return sign_checkpoint(unsigned, key)
+
+
+def _refuse_earlier_build(batch: list[tuple[int, bytes]]) -> None:
+    """Raise an `OperationError` if the first intact record of a batch is from a build before 0.2.0.
+
+    Later records need no check, because no master appends to the log of such a build.
+    """
+    from pool_master.core.log.hash_chain import FIRST_FORMAT, RecordDamaged, format_problem, unseal
+
+    for _, data in batch:
+        with suppress(RecordDamaged):
+            record = unseal(data)
+            if record.schema_version < FIRST_FORMAT:
+                raise OperationError(format_problem(record))
+            return
 
 
 def _last_record_number(batch: list[tuple[int, bytes]]) -> int:

@@ -51,6 +51,7 @@ from vmpool.machine.config.machine_files import (
     PKI,
     MachineLayout,
 )
+from vmpool.machine.config.machines import load_or_create_plan
 from vmpool.machine.config.one_machine import (
     AGENT_SERVICE,
     MASTER_SERVICE,
@@ -102,6 +103,7 @@ async def _up(options: UpOptions) -> int:
     data.chmod(0o700)  # It may have existed before, and contains the event log.
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(lock_data_directory(data))
+        load_or_create_plan(data, options.pool, masters=1)  # Refuses a plan before any change.
         password_file = options.password_file or _generated_password_file(data)
         lab = (
             await stack.enter_async_context(_lab(options, data))

@@ -106,7 +106,9 @@ def load_or_create_plan(directory: Path, pool: str, masters: int) -> Plan:
             ) from None
         return new_plan(pool, masters)
     except DeployError as error:
-        raise DeployError(f"{directory / PLAN}: {error}") from error
+        raise DeployError(
+            f"{directory / PLAN}: {error}. For a new pool, choose another directory"
+        ) from error
     if pool not in {"", plan.pool}:
         raise DeployError(
             f"{directory} belongs to the pool {plan.pool}: choose another directory for {pool}"

@@ -85,6 +85,8 @@ def examine(directory: Path = CONFIG_DIRECTORY) -> list[Finding]:
     agent, master, found = _load_configurations(directory)
     if (agent or master) and is_clone():
         return [Finding("error", CLONE_ERROR, CLONE_ADVICE)]
+    if invalid := [*_check_plan(directory / "plan.json")]:
+        return invalid
     if (agent or master) and (removed := [*_check_membership(directory / "plan.json")]):
         return removed  # Any other problem would be a consequence of this one.
     checks: list[Callable[[], Iterable[Finding]]] = [_check_clock, check_disks]
@@ -172,15 +174,20 @@ def _load_configurations(
     return agent, master, found
 
 
+def _check_plan(plan_file: Path) -> Iterator[Finding]:
+    """Report a plan file that is invalid, or has an unsupported format."""
+    try:
+        if plan_file.exists():
+            parse_plan(plan_file.read_bytes())
+    except DeployError as error:
+        yield Finding("error", str(error), "see docs/how-to/runbook/upgrade.md")
+
+
 def _check_membership(plan_file: Path) -> Iterator[Finding]:
-    """Report an unreadable plan file, or that the pool has revoked this machine."""
+    """Report that the pool has revoked this machine."""
     if not plan_file.exists():
         return
-    try:
-        plan = parse_plan(plan_file.read_bytes())
-    except DeployError as error:
-        yield Finding("error", str(error), "docs/how-to/runbook/upgrade.md")
-        return
+    plan = parse_plan(plan_file.read_bytes())
     if is_removed(plan, Identity.load(ROOT)):
         yield Finding(
             "error",

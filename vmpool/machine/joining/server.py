@@ -108,21 +108,9 @@ def make_app(store: PlanStore, packages: Path) -> Starlette:
         plan = await asyncio.to_thread(store.read)
         return PlainTextResponse(plan.authority.certificate)
 
-    async def respond(request: Request, handler: Callable[[bytes, str], Struct]) -> Response:
-        signature = request.headers.get(SIGNATURE_HEADER, "")
-        try:
-            body = await _read_body(request)
-            result = await asyncio.to_thread(handler, body, signature)
-        except (DeployError, msgspec.MsgspecError) as error:
-            log.warning("machine.refused", path=request.url.path, why=str(error))
-            return PlainTextResponse(
-                str(error), STATUS_REVOKED if isinstance(error, Revoked) else STATUS_REJECTED
-            )
-        return Response(msgspec.json.encode(result), media_type="application/json")
-
     async def member(request: Request) -> Response:
         peer_address = request.client.host if request.client else ""
-        return await respond(
+        return await _respond(
             request, partial(handle_member_request, store, peer_address=peer_address)
         )
 
@@ -139,8 +127,8 @@ def make_app(store: PlanStore, packages: Path) -> Starlette:
         file = packages / request.path_params["digest"]
         return FileResponse(file) if file.is_file() else PlainTextResponse("package not found", 404)
 
-    storage = partial(respond, handler=partial(handle_storage_request, store))
-    join = partial(respond, handler=partial(handle_join, store))
+    storage = partial(_respond, handler=partial(handle_storage_request, store))
+    join = partial(_respond, handler=partial(handle_join, store))
     return Starlette(
         routes=[
             Route(AUTHORITY_PATH, authority),
@@ -152,6 +140,20 @@ def make_app(store: PlanStore, packages: Path) -> Starlette:
             Route(JOINING_PATH, token, methods=["POST"]),
         ]
     )
+
+
+async def _respond(request: Request, handler: Callable[[bytes, str], Struct]) -> Response:
+    """Call `handler` with the body and the signature, and return its result or its error."""
+    signature = request.headers.get(SIGNATURE_HEADER, "")
+    try:
+        body = await _read_body(request)
+        result = await asyncio.to_thread(handler, body, signature)
+    except (DeployError, msgspec.MsgspecError) as error:
+        log.warning("machine.refused", path=request.url.path, why=str(error))
+        return PlainTextResponse(
+            str(error), STATUS_REVOKED if isinstance(error, Revoked) else STATUS_REJECTED
+        )
+    return Response(msgspec.json.encode(result), media_type="application/json")
 
 
 async def _refuse_earlier_build(_: Request) -> Response:

@@ -238,3 +238,11 @@ def test_unconfined_guests_are_reported(
     labels = {"web": label} if label else {}
     (found,) = assess_confinement(capabilities, labels, is_permissive=is_permissive)
     assert found.level == level
+
+
+def test_the_pool_of_an_earlier_build_is_the_only_finding(tmp_path: Path) -> None:
+    (tmp_path / "plan.json").write_text('{"pool": "lab", "format": 1}')
+    (tmp_path / "agent.toml").write_text('storage_folder = "/srv/vms"')
+    (finding,) = examine(tmp_path)
+    assert "before vmpool 0.2.0" in finding.text
+    assert "upgrade.md" in finding.advice
