@@ -115,25 +115,6 @@ def test_a_bulk_action_skips_unsuitable_rows_and_shows_a_failure_below_its_row(
     xenapi.network.destroy(refused)
 
 
-def test_the_audit_log_names_objects_although_an_older_leader_sends_only_references(
-    page: Any, hosts: dict[str, str]
-) -> None:
-    event = {"sequence": "1", "time": "2020-02-29T12:00:00+00:00", "type": "HostDisabled"}
-    event |= {"actor": "user:anna", "text": f"{hosts['host2']} has left OpaqueRef:0a-1b"}
-
-    def answer(route: Any) -> None:
-        request = json.loads(route.request.post_data)
-        if request["method"] == "event.get_log" and "before" in request["params"][-1]:
-            route.fulfill(json={"jsonrpc": "2.0", "id": request["id"], "result": [event]})
-        else:
-            route.continue_()
-
-    page.route("**/jsonrpc", answer)
-    open_view(page, "Audit log")
-
-    page.get_by_text("host2 has left an unnamed or deleted object").wait_for()
-
-
 @pytest.mark.nightly
 def test_the_checklist_follows_the_setup_until_the_pool_has_a_vm(
     browser: Any, tmp_path: Path

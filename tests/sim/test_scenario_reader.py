@@ -98,7 +98,7 @@ def test_valid_scenario_passes() -> None:
         ('{ by = "2s", web = "Running" }', "web is Halted, not Running"),
         ('{ until = "2s", web = "Running off host1" }', "web is Halted, not Running off host1"),
         ('{ "web.starts" = 1 }', "web.starts is 0, not 1"),
-        ('{ host1 = "lost", master1 = "down" }', "host1 is live, not lost; master1 is leads"),
+        ('{ host1 = "lost", master1 = "down" }', "host1 is live, not lost; master1 is leader"),
         ('{ end = "power-cut host1" }', "power-cut host1 is not active"),
         ('{ do = "guest web crash" }', "guest web crash has no effect"),
         ('{ at = "5s", web = "Halted" }, { at = "1s", web = "Halted" }', "it is 5.0 s"),

@@ -145,7 +145,7 @@ async def test_a_host_reports_and_answers_for_its_commands_and_consoles(
         own, other = (machine.uuid for machine in plan.machines)
         seen = await host.request(TOPICS.reports(own), b"seen", timeout_s=RESPONSE_TIMEOUT_S)
         assert seen == b"heard"
-        for asked in (TOPICS.commands, TOPICS.console):
+        for asked in (TOPICS.commands, TOPICS.requests):
             assert await answers(host, master, asked(own), within_s=RESPONSE_TIMEOUT_S)
             assert not await answers(host, master, asked(other), within_s=0.5)
         for foreign in (TOPICS.reports(other), TOPICS.commands(other), TOPICS.log):

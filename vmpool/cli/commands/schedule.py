@@ -184,7 +184,7 @@ def set_schedule(
     state = "" if row["enabled"] else "; it is disabled"
     retained = row["retained_snapshots"]
     terminal.print_text(
-        f"{row['name_label']}: {row['what']}s at {_format_time(row)}, keeps {retained}{state}."
+        f"{row['name_label']}: {row['action']}s at {_format_time(row)}, keeps {retained}{state}."
     )
 
 

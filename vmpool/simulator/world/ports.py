@@ -44,7 +44,7 @@ from vmpool.simulator.world.processes import WORLD, Process
 
 FENCE_REPEAT_INTERVAL_S: Final = 0.2
 # The subject suffixes of requests between clients, which need no stream.
-REQUEST_SUBJECTS: Final = (".lease", ".commands", ".reports", ".witness", ".console")
+REQUEST_SUBJECTS: Final = (".lease", ".command", ".report", ".witness", ".request")
 LEADER_KEY: Final = "leader"
 # The hypervisor calls that read or write disks.
 STORAGE_CALLS: Final = ("start", "suspend", "resume", "discard_image", "disk_job", "dump")
@@ -98,7 +98,7 @@ class WorldBroker(ReplicatedBroker):
         self, client: Client, subject: str, arrive: Callable[..., object], *args: object
     ) -> None:
         deliver = partial(super().send_to_client, client, subject, arrive, *args)
-        if client.name in self.redeliveries and subject.endswith(".commands"):
+        if client.name in self.redeliveries and subject.endswith(".command"):
             self.redeliveries[client.name].append(deliver)
         deliver()
 
@@ -114,7 +114,7 @@ class WorldBroker(ReplicatedBroker):
         self.on_store(subject, data)
 
     def on_request_sent(self, subject: str, data: bytes) -> None:
-        if subject.endswith(".commands"):
+        if subject.endswith(".command"):
             self.on_commands(subject, data)
 
 

@@ -88,7 +88,7 @@ ABILITIES: Final = (
     CROSS_POOL_CAPABILITY,
 )
 # What VM.migrate_send is told of another pool.
-ELSEWHERE: Final = {"host": HOST_3, "ticket": "secret", "masters": "https://there"}
+ELSEWHERE: Final = {"host": HOST_3, "ticket": "secret", "masters": "https://there", "protocol": "1"}
 THERE: Final = SrRef(derive_ref("there", "SR"))
 
 
