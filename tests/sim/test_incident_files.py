@@ -82,7 +82,9 @@ def test_a_savepoint_file_has_the_state_but_no_password_hash(tmp_path: Path) -> 
 def test_a_run_without_a_restart_says_so(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    save_incident(installed(), tmp_path / "saved")
+    pool = installed().pool.record.ref
+    no_machines = ev.FieldSet(object_class="pool", ref=pool, field="machines", value={})
+    save_incident(installed(no_machines), tmp_path / "saved")
     assert vmpool("sim", "--from-log", tmp_path / "saved", "--faults", "none", "--hours", 1e-3) == 0
     output = " ".join(capsys.readouterr().out.split())
     assert "No restart was tested" in output
