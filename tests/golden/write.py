@@ -4,7 +4,8 @@ Existing event files are never rewritten, and recorded formats and names are onl
 changed state digest in state.json is accepted only after SAVEPOINT_SCHEMA has been raised.
 
 Formats may still change before the first release (ADR 101). Until then, `--reset` discards all
-recorded formats and names, and records the current ones.
+recorded formats and names, and records the current ones. It still refuses an incompatible change to
+the files of VM backups.
 """
 
 import argparse
@@ -137,6 +138,9 @@ def _write_state() -> None:
 
 
 def _discard_recorded_formats() -> None:
+    broken = compare_shapes(recorded_shapes(), wire_types()).broken
+    if in_backups := [each for each in broken if each.startswith("vmpool.backup.store.")]:
+        sys.exit("\n".join(["VM backups of every build must restore:", *in_backups]))
     for path in EVENTS.glob("*.json"):
         path.unlink()
     for path in (SHAPES, NAMES, PROTOCOL):

@@ -26,7 +26,7 @@ class Manifest:
         format: the backup's format version.
         pool: the pool's name.
         master: the name of the master whose log replica was backed up.
-        made: the time of the backup, in ISO 8601.
+        created_at: the time of the backup, in ISO 8601.
         records: the position of the last log record.
         events: the sequence number of the last event.
     """
@@ -34,6 +34,6 @@ class Manifest:
     format: int
     pool: str
     master: str
-    made: str
+    created_at: str
     records: int
     events: int

@@ -171,7 +171,7 @@ def restore(
                 f"pool {location.pool}"
             )
         terminal.print_text(
-            f"backup of {manifest.made}: {manifest.events} events of the pool {manifest.pool}"
+            f"backup of {manifest.created_at}: {manifest.events} events of the pool {manifest.pool}"
         )
         if not yes:
             confirm(
