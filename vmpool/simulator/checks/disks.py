@@ -8,7 +8,7 @@
 - After all faults have ended, no disk chain contains an unnecessary image.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Final
 
@@ -22,7 +22,7 @@ from pool_master.core.state.storage import StorageOperationRecord, StorageTask, 
 from shared.protocol.codec import decode
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import VdiMissing
-from shared.xenapi.refs import NULL_VDI, TaskRef
+from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef, VmRef
 from vmpool.simulator.checks.contracts import is_executing
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.memory.images import is_partial
@@ -144,7 +144,8 @@ class DiskChecks:
         """Return the disks whose chains contain an image that should have been merged.
 
         That is an image with only one child, at least two levels below the disk. Images of a
-        missing disk and images with several users are exempt.
+        missing disk and images with several users are exempt. So are images that a running guest
+        shares with another VM, because the guest may not write to them.
         """
         pool = self._checks.pool
         chains = [layers_of(pool, disk) for disk in pool.vdis.values() if disk.managed]
@@ -152,6 +153,11 @@ class DiskChecks:
         # one disk.
         blocked = {x.ref for chain in chains if chain[0].missing for x in chain}
         users = Counter(x.ref for chain in chains for x in chain * self._count_users(chain[0]))
+        owners = defaultdict[VdiRef, set[VmRef]](set)
+        for chain in chains:
+            for image in chain:
+                owners[image.ref] |= self._owners_of(chain[0])
+        blocked |= {ref for ref, vms in owners.items() if users[ref] and len(vms) > 1}
         return [
             chain[0].location
             for chain in chains
@@ -160,6 +166,12 @@ class DiskChecks:
             and image.ref not in blocked
             and users[image.ref] <= 1
         ]
+
+    def _owners_of(self, disk: Vdi) -> set[VmRef]:
+        """Return the VMs that have the disk. A snapshot counts as the VM from which it was taken."""
+        pool = self._checks.pool
+        vms = (pool.vms[vbd.config.VM] for vbd in vbds_of_vdi(pool, disk.ref))
+        return {pool.vms.get(vm.snapshot_of, vm).ref for vm in vms}
 
     def _count_users(self, disk: Vdi) -> int:
         """Count the VBDs that connect the disk to running or paused VMs.
