@@ -48,9 +48,9 @@ def test_the_directory_that_locates_another_pool_is_left_alone(tmp_path: Path) -
 
 
 def test_the_directory_of_an_earlier_build_is_refused_untouched(tmp_path: Path) -> None:
-    nobody = RunningPool(tmp_path, hosts=0, hypervisor="simulated")
+    stopped_pool = RunningPool(tmp_path, hosts=0, hypervisor="simulated")
     (tmp_path / "plan.json").write_text('{"pool": "vmpool", "format": 1}')
-    error = " ".join(vmpool(nobody, "up", code=1).stderr.split())
+    error = " ".join(vmpool(stopped_pool, "up", code=1).stderr.split())
     assert "before vmpool 0.2.0" in error
     assert "choose another directory" in error
     assert [x.name for x in tmp_path.iterdir() if "lock" not in x.name] == ["plan.json"]

@@ -103,7 +103,8 @@ async def _up(options: UpOptions) -> int:
     data.chmod(0o700)  # It may have existed before, and contains the event log.
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(lock_data_directory(data))
-        load_or_create_plan(data, options.pool, masters=1)  # Refuses a plan before any change.
+        # Refuse an unsupported plan before anything in the directory is changed.
+        load_or_create_plan(data, options.pool, masters=1)
         password_file = options.password_file or _generated_password_file(data)
         lab = (
             await stack.enter_async_context(_lab(options, data))

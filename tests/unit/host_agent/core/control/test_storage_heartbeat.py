@@ -88,7 +88,7 @@ class Host:
         self.exchange = HeartbeatExchange(f"life of {name}")
         self.written: list[HeartbeatRecord] = []
 
-    def is_abandoned(self, now: float) -> bool:
+    def is_declared_dead(self, now: float) -> bool:
         return now >= self.granted_at + LEASE_S + FENCE_S + MARGIN_S
 
     def get_lease(self, now: float, released: list["Host"]) -> None:
@@ -123,14 +123,14 @@ def test_no_peer_can_start_the_guests_of_a_host_that_still_runs_them(seed: int) 
         me = hosts[chance.choice(HOSTS)]
         lost_at, found_at = outages[me.name]
         if not lost_at < now < found_at:
-            if not me.is_abandoned(now):  # Else its guests are killed before it goes on.
+            if not me.is_declared_dead(now):  # A dead host first kills its guests.
                 me.get_lease(now, [x for x in hosts.values() if chance.random() < 0.9])
         elif now >= me.guard.renewal_overdue_at:
             others = [x for x in hosts.values() if x is not me and x.written]
             # Storage shows what was there a while ago, now and then.
             me.exchange_notes(now, {x.name: chance.choice(x.written[-8:]) for x in others})
         for host in hosts.values():
-            if host.is_abandoned(now) and now < host.guard.run_until + FENCE_S:
+            if host.is_declared_dead(now) and now < host.guard.run_until + FENCE_S:
                 assert not any(x.guard.may_start(now) for x in hosts.values() if x is not host)
 
 

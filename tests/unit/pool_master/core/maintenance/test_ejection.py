@@ -160,7 +160,7 @@ def test_a_machine_leaves_once_and_only_if_its_vms_have_somewhere_to_go() -> Non
 def test_an_unreachable_host_must_be_declared_dead_first() -> None:
     example = joined().and_given(HostBecameUnreachable(host=HOST, evidence="no lease since 10.0 s"))
     example.when_called("pool.eject", HOST).then_refused("HOST_IS_LIVE", HOST, UNREACHABLE)
-    example.and_given(ev.HostDeclaredDead(host=HOST, evidence="somebody has seen it"))
+    example.and_given(ev.HostDeclaredDead(host=HOST, evidence="confirmed by an operator"))
     example.when_called("pool.eject", HOST).then_apply()
 
 
