@@ -1,1 +1,1 @@
-import"./chunk-5G2MQRZ3.js";
+import"./chunk-RNATCEVG.js";

@@ -31,7 +31,17 @@ export function Card({ title, icon, label = title, aside, class: style = "", chi
 }
 
 /** Replaces a list that has no entries. The children explain what the list is for, or how to fill it. */
-export function EmptyState({ icon, title, action, children }: { icon: IconName; title: string; action?: ComponentChildren; children?: ComponentChildren }) {
+export function EmptyState({
+  icon,
+  title,
+  action,
+  children,
+}: {
+  icon: IconName;
+  title: string;
+  action?: ComponentChildren;
+  children?: ComponentChildren;
+}) {
   return (
     <div class="empty">
       <Icon name={icon} />
@@ -43,5 +53,11 @@ export function EmptyState({ icon, title, action, children }: { icon: IconName; 
 }
 
 export const NoMatches = () => (
-  <EmptyState icon="search" title="No matches" action={<button onClick={() => updateRoute({ search: "", tag: "" })}>Clear filter</button>}>No entry matches the filter.</EmptyState>
+  <EmptyState
+    icon="search"
+    title="No matches"
+    action={<button onClick={() => updateRoute({ search: "", tag: "" })}>Clear filter</button>}
+  >
+    No entry matches the filter.
+  </EmptyState>
 );

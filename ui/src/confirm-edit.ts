@@ -19,14 +19,22 @@ type Edit = keyof typeof RETENTION_EDITS;
  * (`deleted`), and that the schedule's next run would prune (`expiring`).
  */
 export const previewEdit = (method: Edit, ...parameters: unknown[]) =>
-  call<{ restore_points: number; deleted: number; expiring?: number }>(method.replace(".", ".preview_"), ...parameters);
+  call<{ restore_points: number; deleted: number; expiring?: number }>(
+    method.replace(".", ".preview_"),
+    ...parameters,
+  );
 
 /** Return whether a call may be made: it deletes no restore points, or the user has confirmed their deletion. */
 export async function confirmEdit(method: Edit, ...parameters: unknown[]): Promise<boolean> {
   const { deleted, restore_points } = await previewEdit(method, ...parameters);
   if (!Number(deleted)) return true;
   const detail = `This change will delete ${deleted} of ${restore_points} ${RETENTION_EDITS[method]}.`;
-  return !!(await showDialog({ title: "Shorten retention", detail, confirmLabel: "Save and delete", isDestructive: true }));
+  return !!(await showDialog({
+    title: "Shorten retention",
+    detail,
+    confirmLabel: "Save and delete",
+    isDestructive: true,
+  }));
 }
 
 const SCAN_TIMEOUT_MS = 120_000;
@@ -41,15 +49,29 @@ const POLL_INTERVAL_MS = 250;
  */
 export async function confirmAdoption(pool: string, name: string, time: string): Promise<void> {
   const deadline = performance.now() + SCAN_TIMEOUT_MS;
-  while ((await call<{ lane: string }[]>("task.get_jobs")).some(({ lane }) => lane === `scan ${name}`)) {
+  while (
+    (await call<{ lane: string }[]>("task.get_jobs")).some(({ lane }) => lane === `scan ${name}`)
+  ) {
     if (performance.now() > deadline) return;
     await sleep(POLL_INTERVAL_MS);
   }
-  const { expiring, restore_points } = await previewEdit("pool.set_backup_schedule", pool, { time }, name);
+  const { expiring, restore_points } = await previewEdit(
+    "pool.set_backup_schedule",
+    pool,
+    { time },
+    name,
+  );
   if (!Number(expiring)) return;
   await call("pool.set_backup_schedule", pool, { time: "" }, name);
   const detail = `The schedule's next run will delete ${expiring} of the ${restore_points} backups in the target. If you cancel, it runs only on demand and deletes none.`;
-  if (await showDialog({ title: "Apply retention to existing backups", detail, confirmLabel: "Apply and delete", isDestructive: true })) {
+  if (
+    await showDialog({
+      title: "Apply retention to existing backups",
+      detail,
+      confirmLabel: "Apply and delete",
+      isDestructive: true,
+    })
+  ) {
     await call("pool.set_backup_schedule", pool, { time }, name);
   }
 }

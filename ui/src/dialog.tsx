@@ -33,7 +33,10 @@ interface DialogResult {
   choice: boolean;
 }
 
-const activeDialog = signal<{ options: DialogOptions; resolve: (result: DialogResult | null) => void } | null>(null);
+const activeDialog = signal<{
+  options: DialogOptions;
+  resolve: (result: DialogResult | null) => void;
+} | null>(null);
 
 /** Show a dialog and return the user's input, or null if the user cancels. A dialog that is still open is cancelled. */
 export function showDialog(options: DialogOptions): Promise<DialogResult | null> {
@@ -64,7 +67,13 @@ export function useDialog(onBack: () => void) {
   return dialog;
 }
 
-function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result: DialogResult | null) => void }) {
+function Dialog({
+  options,
+  resolve,
+}: {
+  options: DialogOptions;
+  resolve: (result: DialogResult | null) => void;
+}) {
   const dialog = useDialog(() => close(null));
   const text = useSignal(options.text?.value ?? "");
   const isBusy = useSignal(false);
@@ -72,7 +81,11 @@ function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result
   const isCopied = useSignal(false);
   const choice = useSignal(options.choice?.value ?? false);
 
-  const inputProps = { value: text, onInput: (event: { currentTarget: HTMLInputElement }) => (text.value = event.currentTarget.value) };
+  const inputProps = {
+    value: text,
+    onInput: (event: { currentTarget: HTMLInputElement }) =>
+      (text.value = event.currentTarget.value),
+  };
 
   function close(result: DialogResult | null) {
     resolve(result);
@@ -85,24 +98,58 @@ function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result
     if (isBusy.value) return;
     [isBusy.value, failure.value] = [true, ""];
     // The user may close the dialog while the action runs.
-    await options.run(input).then(() => close(input), (error) => (dialog.current?.open ? (failure.value = errorMessage(error)) : reportError(options.title, error)));
+    await options.run(input).then(
+      () => close(input),
+      (error) =>
+        dialog.current?.open
+          ? (failure.value = errorMessage(error))
+          : reportError(options.title, error),
+    );
     isBusy.value = false;
   }
 
   return (
-    <dialog ref={dialog} class={options.isWide ? "confirmation wide" : "confirmation"} aria-labelledby="dialog-title" onClose={() => close(null)}>
+    <dialog
+      ref={dialog}
+      class={options.isWide ? "confirmation wide" : "confirmation"}
+      aria-labelledby="dialog-title"
+      onClose={() => close(null)}
+    >
       <form onSubmit={(event) => (event.preventDefault(), void confirm())}>
-        <h2>{options.isDestructive && <SeverityIcon tone="warning" />}<span id="dialog-title">{options.title}</span></h2>
+        <h2>
+          {options.isDestructive && <SeverityIcon tone="warning" />}
+          <span id="dialog-title">{options.title}</span>
+        </h2>
         {options.detail && <div>{options.detail}</div>}
         {options.text && (
           <label>
             {options.text.label}
             {options.text.isSecret ? (
-              <input required type="password" autocomplete="new-password" minLength={8} {...inputProps} />
+              <input
+                required
+                type="password"
+                autocomplete="new-password"
+                minLength={8}
+                {...inputProps}
+              />
             ) : options.isNotice ? (
               <span class="row">
-                <input class="grow" readOnly value={text} onFocus={(event) => event.currentTarget.select()} />
-                <button type="button" onClick={() => void navigator.clipboard.writeText(text.value).then(() => (isCopied.value = true))}>{isCopied.value ? "Copied" : "Copy"}</button>
+                <input
+                  class="grow"
+                  readOnly
+                  value={text}
+                  onFocus={(event) => event.currentTarget.select()}
+                />
+                <button
+                  type="button"
+                  onClick={() =>
+                    void navigator.clipboard
+                      .writeText(text.value)
+                      .then(() => (isCopied.value = true))
+                  }
+                >
+                  {isCopied.value ? "Copied" : "Copy"}
+                </button>
               </span>
             ) : options.text.min === undefined ? (
               <input required {...inputProps} />
@@ -113,14 +160,29 @@ function Dialog({ options, resolve }: { options: DialogOptions; resolve: (result
         )}
         {options.choice && (
           <label class="choice">
-            <input type="checkbox" checked={choice} onChange={(event) => (choice.value = event.currentTarget.checked)} />
+            <input
+              type="checkbox"
+              checked={choice}
+              onChange={(event) => (choice.value = event.currentTarget.checked)}
+            />
             {options.choice.label}
           </label>
         )}
-        {failure.value && <Notice role="alert" tone="critical">{failure}</Notice>}
+        {failure.value && (
+          <Notice role="alert" tone="critical">
+            {failure}
+          </Notice>
+        )}
         <div class="buttons">
-          {!options.isNotice && <button type="button" onClick={() => close(null)}>{isBusy.value ? "Close" : "Cancel"}</button>}
-          <button class={options.isDestructive ? "primary danger" : "primary"}>{isBusy.value && <Icon name="spinner" />}{options.confirmLabel}</button>
+          {!options.isNotice && (
+            <button type="button" onClick={() => close(null)}>
+              {isBusy.value ? "Close" : "Cancel"}
+            </button>
+          )}
+          <button class={options.isDestructive ? "primary danger" : "primary"}>
+            {isBusy.value && <Icon name="spinner" />}
+            {options.confirmLabel}
+          </button>
         </div>
       </form>
     </dialog>

@@ -28,19 +28,28 @@ export const submittedForm = () => (lastSubmitted?.isConnected ? lastSubmitted :
 /** Show an error beside the field of `form` that it concerns. Returns false if there is no such field. */
 export function showFieldError(form: HTMLFormElement | undefined, error: unknown): boolean {
   if (!form?.isConnected || !(error instanceof ApiError)) return false;
-  const controls = [...form.querySelectorAll<Control>("label :is(input, select, textarea):enabled")];
+  const controls = [
+    ...form.querySelectorAll<Control>("label :is(input, select, textarea):enabled"),
+  ];
   const [field = "", value = ""] = VALUE_ERRORS.includes(error.code) ? error.parameters : [];
   const path = field.split(" ")[0]!; // a remark may follow the name
   const names = FIELDS_BY_CODE[error.code] ?? [path, path.split(":").at(-1), value];
-  const withValue = controls.filter((each) => each.value && (each.value === value || value.startsWith(`${each.value} (`)));
-  const control = controls.find(({ name }) => name && names.includes(name)) ?? (withValue.length === 1 ? withValue[0] : undefined);
+  const withValue = controls.filter(
+    (each) => each.value && (each.value === value || value.startsWith(`${each.value} (`)),
+  );
+  const control =
+    controls.find(({ name }) => name && names.includes(name)) ??
+    (withValue.length === 1 ? withValue[0] : undefined);
   if (control) mark(control, errorMessage(error));
   return !!control;
 }
 
 function mark(control: Control, message: string): void {
   clear(control.closest("label")!);
-  const text = Object.assign(document.createElement("span"), { className: "field-error problem", textContent: message });
+  const text = Object.assign(document.createElement("span"), {
+    className: "field-error problem",
+    textContent: message,
+  });
   text.setAttribute("role", "alert");
   control.setAttribute("aria-invalid", "true");
   control.closest("label")!.append(text);
@@ -51,17 +60,35 @@ function mark(control: Control, message: string): void {
 
 function clear(scope: Element): void {
   for (const text of scope.querySelectorAll(".field-error")) text.remove();
-  for (const control of scope.querySelectorAll("[aria-invalid]")) control.removeAttribute("aria-invalid");
+  for (const control of scope.querySelectorAll("[aria-invalid]"))
+    control.removeAttribute("aria-invalid");
 }
 
-addEventListener("submit", (event) => clear((lastSubmitted = event.target as HTMLFormElement)), true);
-addEventListener("input", (event) => {
-  const label = (event.target as Element).closest("label");
-  if (label) clear(label);
-}, true);
-addEventListener("invalid", (event) => {
-  const control = event.target as Control;
-  if (!control.closest("label")) return;
-  event.preventDefault();
-  mark(control, (control.validity.valueMissing && "A value is required.") || (control.validity.patternMismatch && control.title) || control.validationMessage);
-}, true);
+addEventListener(
+  "submit",
+  (event) => clear((lastSubmitted = event.target as HTMLFormElement)),
+  true,
+);
+addEventListener(
+  "input",
+  (event) => {
+    const label = (event.target as Element).closest("label");
+    if (label) clear(label);
+  },
+  true,
+);
+addEventListener(
+  "invalid",
+  (event) => {
+    const control = event.target as Control;
+    if (!control.closest("label")) return;
+    event.preventDefault();
+    mark(
+      control,
+      (control.validity.valueMissing && "A value is required.") ||
+        (control.validity.patternMismatch && control.title) ||
+        control.validationMessage,
+    );
+  },
+  true,
+);

@@ -31,27 +31,70 @@ export interface FormControls {
   cancel: ComponentChildren;
 }
 
-export function FormDialog({ label, title = label, method, icon, isCompact, isWide, isPrimary, children }: Props) {
+export function FormDialog({
+  label,
+  title = label,
+  method,
+  icon,
+  isCompact,
+  isWide,
+  isPrimary,
+  children,
+}: Props) {
   const isOpen = useSignal(false);
   const close = () => void (isOpen.value = false);
   const button = { disabled: !!pastRecords.value, onClick: () => (isOpen.value = true) };
   return (
     <>
       <RequirePermission method={method}>
-        {icon && isCompact ? <IconButton icon={icon} label={label} {...button} /> : <button class={isPrimary ? "primary" : undefined} {...button}>{icon && <Icon name={icon} />}{label}…</button>}
+        {icon && isCompact ? (
+          <IconButton icon={icon} label={label} {...button} />
+        ) : (
+          <button class={isPrimary ? "primary" : undefined} {...button}>
+            {icon && <Icon name={icon} />}
+            {label}…
+          </button>
+        )}
       </RequirePermission>
-      {isOpen.value && !pastRecords.value && <Modal title={title} isWide={isWide} onClose={close}>{children(close, <button type="button" onClick={close}>Cancel</button>)}</Modal>}
+      {isOpen.value && !pastRecords.value && (
+        <Modal title={title} isWide={isWide} onClose={close}>
+          {children(
+            close,
+            <button type="button" onClick={close}>
+              Cancel
+            </button>,
+          )}
+        </Modal>
+      )}
     </>
   );
 }
 
 /** A modal dialog. With `isConfirmation`, the errors of its action appear where the dialog was opened. */
-export function Modal({ title, isWide, isConfirmation, onClose, children }: { title: string; isWide?: boolean; isConfirmation?: boolean; onClose: () => void; children: ComponentChildren }) {
+export function Modal({
+  title,
+  isWide,
+  isConfirmation,
+  onClose,
+  children,
+}: {
+  title: string;
+  isWide?: boolean;
+  isConfirmation?: boolean;
+  onClose: () => void;
+  children: ComponentChildren;
+}) {
   const dialog = useDialog(onClose);
   const place = useId();
   useLayoutEffect(() => () => dismissAt(place), []);
   return (
-    <dialog ref={dialog} class={`${isWide ? "wide" : ""} ${isConfirmation ? "confirmation" : ""}`} aria-label={title} data-place={place} onClose={onClose}>
+    <dialog
+      ref={dialog}
+      class={`${isWide ? "wide" : ""} ${isConfirmation ? "confirmation" : ""}`}
+      aria-label={title}
+      data-place={place}
+      onClose={onClose}
+    >
       <h2>{title}</h2>
       <Notices place={place} />
       {children}

@@ -1,7 +1,12 @@
 // Forms and form fields. Props that a component does not use are passed on to its form, input or select element.
 
 import { useSignal } from "@preact/signals";
-import type { ComponentChildren, FormHTMLAttributes, InputHTMLAttributes, SelectHTMLAttributes } from "preact";
+import type {
+  ComponentChildren,
+  FormHTMLAttributes,
+  InputHTMLAttributes,
+  SelectHTMLAttributes,
+} from "preact";
 import { errorMessage } from "./api/errors";
 import { showFieldError, submittedForm } from "./field-errors";
 import { Icon } from "./icon";
@@ -39,10 +44,20 @@ export function useFormAction() {
     isBusy.value = true;
     text.value = "";
     const form = submittedForm();
-    await action.catch((error) => showFieldError(form, error) || (text.value = errorMessage(error))).finally(() => (isBusy.value = false));
+    await action
+      .catch((error) => showFieldError(form, error) || (text.value = errorMessage(error)))
+      .finally(() => (isBusy.value = false));
   }
 
-  return { runAction, isBusy: isBusy.value, errorAlert: text.value && <Notice role="alert" tone="critical">{text}</Notice> };
+  return {
+    runAction,
+    isBusy: isBusy.value,
+    errorAlert: text.value && (
+      <Notice role="alert" tone="critical">
+        {text}
+      </Notice>
+    ),
+  };
 }
 
 interface EditFormProps {
@@ -58,17 +73,34 @@ interface EditFormProps {
 }
 
 /** The form of a dialog, with Cancel and Save buttons. After an error, it shows the reason and keeps the input. */
-export function EditForm({ label, save, onDone, saveLabel = "Save", removal, children }: EditFormProps) {
+export function EditForm({
+  label,
+  save,
+  onDone,
+  saveLabel = "Save",
+  removal,
+  children,
+}: EditFormProps) {
   const { runAction, isBusy, errorAlert } = useFormAction();
-  const run = (action: Promise<unknown>) => void runAction(action.then((result) => result !== false && onDone()));
+  const run = (action: Promise<unknown>) =>
+    void runAction(action.then((result) => result !== false && onDone()));
   return (
     <Form aria-label={label} aria-busy={isBusy} onValues={(values) => isBusy || run(save(values))}>
       {children}
       <div class="buttons">
         {errorAlert}
-        {removal && <button type="button" class="danger" onClick={() => run(removal.run())}>{removal.label}</button>}
-        <button type="button" onClick={onDone}>Cancel</button>
-        <button class="primary">{isBusy && <Icon name="spinner" />}{saveLabel}</button>
+        {removal && (
+          <button type="button" class="danger" onClick={() => run(removal.run())}>
+            {removal.label}
+          </button>
+        )}
+        <button type="button" onClick={onDone}>
+          Cancel
+        </button>
+        <button class="primary">
+          {isBusy && <Icon name="spinner" />}
+          {saveLabel}
+        </button>
       </div>
     </Form>
   );
@@ -86,7 +118,11 @@ export function Field({ label, isWide, ...input }: Labelled & InputHTMLAttribute
 }
 
 /** A checkbox whose children are its label. */
-export function Checkbox({ isWide, children, ...input }: Omit<InputHTMLAttributes, "type" | "role" | "list"> & { isWide?: boolean }) {
+export function Checkbox({
+  isWide,
+  children,
+  ...input
+}: Omit<InputHTMLAttributes, "type" | "role" | "list"> & { isWide?: boolean }) {
   return (
     <label class={isWide ? "choice wide" : "choice"}>
       <input type="checkbox" {...input} />
@@ -99,21 +135,49 @@ export function Checkbox({ isWide, children, ...input }: Omit<InputHTMLAttribute
 export type Option = readonly [value: string, text: string, isDisabled?: boolean];
 
 /** Return one option per object, with its name (or else its location) as the text and its reference as the value. */
-export const optionsOf = (objects: Iterable<{ ref: string; name_label: string; location?: string }>): Option[] =>
+export const optionsOf = (
+  objects: Iterable<{ ref: string; name_label: string; location?: string }>,
+): Option[] =>
   [...objects].map(({ ref, name_label, location = "" }) => [ref, name_label || location]);
 
 /** Render options. `initial` is the value that is preselected; the default is the first option. */
 export function Options({ of, initial }: { of: Option[]; initial?: string }) {
-  return <>{of.map(([value, text, isDisabled]) => <option key={value} value={value} disabled={isDisabled} selected={value === initial || undefined}>{text}</option>)}</>;
+  return (
+    <>
+      {of.map(([value, text, isDisabled]) => (
+        <option
+          key={value}
+          value={value}
+          disabled={isDisabled}
+          selected={value === initial || undefined}
+        >
+          {text}
+        </option>
+      ))}
+    </>
+  );
 }
 
-type SelectProps = SelectHTMLAttributes & { options: Option[]; initial?: string; onPick?: (value: string) => void };
+type SelectProps = SelectHTMLAttributes & {
+  options: Option[];
+  initial?: string;
+  onPick?: (value: string) => void;
+};
 
-export function Select({ label, isWide, options, initial, onPick, ...list }: Labelled & SelectProps) {
+export function Select({
+  label,
+  isWide,
+  options,
+  initial,
+  onPick,
+  ...list
+}: Labelled & SelectProps) {
   return (
     <label class={isWide ? "wide" : undefined}>
       {label}
-      <select {...list} onChange={(event) => onPick?.(event.currentTarget.value)}><Options of={options} initial={initial} /></select>
+      <select {...list} onChange={(event) => onPick?.(event.currentTarget.value)}>
+        <Options of={options} initial={initial} />
+      </select>
     </label>
   );
 }
@@ -126,5 +190,9 @@ export function ActionList({ label, options, onPick, ...list }: SelectProps & { 
     onPick?.(selected);
   }
 
-  return <select class="action-list" {...openOnKey} {...list} value="" onChange={choose}><Options of={[["", `${label}…`], ...options]} /></select>;
+  return (
+    <select class="action-list" {...openOnKey} {...list} value="" onChange={choose}>
+      <Options of={[["", `${label}…`], ...options]} />
+    </select>
+  );
 }

@@ -64,15 +64,39 @@ export type IconName = keyof typeof ICONS;
 /** A decorative icon in the colour of the surrounding text. Screen readers skip it. */
 export function Icon({ name }: { name: IconName }) {
   return (
-    <svg class={name === "spinner" ? "icon spinning" : "icon"} viewBox="0 0 24 24" aria-hidden="true">
+    <svg
+      class={name === "spinner" ? "icon spinning" : "icon"}
+      viewBox="0 0 24 24"
+      aria-hidden="true"
+    >
       {ICONS[name].map(([element, attributes]) => h(element, attributes as object))}
     </svg>
   );
 }
 
 /** A button that shows only an icon. `label` is its accessible name and, unless `title` is set, its tooltip. */
-export function IconButton({ icon, label, title, class: style = "", ...button }: { icon: IconName; label: string; class?: string } & ButtonHTMLAttributes) {
-  return <button type="button" class={`quiet icon-only ${style}`} aria-label={label} title={title || label} {...button}><Icon name={icon} /></button>;
+export function IconButton({
+  icon,
+  label,
+  title,
+  class: style = "",
+  ...button
+}: { icon: IconName; label: string; class?: string } & ButtonHTMLAttributes) {
+  return (
+    <button
+      type="button"
+      class={`quiet icon-only ${style}`}
+      aria-label={label}
+      title={title || label}
+      {...button}
+    >
+      <Icon name={icon} />
+    </button>
+  );
 }
 
-export const Logo = () => <svg class="logo" viewBox="-2 -2 20 20" aria-hidden="true"><path d="M3 4h10v3H3zM3 9h4v3H3zM9 9h4v3H9z" /></svg>;
+export const Logo = () => (
+  <svg class="logo" viewBox="-2 -2 20 20" aria-hidden="true">
+    <path d="M3 4h10v3H3zM3 9h4v3H3zM9 9h4v3H9z" />
+  </svg>
+);

@@ -39,7 +39,9 @@ type LazyComponent<T> = ComponentType<T> & { load: () => unknown };
  * until it succeeds. The component renders nothing while it loads, and a notice with links to the
  * other masters after a failed attempt.
  */
-export function lazy<T extends object>(importComponent: () => Promise<ComponentType<T>>): LazyComponent<T> {
+export function lazy<T extends object>(
+  importComponent: () => Promise<ComponentType<T>>,
+): LazyComponent<T> {
   const component: Signal<ComponentType<T> | null> = signal(null);
   const hasFailed = signal(false);
   let loading: Promise<void> | undefined;

@@ -53,10 +53,15 @@ function App() {
         <div class="page">
           <Header />
           {isTimelineOpen.value && <Timeline />}
-          <div class={`columns${hasPanel ? " with-panel" : ""}${hasConsole ? " with-console" : ""}`} role={hasConsole ? "main" : undefined}>
+          <div
+            class={`columns${hasPanel ? " with-panel" : ""}${hasConsole ? " with-console" : ""}`}
+            role={hasConsole ? "main" : undefined}
+          >
             {/* Panels precede the list in tab order, because the list may have hundreds of tab stops. */}
             {selectedVm.value && <VmPanel key={selectedVm.value.ref} vm={selectedVm.value} />}
-            {selectedHost.value && <HostPanel key={selectedHost.value.ref} host={selectedHost.value} />}
+            {selectedHost.value && (
+              <HostPanel key={selectedHost.value.ref} host={selectedHost.value} />
+            )}
             {selectedSr.value && <SrPanel key={selectedSr.value.ref} sr={selectedSr.value} />}
             <main key="main">
               <View />

@@ -8,7 +8,15 @@ const WIDTH_PX = 230;
 const MARGIN_PX = 8;
 
 /** A menu of buttons, which close it, or of checkboxes, which leave it open. With `icon`, its button shows only that. */
-export function Menu({ label, icon, children }: { label: string; icon?: IconName; children: ComponentChildren }) {
+export function Menu({
+  label,
+  icon,
+  children,
+}: {
+  label: string;
+  icon?: IconName;
+  children: ComponentChildren;
+}) {
   const id = useId();
   const button = useRef<HTMLButtonElement>(null);
   const menu = useRef<HTMLDivElement>(null);
@@ -37,7 +45,17 @@ export function Menu({ label, icon, children }: { label: string; icon?: IconName
 
   return (
     <>
-      <button ref={button} type="button" class={icon && "quiet icon-only"} aria-label={icon && label} popovertarget={id} aria-haspopup="true">{!icon && label}<Icon name={icon ?? "expand"} /></button>
+      <button
+        ref={button}
+        type="button"
+        class={icon && "quiet icon-only"}
+        aria-label={icon && label}
+        popovertarget={id}
+        aria-haspopup="true"
+      >
+        {!icon && label}
+        <Icon name={icon ?? "expand"} />
+      </button>
       <div
         ref={menu}
         id={id}
@@ -47,7 +65,9 @@ export function Menu({ label, icon, children }: { label: string; icon?: IconName
         aria-label={label}
         onBeforeToggle={position}
         onKeyDown={moveFocus}
-        onClick={(event) => (event.target as Element).closest("button") && menu.current!.hidePopover()}
+        onClick={(event) =>
+          (event.target as Element).closest("button") && menu.current!.hidePopover()
+        }
       >
         {children}
       </div>

@@ -1,6 +1,14 @@
 // A form field for a number within a range.
 
-export function NumberField(field: { label: string; name: string; value: number; min: number; max?: number; step?: string; disabledReason?: string }) {
+export function NumberField(field: {
+  label: string;
+  name: string;
+  value: number;
+  min: number;
+  max?: number;
+  step?: string;
+  disabledReason?: string;
+}) {
   return (
     <label title={field.disabledReason}>
       {field.label}

@@ -37,17 +37,30 @@ interface Props<T> {
 export function PropertyList({ properties }: { properties: Record<string, ComponentChildren> }) {
   return (
     <dl class="properties">
-      {Object.entries(properties).map(([name, value]) => value && (
-        <div key={name}>
-          <dt>{name}</dt>
-          <dd>{value}</dd>
-        </div>
-      ))}
+      {Object.entries(properties).map(
+        ([name, value]) =>
+          value && (
+            <div key={name}>
+              <dt>{name}</dt>
+              <dd>{value}</dd>
+            </div>
+          ),
+      )}
     </dl>
   );
 }
 
-export function Panel<T extends object>({ name, icon, state, status, actions, tabs, of, at, children }: Props<T>) {
+export function Panel<T extends object>({
+  name,
+  icon,
+  state,
+  status,
+  actions,
+  tabs,
+  of,
+  at,
+  children,
+}: Props<T>) {
   const title = useRef<HTMLHeadingElement>(null);
   const tab = tabs[route.value.tab ?? ""] ? (route.value.tab ?? "") : "";
   const { label, Content } = tabs[tab]!;
@@ -59,7 +72,12 @@ export function Panel<T extends object>({ name, icon, state, status, actions, ta
     title.current?.focus();
     const close = (event: KeyboardEvent) => {
       const isTyping = (event.target as HTMLElement).matches("input, select, textarea, canvas");
-      if (event.key === "Escape" && !isTyping && !document.querySelector("dialog[open], :popover-open")) navigate({});
+      if (
+        event.key === "Escape" &&
+        !isTyping &&
+        !document.querySelector("dialog[open], :popover-open")
+      )
+        navigate({});
     };
     addEventListener("keydown", close);
     return () => {
@@ -73,14 +91,29 @@ export function Panel<T extends object>({ name, icon, state, status, actions, ta
       <div class="panel-heading">
         <Icon name={icon} />
         <div class="title">
-          <h2 id="panel-title" ref={title} tabIndex={-1}>{name}</h2>
-          <p role="status" class="detail">{state}{status}{shownTime.value && `, as of ${formatInstant(shownTime.value)}`}</p>
+          <h2 id="panel-title" ref={title} tabIndex={-1}>
+            {name}
+          </h2>
+          <p role="status" class="detail">
+            {state}
+            {status}
+            {shownTime.value && `, as of ${formatInstant(shownTime.value)}`}
+          </p>
         </div>
-        <a class="close button quiet icon-only" aria-label="Close" href={linkTo({})}><Icon name="close" /></a>
+        <a class="close button quiet icon-only" aria-label="Close" href={linkTo({})}>
+          <Icon name="close" />
+        </a>
         {!pastRecords.value && <div class="actions">{actions}</div>}
       </div>
       <Notices place={place} />
-      <Tabs label={`Details of ${name}`} tabs={Object.entries(tabs).map(([id, { label }]) => ({ label, href: linkTo({ ...at, tab: id }), isCurrent: id === tab }))} />
+      <Tabs
+        label={`Details of ${name}`}
+        tabs={Object.entries(tabs).map(([id, { label }]) => ({
+          label,
+          href: linkTo({ ...at, tab: id }),
+          isCurrent: id === tab,
+        }))}
+      />
       <section aria-label={label}>
         <Content {...of} />
       </section>

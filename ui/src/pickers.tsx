@@ -9,14 +9,32 @@ import { formatBytes } from "./model/view";
 import { formatDayHeading, formatMonthHeading, formatWeekday } from "./time";
 
 /** A field for files. The invisible input covers the box, so the browser handles clicks, keys and dropped files. */
-export function FileField({ label, onChoice, ...input }: { label: string; name: string; accept?: string; required?: boolean; onChoice?: () => void }) {
+export function FileField({
+  label,
+  onChoice,
+  ...input
+}: {
+  label: string;
+  name: string;
+  accept?: string;
+  required?: boolean;
+  onChoice?: () => void;
+}) {
   const files = useSignal<File[]>([]);
   return (
     <label class="file-field">
       <Icon name="upload" />
       {label}
-      <span class="detail">{files.value.map(({ name, size }) => `${name} (${formatBytes(size)})`).join(", ") || "Drop files here, or click to choose them."}</span>
-      <input type="file" multiple {...input} onChange={(event) => ((files.value = [...event.currentTarget.files!]), onChoice?.())} />
+      <span class="detail">
+        {files.value.map(({ name, size }) => `${name} (${formatBytes(size)})`).join(", ") ||
+          "Drop files here, or click to choose them."}
+      </span>
+      <input
+        type="file"
+        multiple
+        {...input}
+        onChange={(event) => ((files.value = [...event.currentTarget.files!]), onChoice?.())}
+      />
     </label>
   );
 }
@@ -24,11 +42,24 @@ export function FileField({ label, onChoice, ...input }: { label: string; name: 
 const HOURS = Array.from({ length: 24 }, (_, hour) => `${String(hour).padStart(2, "0")}:00`);
 
 /** A field for a time of day in the 24-hour format in which schedules are displayed. */
-export function TimeField(field: { label: string } & Pick<InputHTMLAttributes, "name" | "required" | "defaultValue">) {
+export function TimeField(
+  field: { label: string } & Pick<InputHTMLAttributes, "name" | "required" | "defaultValue">,
+) {
   return (
     <>
-      <Field {...field} list="hours" autocomplete="off" placeholder="HH:MM" pattern="([01]\d|2[0-3]):[0-5]\d" title="Enter a time from 00:00 to 23:59." />
-      <datalist id="hours">{HOURS.map((time) => <option key={time} value={time} />)}</datalist>
+      <Field
+        {...field}
+        list="hours"
+        autocomplete="off"
+        placeholder="HH:MM"
+        pattern="([01]\d|2[0-3]):[0-5]\d"
+        title="Enter a time from 00:00 to 23:59."
+      />
+      <datalist id="hours">
+        {HOURS.map((time) => (
+          <option key={time} value={time} />
+        ))}
+      </datalist>
     </>
   );
 }
@@ -37,7 +68,8 @@ const DATE = /^\d{4}-\d\d-\d\d$/;
 const WEEKS_SHOWN = 6;
 
 /** Return the local date as YYYY-MM-DD. */
-const dateText = (day: Date) => new Date(Date.UTC(day.getFullYear(), day.getMonth(), day.getDate())).toISOString().slice(0, 10);
+const dateText = (day: Date) =>
+  new Date(Date.UTC(day.getFullYear(), day.getMonth(), day.getDate())).toISOString().slice(0, 10);
 
 interface DateProps {
   /** The date as YYYY-MM-DD, or "". */
@@ -55,9 +87,18 @@ export function DateField({ label, value, onPick }: DateProps & { label: string 
         aria-label={label}
         placeholder="YYYY-MM-DD"
         value={typed.value.value === value ? typed.value.text : value}
-        onInput={({ currentTarget: { value: text } }) => ((typed.value = { text, value: text === "" || DATE.test(text) ? text : value }), enter(text))}
+        onInput={({ currentTarget: { value: text } }) => (
+          (typed.value = { text, value: text === "" || DATE.test(text) ? text : value }),
+          enter(text)
+        )}
       />
-      <Menu label="Calendar" icon="calendar"><Calendar key={value} value={value} onPick={(date) => ((typed.value = { text: date, value: date }), onPick(date))} /></Menu>
+      <Menu label="Calendar" icon="calendar">
+        <Calendar
+          key={value}
+          value={value}
+          onPick={(date) => ((typed.value = { text: date, value: date }), onPick(date))}
+        />
+      </Menu>
     </span>
   );
 }
@@ -68,14 +109,23 @@ function Calendar({ value, onPick }: DateProps) {
   const base = Number.isNaN(picked.getTime()) ? new Date() : picked;
   const month = new Date(base.getFullYear(), base.getMonth() + offset.value);
   const firstMonday = 1 - ((month.getDay() + 6) % 7);
-  const days = Array.from({ length: 7 * WEEKS_SHOWN }, (_, index) => new Date(month.getFullYear(), month.getMonth(), firstMonday + index));
-  const move = (months: number) => (event: Event) => (event.stopPropagation(), (offset.value += months)); // the menu stays open
+  const days = Array.from(
+    { length: 7 * WEEKS_SHOWN },
+    (_, index) => new Date(month.getFullYear(), month.getMonth(), firstMonday + index),
+  );
+  const move = (months: number) => (event: Event) => (
+    event.stopPropagation(), (offset.value += months)
+  ); // the menu stays open
   return (
     <div class="calendar">
       <IconButton icon="previous" label="Previous month" onClick={move(-1)} />
       <strong aria-live="polite">{formatMonthHeading(month)}</strong>
       <IconButton icon="next" label="Next month" onClick={move(1)} />
-      {days.slice(0, 7).map((day) => <span key={day.getDay()} class="detail" aria-hidden="true">{formatWeekday(day)}</span>)}
+      {days.slice(0, 7).map((day) => (
+        <span key={day.getDay()} class="detail" aria-hidden="true">
+          {formatWeekday(day)}
+        </span>
+      ))}
       {days.map((day) => (
         <button
           key={dateText(day)}
@@ -88,7 +138,9 @@ function Calendar({ value, onPick }: DateProps) {
           {day.getDate()}
         </button>
       ))}
-      <button class="any-date" onClick={() => onPick("")}>Any date</button>
+      <button class="any-date" onClick={() => onPick("")}>
+        Any date
+      </button>
     </div>
   );
 }

@@ -4,7 +4,17 @@ import type { ComponentChildren } from "preact";
 import { permissionError } from "./api/role";
 
 /** Disable the enclosed controls, with the reason as a tooltip, if the user's role forbids the API method `method`. */
-export function RequirePermission({ method, children }: { method: string; children: ComponentChildren }) {
+export function RequirePermission({
+  method,
+  children,
+}: {
+  method: string;
+  children: ComponentChildren;
+}) {
   const reason = permissionError(method);
-  return <fieldset class="permission" disabled={reason !== ""} title={reason || undefined}>{children}</fieldset>;
+  return (
+    <fieldset class="permission" disabled={reason !== ""} title={reason || undefined}>
+      {children}
+    </fieldset>
+  );
 }

@@ -6,7 +6,15 @@ import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 import { pastRecords } from "./api/live";
 import { isPermitted } from "./api/role";
-import { dismissAt, errorNotices, guardUnload, NOTICES_MAX, reportError, reportFailure, showNotice } from "./api/tasks";
+import {
+  dismissAt,
+  errorNotices,
+  guardUnload,
+  NOTICES_MAX,
+  reportError,
+  reportFailure,
+  showNotice,
+} from "./api/tasks";
 import { NoMatches } from "./card";
 import { showDialog } from "./dialog";
 import { Icon, IconButton } from "./icon";
@@ -88,32 +96,64 @@ interface Props<Row> {
 
 type Direction = "ascending" | "descending";
 
-const classOf = <Row,>({ kind, needs, isEssential }: Column<Row>) => [kind, needs && `needs-${needs}`, isEssential && "essential"].filter(Boolean).join(" ");
+const classOf = <Row,>({ kind, needs, isEssential }: Column<Row>) =>
+  [kind, needs && `needs-${needs}`, isEssential && "essential"].filter(Boolean).join(" ");
 
 /** Compare two values of a column. Empty text is last. */
-const compareValues = (a: string | number, b: string | number) => (typeof a === "number" ? a - Number(b) : Number(!a) - Number(!b) || compareNames(a, String(b)));
+const compareValues = (a: string | number, b: string | number) =>
+  typeof a === "number" ? a - Number(b) : Number(!a) - Number(!b) || compareNames(a, String(b));
 
 /** Sort rows by a value. Only the distinct values are compared, because collation is slow. */
 function sortRows<Row>(rows: Row[], value: Column<Row>["value"], direction?: Direction): Row[] {
   if (!value) return rows;
   const sign = direction === "descending" ? -1 : 1;
   const groups = Map.groupBy(rows, value);
-  return [...groups.keys()].sort((a, b) => sign * compareValues(a, b)).flatMap((key) => groups.get(key)!);
+  return [...groups.keys()]
+    .sort((a, b) => sign * compareValues(a, b))
+    .flatMap((key) => groups.get(key)!);
 }
 
 export function Table<Row>(props: Props<Row>) {
   const { label, rows, columns, searchText, search, isPresorted } = props;
-  const textOf = searchText ?? ((row: Row) => columns.map(({ value }) => value?.(row) ?? "").join(" "));
+  const textOf =
+    searchText ?? ((row: Row) => columns.map(({ value }) => value?.(row) ?? "").join(" "));
   const [table, sortedBy, order] = (route.value.order ?? "").split(".");
   const sorted = table === label ? columns.find((column) => column.label === sortedBy) : undefined;
   const direction = sorted && order === "descending" ? order : "ascending";
-  const matching = !query.value ? rows : search ? search(rows) : rows.filter((row) => matchesSearch(textOf(row)));
+  const matching = !query.value
+    ? rows
+    : search
+      ? search(rows)
+      : rows.filter((row) => matchesSearch(textOf(row)));
   // The selection and the scroll position belong to the components below, so that they do not cause another sort.
-  return <SortedTable {...props} listed={sortRows(matching, sorted?.value, direction)} sorted={sorted ?? (isPresorted ? columns[0] : undefined)} direction={direction} />;
+  return (
+    <SortedTable
+      {...props}
+      listed={sortRows(matching, sorted?.value, direction)}
+      sorted={sorted ?? (isPresorted ? columns[0] : undefined)}
+      direction={direction}
+    />
+  );
 }
 
-function SortedTable<Row>(props: Props<Row> & { listed: Row[]; sorted?: Column<Row>; direction: Direction }) {
-  const { label, rows, listed, columns, keyOf, nameOf, current, actions, bulkActions = [], selection, virtualWidth, onLoadMore, empty } = props;
+function SortedTable<Row>(
+  props: Props<Row> & { listed: Row[]; sorted?: Column<Row>; direction: Direction },
+) {
+  const {
+    label,
+    rows,
+    listed,
+    columns,
+    keyOf,
+    nameOf,
+    current,
+    actions,
+    bulkActions = [],
+    selection,
+    virtualWidth,
+    onLoadMore,
+    empty,
+  } = props;
   const limit = useSignal(PAGE_SIZE);
   const ownKeys = useSignal<ReadonlySet<string>>(new Set());
   const { frame, top, height } = useViewport(virtualWidth);
@@ -125,41 +165,118 @@ function SortedTable<Row>(props: Props<Row> & { listed: Row[]; sorted?: Column<R
   const placeOf = (row: Row) => `${label} ${keyOf(row)}`;
   const failedPlaces = new Set(errorNotices.value.map(({ place }) => place));
 
-  async function runBulkAction({ label: title, run, consequences, isDestructive }: BulkAction<Row>, rows: Row[]) {
-    const detail = <><p>{formatNames(rows.map((row) => ({ name_label: nameOf(row) })))}</p><p>{consequences}</p></>;
-    if (consequences && !(await showDialog({ title: `${title}: ${formatCount(rows.length)} selected`, detail, confirmLabel: title, isDestructive }))) return;
+  async function runBulkAction(
+    { label: title, run, consequences, isDestructive }: BulkAction<Row>,
+    rows: Row[],
+  ) {
+    const detail = (
+      <>
+        <p>{formatNames(rows.map((row) => ({ name_label: nameOf(row) })))}</p>
+        <p>{consequences}</p>
+      </>
+    );
+    if (
+      consequences &&
+      !(await showDialog({
+        title: `${title}: ${formatCount(rows.length)} selected`,
+        detail,
+        confirmLabel: title,
+        isDestructive,
+      }))
+    )
+      return;
     for (const row of rows) if (failedPlaces.has(placeOf(row))) dismissAt(placeOf(row));
-    await reportFailure(title, guardUnload(run(rows, (row, error) => reportError(`${title} ${nameOf(row)}`, error, placeOf(row)))));
+    await reportFailure(
+      title,
+      guardUnload(
+        run(rows, (row, error) => reportError(`${title} ${nameOf(row)}`, error, placeOf(row))),
+      ),
+    );
   }
 
   const renderRow = (row: Row, index: number) => {
     const [id, place] = [keyOf(row), placeOf(row)];
-    const state = { isSelected: !!keys?.value.has(id), isCurrent: id === current, hasError: failedPlaces.has(place) };
-    return <TableRow key={id} {...{ row, id, place, columns, actions, keys }} {...state} name={nameOf(row)} number={virtualWidth && index + 2} />;
+    const state = {
+      isSelected: !!keys?.value.has(id),
+      isCurrent: id === current,
+      hasError: failedPlaces.has(place),
+    };
+    return (
+      <TableRow
+        key={id}
+        {...{ row, id, place, columns, actions, keys }}
+        {...state}
+        name={nameOf(row)}
+        number={virtualWidth && index + 2}
+      />
+    );
   };
 
   const showMore = () => {
     if (listed.length <= limit.value) onLoadMore?.();
     limit.value += PAGE_SIZE;
   };
-  const scrolling = virtualWidth && { tabIndex: 0, role: "region" as const, "aria-label": label, onScroll: () => (top.value = STEP_PX * Math.floor(frame.current!.scrollTop / STEP_PX)) };
+  const scrolling = virtualWidth && {
+    tabIndex: 0,
+    role: "region" as const,
+    "aria-label": label,
+    onScroll: () => (top.value = STEP_PX * Math.floor(frame.current!.scrollTop / STEP_PX)),
+  };
   return (
     <>
-      <div ref={frame} class={`card table ${virtualWidth ? "virtual" : ""} ${props.class ?? ""}`} {...scrolling}>
-        {listed.length === 0 ? rows.length > 0 ? <NoMatches /> : empty : (
-          <table aria-label={virtualWidth ? undefined : label} aria-rowcount={virtualWidth && listed.length + 1}>
-            <Headings {...props} areAllSelected={selected.length === listed.length} onSelectAll={keys && ((isChecked) => setSelected(keys, listed.map(keyOf), isChecked))} />
-            {virtualWidth ? <VirtualBody rows={listed} top={top} height={height} renderRow={renderRow} /> : <tbody>{listed.slice(0, limit.value).map(renderRow)}</tbody>}
+      <div
+        ref={frame}
+        class={`card table ${virtualWidth ? "virtual" : ""} ${props.class ?? ""}`}
+        {...scrolling}
+      >
+        {listed.length === 0 ? (
+          rows.length > 0 ? (
+            <NoMatches />
+          ) : (
+            empty
+          )
+        ) : (
+          <table
+            aria-label={virtualWidth ? undefined : label}
+            aria-rowcount={virtualWidth && listed.length + 1}
+          >
+            <Headings
+              {...props}
+              areAllSelected={selected.length === listed.length}
+              onSelectAll={keys && ((isChecked) => setSelected(keys, listed.map(keyOf), isChecked))}
+            />
+            {virtualWidth ? (
+              <VirtualBody rows={listed} top={top} height={height} renderRow={renderRow} />
+            ) : (
+              <tbody>{listed.slice(0, limit.value).map(renderRow)}</tbody>
+            )}
           </table>
         )}
-        {!virtualWidth && (listed.length > limit.value || onLoadMore) && <Footer shown={Math.min(limit.value, listed.length)} total={onLoadMore ? undefined : listed.length} onMore={showMore} />}
+        {!virtualWidth && (listed.length > limit.value || onLoadMore) && (
+          <Footer
+            shown={Math.min(limit.value, listed.length)}
+            total={onLoadMore ? undefined : listed.length}
+            onMore={showMore}
+          />
+        )}
       </div>
-      {!selection && selected.length > 0 && <SelectionBar rows={selected} actions={offered} onRun={runBulkAction} onClear={() => (ownKeys.value = new Set())} />}
+      {!selection && selected.length > 0 && (
+        <SelectionBar
+          rows={selected}
+          actions={offered}
+          onRun={runBulkAction}
+          onClear={() => (ownKeys.value = new Set())}
+        />
+      )}
     </>
   );
 }
 
-function setSelected(keys: Signal<ReadonlySet<string>>, changed: string[], isChecked: boolean): void {
+function setSelected(
+  keys: Signal<ReadonlySet<string>>,
+  changed: string[],
+  isChecked: boolean,
+): void {
   const next = new Set(keys.value);
   for (const key of changed) isChecked ? next.add(key) : next.delete(key);
   keys.value = next;
@@ -184,10 +301,22 @@ function useViewport(width?: Signal<number>) {
 }
 
 /** The visible rows between two spacers. The spacers ignore the few error messages, for which MARGIN_ROWS leaves room. */
-function VirtualBody<Row>({ rows, top, height, renderRow }: { rows: Row[]; top: Signal<number>; height: Signal<number>; renderRow: (row: Row, index: number) => ComponentChildren }) {
+function VirtualBody<Row>({
+  rows,
+  top,
+  height,
+  renderRow,
+}: {
+  rows: Row[];
+  top: Signal<number>;
+  height: Signal<number>;
+  renderRow: (row: Row, index: number) => ComponentChildren;
+}) {
   // After a search, there may be fewer rows than the scroll position implies.
   const first = Math.max(0, Math.min(Math.floor(top.value / ROW_PX), rows.length) - MARGIN_ROWS);
-  const last = height.value ? Math.min(rows.length, Math.ceil((top.value + height.value) / ROW_PX) + MARGIN_ROWS) : first;
+  const last = height.value
+    ? Math.min(rows.length, Math.ceil((top.value + height.value) / ROW_PX) + MARGIN_ROWS)
+    : first;
   return (
     <tbody>
       <tr aria-hidden="true" style={{ height: `${first * ROW_PX}px` }} />
@@ -211,64 +340,184 @@ interface RowProps<Row> extends Pick<Props<Row>, "columns" | "actions"> {
   hasError: boolean;
 }
 
-function TableRow<Row>({ row, id, name, place, number, columns, actions, keys, isSelected, isCurrent, hasError }: RowProps<Row>) {
-  const cells = columns.filter(({ isHidden }) => !isHidden).map((column, index) => {
-    const value = (column.cell ?? column.value)?.(row);
-    const content = typeof value === "number" ? formatCount(value) : value;
-    // A column of fixed width may truncate its text.
-    const title = column.px && typeof content === "string" ? content : undefined;
-    return index === 0 ? <th key={column.label} scope="row" class={classOf(column)}>{content}</th> : <td key={column.label} class={classOf(column)} title={title}>{content}</td>;
-  });
+function TableRow<Row>({
+  row,
+  id,
+  name,
+  place,
+  number,
+  columns,
+  actions,
+  keys,
+  isSelected,
+  isCurrent,
+  hasError,
+}: RowProps<Row>) {
+  const cells = columns
+    .filter(({ isHidden }) => !isHidden)
+    .map((column, index) => {
+      const value = (column.cell ?? column.value)?.(row);
+      const content = typeof value === "number" ? formatCount(value) : value;
+      // A column of fixed width may truncate its text.
+      const title = column.px && typeof content === "string" ? content : undefined;
+      return index === 0 ? (
+        <th key={column.label} scope="row" class={classOf(column)}>
+          {content}
+        </th>
+      ) : (
+        <td key={column.label} class={classOf(column)} title={title}>
+          {content}
+        </td>
+      );
+    });
   return (
     <>
-      <tr aria-label={number ? undefined : name} aria-rowindex={number} aria-current={isCurrent || undefined} class={isSelected ? "selected" : undefined} data-place={place}>
-        {keys && <td class="select"><input type="checkbox" aria-label={`Select ${name}`} checked={isSelected} onChange={() => setSelected(keys, [id], !isSelected)} /></td>}
+      <tr
+        aria-label={number ? undefined : name}
+        aria-rowindex={number}
+        aria-current={isCurrent || undefined}
+        class={isSelected ? "selected" : undefined}
+        data-place={place}
+      >
+        {keys && (
+          <td class="select">
+            <input
+              type="checkbox"
+              aria-label={`Select ${name}`}
+              checked={isSelected}
+              onChange={() => setSelected(keys, [id], !isSelected)}
+            />
+          </td>
+        )}
         {cells}
-        {actions && <td class="row-actions"><div class="actions">{actions(row)}</div></td>}
+        {actions && (
+          <td class="row-actions">
+            <div class="actions">{actions(row)}</div>
+          </td>
+        )}
       </tr>
-      {hasError && <tr class="row-error"><td colSpan={cells.length + Number(!!keys) + Number(!!actions)}><Notices place={place} /></td></tr>}
+      {hasError && (
+        <tr class="row-error">
+          <td colSpan={cells.length + Number(!!keys) + Number(!!actions)}>
+            <Notices place={place} />
+          </td>
+        </tr>
+      )}
     </>
   );
 }
 
-interface HeadingsProps<Row> extends Pick<Props<Row>, "label" | "columns" | "actions" | "selection"> {
+interface HeadingsProps<Row>
+  extends Pick<Props<Row>, "label" | "columns" | "actions" | "selection"> {
   sorted?: Column<Row>;
   direction: Direction;
   areAllSelected: boolean;
   onSelectAll?: (isChecked: boolean) => void;
 }
 
-function Headings<Row>({ label, columns, actions, selection, sorted, direction, areAllSelected, onSelectAll }: HeadingsProps<Row>) {
+function Headings<Row>({
+  label,
+  columns,
+  actions,
+  selection,
+  sorted,
+  direction,
+  areAllSelected,
+  onSelectAll,
+}: HeadingsProps<Row>) {
   return (
     <thead>
       <tr>
-        {onSelectAll && <td class="select"><label><input type="checkbox" aria-label={selection?.allLabel ?? "Select all rows"} checked={areAllSelected} onChange={(event) => onSelectAll(event.currentTarget.checked)} /><span>Select all</span></label></td>}
-        {columns.map((column) => !column.isHidden && <Heading key={column.label} table={label} column={column} direction={column === sorted ? direction : undefined} />)}
-        {actions && <th scope="col" class="action"><span class="visually-hidden">Actions</span></th>}
-        <td class="sort"><SortSelect table={label} columns={columns} /></td>
+        {onSelectAll && (
+          <td class="select">
+            <label>
+              <input
+                type="checkbox"
+                aria-label={selection?.allLabel ?? "Select all rows"}
+                checked={areAllSelected}
+                onChange={(event) => onSelectAll(event.currentTarget.checked)}
+              />
+              <span>Select all</span>
+            </label>
+          </td>
+        )}
+        {columns.map(
+          (column) =>
+            !column.isHidden && (
+              <Heading
+                key={column.label}
+                table={label}
+                column={column}
+                direction={column === sorted ? direction : undefined}
+              />
+            ),
+        )}
+        {actions && (
+          <th scope="col" class="action">
+            <span class="visually-hidden">Actions</span>
+          </th>
+        )}
+        <td class="sort">
+          <SortSelect table={label} columns={columns} />
+        </td>
       </tr>
     </thead>
   );
 }
 
 /** A column heading. The first click sorts numbers in descending and text in ascending order, and the next reverses it. */
-function Heading<Row>({ table, column, direction }: { table: string; column: Column<Row>; direction?: Direction }) {
-  const next = (direction ? direction === "ascending" : column.kind === "numeric") ? "descending" : "ascending";
+function Heading<Row>({
+  table,
+  column,
+  direction,
+}: {
+  table: string;
+  column: Column<Row>;
+  direction?: Direction;
+}) {
+  const next = (direction ? direction === "ascending" : column.kind === "numeric")
+    ? "descending"
+    : "ascending";
   return (
-    <th scope="col" class={classOf(column)} style={column.px ? { width: `${column.px}px` } : undefined} aria-sort={direction}>
-      {column.value ? <button onClick={() => updateRoute({ order: `${table}.${column.label}.${next}` })}>{column.label}{direction && <Icon name={direction} />}</button> : column.label}
+    <th
+      scope="col"
+      class={classOf(column)}
+      style={column.px ? { width: `${column.px}px` } : undefined}
+      aria-sort={direction}
+    >
+      {column.value ? (
+        <button onClick={() => updateRoute({ order: `${table}.${column.label}.${next}` })}>
+          {column.label}
+          {direction && <Icon name={direction} />}
+        </button>
+      ) : (
+        column.label
+      )}
     </th>
   );
 }
 
 /** A list of the sort orders, for tables that are too narrow for their column headings. */
 export function SortSelect<Row>({ table, columns }: { table: string; columns: Column<Row>[] }) {
-  const orders = columns.filter(({ value }) => value).flatMap(({ label }) => ["ascending", "descending"].map((direction) => [`${table}.${label}.${direction}`, `${label}, ${direction}`]));
+  const orders = columns
+    .filter(({ value }) => value)
+    .flatMap(({ label }) =>
+      ["ascending", "descending"].map((direction) => [
+        `${table}.${label}.${direction}`,
+        `${label}, ${direction}`,
+      ]),
+    );
   const { order } = route.value;
   return (
-    <select aria-label="Sort order" value={orders.some(([each]) => each === order) ? order : ""} onChange={(event) => updateRoute({ order: event.currentTarget.value })}>
+    <select
+      aria-label="Sort order"
+      value={orders.some(([each]) => each === order) ? order : ""}
+      onChange={(event) => updateRoute({ order: event.currentTarget.value })}
+    >
       <option value="">Default sort order</option>
-      {orders.map(([value, text]) => <option key={value} value={value} label={text} />)}
+      {orders.map(([value, text]) => (
+        <option key={value} value={value} label={text} />
+      ))}
     </select>
   );
 }
@@ -276,18 +525,40 @@ export function SortSelect<Row>({ table, columns }: { table: string; columns: Co
 function Footer({ shown, total, onMore }: { shown: number; total?: number; onMore: () => void }) {
   return (
     <div class="table-footer row">
-      <span class="detail grow">{formatCount(shown)}{total && ` of ${formatCount(total)}`} shown</span>
+      <span class="detail grow">
+        {formatCount(shown)}
+        {total && ` of ${formatCount(total)}`} shown
+      </span>
       <button onClick={onMore}>Show more</button>
     </div>
   );
 }
 
-function SelectionBar<Row>({ rows, actions, onRun, onClear }: { rows: Row[]; actions: BulkAction<Row>[]; onRun: (action: BulkAction<Row>, rows: Row[]) => unknown; onClear: () => void }) {
+function SelectionBar<Row>({
+  rows,
+  actions,
+  onRun,
+  onClear,
+}: {
+  rows: Row[];
+  actions: BulkAction<Row>[];
+  onRun: (action: BulkAction<Row>, rows: Row[]) => unknown;
+  onClear: () => void;
+}) {
   const renderButton = (action: BulkAction<Row>) => {
     const eligible = rows.filter(action.appliesTo ?? (() => true));
-    const title = eligible.length < rows.length ? `Possible for ${eligible.length} of the ${rows.length} selected rows.` : undefined;
+    const title =
+      eligible.length < rows.length
+        ? `Possible for ${eligible.length} of the ${rows.length} selected rows.`
+        : undefined;
     return (
-      <button key={action.label} class={action.isDestructive ? "danger" : ""} disabled={eligible.length === 0} title={title} onClick={() => onRun(action, eligible)}>
+      <button
+        key={action.label}
+        class={action.isDestructive ? "danger" : ""}
+        disabled={eligible.length === 0}
+        title={title}
+        onClick={() => onRun(action, eligible)}
+      >
         {action.label} {title && <span class="count">{formatCount(eligible.length)}</span>}
       </button>
     );
@@ -307,10 +578,16 @@ function SelectionBar<Row>({ rows, actions, onRun, onClear }: { rows: Row[]; act
  * Return a bulk action's `run` function that calls `operate` for one row after the other. It continues after a failure,
  * but stops before there are more errors than can be shown.
  */
-export const forEachRow = <Row,>(operate: (row: Row) => Promise<unknown>): BulkAction<Row>["run"] => async (rows, onFailure) => {
-  let failures = 0;
-  for (const [index, row] of rows.entries()) {
-    if (failures === NOTICES_MAX - 1) return showNotice(`Stopped after ${failures} failures`, `${rows.length - index} of the selected rows are unchanged.`);
-    await operate(row).catch((error) => ((failures += 1), onFailure(row, error)));
-  }
-};
+export const forEachRow =
+  <Row,>(operate: (row: Row) => Promise<unknown>): BulkAction<Row>["run"] =>
+  async (rows, onFailure) => {
+    let failures = 0;
+    for (const [index, row] of rows.entries()) {
+      if (failures === NOTICES_MAX - 1)
+        return showNotice(
+          `Stopped after ${failures} failures`,
+          `${rows.length - index} of the selected rows are unchanged.`,
+        );
+      await operate(row).catch((error) => ((failures += 1), onFailure(row, error)));
+    }
+  };

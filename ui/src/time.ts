@@ -14,12 +14,18 @@ const ZONE: Options = { timeZoneName: "short" };
  */
 function formatter(options: Options): (moment: Date) => string {
   let cached: Intl.DateTimeFormat | undefined;
-  return (moment) => (Number.isNaN(moment.getTime()) ? "" : (cached ??= new Intl.DateTimeFormat(undefined, options)).format(moment));
+  return (moment) =>
+    Number.isNaN(moment.getTime())
+      ? ""
+      : (cached ??= new Intl.DateTimeFormat(undefined, options)).format(moment);
 }
 
 /** Return a function that formats a date with a time and its zone. It omits the current year. */
 function momentFormatter(time: Options): (moment: Date) => string {
-  const [full, short] = [formatter({ ...DAY, ...time, ...ZONE }), formatter({ ...DAY, year: undefined, ...time, ...ZONE })];
+  const [full, short] = [
+    formatter({ ...DAY, ...time, ...ZONE }),
+    formatter({ ...DAY, year: undefined, ...time, ...ZONE }),
+  ];
   return (moment) => (moment.getFullYear() === new Date().getFullYear() ? short : full)(moment);
 }
 
@@ -42,7 +48,8 @@ const formatMonth = formatter({ month: "short" });
 const formatTick = formatter(MINUTE);
 
 /** Format the time if the moment is today, otherwise the date. */
-export const formatTimeOrDate = (time: Date): string => (formatDay(time) === formatDay(new Date()) ? formatClock(time) : formatShortDay(time));
+export const formatTimeOrDate = (time: Date): string =>
+  formatDay(time) === formatDay(new Date()) ? formatClock(time) : formatShortDay(time);
 
 const DAY_S = 86_400;
 const MONTH_S = 30 * DAY_S;
@@ -64,12 +71,15 @@ const ZONE_SUFFIX = / +([A-Za-z]\S*)$/;
 /** Return the time zone of a setting such as "Mon-Fri 07:00 Europe/Berlin", or "UTC" if it names none. */
 export const zoneOf = (text: string): string => ZONE_SUFFIX.exec(text)?.[1] ?? "UTC";
 /** Return a time setting such as "07:00" with its time zone appended ("07:00 UTC"). An empty setting stays empty. */
-export const withExplicitZone = (text = ""): string => text && `${text.replace(ZONE_SUFFIX, "")} ${zoneOf(text)}`;
+export const withExplicitZone = (text = ""): string =>
+  text && `${text.replace(ZONE_SUFFIX, "")} ${zoneOf(text)}`;
 
 /** Return a time zone's UTC offset at the Unix time `moment`, both in milliseconds; 0 if the zone is unknown. */
 export function zoneOffset(timeZone: string, moment: number): number {
   try {
-    const text = new Intl.DateTimeFormat("en", { timeZone, timeZoneName: "longOffset" }).format(moment);
+    const text = new Intl.DateTimeFormat("en", { timeZone, timeZoneName: "longOffset" }).format(
+      moment,
+    );
     const [, sign = "+", hours = 0, minutes = 0] = /GMT([+-])(\d+):(\d+)/.exec(text) ?? [];
     return (sign === "-" ? -60_000 : 60_000) * (60 * Number(hours) + Number(minutes));
   } catch {

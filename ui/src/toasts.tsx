@@ -14,7 +14,13 @@ export function Notices({ place }: { place?: string }) {
   return (
     <div class={place ? "notices" : "notices toasts"} role="alert">
       {notices.map(({ id, text, isError }) => (
-        <Notice key={id} tone={isError ? "critical" : "info"} action={<IconButton icon="close" label="Dismiss" onClick={() => dismiss(id)} />}>{text}</Notice>
+        <Notice
+          key={id}
+          tone={isError ? "critical" : "info"}
+          action={<IconButton icon="close" label="Dismiss" onClick={() => dismiss(id)} />}
+        >
+          {text}
+        </Notice>
       ))}
     </div>
   );

@@ -11,14 +11,24 @@ import { useEffect } from "preact/hooks";
  * a lost connection. The previous result is returned until a new one arrives, even after `inputs`
  * have changed.
  */
-export function useQuery<Result>(query: () => Promise<Result>, inputs: unknown[], intervalMs?: number): Result | undefined {
+export function useQuery<Result>(
+  query: () => Promise<Result>,
+  inputs: unknown[],
+  intervalMs?: number,
+): Result | undefined {
   const result = useSignal<Result>();
   useEffect(() => {
     // Responses can arrive out of order, so results for outdated inputs are discarded.
     let isCurrent = true;
-    const refresh = () => void query().then((response) => isCurrent && (result.value = response), () => undefined);
+    const refresh = () =>
+      void query().then(
+        (response) => isCurrent && (result.value = response),
+        () => undefined,
+      );
     refresh();
-    const timer = intervalMs && setInterval(() => document.visibilityState === "visible" && refresh(), intervalMs);
+    const timer =
+      intervalMs &&
+      setInterval(() => document.visibilityState === "visible" && refresh(), intervalMs);
     return () => {
       isCurrent = false;
       clearInterval(timer);

@@ -16,10 +16,20 @@ import { formatCount, parseTime } from "../model/view";
 export const textOf = (alert: Alert): string => alert.body || alert.name;
 
 /** Group alerts with the same text. The groups keep the order of their first alerts. */
-export const groupAlerts = (alerts: Alert[]): Alert[][] => [...Map.groupBy(alerts, textOf).values()];
+export const groupAlerts = (alerts: Alert[]): Alert[][] => [
+  ...Map.groupBy(alerts, textOf).values(),
+];
 
 /** A row of a list of problems. `actions` are shown at its end. */
-export function ProblemRow({ tone, actions, children }: { tone: Tone; actions: ComponentChildren; children: ComponentChildren }) {
+export function ProblemRow({
+  tone,
+  actions,
+  children,
+}: {
+  tone: Tone;
+  actions: ComponentChildren;
+  children: ComponentChildren;
+}) {
   return (
     <li>
       <SeverityIcon tone={tone} />
@@ -32,12 +42,21 @@ export function ProblemRow({ tone, actions, children }: { tone: Tone; actions: C
 /** The first sentence of an alert, which says what happened. The advice and commands that follow it are collapsed. */
 export function AlertText({ text, count = 1 }: { text: string; count?: number }) {
   const [, summary = text, rest] = /^(.+?\.)\s+([A-Z`].*)$/s.exec(text) ?? [];
-  const line = <><TextWithCode text={summary} />{count > 1 && <span class="detail"> {formatCount(count)} times</span>}</>;
+  const line = (
+    <>
+      <TextWithCode text={summary} />
+      {count > 1 && <span class="detail"> {formatCount(count)} times</span>}
+    </>
+  );
   if (!rest) return line;
   return (
     <details class="alert-text">
-      <summary>{line} <span class="detail">Details</span></summary>
-      <p class="detail"><TextWithCode text={rest} /></p>
+      <summary>
+        {line} <span class="detail">Details</span>
+      </summary>
+      <p class="detail">
+        <TextWithCode text={rest} />
+      </p>
     </details>
   );
 }
@@ -46,22 +65,53 @@ export function AlertText({ text, count = 1 }: { text: string; count?: number })
 export function AlertRow({ alerts }: { alerts: Alert[] }) {
   const alert = alerts[0]!;
   const time = parseTime(alert.timestamp);
-  const actions = <><time dateTime={time.toISOString()} title={formatInstant(time)}>{formatTimeOrDate(time)}</time><AlertActions alerts={alerts} /></>;
-  return <ProblemRow tone={severityOf(alert)} actions={actions}><AlertText text={textOf(alert)} count={alerts.length} /></ProblemRow>;
+  const actions = (
+    <>
+      <time dateTime={time.toISOString()} title={formatInstant(time)}>
+        {formatTimeOrDate(time)}
+      </time>
+      <AlertActions alerts={alerts} />
+    </>
+  );
+  return (
+    <ProblemRow tone={severityOf(alert)} actions={actions}>
+      <AlertText text={textOf(alert)} count={alerts.length} />
+    </ProblemRow>
+  );
 }
 
 /** The remedy for a group of identical alerts and, with permission, a button that dismisses them. The history has neither. */
 export function AlertActions({ alerts }: { alerts: Alert[] }) {
   if (pastRecords.value) return null;
-  const dismiss = () => void runAndReport("Dismiss", "message.destroy_many", alerts.map(({ ref }) => ref));
+  const dismiss = () =>
+    void runAndReport(
+      "Dismiss",
+      "message.destroy_many",
+      alerts.map(({ ref }) => ref),
+    );
   return (
     <>
       <RemedyButton {...remedyFor(alerts[0]!)} />
-      {isPermitted("message.destroy_many") && <IconButton icon="close" label={`Dismiss: ${textOf(alerts[0]!)}`} title="Dismiss" onClick={dismiss} />}
+      {isPermitted("message.destroy_many") && (
+        <IconButton
+          icon="close"
+          label={`Dismiss: ${textOf(alerts[0]!)}`}
+          title="Dismiss"
+          onClick={dismiss}
+        />
+      )}
     </>
   );
 }
 
 export function RemedyButton({ label, to, action, method = "" }: Remedy) {
-  return action ? <button disabled={!isPermitted(method)} title={permissionError(method)} onClick={action}>{label}</button> : <a class="button" href={to}>{label}</a>;
+  return action ? (
+    <button disabled={!isPermitted(method)} title={permissionError(method)} onClick={action}>
+      {label}
+    </button>
+  ) : (
+    <a class="button" href={to}>
+      {label}
+    </a>
+  );
 }

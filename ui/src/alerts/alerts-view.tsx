@@ -26,20 +26,43 @@ const columnsFor = (isResolved: boolean): Column<Group>[] => [
   {
     label: "Severity",
     value: (group) => SEVERITIES.indexOf(severity(group)),
-    cell: (group) => <Badge tone={isResolved ? undefined : severity(group)} icon={severity(group)}>{SEVERITY_LABELS[severity(group)]}</Badge>,
+    cell: (group) => (
+      <Badge tone={isResolved ? undefined : severity(group)} icon={severity(group)}>
+        {SEVERITY_LABELS[severity(group)]}
+      </Badge>
+    ),
   },
   { label: "Count", kind: "numeric", needs: "medium", value: (group) => group.length },
-  { label: "Last seen", kind: "numeric", value: (group) => time(group).getTime(), cell: (group) => <time dateTime={time(group).toISOString()}>{formatMoment(time(group))}</time> },
+  {
+    label: "Last seen",
+    kind: "numeric",
+    value: (group) => time(group).getTime(),
+    cell: (group) => <time dateTime={time(group).toISOString()}>{formatMoment(time(group))}</time>,
+  },
 ];
 
 const BULK_ACTIONS: BulkAction<Group>[] = [
-  { label: "Dismiss", method: "message.destroy_many", run: (groups) => runTask("message.destroy_many", groups.flat().map(({ ref }) => ref)) },
+  {
+    label: "Dismiss",
+    method: "message.destroy_many",
+    run: (groups) =>
+      runTask(
+        "message.destroy_many",
+        groups.flat().map(({ ref }) => ref),
+      ),
+  },
 ];
 
 export function AlertsView() {
   const isActive = new Set(activeAlerts.value);
-  const [active, resolved] = [groupAlerts(activeAlerts.value), groupAlerts(allAlerts.value.filter((alert) => !isActive.has(alert)))];
-  const sections = { "": `Active (${formatCount(active.length)})`, resolved: `Resolved (${formatCount(resolved.length)})` };
+  const [active, resolved] = [
+    groupAlerts(activeAlerts.value),
+    groupAlerts(allAlerts.value.filter((alert) => !isActive.has(alert))),
+  ];
+  const sections = {
+    "": `Active (${formatCount(active.length)})`,
+    resolved: `Resolved (${formatCount(resolved.length)})`,
+  };
   const isResolved = currentSection(sections) === "resolved";
   return (
     <section class="stack" aria-label="Alerts">
@@ -57,7 +80,15 @@ export function AlertsView() {
         searchText={text}
         actions={(group) => <AlertActions alerts={group} />}
         bulkActions={BULK_ACTIONS}
-        empty={isResolved ? <EmptyState icon="alert" title="No resolved alerts" /> : <EmptyState icon="alert" title="No active alerts">To receive alerts by email or webhook, set up notifications in the Pool view.</EmptyState>}
+        empty={
+          isResolved ? (
+            <EmptyState icon="alert" title="No resolved alerts" />
+          ) : (
+            <EmptyState icon="alert" title="No active alerts">
+              To receive alerts by email or webhook, set up notifications in the Pool view.
+            </EmptyState>
+          )
+        }
       />
     </section>
   );
@@ -70,5 +101,9 @@ export function AlertsView() {
 function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
-  return <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>Dismiss all</button>;
+  return (
+    <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>
+      Dismiss all
+    </button>
+  );
 }

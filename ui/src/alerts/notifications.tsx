@@ -14,7 +14,11 @@ import { Card } from "../card";
 /** The email settings that have dedicated fields. The others are under "Advanced". */
 const BASIC_KEYS = ["mail-destination", "ssmtp-mailhub", "mail-user", "mail-min-priority"];
 const SECRETS = ["mail-password", "webhook-url"];
-const SEVERITIES = { 2: "crashes and failed VM restarts", 3: "crashes, failed restarts, host and storage failures", 4: "all alerts" };
+const SEVERITIES = {
+  2: "crashes and failed VM restarts",
+  3: "crashes, failed restarts, host and storage failures",
+  4: "all alerts",
+};
 
 async function save(values: FormValues): Promise<void> {
   await saveSettings(values, MAIL_SETTINGS);
@@ -39,8 +43,11 @@ export function Notifications() {
   function submit(values: FormValues, form: HTMLFormElement, close: () => void) {
     perform("Save notification settings", async () => {
       await save(values);
-      form.querySelectorAll<HTMLInputElement>("[data-secret]").forEach((field) => (field.value = ""));
-      if (values.has("test")) outcome.value = await call<Record<string, string>>("pool.send_test_alert");
+      form
+        .querySelectorAll<HTMLInputElement>("[data-secret]")
+        .forEach((field) => (field.value = ""));
+      if (values.has("test"))
+        outcome.value = await call<Record<string, string>>("pool.send_test_alert");
       else close();
     });
   }
@@ -50,32 +57,70 @@ export function Notifications() {
       {(close, cancel) => (
         <Form onValues={(values, form) => submit(values, form, close)}>
           <div class="fields">
-            <Field label="Email recipients" name="mail-destination" defaultValue={config["mail-destination"]} placeholder="a@example.org" />
-            <Field label="SMTP server" name="ssmtp-mailhub" defaultValue={config["ssmtp-mailhub"]} placeholder="server:587" />
+            <Field
+              label="Email recipients"
+              name="mail-destination"
+              defaultValue={config["mail-destination"]}
+              placeholder="a@example.org"
+            />
+            <Field
+              label="SMTP server"
+              name="ssmtp-mailhub"
+              defaultValue={config["ssmtp-mailhub"]}
+              placeholder="server:587"
+            />
           </div>
           <div class="fields">
             <Field label="User" name="mail-user" defaultValue={config["mail-user"]} />
-            <SecretField name="mail-password" label="Password" isStored={storedSecrets.includes("mail-password")} />
-            <Select isWide label="Severity" name="mail-min-priority" initial={priority} options={Object.entries({ [priority]: `priority ${priority} and more urgent`, ...SEVERITIES })} />
+            <SecretField
+              name="mail-password"
+              label="Password"
+              isStored={storedSecrets.includes("mail-password")}
+            />
+            <Select
+              isWide
+              label="Severity"
+              name="mail-min-priority"
+              initial={priority}
+              options={Object.entries({
+                [priority]: `priority ${priority} and more urgent`,
+                ...SEVERITIES,
+              })}
+            />
           </div>
           <div class="fields">
-            <SecretField name="webhook-url" label="Webhook" isStored={hasWebhook} placeholder="https://" />
+            <SecretField
+              name="webhook-url"
+              label="Webhook"
+              isStored={hasWebhook}
+              placeholder="https://"
+            />
           </div>
           <details>
             <summary>Advanced</summary>
             <div class="fields setting-fields">
-              {MAIL_SETTINGS.filter(({ key }) => !BASIC_KEYS.includes(key)).map((setting) => <SettingField key={setting.key} setting={setting} />)}
+              {MAIL_SETTINGS.filter(({ key }) => !BASIC_KEYS.includes(key)).map((setting) => (
+                <SettingField key={setting.key} setting={setting} />
+              ))}
             </div>
           </details>
           {outcome.value && <TestResult outcome={outcome.value} />}
           <div class="buttons reversed">
-            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>Save</button>
-            <button name="test" disabled={!!pastRecords.value || isBusy.value}>Save and send test</button>
+            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>
+              Save
+            </button>
+            <button name="test" disabled={!!pastRecords.value || isBusy.value}>
+              Save and send test
+            </button>
             {hasWebhook && (
               <button
                 type="button"
                 disabled={!!pastRecords.value || isBusy.value}
-                onClick={() => perform("Remove webhook", () => call("pool.set_alert_secrets", { "webhook-url": "" }))}
+                onClick={() =>
+                  perform("Remove webhook", () =>
+                    call("pool.set_alert_secrets", { "webhook-url": "" }),
+                  )
+                }
               >
                 Remove webhook
               </button>
@@ -88,13 +133,18 @@ export function Notifications() {
   );
   return (
     <Card title="Notifications" icon="alert" aside={edit}>
-      <p class="detail">Alerts are sent by email or webhook. Alerts that occur together are combined into one notification.</p>
+      <p class="detail">
+        Alerts are sent by email or webhook. Alerts that occur together are combined into one
+        notification.
+      </p>
       {!config["mail-destination"] && !hasWebhook && <p>No notifications are configured.</p>}
       <PropertyList
         properties={{
           "Email recipients": config["mail-destination"],
           "SMTP server": config["mail-destination"] && (config["ssmtp-mailhub"] || "not set"),
-          Severity: config["mail-destination"] && SEVERITIES[Number(config["mail-min-priority"] ?? 4) as keyof typeof SEVERITIES],
+          Severity:
+            config["mail-destination"] &&
+            SEVERITIES[Number(config["mail-min-priority"] ?? 4) as keyof typeof SEVERITIES],
           Webhook: hasWebhook && "configured",
         }}
       />
@@ -107,11 +157,32 @@ function TestResult({ outcome }: { outcome: Record<string, string> }) {
   return (
     <ul role="status">
       {channels.length === 0 && <li>No notifications are configured.</li>}
-      {channels.map(([name, error]) => <li key={name} class={error && "problem"}>{name}: {error || "sent"}</li>)}
+      {channels.map(([name, error]) => (
+        <li key={name} class={error && "problem"}>
+          {name}: {error || "sent"}
+        </li>
+      ))}
     </ul>
   );
 }
 
-function SecretField({ isStored, placeholder, ...field }: { name: string; label: string; isStored: boolean; placeholder?: string }) {
-  return <Field {...field} data-secret type="password" autocomplete="new-password" placeholder={isStored ? "set; type to replace" : placeholder} />;
+function SecretField({
+  isStored,
+  placeholder,
+  ...field
+}: {
+  name: string;
+  label: string;
+  isStored: boolean;
+  placeholder?: string;
+}) {
+  return (
+    <Field
+      {...field}
+      data-secret
+      type="password"
+      autocomplete="new-password"
+      placeholder={isStored ? "set; type to replace" : placeholder}
+    />
+  );
 }

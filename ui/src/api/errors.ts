@@ -8,23 +8,30 @@ const ERROR_MESSAGES: Record<string, string> = {
   BACKUP_FAILED: "{0}.",
   CANNOT_CONTACT_HOST: "Host {0} is not responding.",
   CANNOT_EVACUATE_HOST: "The host cannot be evacuated: {0}.",
-  DEFAULT_SR_NOT_FOUND: "The pool has no default storage for new disks. Add storage in the Storage view.",
-  DEVICE_DETACH_TIMEOUT: "The guest did not release the device. It will be removed when the VM stops.",
-  FEATURE_RESTRICTED: "No host supports this feature ({0}). A TPM requires the swtpm-tools package on the host.",
+  DEFAULT_SR_NOT_FOUND:
+    "The pool has no default storage for new disks. Add storage in the Storage view.",
+  DEVICE_DETACH_TIMEOUT:
+    "The guest did not release the device. It will be removed when the VM stops.",
+  FEATURE_RESTRICTED:
+    "No host supports this feature ({0}). A TPM requires the swtpm-tools package on the host.",
   HANDLE_INVALID: "The object no longer exists.",
-  HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN: "This operation would leave too little capacity to restart all protected VMs after a host failure.",
+  HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN:
+    "This operation would leave too little capacity to restart all protected VMs after a host failure.",
   HOST_DISABLED: "Host {0} is disabled. Enable it or choose another host.",
   HOST_IS_SLAVE: "This master is no longer the leader.",
-  HOST_NOT_ENOUGH_FREE_MEMORY: "Not enough memory: {0:size} is required, but the host has only {1:size} free.",
+  HOST_NOT_ENOUGH_FREE_MEMORY:
+    "Not enough memory: {0:size} is required, but the host has only {1:size} free.",
   HOST_NOT_LIVE: "The host is not available.",
   HOST_OFFLINE: "Host {0} is not available.",
   HOST_STILL_BOOTING: "The pool has no leader at the moment. Try again in a few seconds.",
   IMPORT_ERROR: "The import was rejected: {0}.",
-  INTERNAL_ERROR: "Internal error: {0}. See the master's service log for details, and please report this bug.",
+  INTERNAL_ERROR:
+    "Internal error: {0}. See the master's service log for details, and please report this bug.",
   INVALID_VALUE: "Invalid value for {0}: {1}.",
   MAC_DOES_NOT_EXIST: "No host has unused network interfaces with these names.",
   MEMORY_CONSTRAINT_VIOLATION: "The memory size is below the minimum for a guest.",
-  NO_HOSTS_AVAILABLE: "No host can run this VM. It requires an enabled host with enough free memory.",
+  NO_HOSTS_AVAILABLE:
+    "No host can run this VM. It requires an enabled host with enough free memory.",
   OPERATION_BLOCKED: "This operation is blocked for the VM: {1}",
   OPERATION_NOT_ALLOWED: "Operation not allowed: {0}",
   OTHER_OPERATION_IN_PROGRESS: "Another operation is in progress on {1}. Wait for it to finish.",
@@ -35,29 +42,40 @@ const ERROR_MESSAGES: Record<string, string> = {
   RBAC_PERMISSION_DENIED: "Your role does not allow this.",
   SESSION_AUTHENTICATION_FAILED: "Incorrect user name or password.",
   SR_BACKEND_FAILURE: "Storage error: {2}",
-  SR_FULL: "Not enough storage space: {0:size} is required, but only {1:size} is available above the reserve. Free up space.",
+  SR_FULL:
+    "Not enough storage space: {0:size} is required, but only {1:size} is available above the reserve. Free up space.",
   SR_HAS_NO_PBDS: "No available host is connected to {0}.",
-  SR_SUSPEND_SPACE_INSUFFICIENT: "Not enough storage space to save the memory: {1:size} is required, but only {2:size} is available above the reserve. Free up space.",
+  SR_SUSPEND_SPACE_INSUFFICIENT:
+    "Not enough storage space to save the memory: {1:size} is required, but only {2:size} is available above the reserve. Free up space.",
   SUBJECT_ALREADY_EXISTS: "A user, group or token with this name already exists.",
   SR_UUID_EXISTS: "This storage is already part of the pool.",
   TASK_CANCELLED: "The task was cancelled.",
   VALUE_NOT_SUPPORTED: "Unsupported value for {0} ({1}): {2}.",
   VDI_IN_USE: "Disk {0} is in use by a guest. Shut down the VM first.",
   VM_BAD_POWER_STATE: "{0} is {2}, but must be {1} for this operation.",
-  VM_HAS_NO_SUSPEND_VDI: "The host cannot read the VM's saved memory. Resume the VM on the host where it was suspended.",
+  VM_HAS_NO_SUSPEND_VDI:
+    "The host cannot read the VM's saved memory. Resume the VM on the host where it was suspended.",
   VM_INCOMPATIBLE_WITH_THIS_HOST: "{0} cannot run on {1}: {2}.",
-  VM_IS_PROTECTED: "{0} is protected by high availability. Edit the VM and disable its protection first.",
-  VM_LACKS_FEATURE: "The guest does not support this operation. Use Power off or Reset, which do not depend on the guest.",
+  VM_IS_PROTECTED:
+    "{0} is protected by high availability. Edit the VM and disable its protection first.",
+  VM_LACKS_FEATURE:
+    "The guest does not support this operation. Use Power off or Reset, which do not depend on the guest.",
   VM_MIGRATE_FAILED: "The migration of {0} failed: {3}.",
   VM_REQUIRES_NETWORK: "The host is not connected to network {1}, which {0} requires.",
   VM_REQUIRES_SR: "The host cannot access storage {1}, where {0} has a disk.",
-  VM_SHUTDOWN_TIMEOUT: "{0} did not shut down within {1} seconds. Use Power off to stop it without waiting for the guest.",
+  VM_SHUTDOWN_TIMEOUT:
+    "{0} did not shut down within {1} seconds. Use Power off to stop it without waiting for the guest.",
 };
 
 /** Return the user-facing message for an ApiError or UnreachableError. Any other error is a bug and is rethrown. */
 export function errorMessage(error: unknown): string {
-  if (error instanceof UnreachableError) return "The pool is not responding. The operation may or may not have been performed.";
-  if (error instanceof ApiError && error.code === "SESSION_AUTHENTICATION_FAILED" && loginRefusalOf(error) !== "wrongPassword") {
+  if (error instanceof UnreachableError)
+    return "The pool is not responding. The operation may or may not have been performed.";
+  if (
+    error instanceof ApiError &&
+    error.code === "SESSION_AUTHENTICATION_FAILED" &&
+    loginRefusalOf(error) !== "wrongPassword"
+  ) {
     return `Authentication failed: ${error.parameters[1]}.`;
   }
   if (error instanceof ApiError) return errorMessageForCode(error.code, error.parameters);
@@ -73,8 +91,10 @@ export function errorMessageForCode(code: string, parameters: string[]): string 
   // The errors with XenServer's numbers have a complete message.
   const text = code.startsWith("SR_BACKEND_FAILURE_") ? "{1}." : ERROR_MESSAGES[code];
   if (!text) return [code.toLowerCase().replaceAll("_", " "), ...readable].join(": ");
-  return text.replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {
-    const value = readable[Number(index)] ?? "?";
-    return isSize && value !== "?" ? formatBytes(Number(value)) : value;
-  }).replace(/\.\.$/, "."); // some reasons already end with a period
+  return text
+    .replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {
+      const value = readable[Number(index)] ?? "?";
+      return isSize && value !== "?" ? formatBytes(Number(value)) : value;
+    })
+    .replace(/\.\.$/, "."); // some reasons already end with a period
 }

@@ -2,12 +2,43 @@
 
 import { batch, computed, effect, signal, type ReadonlySignal, type Signal } from "@preact/signals";
 import { isFullyLoaded, REQUESTED_FIELDS, type Ref } from "./records";
-import { emptyTables, withDisplayName, loadTables, type ClassName, type Snapshot, type Table, type Tables } from "./tables";
-import { callInSession, callWithDeadline, connection, ApiError, findLeader, sleep, RETRY_DELAY_MS, UnreachableError } from "./xenapi";
+import {
+  emptyTables,
+  withDisplayName,
+  loadTables,
+  type ClassName,
+  type Snapshot,
+  type Table,
+  type Tables,
+} from "./tables";
+import {
+  callInSession,
+  callWithDeadline,
+  connection,
+  ApiError,
+  findLeader,
+  sleep,
+  RETRY_DELAY_MS,
+  UnreachableError,
+} from "./xenapi";
 
 /** The classes that the Hosts view needs. DETAIL_CLASSES are loaded only when a view or panel needs them. */
 const OVERVIEW_CLASSES: ClassName[] = ["pool", "host", "host_metrics", "vm", "task", "message"];
-const DETAIL_CLASSES: ClassName[] = ["console", "vm_guest_metrics", "sr", "pbd", "vdi", "vbd", "vif", "network", "pif", "subject", "vm_backup", "vm_group", "vmss"];
+const DETAIL_CLASSES: ClassName[] = [
+  "console",
+  "vm_guest_metrics",
+  "sr",
+  "pbd",
+  "vdi",
+  "vbd",
+  "vif",
+  "network",
+  "pif",
+  "subject",
+  "vm_backup",
+  "vm_group",
+  "vmss",
+];
 
 /** These classes change with every change in a guest's load, so they are polled less often. */
 const METRICS_CLASSES: ClassName[] = ["vm_metrics"];
@@ -22,7 +53,10 @@ export const pastRecords = signal<Tables | null>(null);
 
 /** The records to display: historical if a point in time is selected, otherwise current. */
 export const records = Object.fromEntries(
-  ALL_CLASSES.map((name) => [name, computed(() => (pastRecords.value ?? currentRecords)[name].value)]),
+  ALL_CLASSES.map((name) => [
+    name,
+    computed(() => (pastRecords.value ?? currentRecords)[name].value),
+  ]),
 ) as unknown as { [Name in ClassName]: ReadonlySignal<Table<Name>> };
 
 /**
@@ -38,7 +72,13 @@ const POLL_DELAY_MS_PER_VM = 0.05;
 
 interface EventBatch {
   token: string;
-  events: { class: ClassName; operation: "add" | "mod" | "del"; ref: Ref; obj_uuid: string; snapshot?: Snapshot }[];
+  events: {
+    class: ClassName;
+    operation: "add" | "mod" | "del";
+    ref: Ref;
+    obj_uuid: string;
+    snapshot?: Snapshot;
+  }[];
 }
 
 /** The VM whose panel is open. Its records are loaded first. */
@@ -64,7 +104,9 @@ let detailWatchers: Promise<never[]> | undefined;
  * `initialLoad` has resolved. Later calls have no effect.
  */
 export function watchDetails(): void {
-  detailWatchers ??= initialLoad.promise.then(() => Promise.all([watch(DETAIL_CLASSES), watch(METRICS_CLASSES, METRICS_POLL_INTERVAL_MS)]));
+  detailWatchers ??= initialLoad.promise.then(() =>
+    Promise.all([watch(DETAIL_CLASSES), watch(METRICS_CLASSES, METRICS_POLL_INTERVAL_MS)]),
+  );
 }
 
 /**
@@ -93,7 +135,11 @@ async function watch(names: ClassName[], delayMs = 0): Promise<never> {
     } catch (error) {
       // A token stays valid across leader changes. It is rejected if it belongs to another event log (for example after
       // a restore) or to other permissions.
-      if (error instanceof ApiError && ["EVENT_FROM_TOKEN_PARSE_FAILURE", "EVENTS_LOST"].includes(error.code)) token = "";
+      if (
+        error instanceof ApiError &&
+        ["EVENT_FROM_TOKEN_PARSE_FAILURE", "EVENTS_LOST"].includes(error.code)
+      )
+        token = "";
       else if (!(error instanceof ApiError || error instanceof UnreachableError)) throw error;
       if (connection.peek()) connection.value = "lost";
       await sleep(RETRY_DELAY_MS);
@@ -119,7 +165,12 @@ function priorityRefs(): Ref[] {
  */
 async function loadInitialRecords(names: ClassName[]): Promise<string> {
   // Each batch has its own timeout. The whole load may take minutes, and might never finish under a single timeout.
-  const { token, loadRemaining } = await loadTables(currentRecords, names, (...call) => callWithDeadline(AbortSignal.timeout(BULK_TIMEOUT_MS), ...call), priorityRefs);
+  const { token, loadRemaining } = await loadTables(
+    currentRecords,
+    names,
+    (...call) => callWithDeadline(AbortSignal.timeout(BULK_TIMEOUT_MS), ...call),
+    priorityRefs,
+  );
   connection.value = "live";
   await loadRemaining();
   if (names === DETAIL_CLASSES) hasDetails.value = true;
@@ -135,8 +186,18 @@ async function loadInitialRecords(names: ClassName[]): Promise<string> {
  */
 export async function loadHistoricalRecords(session: Ref, abortSignal: AbortSignal) {
   const tables = emptyTables(ALL_CLASSES);
-  const { token, loadRemaining } = await loadTables(tables, ALL_CLASSES, (...call) => (abortSignal.throwIfAborted(), callInSession(session, ...call)), priorityRefs);
-  return { tables, sequence: Number(token.split(",")[0]), loadRemaining: () => loadRemaining().finally(() => void callInSession(session, "session.logout")) };
+  const { token, loadRemaining } = await loadTables(
+    tables,
+    ALL_CLASSES,
+    (...call) => (abortSignal.throwIfAborted(), callInSession(session, ...call)),
+    priorityRefs,
+  );
+  return {
+    tables,
+    sequence: Number(token.split(",")[0]),
+    loadRemaining: () =>
+      loadRemaining().finally(() => void callInSession(session, "session.logout")),
+  };
 }
 
 /**

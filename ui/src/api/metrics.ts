@@ -24,7 +24,9 @@ export interface Metrics {
 export async function fetchMetrics(query: Record<string, string>): Promise<Metrics> {
   const fixed = { cf: "AVERAGE", json: "true", session_id: await currentSession() };
   const parameters = new URLSearchParams({ ...query, ...fixed });
-  const response = await fetch(`${server.peek()}/rrd_updates?${parameters}`, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+  const response = await fetch(`${server.peek()}/rrd_updates?${parameters}`, {
+    signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
+  });
   if (!response.ok) throw new UnreachableError();
   const { meta, data }: RrdExport = await response.json();
   const rows = data.reverse();

@@ -1,7 +1,16 @@
 // Loads whole tables in two phases: first the fields that lists display, then the other fields in small batches.
 
 import { batch, signal, type Signal } from "@preact/signals";
-import { byName, compareNames, EMPTY_VM, INITIAL_FIELDS, REQUESTED_FIELDS, type Classes, type Ref, type Vm } from "./records";
+import {
+  byName,
+  compareNames,
+  EMPTY_VM,
+  INITIAL_FIELDS,
+  REQUESTED_FIELDS,
+  type Classes,
+  type Ref,
+  type Vm,
+} from "./records";
 import { sleep } from "./xenapi";
 
 export type ClassName = keyof Classes;
@@ -22,7 +31,8 @@ interface Result {
 /** The number of objects per request in the second phase. Small batches keep the browser and the master responsive. */
 const BATCH_SIZE = 500;
 
-export const emptyTables = (names: ClassName[]) => Object.fromEntries(names.map((name) => [name, signal(new Map())])) as unknown as Tables;
+export const emptyTables = (names: ClassName[]) =>
+  Object.fromEntries(names.map((name) => [name, signal(new Map())])) as unknown as Tables;
 
 /**
  * Load the initial fields of the classes `names` into `target`.
@@ -31,29 +41,45 @@ export const emptyTables = (names: ClassName[]) => Object.fromEntries(names.map(
  * returns the objects that the user is waiting for, which are loaded first. The tables of
  * INITIAL_FIELDS other than `vm` reach `target` only through the returned function.
  */
-export async function loadTables(target: Tables, names: ClassName[], callApi: ApiCall, priorityRefs: () => Ref[]): Promise<{ token: string; loadRemaining: () => Promise<void> }> {
+export async function loadTables(
+  target: Tables,
+  names: ClassName[],
+  callApi: ApiCall,
+  priorityRefs: () => Ref[],
+): Promise<{ token: string; loadRemaining: () => Promise<void> }> {
   const fields = names.map((name) => [name, INITIAL_FIELDS[name] ?? REQUESTED_FIELDS[name] ?? []]);
   const response = callApi<Result>("event.get_tables", Object.fromEntries(fields));
   // Create the collator while the request is in flight. The request is sent only after this function has yielded.
   setTimeout(() => compareNames("", ""));
   const { token, tables } = await response;
-  const loaded = new Map(names.map((name) => [name, buildTable(decodeRecords(tables, name), name)]));
+  const loaded = new Map(
+    names.map((name) => [name, buildTable(decodeRecords(tables, name), name)]),
+  );
   const publish = (classNames: ClassName[]) =>
     batch(() => {
-      for (const name of classNames) (target[name] as Signal<unknown>).value = new Map(loaded.get(name)!);
+      for (const name of classNames)
+        (target[name] as Signal<unknown>).value = new Map(loaded.get(name)!);
     });
   if (tables.vm) await sleep(0); // yield, so that the browser handles user input before it renders
   publish(names.filter((name) => name === "vm" || !INITIAL_FIELDS[name]));
 
   async function loadRemaining(): Promise<void> {
-    const pending = new Map(names.filter((name) => INITIAL_FIELDS[name]).flatMap((name) => [...loaded.get(name)!.keys()].map((ref) => [ref, name])));
+    const pending = new Map(
+      names
+        .filter((name) => INITIAL_FIELDS[name])
+        .flatMap((name) => [...loaded.get(name)!.keys()].map((ref) => [ref, name])),
+    );
     for (let isFirst = true; pending.size > 0; isFirst = false) {
       const urgent = priorityRefs().filter((ref) => pending.has(ref));
       const batchRefs = urgent.length > 0 ? urgent : [...pending.keys()].slice(0, BATCH_SIZE);
       const classes = [...new Set(batchRefs.map((ref) => pending.get(ref)!))];
-      const requested = Object.fromEntries(classes.map((name) => [name, REQUESTED_FIELDS[name] ?? []]));
+      const requested = Object.fromEntries(
+        classes.map((name) => [name, REQUESTED_FIELDS[name] ?? []]),
+      );
       const response = await callApi<Result>("event.get_tables", requested, batchRefs);
-      for (const name of classes) for (const record of decodeRecords(response.tables, name)) loaded.get(name)!.set(record.ref, record);
+      for (const name of classes)
+        for (const record of decodeRecords(response.tables, name))
+          loaded.get(name)!.set(record.ref, record);
       for (const ref of batchRefs) pending.delete(ref);
       // Publish the first batch immediately, so that the top of a list is usable while the rest loads.
       const [next] = pending.values();
@@ -81,7 +107,8 @@ function decodeRecords(tables: Result["tables"], name: ClassName): Snapshot[] {
   const { ref: refs, ...columns } = tables[name]!;
   const records = refs.map((ref): any => (name === "vm" ? { __proto__: EMPTY_VM, ref } : { ref }));
   // Filling the records column by column is several times faster in browsers.
-  for (const [field, values] of Object.entries(columns)) records.forEach((record, row) => (record[field] = values[row]));
+  for (const [field, values] of Object.entries(columns))
+    records.forEach((record, row) => (record[field] = values[row]));
   return name === "vm" ? records.map(withDisplayName) : records;
 }
 

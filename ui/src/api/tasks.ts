@@ -35,7 +35,8 @@ function recordPlace(event: Event): void {
   if (element.closest?.("dialog.confirmation")) return; // a confirmation continues the action that opened it
   inputPlace = element.closest?.<HTMLElement>("[data-place]")?.dataset.place;
 }
-for (const type of ["click", "change", "submit", "keydown", "drop"]) addEventListener(type, recordPlace, true);
+for (const type of ["click", "change", "submit", "keydown", "drop"])
+  addEventListener(type, recordPlace, true);
 
 /** Return whether a place is in the visible part of the window. */
 function isInView(place: string): boolean {
@@ -55,15 +56,28 @@ export function dismissAt(place: string): void {
  */
 export function reportError(title: string, error: unknown, place?: string): void {
   if (error instanceof ApiError && error.code === CANCELLED) return; // a cancellation is intentional, not an error
-  addNotice(title, errorMessage(error), { isError: true, place: place && isInView(place) ? place : undefined });
+  addNotice(title, errorMessage(error), {
+    isError: true,
+    place: place && isInView(place) ? place : undefined,
+  });
 }
 
 /** Show a toast with a remark about the action `title`. */
-export const showNotice = (title: string, message: string): void => addNotice(title, message, { isError: false });
+export const showNotice = (title: string, message: string): void =>
+  addNotice(title, message, { isError: false });
 
 /** Add a notice. Only the latest NOTICES_MAX notices are kept. */
-function addNotice(title: string, message: string, options: Pick<ErrorNotice, "isError" | "place">): void {
-  const notice = { id: ++noticeCount, title, text: `${title}${options.isError ? " failed" : ""}: ${message}`, ...options };
+function addNotice(
+  title: string,
+  message: string,
+  options: Pick<ErrorNotice, "isError" | "place">,
+): void {
+  const notice = {
+    id: ++noticeCount,
+    title,
+    text: `${title}${options.isError ? " failed" : ""}: ${message}`,
+    ...options,
+  };
   errorNotices.value = [...errorNotices.value, notice].slice(-NOTICES_MAX);
 }
 
@@ -74,15 +88,22 @@ function addNotice(title: string, message: string, options: Pick<ErrorNotice, "i
 export async function reportFailure(title: string, action: Promise<unknown>): Promise<void> {
   const [place, form] = [inputPlace, submittedForm()];
   const isOwnForm = !!place && form?.closest<HTMLElement>("[data-place]")?.dataset.place === place;
-  errorNotices.value = errorNotices.value.filter((notice) => notice.title !== title && !(place && notice.place === place));
-  await action.catch((error) => (isOwnForm && showFieldError(form, error)) || reportError(title, error, place));
+  errorNotices.value = errorNotices.value.filter(
+    (notice) => notice.title !== title && !(place && notice.place === place),
+  );
+  await action.catch(
+    (error) => (isOwnForm && showFieldError(form, error)) || reportError(title, error, place),
+  );
 }
 
 /**
  * Run `complete` to finish setting up a new object. If that fails, call `undo` to remove the
  * object, and rethrow the original error. A failure of `undo` is ignored.
  */
-export async function completeOrUndo(undo: () => Promise<unknown>, complete: () => Promise<unknown>): Promise<void> {
+export async function completeOrUndo(
+  undo: () => Promise<unknown>,
+  complete: () => Promise<unknown>,
+): Promise<void> {
   try {
     await complete();
   } catch (error) {
@@ -107,18 +128,33 @@ addEventListener("beforeunload", (event) => {
 export const methodOf = (task: Task): string => task.name_label.replace("Async.", "");
 
 /** Run an API method as a task and wait for it. If it fails, show an error banner that begins with `title`. */
-export async function runAndReport(title: string, method: string, ...parameters: unknown[]): Promise<void> {
+export async function runAndReport(
+  title: string,
+  method: string,
+  ...parameters: unknown[]
+): Promise<void> {
   await reportFailure(title, runTask(method, ...parameters));
 }
 
 /** Call an idempotent API method without a task. If it fails, show an error banner that begins with `title`. */
-export async function callAndReport(title: string, method: string, ...parameters: unknown[]): Promise<void> {
+export async function callAndReport(
+  title: string,
+  method: string,
+  ...parameters: unknown[]
+): Promise<void> {
   await reportFailure(title, call(method, ...parameters));
 }
 
 /** Set a key in an object's other_config; "" removes the key. If the pool rejects the value, restore the old one. */
-export async function setOtherConfig(kind: string, ref: Ref, key: string, value: string): Promise<void> {
-  const old = value ? (await call<Record<string, string>>(`${kind}.get_other_config`, ref))[key] : undefined;
+export async function setOtherConfig(
+  kind: string,
+  ref: Ref,
+  key: string,
+  value: string,
+): Promise<void> {
+  const old = value
+    ? (await call<Record<string, string>>(`${kind}.get_other_config`, ref))[key]
+    : undefined;
   const add = (text: string) => call(`${kind}.add_to_other_config`, ref, key, text);
   await call(`${kind}.remove_from_other_config`, ref, key);
   if (!value) return;
@@ -139,7 +175,8 @@ export async function runTask(method: string, ...parameters: unknown[]): Promise
   return waitForTask(await call<Ref>(`Async.${method}`, ...parameters));
 }
 
-export const isInProgress = ({ status }: Task): boolean => status === "pending" || status === "cancelling";
+export const isInProgress = ({ status }: Task): boolean =>
+  status === "pending" || status === "cancelling";
 
 /**
  * Wait for a task to finish and return its result, or "" if the task is destroyed first. Rejects with an ApiError if
@@ -153,7 +190,8 @@ export function waitForTask(ref: Ref): Promise<string> {
       wasSeen ||= task !== undefined;
       const isFinished = task ? !isInProgress(task) : wasSeen;
       if (!isFinished) return;
-      if (task?.status === "failure") reject(new ApiError(task.error_info[0] ?? "", task.error_info.slice(1)));
+      if (task?.status === "failure")
+        reject(new ApiError(task.error_info[0] ?? "", task.error_info.slice(1)));
       else if (task?.status === "cancelled") reject(new ApiError(CANCELLED, []));
       else resolve(task?.result.replace(/<\/?value>/g, "") ?? "");
       queueMicrotask(() => unsubscribe());

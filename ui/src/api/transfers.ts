@@ -3,7 +3,16 @@
 import { currentRecords } from "./live";
 import type { Ref } from "./records";
 import { CANCELLED, waitForTask } from "./tasks";
-import { call, connection, currentSession, ApiError, findLeader, sleep, server, UnreachableError } from "./xenapi";
+import {
+  call,
+  connection,
+  currentSession,
+  ApiError,
+  findLeader,
+  sleep,
+  server,
+  UnreachableError,
+} from "./xenapi";
 
 /** The maximum number of attempts. An upload restarts from the beginning if the leader fails. */
 const ATTEMPTS_MAX = 5;
@@ -11,7 +20,10 @@ const RETRY_DELAY_MS = 2_000;
 /** How long to wait for the next leader to finish the task of a failed leader. */
 const TASK_END_TIMEOUT_MS = 20_000;
 
-const INTERRUPTED_ERROR = ["IMPORT_ERROR", "the file cannot be read, or the connection was interrupted"];
+const INTERRUPTED_ERROR = [
+  "IMPORT_ERROR",
+  "the file cannot be read, or the connection was interrupted",
+];
 
 /**
  * Upload `body` to the HTTP handler `path` under a task named `title`. Returns the created object's
@@ -19,7 +31,12 @@ const INTERRUPTED_ERROR = ["IMPORT_ERROR", "the file cannot be read, or the conn
  * a lost connection, it restarts under a new task, for at most ATTEMPTS_MAX attempts. Other errors,
  * including a cancellation, are thrown immediately.
  */
-export async function upload(title: string, path: string, query: Record<string, string>, body: Blob | string): Promise<Ref> {
+export async function upload(
+  title: string,
+  path: string,
+  query: Record<string, string>,
+  body: Blob | string,
+): Promise<Ref> {
   for (let attempt = 1; ; attempt++) {
     const leader = server.peek();
     let isLost = false;
@@ -28,7 +45,8 @@ export async function upload(title: string, path: string, query: Record<string, 
       return await uploadOnce(title, path, query, body);
     } catch (error) {
       const isRetryable = !(error instanceof ApiError && error.code === CANCELLED);
-      const hasLeaderChanged = isLost || error instanceof UnreachableError || server.peek() !== leader;
+      const hasLeaderChanged =
+        isLost || error instanceof UnreachableError || server.peek() !== leader;
       if (!isRetryable || !hasLeaderChanged || attempt === ATTEMPTS_MAX) throw error;
     } finally {
       unsubscribe();
@@ -38,20 +56,40 @@ export async function upload(title: string, path: string, query: Record<string, 
   }
 }
 
-async function uploadOnce(title: string, path: string, query: Record<string, string>, body: Blob | string): Promise<Ref> {
+async function uploadOnce(
+  title: string,
+  path: string,
+  query: Record<string, string>,
+  body: Blob | string,
+): Promise<Ref> {
   const task = await call<Ref>("task.create", title, "");
   const taskResult = waitForTask(task);
-  const parameters = new URLSearchParams({ ...query, session_id: await currentSession(), task_id: task });
+  const parameters = new URLSearchParams({
+    ...query,
+    session_id: await currentSession(),
+    task_id: task,
+  });
   const leader = server.peek();
   const controller = new AbortController();
   // An isolated leader keeps the connection open without responding, so abort when the leader changes.
   const unsubscribe = server.subscribe((origin) => void (origin !== leader && controller.abort()));
-  const request = fetch(`${leader}/${path}?${parameters}`, { method: "PUT", body, signal: controller.signal });
-  const hasResponse = await request.then(() => true, () => false);
+  const request = fetch(`${leader}/${path}?${parameters}`, {
+    method: "PUT",
+    body,
+    signal: controller.signal,
+  });
+  const hasResponse = await request.then(
+    () => true,
+    () => false,
+  );
   unsubscribe();
   // The task reports the result. If no leader started working on it, mark it as failed here.
-  if (!hasResponse) await Promise.race([taskResult.catch(() => undefined), sleep(TASK_END_TIMEOUT_MS)]);
+  if (!hasResponse)
+    await Promise.race([taskResult.catch(() => undefined), sleep(TASK_END_TIMEOUT_MS)]);
   const isOrphaned = !hasResponse && currentRecords.task.peek().get(task)?.status === "pending";
-  if (isOrphaned) await call("task.set_error_info", task, INTERRUPTED_ERROR).then(() => call("task.set_status", task, "failure"));
+  if (isOrphaned)
+    await call("task.set_error_info", task, INTERRUPTED_ERROR).then(() =>
+      call("task.set_status", task, "failure"),
+    );
   return /OpaqueRef:[\w-]+/.exec(await taskResult)?.[0] ?? "";
 }

@@ -25,7 +25,8 @@ const HEALTH_TIMEOUT_MS = 2_000;
 const ABORT_GRACE_PERIOD_MS = 3_000;
 export const RETRY_DELAY_MS = 300;
 
-export const sleep = (milliseconds: number) => new Promise((resolve) => setTimeout(resolve, milliseconds));
+export const sleep = (milliseconds: number) =>
+  new Promise((resolve) => setTimeout(resolve, milliseconds));
 
 /** The session reference, or "" while the user is logged out. */
 export const session = signal(sessionStorage.getItem(SESSION_STORAGE_KEY) ?? "");
@@ -34,12 +35,18 @@ export const session = signal(sessionStorage.getItem(SESSION_STORAGE_KEY) ?? "")
  * The origin of the master that receives calls: initially the one that served the web UI, later the current leader. It
  * is kept across reloads, because only that master knows the session.
  */
-export const server = signal((session.peek() && sessionStorage.getItem(SERVER_STORAGE_KEY)) || location.origin);
+export const server = signal(
+  (session.peek() && sessionStorage.getItem(SERVER_STORAGE_KEY)) || location.origin,
+);
 server.subscribe((origin) => sessionStorage.setItem(SERVER_STORAGE_KEY, origin));
 
 /** The origins of all masters, known after the first login. */
-export const masters = signal<string[]>(JSON.parse(sessionStorage.getItem(MASTERS_STORAGE_KEY) ?? "[]"));
-masters.subscribe((origins) => sessionStorage.setItem(MASTERS_STORAGE_KEY, JSON.stringify(origins)));
+export const masters = signal<string[]>(
+  JSON.parse(sessionStorage.getItem(MASTERS_STORAGE_KEY) ?? "[]"),
+);
+masters.subscribe((origins) =>
+  sessionStorage.setItem(MASTERS_STORAGE_KEY, JSON.stringify(origins)),
+);
 
 /** The connection state: "" before the first response, then whether the displayed data is current. */
 export const connection = signal<"" | "live" | "lost">("");
@@ -88,7 +95,9 @@ type LoginRefusal = keyof typeof LOGIN_REFUSALS;
 /** Return why a login was refused, or undefined for any other error. This is the only reader of the transmitted text. */
 export function loginRefusalOf(error: unknown): LoginRefusal | undefined {
   const reason = (error instanceof ApiError && error.parameters[1]) || "";
-  return (Object.keys(LOGIN_REFUSALS) as LoginRefusal[]).find((refusal) => reason.startsWith(LOGIN_REFUSALS[refusal]));
+  return (Object.keys(LOGIN_REFUSALS) as LoginRefusal[]).find((refusal) =>
+    reason.startsWith(LOGIN_REFUSALS[refusal]),
+  );
 }
 
 /** The password was correct, but the session can do nothing until its user has enrolled a second factor. */
@@ -171,14 +180,17 @@ export async function changePassword(old: string, next: string): Promise<void> {
  * MAP_DUPLICATE_KEY on a retry counts as success, because the first attempt added the key.
  */
 export async function call<T>(method: string, ...parameters: unknown[]): Promise<T> {
-  const deadline: Deadline = Object.assign(AbortSignal.timeout(REQUEST_TIMEOUT_MS), { key: newKey() });
+  const deadline: Deadline = Object.assign(AbortSignal.timeout(REQUEST_TIMEOUT_MS), {
+    key: newKey(),
+  });
   for (let isRetry = false; ; isRetry = true) {
     while (connection.peek() === "lost" && !deadline.aborted) await sleep(RETRY_DELAY_MS);
     try {
       return await callWithDeadline<T>(deadline, method, ...parameters);
     } catch (error) {
       // The key was removed beforehand, so the duplicate comes from the first attempt, which succeeded.
-      if (isRetry && error instanceof ApiError && error.code === "MAP_DUPLICATE_KEY") return undefined as T;
+      if (isRetry && error instanceof ApiError && error.code === "MAP_DUPLICATE_KEY")
+        return undefined as T;
       if (deadline.aborted || !canRetry(method, error)) throw error;
       await sleep(RETRY_DELAY_MS);
       await findLeader();
@@ -191,7 +203,8 @@ type Deadline = AbortSignal & { key?: string };
 const newKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 /** The API methods that are safe to retry: tasks, reads and idempotent setters. Other methods should run as tasks. */
-const RETRYABLE = /^Async|\.(get|set|add_tags|add_to_other|remove_from|assert|retrieve|ha_compute|probe|create_historical|enable$|disable$|pause_ha|cancel$)/;
+const RETRYABLE =
+  /^Async|\.(get|set|add_tags|add_to_other|remove_from|assert|retrieve|ha_compute|probe|create_historical|enable$|disable$|pause_ha|cancel$)/;
 
 /**
  * Return whether a call can be retried after `error`. True if the master was not the leader
@@ -209,7 +222,11 @@ function canRetry(method: string, error: unknown): boolean {
  * at `deadline`. An expired session is renewed, which may wait for the user to log in, and the call
  * is repeated.
  */
-export async function callWithDeadline<T>(deadline: Deadline, method: string, ...parameters: unknown[]): Promise<T> {
+export async function callWithDeadline<T>(
+  deadline: Deadline,
+  method: string,
+  ...parameters: unknown[]
+): Promise<T> {
   for (;;) {
     const sessionRef = await currentSession();
     try {
@@ -226,7 +243,11 @@ export async function callWithDeadline<T>(deadline: Deadline, method: string, ..
  * Call an API method in the given session instead of the web UI's own. The call is not retried, and
  * the session is not renewed.
  */
-export function callInSession<T>(sessionRef: string, method: string, ...parameters: unknown[]): Promise<T> {
+export function callInSession<T>(
+  sessionRef: string,
+  method: string,
+  ...parameters: unknown[]
+): Promise<T> {
   return post<T>(method, [sessionRef, ...parameters]);
 }
 
@@ -234,7 +255,11 @@ export function callInSession<T>(sessionRef: string, method: string, ...paramete
  * Call an API method on the pool's state at `moment`; "" means the present. A past state is read
  * through a temporary session from session.create_historical.
  */
-export async function callAt<T>(moment: string, method: string, ...parameters: unknown[]): Promise<T> {
+export async function callAt<T>(
+  moment: string,
+  method: string,
+  ...parameters: unknown[]
+): Promise<T> {
   if (!moment) return call<T>(method, ...parameters);
   const pastSession = await call<string>("session.create_historical", moment);
   const result = await callInSession<T>(pastSession, method, ...parameters);
@@ -255,7 +280,8 @@ async function renewSession(oldSession: string): Promise<void> {
       return await logIn(...credentials);
     } catch (error) {
       // If there is no leader or the master is unreachable, keep the credentials: a later renewal may succeed.
-      const isTransient = error instanceof ApiError && ["HOST_STILL_BOOTING", "HOST_IS_SLAVE"].includes(error.code);
+      const isTransient =
+        error instanceof ApiError && ["HOST_STILL_BOOTING", "HOST_IS_SLAVE"].includes(error.code);
       if (!(error instanceof ApiError) || isTransient) throw error;
       credentials = null;
     }
@@ -267,7 +293,9 @@ async function renewSession(oldSession: string): Promise<void> {
 /** Query all masters and switch to the leader. If there is no leader, keep the current master. */
 export async function findLeader(): Promise<void> {
   const probes = [...new Set([location.origin, ...masters.peek()])].map(async (origin) => {
-    const reply = await fetch(`${origin}/health`, { signal: AbortSignal.timeout(HEALTH_TIMEOUT_MS) });
+    const reply = await fetch(`${origin}/health`, {
+      signal: AbortSignal.timeout(HEALTH_TIMEOUT_MS),
+    });
     if (!reply.ok) throw new UnreachableError();
     return origin;
   });
@@ -304,12 +332,19 @@ function nextSession(): Promise<string> {
 }
 
 /** Send one JSON-RPC request to the current master, without retries. Throws ApiError or UnreachableError. */
-async function post<T>(method: string, params: unknown[], deadline: Deadline = AbortSignal.timeout(REQUEST_TIMEOUT_MS)): Promise<T> {
+async function post<T>(
+  method: string,
+  params: unknown[],
+  deadline: Deadline = AbortSignal.timeout(REQUEST_TIMEOUT_MS),
+): Promise<T> {
   let reply;
   try {
     const response = await fetch(`${server.peek()}/jsonrpc`, {
       method: "POST",
-      headers: { "Content-Type": "application/json", ...(deadline.key && { "Idempotency-Key": deadline.key }) },
+      headers: {
+        "Content-Type": "application/json",
+        ...(deadline.key && { "Idempotency-Key": deadline.key }),
+      },
       body: JSON.stringify({ jsonrpc: "2.0", id: ++requestCount, method, params }),
       signal: AbortSignal.any([deadline, pendingRequests.signal]),
     });

@@ -36,7 +36,13 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
   const request = useSignal(0);
 
   const buildUrl = async (parts: string[], isDownload: boolean) => {
-    const query = { backup: backup.ref, restore_point: made, path: parts.join("/"), download: String(isDownload), session_id: await currentSession() };
+    const query = {
+      backup: backup.ref,
+      restore_point: made,
+      path: parts.join("/"),
+      download: String(isDownload),
+      session_id: await currentSession(),
+    };
     return `${server.peek()}/backup_files?${new URLSearchParams(query)}`;
   };
 
@@ -51,12 +57,16 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
     path.value = parts;
     entries.value = null;
     problem.value = "";
-    const response = await fetch(await buildUrl(text ? [...parts, `*${text}*`] : parts, false)).catch(() => null);
+    const response = await fetch(
+      await buildUrl(text ? [...parts, `*${text}*`] : parts, false),
+    ).catch(() => null);
     const listing = response?.ok ? await response.json() : null;
     if (request.peek() !== number) return; // a newer request has replaced this one
     if (listing) return void (entries.value = listing);
-    const [code = "", ...rest] = (await response?.text() ?? "").trim().split(" ");
-    problem.value = response ? errorMessageForCode(code, [rest.join(" ")]) : "The pool is not responding.";
+    const [code = "", ...rest] = ((await response?.text()) ?? "").trim().split(" ");
+    problem.value = response
+      ? errorMessageForCode(code, [rest.join(" ")])
+      : "The pool is not responding.";
   }
 
   /** Let the browser download the file, so that its size is not limited by memory. */
@@ -75,43 +85,110 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
       <h2 id="files-title">{title}</h2>
       <nav class="path" aria-label="Directory">
         {["File systems", ...path.value].map((name, depth) => (
-          <button key={depth} type="button" aria-current={depth === path.value.length ? "true" : undefined} onClick={() => void open(path.value.slice(0, depth))}>{name}</button>
+          <button
+            key={depth}
+            type="button"
+            aria-current={depth === path.value.length ? "true" : undefined}
+            onClick={() => void open(path.value.slice(0, depth))}
+          >
+            {name}
+          </button>
         ))}
       </nav>
-      {truncation && <p role="status" class="problem">{truncation.about} Filter by name to find the others. An archive of the directory contains all of them.</p>}
+      {truncation && (
+        <p role="status" class="problem">
+          {truncation.about} Filter by name to find the others. An archive of the directory contains
+          all of them.
+        </p>
+      )}
       {(truncation || filter.value) && (
-        <form onSubmit={(event) => {
-          event.preventDefault();
-          void open(path.value, String(new FormData(event.currentTarget).get("filter")).replaceAll("/", ""));
-        }}>
-          <input type="search" name="filter" aria-label="Filter by name" placeholder="Filter by name" defaultValue={filter.value} />{" "}
+        <form
+          onSubmit={(event) => {
+            event.preventDefault();
+            void open(
+              path.value,
+              String(new FormData(event.currentTarget).get("filter")).replaceAll("/", ""),
+            );
+          }}
+        >
+          <input
+            type="search"
+            name="filter"
+            aria-label="Filter by name"
+            placeholder="Filter by name"
+            defaultValue={filter.value}
+          />{" "}
           <button type="submit">Filter</button>
         </form>
       )}
-      {problem.value && <p role="alert" class="problem">{problem}</p>}
-      {!entries.value && !problem.value && <p role="status" class="detail">Loading… The first request starts a helper VM, which takes a few seconds.</p>}
+      {problem.value && (
+        <p role="alert" class="problem">
+          {problem}
+        </p>
+      )}
+      {!entries.value && !problem.value && (
+        <p role="status" class="detail">
+          Loading… The first request starts a helper VM, which takes a few seconds.
+        </p>
+      )}
       {entries.value?.length === 0 && <p class="detail">This directory is empty.</p>}
       <ul class="devices">
-        {entries.value?.filter((entry) => entry !== truncation).map((entry) => <Row key={entry.name} entry={entry} open={() => void open([...path.value, entry.name])} download={() => void download([...path.value, entry.name])} />)}
+        {entries.value
+          ?.filter((entry) => entry !== truncation)
+          .map((entry) => (
+            <Row
+              key={entry.name}
+              entry={entry}
+              open={() => void open([...path.value, entry.name])}
+              download={() => void download([...path.value, entry.name])}
+            />
+          ))}
       </ul>
       <div class="buttons">
-        <button type="button" onClick={onClose}>Close</button>
+        <button type="button" onClick={onClose}>
+          Close
+        </button>
       </div>
     </dialog>
   );
 }
 
-function Row({ entry: { name, kind, size, modified, about }, open, download }: { entry: Entry; open: () => void; download: () => void }) {
+function Row({
+  entry: { name, kind, size, modified, about },
+  open,
+  download,
+}: {
+  entry: Entry;
+  open: () => void;
+  download: () => void;
+}) {
   const isDirectory = kind === "directory" || kind === "volume";
-  const properties = [about, kind !== "directory" && formatBytes(size), modified > 0 && formatMoment(new Date(1_000 * modified))];
+  const properties = [
+    about,
+    kind !== "directory" && formatBytes(size),
+    modified > 0 && formatMoment(new Date(1_000 * modified)),
+  ];
   return (
     <li>
       <div>
-        {isDirectory ? <button type="button" class="folder" onClick={open}>{name}/</button> : name}{" "}
+        {isDirectory ? (
+          <button type="button" class="folder" onClick={open}>
+            {name}/
+          </button>
+        ) : (
+          name
+        )}{" "}
         <span class="detail">{properties.filter(Boolean).join(", ")}</span>
       </div>
       {(kind === "file" || kind === "directory") && (
-        <button type="button" aria-label={`Download ${name}`} title={isDirectory ? "Download as a tar archive" : ""} onClick={download}>Download</button>
+        <button
+          type="button"
+          aria-label={`Download ${name}`}
+          title={isDirectory ? "Download as a tar archive" : ""}
+          onClick={download}
+        >
+          Download
+        </button>
       )}
     </li>
   );

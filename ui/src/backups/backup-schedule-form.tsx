@@ -17,54 +17,107 @@ import { formatNames, guests, pool } from "../model/view";
 /** The placeholder name of a schedule that is being created. */
 export const NEW = "\0";
 /** The credentials of an S3 target, and the encryption password of its backups. */
-const SECRETS = { AWS_ACCESS_KEY_ID: "Access key", AWS_SECRET_ACCESS_KEY: "Secret key", RESTIC_PASSWORD: "Encryption password" };
-const INTERVALS = { 1: "1 hour", 2: "2 hours", 3: "3 hours", 4: "4 hours", 6: "6 hours", 8: "8 hours", 12: "12 hours", 24: "1 day" };
+const SECRETS = {
+  AWS_ACCESS_KEY_ID: "Access key",
+  AWS_SECRET_ACCESS_KEY: "Secret key",
+  RESTIC_PASSWORD: "Encryption password",
+};
+const INTERVALS = {
+  1: "1 hour",
+  2: "2 hours",
+  3: "3 hours",
+  4: "4 hours",
+  6: "6 hours",
+  8: "8 hours",
+  12: "12 hours",
+  24: "1 day",
+};
 
-export function ScheduleForm({ name, saved, close, cancel }: { name: string; saved: Schedule } & FormControls) {
+export function ScheduleForm({
+  name,
+  saved,
+  close,
+  cancel,
+}: { name: string; saved: Schedule } & FormControls) {
   // The first schedule has no name.
-  const { value: isFirst } = useSignal(Object.keys(pool.value?.backup_schedules ?? {}).length === 0);
+  const { value: isFirst } = useSignal(
+    Object.keys(pool.value?.backup_schedules ?? {}).length === 0,
+  );
   const tags = [...new Set(guests.value.flatMap((vm) => vm.tags))].sort();
   const target = useSignal(saved.target ?? "");
   const interval = useSignal(saved.every_hours ?? "24");
   const targetSrs = [...records.sr.value.values()].filter((sr) => sr.shared && sr.has_files);
-  const hasSecrets = (pool.value?.other_config["backup-secrets"] ?? "").split(" ").includes(name || "-");
+  const hasSecrets = (pool.value?.other_config["backup-secrets"] ?? "")
+    .split(" ")
+    .includes(name || "-");
   // The settings when the form was opened: only fields that differ from them are saved.
   const { value: original } = useSignal(saved);
   const uuids = new Set(original.VMs?.split(","));
   const selected = guests.value.filter((vm) => uuids.has(vm.uuid));
 
   async function save(form: HTMLFormElement) {
-    const { called: scheduleName = isFirst ? "" : name, ...entered } = Object.fromEntries(new FormData(form)) as Schedule;
-    const secrets = Object.fromEntries(Object.keys(SECRETS).filter((key) => entered[key]).map((key) => [key, entered[key]]));
+    const { called: scheduleName = isFirst ? "" : name, ...entered } = Object.fromEntries(
+      new FormData(form),
+    ) as Schedule;
+    const secrets = Object.fromEntries(
+      Object.keys(SECRETS)
+        .filter((key) => entered[key])
+        .map((key) => [key, entered[key]]),
+    );
     for (const key of Object.keys(SECRETS)) delete entered[key];
-    const targetId = targetSrs.find((sr) => sr.name_label === entered.target)?.uuid ?? entered.target!;
+    const targetId =
+      targetSrs.find((sr) => sr.name_label === entered.target)?.uuid ?? entered.target!;
     if (name === NEW && scheduleName in pool.value!.backup_schedules) {
-      await showDialog({ title: `Duplicate schedule name`, detail: `A schedule named ${scheduleName} already exists. Choose another name, or edit that schedule.`, confirmLabel: "Close", isNotice: true });
+      await showDialog({
+        title: `Duplicate schedule name`,
+        detail: `A schedule named ${scheduleName} already exists. Choose another name, or edit that schedule.`,
+        confirmLabel: "Close",
+        isNotice: true,
+      });
       return;
     }
     const formValues: Schedule = { VMs: "", ...entered, target: targetId };
     // An empty map would remove the schedule, so the target is always sent.
-    const changes = Object.fromEntries(Object.entries(formValues).filter(([key, value]) => value !== original[key]));
+    const changes = Object.fromEntries(
+      Object.entries(formValues).filter(([key, value]) => value !== original[key]),
+    );
     const update = { target: saved.target, ...changes };
-    if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName))) return;
+    if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName)))
+      return;
     if (saved.target && changes.target) {
       const detail = `${await describeRemainingBackups()} The retention also applies to backups that already exist in the new target.`;
-      if (!(await showDialog({ title: "Change backup target", detail, confirmLabel: "Change" }))) return;
+      if (!(await showDialog({ title: "Change backup target", detail, confirmLabel: "Change" })))
+        return;
     }
-    if (Object.keys(secrets).length > 0) await call("pool.set_backup_secrets", scheduleName, secrets);
+    if (Object.keys(secrets).length > 0)
+      await call("pool.set_backup_secrets", scheduleName, secrets);
     await call("pool.set_backup_schedule", pool.value!.ref, update, scheduleName);
     close();
-    if (changes.target && formValues.time) await guardUnload(confirmAdoption(pool.value!.ref, scheduleName, formValues.time));
+    if (changes.target && formValues.time)
+      await guardUnload(confirmAdoption(pool.value!.ref, scheduleName, formValues.time));
   }
 
   async function describeRemainingBackups(): Promise<string> {
-    const { restore_points } = await previewEdit("pool.set_backup_schedule", pool.value!.ref, {}, name);
+    const { restore_points } = await previewEdit(
+      "pool.set_backup_schedule",
+      pool.value!.ref,
+      {},
+      name,
+    );
     return `The backups in ${saved.target} remain (${restore_points} known), but the pool no longer lists or prunes them. The working snapshots are deleted.`;
   }
 
   async function deleteSchedule() {
     const detail = `The schedule will create no further backups. ${await describeRemainingBackups()}`;
-    if (!(await showDialog({ title: "Delete backup schedule", detail, confirmLabel: "Delete schedule", isDestructive: true }))) return;
+    if (
+      !(await showDialog({
+        title: "Delete backup schedule",
+        detail,
+        confirmLabel: "Delete schedule",
+        isDestructive: true,
+      }))
+    )
+      return;
     await call("pool.set_backup_schedule", pool.value!.ref, {}, name);
     close();
   }
@@ -92,9 +145,17 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
             value={target}
             onInput={(event) => (target.value = event.currentTarget.value)}
           />
-          <datalist id="backup-targets">{targetSrs.map((sr) => <option key={sr.ref} value={sr.name_label} />)}</datalist>
-          <span class="detail">Examples: /srv/backups, server:/path or s3:https://server/bucket.</span>
-          <span class="detail">A directory on every master, an NFS share, shared storage or S3.</span>
+          <datalist id="backup-targets">
+            {targetSrs.map((sr) => (
+              <option key={sr.ref} value={sr.name_label} />
+            ))}
+          </datalist>
+          <span class="detail">
+            Examples: /srv/backups, server:/path or s3:https://server/bucket.
+          </span>
+          <span class="detail">
+            A directory on every master, an NFS share, shared storage or S3.
+          </span>
         </label>
       </div>
       {target.value.startsWith("s3:") && (
@@ -102,37 +163,104 @@ export function ScheduleForm({ name, saved, close, cancel }: { name: string; sav
           {Object.entries(SECRETS).map(([key, label]) => (
             <label key={key}>
               {label}
-              <input name={key} type="password" autocomplete="new-password" required={!hasSecrets} placeholder={hasSecrets ? "set; type to replace" : ""} />
+              <input
+                name={key}
+                type="password"
+                autocomplete="new-password"
+                required={!hasSecrets}
+                placeholder={hasSecrets ? "set; type to replace" : ""}
+              />
             </label>
           ))}
-          <p class="detail">Store the password in a safe place. The backups cannot be read without it.</p>
+          <p class="detail">
+            Store the password in a safe place. The backups cannot be read without it.
+          </p>
         </div>
       )}
       <div class="fields">
         <label>
           Interval
-          <select name="every_hours" value={interval} onChange={(event) => (interval.value = event.currentTarget.value)}>
-            {Object.entries(INTERVALS).map(([hours, label]) => <option key={hours} value={hours}>{label}</option>)}
+          <select
+            name="every_hours"
+            value={interval}
+            onChange={(event) => (interval.value = event.currentTarget.value)}
+          >
+            {Object.entries(INTERVALS).map(([hours, label]) => (
+              <option key={hours} value={hours}>
+                {label}
+              </option>
+            ))}
           </select>
         </label>
         <TimeField label="Start time" name="time" defaultValue={saved.time ?? "02:00"} />
         <TimeZoneField zone={saved.time_zone} />
         <label>
           VM tag filter
-          <input name="tags" list="tags" placeholder={original.VMs ? "No tags" : "All VMs"} defaultValue={saved.tags} />
-          <datalist id="tags">{tags.map((tag) => <option key={tag} value={tag} />)}</datalist>
+          <input
+            name="tags"
+            list="tags"
+            placeholder={original.VMs ? "No tags" : "All VMs"}
+            defaultValue={saved.tags}
+          />
+          <datalist id="tags">
+            {tags.map((tag) => (
+              <option key={tag} value={tag} />
+            ))}
+          </datalist>
         </label>
-        {original.VMs && <Checkbox isWide name="VMs" value={original.VMs} defaultChecked>Selected VMs: {formatNames(selected) || "none that still exists"}</Checkbox>}
+        {original.VMs && (
+          <Checkbox isWide name="VMs" value={original.VMs} defaultChecked>
+            Selected VMs: {formatNames(selected) || "none that still exists"}
+          </Checkbox>
+        )}
       </div>
       <div class="fields">
-        <NumberField name="keep_hourly" label="Keep hourly" value={Number(saved.keep_hourly ?? (interval.value === "24" ? "0" : "24"))} min={0} step="1" />
-        <NumberField name="keep_daily" label="Keep daily" value={Number(saved.keep_daily ?? "7")} min={0} step="1" />
-        <NumberField name="keep_weekly" label="Keep weekly" value={Number(saved.keep_weekly ?? "4")} min={0} step="1" />
-        <NumberField name="keep_monthly" label="Keep monthly" value={Number(saved.keep_monthly ?? "0")} min={0} step="1" />
-        <NumberField name="verify" label="VMs to boot-test" value={Number(saved.verify ?? "1")} min={0} step="1" />
+        <NumberField
+          name="keep_hourly"
+          label="Keep hourly"
+          value={Number(saved.keep_hourly ?? (interval.value === "24" ? "0" : "24"))}
+          min={0}
+          step="1"
+        />
+        <NumberField
+          name="keep_daily"
+          label="Keep daily"
+          value={Number(saved.keep_daily ?? "7")}
+          min={0}
+          step="1"
+        />
+        <NumberField
+          name="keep_weekly"
+          label="Keep weekly"
+          value={Number(saved.keep_weekly ?? "4")}
+          min={0}
+          step="1"
+        />
+        <NumberField
+          name="keep_monthly"
+          label="Keep monthly"
+          value={Number(saved.keep_monthly ?? "0")}
+          min={0}
+          step="1"
+        />
+        <NumberField
+          name="verify"
+          label="VMs to boot-test"
+          value={Number(saved.verify ?? "1")}
+          min={0}
+          step="1"
+        />
       </div>
       <div class="buttons">
-        {saved.target && <button type="button" class="danger" onClick={() => reportFailure("Delete backup schedule", deleteSchedule())}>Delete schedule</button>}
+        {saved.target && (
+          <button
+            type="button"
+            class="danger"
+            onClick={() => reportFailure("Delete backup schedule", deleteSchedule())}
+          >
+            Delete schedule
+          </button>
+        )}
         {cancel}
         <button class="primary">Save</button>
       </div>

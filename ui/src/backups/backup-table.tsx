@@ -18,14 +18,33 @@ import { Table, type BulkAction, type Column } from "../table";
 import { formatMoment, zoneOffset } from "../time";
 import { BackupFiles } from "./backup-files";
 import { includesVm, nextBackup, type BackupSchedule as Schedule } from "./next-run";
-import { backupsByVm, backupTime, lastBackupDate, quiescenceLabel, restorePointsOf, type RestorePoint } from "./restore-points";
+import {
+  backupsByVm,
+  backupTime,
+  lastBackupDate,
+  quiescenceLabel,
+  restorePointsOf,
+  type RestorePoint,
+} from "./restore-points";
 import { byName, formatBytes, guests, linkTo, pool } from "../model/view";
 
 const TIMELINE_DAYS = 30;
 const STATES = {
-  booted: { label: "boot test passed", tone: "good", title: "A test VM booted successfully from this backup." },
-  failed: { label: "boot test failed", tone: "warning", title: "A test VM failed to boot from this backup." },
-  untested: { label: "not tested", tone: undefined, title: "No boot test has been run for this backup." },
+  booted: {
+    label: "boot test passed",
+    tone: "good",
+    title: "A test VM booted successfully from this backup.",
+  },
+  failed: {
+    label: "boot test failed",
+    tone: "warning",
+    title: "A test VM failed to boot from this backup.",
+  },
+  untested: {
+    label: "not tested",
+    tone: undefined,
+    title: "No boot test has been run for this backup.",
+  },
 } as const;
 
 /** An existing VM, or a deleted VM that still has backups. */
@@ -45,8 +64,14 @@ const schedules = (): [string, Schedule][] => Object.entries(pool.value?.backup_
  */
 const rows = computed<Row[]>(() => {
   const orphaned = new Map(backupsByVm.value);
-  const result: Row[] = guests.value.map((vm) => (orphaned.delete(vm.uuid), { uuid: vm.uuid, name_label: vm.name_label, vm, day: lastBackupDate(vm.uuid) }));
-  for (const [uuid, [backup]] of orphaned) result.push({ uuid, name_label: backup!.name_label, day: lastBackupDate(uuid) });
+  const result: Row[] = guests.value.map(
+    (vm) => (
+      orphaned.delete(vm.uuid),
+      { uuid: vm.uuid, name_label: vm.name_label, vm, day: lastBackupDate(vm.uuid) }
+    ),
+  );
+  for (const [uuid, [backup]] of orphaned)
+    result.push({ uuid, name_label: backup!.name_label, day: lastBackupDate(uuid) });
   if (orphaned.size > 0) result.sort(byName); // existing VMs are already sorted by name
   return result.sort((a, b) => (a.day < b.day ? -1 : a.day > b.day ? 1 : 0));
 });
@@ -67,8 +92,11 @@ function overdueBackupRef(vm: Vm | undefined, retained: RestorePoint[]): Ref | u
   if (!vm || pastRecords.value) return undefined;
   for (const [name, schedule] of schedules()) {
     const horizon = new Date(Date.now() + HOUR_MS).toISOString().replaceAll(":", "-");
-    const last = retained.find(({ record, damage, made }) => record.schedule === name && !damage && made < horizon);
-    if (schedule.time && includesVm(schedule, vm) && (last?.made ?? "") < lastDueTime(schedule)) return last?.record.ref ?? vm.ref;
+    const last = retained.find(
+      ({ record, damage, made }) => record.schedule === name && !damage && made < horizon,
+    );
+    if (schedule.time && includesVm(schedule, vm) && (last?.made ?? "") < lastDueTime(schedule))
+      return last?.record.ref ?? vm.ref;
   }
   return undefined;
 }
@@ -81,11 +109,16 @@ function overdueBackupRef(vm: Vm | undefined, retained: RestorePoint[]): Ref | u
 function lastDueTime({ time, time_zone = "UTC", every_hours }: Schedule): string {
   const period = Number(every_hours) * HOUR_MS;
   // Around a daylight saving time change, choose the offsets so that no backup is reported as overdue too early.
-  const offsets = [Date.now() - 48 * HOUR_MS, Date.now()].map((moment) => zoneOffset(time_zone, moment));
+  const offsets = [Date.now() - 48 * HOUR_MS, Date.now()].map((moment) =>
+    zoneOffset(time_zone, moment),
+  );
   const now = Date.now() - Math.max(HOUR_MS, period / 4) + Math.min(...offsets);
   const [hours, minutes] = time!.split(":").map(Number);
   const first = new Date(now - 24 * HOUR_MS).setUTCHours(hours!, minutes!, 0, 0) - 24 * HOUR_MS;
-  return new Date(now - ((now - first) % period) - Math.max(...offsets)).toISOString().slice(0, 19).replaceAll(":", "-");
+  return new Date(now - ((now - first) % period) - Math.max(...offsets))
+    .toISOString()
+    .slice(0, 19)
+    .replaceAll(":", "-");
 }
 
 const nameOf = ({ name_label, uuid }: Row) => name_label || uuid;
@@ -93,7 +126,8 @@ const keyOf = ({ made, record }: RestorePoint) => `${made}/${record.schedule}`;
 
 /** The keys of the restore points that the user has selected, by VM UUID. */
 const selectedKeys = signal<Record<string, string>>({});
-const selectPoint = (uuid: string, key: string) => (selectedKeys.value = { ...selectedKeys.value, [uuid]: key });
+const selectPoint = (uuid: string, key: string) =>
+  (selectedKeys.value = { ...selectedKeys.value, [uuid]: key });
 
 /** Return a VM's selected restore point, which is the newest by default, or undefined if it has none. */
 function selectedPoint(uuid: string): RestorePoint | undefined {
@@ -102,7 +136,10 @@ function selectedPoint(uuid: string): RestorePoint | undefined {
 }
 
 /** Return the label, severity and tooltip of a restore point's damage or boot test result. */
-const stateOf = ({ damage, record, made }: RestorePoint) => (damage ? ({ label: "damaged", tone: "critical", title: damage } as const) : STATES[record.backups[made]!]);
+const stateOf = ({ damage, record, made }: RestorePoint) =>
+  damage
+    ? ({ label: "damaged", tone: "critical", title: damage } as const)
+    : STATES[record.backups[made]!];
 
 const verificationOf = (point?: RestorePoint) => (point ? stateOf(point).label : "");
 const formatSize = (point?: RestorePoint) => (point?.stored ? formatBytes(point.stored) : "");
@@ -111,8 +148,17 @@ function Name({ row }: { row: Row }) {
   const overdue = overdueBackupRef(row.vm, restorePointsOf(row.uuid));
   return (
     <>
-      {row.vm ? <a href={linkTo({ vm: row.uuid })}>{nameOf(row)}</a> : <><span>{nameOf(row)}</span><Badge>deleted</Badge></>}
-      {overdue && <ExplainLink of={overdue} about={`Overdue backup of ${nameOf(row)}`} topics={["backup"]} />}
+      {row.vm ? (
+        <a href={linkTo({ vm: row.uuid })}>{nameOf(row)}</a>
+      ) : (
+        <>
+          <span>{nameOf(row)}</span>
+          <Badge>deleted</Badge>
+        </>
+      )}
+      {overdue && (
+        <ExplainLink of={overdue} about={`Overdue backup of ${nameOf(row)}`} topics={["backup"]} />
+      )}
     </>
   );
 }
@@ -120,12 +166,17 @@ function Name({ row }: { row: Row }) {
 /** One mark per restore point of the last TIMELINE_DAYS. A click selects it; the list next to it does the same by keyboard. */
 function Timeline({ row }: { row: Row }) {
   const now = shownTime.value?.getTime() ?? Date.now();
-  const position = ({ made }: RestorePoint) => Math.min(1, 1 - (now - backupTime(made).getTime()) / (TIMELINE_DAYS * 24 * HOUR_MS));
+  const position = ({ made }: RestorePoint) =>
+    Math.min(1, 1 - (now - backupTime(made).getTime()) / (TIMELINE_DAYS * 24 * HOUR_MS));
   const points = restorePointsOf(row.uuid).filter((point) => position(point) >= 0);
   const selected = selectedPoint(row.uuid);
   if (!selected) return null;
   return (
-    <div class="restore-points" role="img" aria-label={`${points.length} restore points in ${TIMELINE_DAYS} days`}>
+    <div
+      class="restore-points"
+      role="img"
+      aria-label={`${points.length} restore points in ${TIMELINE_DAYS} days`}
+    >
       {points.toReversed().map((point) => (
         <span
           key={keyOf(point)}
@@ -143,9 +194,19 @@ function PointSelect({ row }: { row: Row }) {
   const point = selectedPoint(row.uuid);
   if (!point) return <Badge tone="warning">no backup</Badge>;
   return (
-    <select class="restore-point" aria-label={`Backup of ${nameOf(row)}`} value={keyOf(point)} onChange={(event) => selectPoint(row.uuid, event.currentTarget.value)}>
+    <select
+      class="restore-point"
+      aria-label={`Backup of ${nameOf(row)}`}
+      value={keyOf(point)}
+      onChange={(event) => selectPoint(row.uuid, event.currentTarget.value)}
+    >
       {restorePointsOf(row.uuid).map((each) => (
-        <option key={keyOf(each)} value={keyOf(each)}>{formatBackupTime(each.made)}{each.record.schedule && ` · ${each.record.schedule}`}{each.damage && " · damaged"}{each.isPinned && " · pinned"}</option>
+        <option key={keyOf(each)} value={keyOf(each)}>
+          {formatBackupTime(each.made)}
+          {each.record.schedule && ` · ${each.record.schedule}`}
+          {each.damage && " · damaged"}
+          {each.isPinned && " · pinned"}
+        </option>
       ))}
     </select>
   );
@@ -156,25 +217,70 @@ function Verification({ point }: { point?: RestorePoint }) {
   const { label, tone, title } = stateOf(point);
   return (
     <div class="verification">
-      <Badge tone={tone} title={title}>{label}</Badge>
+      <Badge tone={tone} title={title}>
+        {label}
+      </Badge>
       <div class="detail">{quiescenceLabel(point.quiescence)}</div>
-      {!point.damage && !point.hasChecksums && <div class="detail" title="This backup was created by an older version. A restore cannot verify its data.">no checksums</div>}
+      {!point.damage && !point.hasChecksums && (
+        <div
+          class="detail"
+          title="This backup was created by an older version. A restore cannot verify its data."
+        >
+          no checksums
+        </div>
+      )}
     </div>
   );
 }
 
 /** Return the next run of each schedule in Unix milliseconds; Infinity if it runs only on demand. */
-const nextRuns = () => schedules().map(([, schedule]) => ({ schedule, time: nextBackup(schedule)?.getTime() ?? Infinity }));
+const nextRuns = () =>
+  schedules().map(([, schedule]) => ({
+    schedule,
+    time: nextBackup(schedule)?.getTime() ?? Infinity,
+  }));
 
 function columnsFor(runs: ReturnType<typeof nextRuns>): Column<Row>[] {
-  const nextRun = ({ vm }: Row) => Math.min(...runs.filter(({ schedule }) => vm && !pastRecords.value && includesVm(schedule, vm)).map(({ time }) => time));
+  const nextRun = ({ vm }: Row) =>
+    Math.min(
+      ...runs
+        .filter(({ schedule }) => vm && !pastRecords.value && includesVm(schedule, vm))
+        .map(({ time }) => time),
+    );
   return [
     { label: "VM", value: nameOf, cell: (row) => <Name row={row} /> },
-    { label: `Last ${TIMELINE_DAYS} days`, needs: "wide", isEssential: true, cell: (row) => <Timeline row={row} /> },
+    {
+      label: `Last ${TIMELINE_DAYS} days`,
+      needs: "wide",
+      isEssential: true,
+      cell: (row) => <Timeline row={row} />,
+    },
     { label: "Restore point", value: (row) => row.day, cell: (row) => <PointSelect row={row} /> },
-    { label: "Size", kind: "numeric", needs: "medium", isEssential: true, value: (row) => selectedPoint(row.uuid)?.stored ?? 0, cell: (row) => formatSize(selectedPoint(row.uuid)) },
-    { label: "Verification", needs: "medium", isEssential: true, value: (row) => verificationOf(selectedPoint(row.uuid)), cell: (row) => <Verification point={selectedPoint(row.uuid)} /> },
-    { label: "Next run", kind: "numeric", needs: "wide", isEssential: true, value: (row) => Math.min(nextRun(row), Number.MAX_SAFE_INTEGER), cell: (row) => <span class="detail">{formatMoment(new Date(nextRun(row))) || "not scheduled"}</span> },
+    {
+      label: "Size",
+      kind: "numeric",
+      needs: "medium",
+      isEssential: true,
+      value: (row) => selectedPoint(row.uuid)?.stored ?? 0,
+      cell: (row) => formatSize(selectedPoint(row.uuid)),
+    },
+    {
+      label: "Verification",
+      needs: "medium",
+      isEssential: true,
+      value: (row) => verificationOf(selectedPoint(row.uuid)),
+      cell: (row) => <Verification point={selectedPoint(row.uuid)} />,
+    },
+    {
+      label: "Next run",
+      kind: "numeric",
+      needs: "wide",
+      isEssential: true,
+      value: (row) => Math.min(nextRun(row), Number.MAX_SAFE_INTEGER),
+      cell: (row) => (
+        <span class="detail">{formatMoment(new Date(nextRun(row))) || "not scheduled"}</span>
+      ),
+    },
   ];
 }
 
@@ -183,13 +289,23 @@ async function backUp(rows: Row[]): Promise<void> {
   if (vms.length > 0) await runTask("VM_backup.run", vms); // an empty list would back up all VMs
 }
 
-const BULK_ACTIONS: BulkAction<Row>[] = [{ label: "Back up", method: "VM_backup.run", run: backUp }];
+const BULK_ACTIONS: BulkAction<Row>[] = [
+  { label: "Back up", method: "VM_backup.run", run: backUp },
+];
 
 /** Explains the marks of the timelines. */
 export const TimelineLegend = () => (
   <ul class="legend" aria-label="Timeline legend">
-    {Object.values(STATES).map(({ label, tone }) => <li key={label}><i class={`is-${tone ?? "neutral"}`} />{label}</li>)}
-    <li><i class="is-critical" />damaged</li>
+    {Object.values(STATES).map(({ label, tone }) => (
+      <li key={label}>
+        <i class={`is-${tone ?? "neutral"}`} />
+        {label}
+      </li>
+    ))}
+    <li>
+      <i class="is-critical" />
+      damaged
+    </li>
     <li>The tall mark is the selected restore point. Today is on the right.</li>
   </ul>
 );
@@ -216,7 +332,9 @@ export function BackupTable() {
  */
 function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
   const point = selectedPoint(uuid);
-  const isLastOfItsSchedule = point && point.made === restorePointsOf(uuid).find(({ record }) => record === point.record)?.made;
+  const isLastOfItsSchedule =
+    point &&
+    point.made === restorePointsOf(uuid).find(({ record }) => record === point.record)?.made;
   const isBrowsing = useSignal(false);
   /** The input of a restore that has not succeeded, which the next attempt starts with. */
   const lastInput = useSignal<{ text: string; choice: boolean }>();
@@ -225,38 +343,118 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
 
   async function remove({ made, record }: RestorePoint) {
     const detail = `The damaged backup of ${formatBackupTime(made)} will be deleted, including its readable data.`;
-    if (await showDialog({ title: `Delete backup of ${name}`, detail, confirmLabel: "Delete", isDestructive: true })) await runAndReport(`Delete backup of ${name}`, "VM_backup.delete", record.ref, [made]);
+    if (
+      await showDialog({
+        title: `Delete backup of ${name}`,
+        detail,
+        confirmLabel: "Delete",
+        isDestructive: true,
+      })
+    )
+      await runAndReport(`Delete backup of ${name}`, "VM_backup.delete", record.ref, [made]);
   }
 
   async function restore({ made, record }: RestorePoint) {
-    const text = { label: "Name of the new VM", value: lastInput.value?.text ?? (vm ? `${name} restored` : name) };
-    const choice = { label: "Disconnect the network interfaces", value: lastInput.value?.choice ?? false };
-    const input = await showDialog({ title: `Restore ${name}`, detail: `The backup of ${formatBackupTime(made)} is restored as ${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`, confirmLabel: "Restore", text, choice });
+    const text = {
+      label: "Name of the new VM",
+      value: lastInput.value?.text ?? (vm ? `${name} restored` : name),
+    };
+    const choice = {
+      label: "Disconnect the network interfaces",
+      value: lastInput.value?.choice ?? false,
+    };
+    const input = await showDialog({
+      title: `Restore ${name}`,
+      detail: `The backup of ${formatBackupTime(made)} is restored as ${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`,
+      confirmLabel: "Restore",
+      text,
+      choice,
+    });
     if (!input) return;
     lastInput.value = input;
-    await reportFailure(`Restore ${name}`, runTask("VM_backup.restore", record.ref, made, input.text, NULL_REF, NULL_REF, false, input.choice).then(() => (lastInput.value = undefined)));
+    await reportFailure(
+      `Restore ${name}`,
+      runTask(
+        "VM_backup.restore",
+        record.ref,
+        made,
+        input.text,
+        NULL_REF,
+        NULL_REF,
+        false,
+        input.choice,
+      ).then(() => (lastInput.value = undefined)),
+    );
   }
 
   const backUpButton = (
-    <button aria-label={`Back up ${name}`} disabled={isPast || !vm || !isPermitted("VM_backup.run")} title={permissionError("VM_backup.run")} onClick={() => void runAndReport(`Back up ${name}`, "VM_backup.run", [vm?.ref])}>
+    <button
+      aria-label={`Back up ${name}`}
+      disabled={isPast || !vm || !isPermitted("VM_backup.run")}
+      title={permissionError("VM_backup.run")}
+      onClick={() => void runAndReport(`Back up ${name}`, "VM_backup.run", [vm?.ref])}
+    >
       {point && <Icon name="backup" />}Back up
     </button>
   );
   if (!point) return backUpButton;
   return (
     <>
-      {isBrowsing.value && <BackupFiles backup={point.record} made={point.made} title={`${name}, ${formatBackupTime(point.made)}`} onClose={() => (isBrowsing.value = false)} />}
+      {isBrowsing.value && (
+        <BackupFiles
+          backup={point.record}
+          made={point.made}
+          title={`${name}, ${formatBackupTime(point.made)}`}
+          onClose={() => (isBrowsing.value = false)}
+        />
+      )}
       <RequirePermission method="VM_backup.restore">
-        <button disabled={isPast} aria-label={`Restore ${name}`} onClick={() => void restore(point)}>Restore</button>
+        <button
+          disabled={isPast}
+          aria-label={`Restore ${name}`}
+          onClick={() => void restore(point)}
+        >
+          Restore
+        </button>
       </RequirePermission>
       {!isPast && (isPermitted("VM_backup.restore") || isPermitted("VM_backup.run")) && (
         <Menu label={`More actions for ${name}`} icon="more">
           {backUpButton}
           <RequirePermission method="VM_backup.restore">
-            <button onClick={() => (isBrowsing.value = true)}><Icon name="files" />Restore files…</button>
-            <button disabled={!isLastOfItsSchedule} title={isLastOfItsSchedule ? "" : "Only the latest backup can be tested."} onClick={() => void runAndReport(`Test boot ${name}`, "VM_backup.verify", point.record.ref)}><Icon name="start" />Test boot</button>
-            <button title="A pinned backup is exempt from retention." onClick={() => void runAndReport(`${pin} backup of ${name}`, `VM_backup.${pin.toLowerCase()}`, point.record.ref, point.made)}><Icon name="pin" />{pin} backup</button>
-            {point.damage && <button class="danger" onClick={() => void remove(point)}><Icon name="delete" />Delete backup…</button>}
+            <button onClick={() => (isBrowsing.value = true)}>
+              <Icon name="files" />
+              Restore files…
+            </button>
+            <button
+              disabled={!isLastOfItsSchedule}
+              title={isLastOfItsSchedule ? "" : "Only the latest backup can be tested."}
+              onClick={() =>
+                void runAndReport(`Test boot ${name}`, "VM_backup.verify", point.record.ref)
+              }
+            >
+              <Icon name="start" />
+              Test boot
+            </button>
+            <button
+              title="A pinned backup is exempt from retention."
+              onClick={() =>
+                void runAndReport(
+                  `${pin} backup of ${name}`,
+                  `VM_backup.${pin.toLowerCase()}`,
+                  point.record.ref,
+                  point.made,
+                )
+              }
+            >
+              <Icon name="pin" />
+              {pin} backup
+            </button>
+            {point.damage && (
+              <button class="danger" onClick={() => void remove(point)}>
+                <Icon name="delete" />
+                Delete backup…
+              </button>
+            )}
           </RequirePermission>
         </Menu>
       )}

@@ -23,7 +23,13 @@ export function Backups() {
   useEffect(watchDetails, []);
   const saved = Object.entries(pool.value?.backup_schedules ?? {});
   const add = (
-    <FormDialog label="Add schedule" title="Add backup schedule" icon="add" method="pool.set_backup_schedule" isWide>
+    <FormDialog
+      label="Add schedule"
+      title="Add backup schedule"
+      icon="add"
+      method="pool.set_backup_schedule"
+      isWide
+    >
       {(close, cancel) => <ScheduleForm name={NEW} saved={{}} close={close} cancel={cancel} />}
     </FormDialog>
   );
@@ -31,19 +37,45 @@ export function Backups() {
     <>
       <Card title="Schedules" label="Backup schedules" icon="clock" aside={add}>
         <BackupAlerts />
-        <ul class="devices">{saved.map(([name, schedule]) => <ScheduleSummary key={name} name={name} schedule={schedule} />)}</ul>
-        {saved.length === 0 ? <EmptyState icon="backup" title="No backups are scheduled">Add a schedule with a target and an interval. The first backup of a VM is full, and later backups are incremental.</EmptyState> : <OffsiteCopyStatus />}
+        <ul class="devices">
+          {saved.map(([name, schedule]) => (
+            <ScheduleSummary key={name} name={name} schedule={schedule} />
+          ))}
+        </ul>
+        {saved.length === 0 ? (
+          <EmptyState icon="backup" title="No backups are scheduled">
+            Add a schedule with a target and an interval. The first backup of a VM is full, and
+            later backups are incremental.
+          </EmptyState>
+        ) : (
+          <OffsiteCopyStatus />
+        )}
       </Card>
-      {saved.length > 0 && <><TimelineLegend /><BackupTable /></>}
+      {saved.length > 0 && (
+        <>
+          <TimelineLegend />
+          <BackupTable />
+        </>
+      )}
     </>
   );
 }
 
 /** The most urgent alerts about backups. Their buttons on the dashboard lead to this view. */
 function BackupAlerts() {
-  const groups = groupAlerts(activeAlerts.value.filter(({ name }) => name.startsWith("VM_BACKUP_"))).slice(0, ALERTS_SHOWN_MAX);
+  const groups = groupAlerts(
+    activeAlerts.value.filter(({ name }) => name.startsWith("VM_BACKUP_")),
+  ).slice(0, ALERTS_SHOWN_MAX);
   if (groups.length === 0) return null;
-  return <div class="notices">{groups.map(([alert]) => <Notice key={alert!.ref} tone={severityOf(alert!)}><TextWithCode text={textOf(alert!)} /></Notice>)}</div>;
+  return (
+    <div class="notices">
+      {groups.map(([alert]) => (
+        <Notice key={alert!.ref} tone={severityOf(alert!)}>
+          <TextWithCode text={textOf(alert!)} />
+        </Notice>
+      ))}
+    </div>
+  );
 }
 
 function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule }) {
@@ -52,15 +84,38 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
   return (
     <li>
       <div>
-        <strong>{name || "Default schedule"}</strong> {next && <span class="detail">· next run {formatMoment(next)}</span>}
+        <strong>{name || "Default schedule"}</strong>{" "}
+        {next && <span class="detail">· next run {formatMoment(next)}</span>}
         <div class="detail">{describeSchedule(schedule)}</div>
       </div>
       <div class="actions">
         <RequirePermission method="pool.set_backup_schedule">
-          <button disabled={!!pastRecords.value} aria-label={`Back up now${scheduleName}`} onClick={() => void runAndReport("Back up", "VM_backup.run", [], name)}>Back up now</button>
-          <button disabled={!!pastRecords.value} aria-label={`Scrub${scheduleName}`} title="Read all backups and verify their checksums." onClick={() => void runAndReport("Scrub backups", "VM_backup.scrub", name)}>Scrub</button>
-          <FormDialog label={`Edit${scheduleName}`} title={`Edit backup schedule${scheduleName}`} icon="edit" isCompact method="pool.set_backup_schedule" isWide>
-            {(close, cancel) => <ScheduleForm name={name} saved={schedule} close={close} cancel={cancel} />}
+          <button
+            disabled={!!pastRecords.value}
+            aria-label={`Back up now${scheduleName}`}
+            onClick={() => void runAndReport("Back up", "VM_backup.run", [], name)}
+          >
+            Back up now
+          </button>
+          <button
+            disabled={!!pastRecords.value}
+            aria-label={`Scrub${scheduleName}`}
+            title="Read all backups and verify their checksums."
+            onClick={() => void runAndReport("Scrub backups", "VM_backup.scrub", name)}
+          >
+            Scrub
+          </button>
+          <FormDialog
+            label={`Edit${scheduleName}`}
+            title={`Edit backup schedule${scheduleName}`}
+            icon="edit"
+            isCompact
+            method="pool.set_backup_schedule"
+            isWide
+          >
+            {(close, cancel) => (
+              <ScheduleForm name={name} saved={schedule} close={close} cancel={cancel} />
+            )}
           </FormDialog>
         </RequirePermission>
       </div>
@@ -74,17 +129,43 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
  * credentials are configured in a file on the masters.
  */
 function OffsiteCopyStatus() {
-  const copies = [...records.message.value.values()].filter(({ name }) => name === "VM_BACKUPS_COPIED");
+  const copies = [...records.message.value.values()].filter(
+    ({ name }) => name === "VM_BACKUPS_COPIED",
+  );
   const last = copies.at(-1);
-  return last ? <p class="detail">{last.body} ({formatMoment(parseTime(last.timestamp))})</p> : null;
+  return last ? (
+    <p class="detail">
+      {last.body} ({formatMoment(parseTime(last.timestamp))})
+    </p>
+  ) : null;
 }
 
-function describeSchedule({ target, time, time_zone = "UTC", every_hours, tags, VMs, keep_hourly, keep_daily, keep_weekly, keep_monthly }: Schedule): string {
-  const filters = [tags && `VMs tagged ${tags!.replaceAll(",", " or ")}`, VMs && pluralize(VMs.split(",").length, "selected VM")].filter(Boolean);
+function describeSchedule({
+  target,
+  time,
+  time_zone = "UTC",
+  every_hours,
+  tags,
+  VMs,
+  keep_hourly,
+  keep_daily,
+  keep_weekly,
+  keep_monthly,
+}: Schedule): string {
+  const filters = [
+    tags && `VMs tagged ${tags!.replaceAll(",", " or ")}`,
+    VMs && pluralize(VMs.split(",").length, "selected VM"),
+  ].filter(Boolean);
   const selection = filters.join(", ") || "all VMs";
-  const retained = [[keep_hourly, "hourly"], [keep_daily, "daily"], [keep_weekly, "weekly"], [keep_monthly, "monthly"]].filter(([count]) => Number(count));
+  const retained = [
+    [keep_hourly, "hourly"],
+    [keep_daily, "daily"],
+    [keep_weekly, "weekly"],
+    [keep_monthly, "monthly"],
+  ].filter(([count]) => Number(count));
   const hours = Number(every_hours);
-  const interval = hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";
+  const interval =
+    hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";
   const when = time ? `${interval} ${time} ${time_zone}` : "On demand only";
   return `${when}, to ${target}: ${selection}. Retention: ${retained.map(([count, unit]) => `${count} ${unit}`).join(", ")}.`;
 }

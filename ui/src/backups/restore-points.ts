@@ -5,9 +5,17 @@ import { records } from "../api/live";
 import type { VmBackup } from "../api/records";
 
 /** The backup records keyed by VM UUID, one record per schedule. */
-export const backupsByVm = computed(() => Map.groupBy(records.vm_backup.value.values(), (backup) => backup.VM_uuid));
+export const backupsByVm = computed(() =>
+  Map.groupBy(records.vm_backup.value.values(), (backup) => backup.VM_uuid),
+);
 
-const QUIESCENCE_LABELS: Record<string, string> = { quiesced: "quiesced", halted: "VM was off", disabled: "not quiesced", unavailable: "not quiesced", failed: "quiescing failed" };
+const QUIESCENCE_LABELS: Record<string, string> = {
+  quiesced: "quiesced",
+  halted: "VM was off",
+  disabled: "not quiesced",
+  unavailable: "not quiesced",
+  failed: "quiescing failed",
+};
 
 /** Return whether a restore point's file systems were quiesced, as a label; "" if that is unknown. */
 export const quiescenceLabel = (quiescence: string): string => QUIESCENCE_LABELS[quiescence] ?? "";
@@ -31,19 +39,45 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
   (backupsByVm.value.get(uuid) ?? [])
     .flatMap((record) =>
       Object.keys(record.backups).map((made) => {
-        const { sequence = "0", damage = "", pinned, checksums, stored = "0", quiescence = "unknown" } = record.details[made] ?? {};
-        return { made, record, sequence: Number(sequence), damage, isPinned: !!pinned, hasChecksums: !!checksums, quiescence, stored: Number(stored) };
+        const {
+          sequence = "0",
+          damage = "",
+          pinned,
+          checksums,
+          stored = "0",
+          quiescence = "unknown",
+        } = record.details[made] ?? {};
+        return {
+          made,
+          record,
+          sequence: Number(sequence),
+          damage,
+          isPinned: !!pinned,
+          hasChecksums: !!checksums,
+          quiescence,
+          stored: Number(stored),
+        };
       }),
     )
     .sort((a, b) => b.sequence - a.sequence || (a.made < b.made ? 1 : a.made > b.made ? -1 : 0));
 
-const lastBackups = computed(() => new Map([...backupsByVm.value.keys()].map((uuid) => [uuid, restorePointsOf(uuid).find(({ damage }) => !damage)?.made])));
+const lastBackups = computed(
+  () =>
+    new Map(
+      [...backupsByVm.value.keys()].map((uuid) => [
+        uuid,
+        restorePointsOf(uuid).find(({ damage }) => !damage)?.made,
+      ]),
+    ),
+);
 
 /** Return the UTC date (YYYY-MM-DD) of a VM's last intact backup, or "" if there is none. */
-export const lastBackupDate = (uuid: string): string => lastBackups.value.get(uuid)?.slice(0, 10) ?? "";
+export const lastBackupDate = (uuid: string): string =>
+  lastBackups.value.get(uuid)?.slice(0, 10) ?? "";
 
 /** Return the creation time of the backup named `made`. */
-export const backupTime = (made: string): Date => new Date(made.replace(/T(\d\d)-(\d\d)-/, "T$1:$2:"));
+export const backupTime = (made: string): Date =>
+  new Date(made.replace(/T(\d\d)-(\d\d)-/, "T$1:$2:"));
 
 /** Return the creation time of a VM's last intact backup, or undefined if there is none. */
 export function lastBackupTime(uuid: string): Date | undefined {

@@ -45,7 +45,12 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
   };
   let { seconds = 0 } = chart;
   const lines = { stroke: colour("--line"), width: 1 };
-  const axis = { stroke: colour("--muted"), grid: lines, ticks: { show: false }, font: "10.5px Inter, system-ui" };
+  const axis = {
+    stroke: colour("--muted"),
+    grid: lines,
+    ticks: { show: false },
+    font: "10.5px Inter, system-ui",
+  };
   const plot = new uPlot(
     {
       width: frame.clientWidth,
@@ -55,11 +60,19 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
       cursor: { sync: { key: "load" }, points: { show: false }, drag: { x: false, y: false } },
       scales: {
         x: { range: (_, __, last) => [last - seconds, last] },
-        y: { range: (_, __, max) => [0, chart.max || nextPowerOfTwo(Math.max(chart.min ?? 1, max))] },
+        y: {
+          range: (_, __, max) => [0, chart.max || nextPowerOfTwo(Math.max(chart.min ?? 1, max))],
+        },
       },
       axes: [
         { ...axis, grid: { show: false }, size: 24, gap: 8, space: 85, values: timeLabels },
-        { ...axis, size: AXIS_PX, space: 34, incrs: STEPS, values: (_, values) => values.map(chart.format) },
+        {
+          ...axis,
+          size: AXIS_PX,
+          space: 34,
+          incrs: STEPS,
+          values: (_, values) => values.map(chart.format),
+        },
       ],
       series: [
         {},
@@ -75,7 +88,9 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
     dataOf(chart, times),
     frame,
   );
-  const observer = new ResizeObserver(() => plot.setSize({ width: frame.clientWidth, height: HEIGHT_PX }));
+  const observer = new ResizeObserver(() =>
+    plot.setSize({ width: frame.clientWidth, height: HEIGHT_PX }),
+  );
   observer.observe(frame);
   return {
     update(chart, times) {
@@ -90,12 +105,23 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
 }
 
 /** Return the labels of the time axis. A label that would extend beyond the right edge is omitted. */
-function timeLabels(plot: uPlot, ticks: number[], _axis: number, _space: number, step: number): string[] {
+function timeLabels(
+  plot: uPlot,
+  ticks: number[],
+  _axis: number,
+  _space: number,
+  step: number,
+): string[] {
   const edge = plot.valToPos(plot.scales.x!.max!, "x") + PADDING_PX;
-  return formatAxis(ticks, step).map((label, index) => (plot.valToPos(ticks[index]!, "x") + (CHARACTER_PX * label.length) / 2 > edge ? "" : label));
+  return formatAxis(ticks, step).map((label, index) =>
+    plot.valToPos(ticks[index]!, "x") + (CHARACTER_PX * label.length) / 2 > edge ? "" : label,
+  );
 }
 
 /** Round up to a power of two, so that the top grid line has a round label. */
 const nextPowerOfTwo = (value: number) => 2 ** Math.ceil(Math.log2(value));
 
-const dataOf = (chart: Chart, times: number[]): uPlot.AlignedData => [times, ...chart.lines.map((line) => line.values)];
+const dataOf = (chart: Chart, times: number[]): uPlot.AlignedData => [
+  times,
+  ...chart.lines.map((line) => line.values),
+];

@@ -25,8 +25,13 @@ const rate = (value: number) => `${formatBytes(value)}/s`;
 
 export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
   const range = useSignal(TIME_RANGES[0]!);
-  const query: Record<string, string> = kind === "vm" ? { vm_uuid: uuid } : { host_uuid: uuid, host: "true" };
-  const metrics = useQuery(() => fetchMetrics({ ...query, start: `-${range.value.seconds}` }), [range.value], POLL_INTERVAL_MS);
+  const query: Record<string, string> =
+    kind === "vm" ? { vm_uuid: uuid } : { host_uuid: uuid, host: "true" };
+  const metrics = useQuery(
+    () => fetchMetrics({ ...query, start: `-${range.value.seconds}` }),
+    [range.value],
+    POLL_INTERVAL_MS,
+  );
 
   return (
     <section aria-label="Performance">
@@ -34,14 +39,27 @@ export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
         <h3>Performance</h3>
         <div class="segments" role="group" aria-label="Time range">
           {TIME_RANGES.map((each) => (
-            <button key={each.label} aria-pressed={each === range.value} onClick={() => (range.value = each)}>{each.label}</button>
+            <button
+              key={each.label}
+              aria-pressed={each === range.value}
+              onClick={() => (range.value = each)}
+            >
+              {each.label}
+            </button>
           ))}
         </div>
       </div>
       <div class="charts">
-        {metrics && buildCharts(metrics, uuid, kind).filter(hasSamples).map((chart) => (
-          <ChartFrame key={chart.label} chart={{ ...chart, seconds: range.value.seconds }} times={metrics.times} />
-        ))}
+        {metrics &&
+          buildCharts(metrics, uuid, kind)
+            .filter(hasSamples)
+            .map((chart) => (
+              <ChartFrame
+                key={chart.label}
+                chart={{ ...chart, seconds: range.value.seconds }}
+                times={metrics.times}
+              />
+            ))}
       </div>
     </section>
   );
@@ -56,14 +74,36 @@ function buildCharts({ series, times }: Metrics, uuid: string, kind: "vm" | "hos
     return times.map((_, index) => total(matching.map((values) => values[index] ?? null)));
   };
   const memoryLines = (): Chart["lines"] => {
-    if (kind === "vm") return [{ label: "used", values: sum(/^memory_used$/), isFromGuest: true }, { label: "total", values: sum(/^memory$/) }];
+    if (kind === "vm")
+      return [
+        { label: "used", values: sum(/^memory_used$/), isFromGuest: true },
+        { label: "total", values: sum(/^memory$/) },
+      ];
     const [all, free] = [sum(/^memory_total_kib$/), sum(/^memory_free_kib$/)];
-    return [{ label: "used", values: all.map((value, index) => (value === null ? null : 1_024 * (value - (free[index] ?? 0)))) }];
+    return [
+      {
+        label: "used",
+        values: all.map((value, index) =>
+          value === null ? null : 1_024 * (value - (free[index] ?? 0)),
+        ),
+      },
+    ];
   };
   return [
     { label: "CPU", format: percent, max: 1, lines: [{ label: "busy", values: sum(/^cpu_avg$/) }] },
-    { label: "Memory", format: formatBytes, max: 1_024 * (sum(/^memory_total_kib$/).findLast((value) => value !== null) ?? 0), min: 2 ** 20, lines: memoryLines() },
-    { label: "File systems", format: percent, max: 1, lines: [{ label: "fullest", values: sum(/^fs_usage$/), isFromGuest: true }] },
+    {
+      label: "Memory",
+      format: formatBytes,
+      max: 1_024 * (sum(/^memory_total_kib$/).findLast((value) => value !== null) ?? 0),
+      min: 2 ** 20,
+      lines: memoryLines(),
+    },
+    {
+      label: "File systems",
+      format: percent,
+      max: 1,
+      lines: [{ label: "fullest", values: sum(/^fs_usage$/), isFromGuest: true }],
+    },
     {
       label: "Disks",
       format: rate,
@@ -86,7 +126,8 @@ function buildCharts({ series, times }: Metrics, uuid: string, kind: "vm" | "hos
 }
 
 /** Return whether a chart has any samples. A VM without disks, for example, gets no disk chart. */
-const hasSamples = (chart: Chart) => chart.lines.some((line) => line.values.some((value) => value !== null));
+const hasSamples = (chart: Chart) =>
+  chart.lines.some((line) => line.values.some((value) => value !== null));
 
 /** Return the sum of the samples that are present, or null if all are missing. */
 function total(values: Values): number | null {
@@ -98,10 +139,19 @@ function ChartFrame({ chart, times }: { chart: Chart; times: number[] }) {
   const frame = useRef<HTMLDivElement>(null);
   const handle = useRef<ChartHandle | null>(null);
   const latest = chart.lines.flatMap(({ label, values, isFromGuest }) => {
-    const last = (isFromGuest ? values.slice(-RECENT_SAMPLES) : values).findLast((value) => value !== null) ?? null;
+    const last =
+      (isFromGuest ? values.slice(-RECENT_SAMPLES) : values).findLast((value) => value !== null) ??
+      null;
     if (last === null && !isFromGuest) return [];
-    const text = last === null ? `${label}: unknown` : `${chart.format(last)} ${chart.lines.length > 1 || isFromGuest ? label : ""}`.trim();
-    return <span key={label} class={chart.lines.length > 1 ? "line" : undefined}>{text}</span>;
+    const text =
+      last === null
+        ? `${label}: unknown`
+        : `${chart.format(last)} ${chart.lines.length > 1 || isFromGuest ? label : ""}`.trim();
+    return (
+      <span key={label} class={chart.lines.length > 1 ? "line" : undefined}>
+        {text}
+      </span>
+    );
   });
 
   useEffect(() => {

@@ -14,26 +14,79 @@ const StorageTrend = lazy(async () => (await import("./trends")).StorageTrend);
 
 export const sum = (values: number[]) => values.reduce((total, value) => total + value, 0);
 
-export function Capacity({ masters, hasTrends }: { masters: Record<string, Master>; hasTrends: boolean }) {
+export function Capacity({
+  masters,
+  hasTrends,
+}: {
+  masters: Record<string, Master>;
+  hasTrends: boolean;
+}) {
   const live = hosts.value.filter((host) => host.live);
   const available = live.filter((host) => !host.is_unresponsive);
-  const [used, total] = [sum(live.map((host) => host.memoryUsed)), sum(live.map((host) => host.memoryTotal))];
-  const srs = [...records.sr.value.values()].filter((sr) => sr.content_type !== "iso" && sr.physical_size > 0);
-  const [stored, size] = [sum(srs.map((sr) => sr.physical_utilisation)), sum(srs.map((sr) => sr.physical_size))];
+  const [used, total] = [
+    sum(live.map((host) => host.memoryUsed)),
+    sum(live.map((host) => host.memoryTotal)),
+  ];
+  const srs = [...records.sr.value.values()].filter(
+    (sr) => sr.content_type !== "iso" && sr.physical_size > 0,
+  );
+  const [stored, size] = [
+    sum(srs.map((sr) => sr.physical_utilisation)),
+    sum(srs.map((sr) => sr.physical_size)),
+  ];
   const cpu = cpuUsage(loadOf);
   return (
     <div class="tiles">
-      <Tile title="Availability" icon="host" figure={available.length} unit={`of ${pluralize(hosts.value.length, "host")}`} detail={describeQuorum(Object.values(masters))}>
-        <div class="bar">{hosts.value.map((host) => <span key={host.ref} class={`grow is-${available.includes(host) ? "good" : hasFailed(host) ? "critical" : isJoining(host) ? "info" : "warning"}`} />)}</div>
+      <Tile
+        title="Availability"
+        icon="host"
+        figure={available.length}
+        unit={`of ${pluralize(hosts.value.length, "host")}`}
+        detail={describeQuorum(Object.values(masters))}
+      >
+        <div class="bar">
+          {hosts.value.map((host) => (
+            <span
+              key={host.ref}
+              class={`grow is-${available.includes(host) ? "good" : hasFailed(host) ? "critical" : isJoining(host) ? "info" : "warning"}`}
+            />
+          ))}
+        </div>
       </Tile>
-      <Tile title="CPU" icon="cpu" usage={cpu} unit="in use" detail={pluralize(sum(live.map((host) => Number(host.cpu_info.cpu_count ?? 0))), "CPU")}>
+      <Tile
+        title="CPU"
+        icon="cpu"
+        usage={cpu}
+        unit="in use"
+        detail={pluralize(sum(live.map((host) => Number(host.cpu_info.cpu_count ?? 0))), "CPU")}
+      >
         {hasTrends ? <HostTrend of="CPU" current={cpu} /> : <Bar fraction={cpu} />}
       </Tile>
-      <Tile title="Memory" icon="memory" usage={total ? used / total : undefined} unit="allocated" detail={`${formatBytes(used)} of ${formatBytes(total)}`}>
-        {hasTrends ? <HostTrend of="Memory" current={used / (total || 1)} /> : <Bar fraction={used / (total || 1)} />}
+      <Tile
+        title="Memory"
+        icon="memory"
+        usage={total ? used / total : undefined}
+        unit="allocated"
+        detail={`${formatBytes(used)} of ${formatBytes(total)}`}
+      >
+        {hasTrends ? (
+          <HostTrend of="Memory" current={used / (total || 1)} />
+        ) : (
+          <Bar fraction={used / (total || 1)} />
+        )}
       </Tile>
-      <Tile title="Storage" icon="storage" usage={size ? stored / size : undefined} unit="in use" detail={size ? `${formatBytes(stored)} of ${formatBytes(size)}` : ""}>
-        {hasTrends ? <StorageTrend srs={srs} current={stored / (size || 1)} /> : <Bar fraction={stored / (size || 1)} />}
+      <Tile
+        title="Storage"
+        icon="storage"
+        usage={size ? stored / size : undefined}
+        unit="in use"
+        detail={size ? `${formatBytes(stored)} of ${formatBytes(size)}` : ""}
+      >
+        {hasTrends ? (
+          <StorageTrend srs={srs} current={stored / (size || 1)} />
+        ) : (
+          <Bar fraction={stored / (size || 1)} />
+        )}
       </Tile>
     </div>
   );
@@ -46,17 +99,43 @@ function describeQuorum(masters: Master[]): string {
 
 /** Return the mean CPU usage of the hosts for which `usageOf` has a value, weighted by their numbers of CPUs. */
 export function cpuUsage(usageOf: (uuid: string) => number | undefined): number | undefined {
-  const known = hosts.value.map((host) => [usageOf(host.uuid), Number(host.cpu_info.cpu_count ?? 1)]).filter(([usage]) => usage !== undefined);
-  return known.length ? sum(known.map(([usage, cpus]) => usage! * cpus!)) / sum(known.map(([, cpus]) => cpus!)) : undefined;
+  const known = hosts.value
+    .map((host) => [usageOf(host.uuid), Number(host.cpu_info.cpu_count ?? 1)])
+    .filter(([usage]) => usage !== undefined);
+  return known.length
+    ? sum(known.map(([usage, cpus]) => usage! * cpus!)) / sum(known.map(([, cpus]) => cpus!))
+    : undefined;
 }
 
 /** A tile shows a `figure`, or a `usage` from 0 to 1, which gets a severity icon if it is high. */
-function Tile({ title, icon, usage, figure = formatPercent(usage), unit, detail, children }: { title: string; icon: IconName; usage?: number; figure?: string | number; unit: string; detail: string; children: ComponentChildren }) {
+function Tile({
+  title,
+  icon,
+  usage,
+  figure = formatPercent(usage),
+  unit,
+  detail,
+  children,
+}: {
+  title: string;
+  icon: IconName;
+  usage?: number;
+  figure?: string | number;
+  unit: string;
+  detail: string;
+  children: ComponentChildren;
+}) {
   const severity = usageSeverity(usage ?? 0);
   return (
     <section class="card tile" aria-label={title}>
-      <h2><Icon name={icon} />{title}{severity !== "info" && <SeverityIcon tone={severity} />}</h2>
-      <p class="figure">{figure} <small>{unit}</small></p>
+      <h2>
+        <Icon name={icon} />
+        {title}
+        {severity !== "info" && <SeverityIcon tone={severity} />}
+      </h2>
+      <p class="figure">
+        {figure} <small>{unit}</small>
+      </p>
       <p class="detail">{detail || "\u00a0"}</p>
       <div class="trend">{children}</div>
     </section>

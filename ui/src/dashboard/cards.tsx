@@ -9,7 +9,16 @@ import { HostTable } from "../host/host-table";
 import { hasVmLoads, loadOf, loadOfVm } from "../model/load";
 import { nextBackup, nextSnapshot } from "../backups/next-run";
 import { TaskRow } from "../tasks/running-tasks";
-import { formatBytes, guests, hosts, isJoining, linkTo, memoryOf, pool, type HostView } from "../model/view";
+import {
+  formatBytes,
+  guests,
+  hosts,
+  isJoining,
+  linkTo,
+  memoryOf,
+  pool,
+  type HostView,
+} from "../model/view";
 import { Meter } from "../severity";
 import { formatMoment, formatWeekdayTime } from "../time";
 import { isReplicatedToHost } from "../vm/protection";
@@ -30,11 +39,22 @@ export function Cards() {
 
 /** The first hosts, beginning with those that are not available. In a larger pool, the busiest follow, and joining hosts are last. */
 function Hosts() {
-  const rank = (host: HostView) => (isJoining(host) ? 2 : Number(host.live && !host.is_unresponsive));
-  const load = (host: HostView) => (hosts.value.length > ROWS_MAX ? Math.round(10 * (loadOf(host.uuid) ?? 0)) : 0); // rounded, so that rows rarely move
+  const rank = (host: HostView) =>
+    isJoining(host) ? 2 : Number(host.live && !host.is_unresponsive);
+  const load = (host: HostView) =>
+    hosts.value.length > ROWS_MAX ? Math.round(10 * (loadOf(host.uuid) ?? 0)) : 0; // rounded, so that rows rarely move
   const rows = hosts.value.toSorted((a, b) => rank(a) - rank(b) || load(b) - load(a));
   return (
-    <Card title="Hosts" icon="host" class="double" aside={<a href={linkTo({ view: "hosts" })}>{rows.length > ROWS_MAX ? `All ${rows.length} hosts` : "VM placement"}</a>}>
+    <Card
+      title="Hosts"
+      icon="host"
+      class="double"
+      aside={
+        <a href={linkTo({ view: "hosts" })}>
+          {rows.length > ROWS_MAX ? `All ${rows.length} hosts` : "VM placement"}
+        </a>
+      }
+    >
       <HostTable rows={rows.slice(0, ROWS_MAX)} isSummary />
     </Card>
   );
@@ -43,16 +63,36 @@ function Hosts() {
 /** The running VMs with the highest CPU usage, or with the most memory where their usage is not polled. */
 function BusiestVms() {
   const isByLoad = hasVmLoads.value && !pastRecords.value;
-  const running = guests.value.filter((vm) => vm.power_state === "Running").map((vm) => ({ vm, value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm) }));
+  const running = guests.value
+    .filter((vm) => vm.power_state === "Running")
+    .map((vm) => ({ vm, value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm) }));
   const top = running.sort((a, b) => (b.value ?? 0) - (a.value ?? 0)).slice(0, ROWS_MAX);
   return (
-    <Card title={isByLoad ? "Busiest VMs (CPU)" : "Largest VMs"} icon="load" aside={<a href={linkTo({ view: "vms", order: `VMs.${isByLoad ? "CPU" : "Memory"}.descending` })}>All VMs</a>}>
+    <Card
+      title={isByLoad ? "Busiest VMs (CPU)" : "Largest VMs"}
+      icon="load"
+      aside={
+        <a href={linkTo({ view: "vms", order: `VMs.${isByLoad ? "CPU" : "Memory"}.descending` })}>
+          All VMs
+        </a>
+      }
+    >
       {top.length === 0 && <EmptyState icon="vm" title="No running VMs" />}
       <ol class="ranking">
         {top.map(({ vm, value }) => (
           <li key={vm.ref}>
-            <a href={linkTo({ vm: vm.uuid })} title={vm.name_label}>{vm.name_label}</a>
-            {isByLoad ? <Meter fraction={value} /> : <Meter fraction={value! / (top[0]!.value || 1)} tone="info" text={formatBytes(value!)} />}
+            <a href={linkTo({ vm: vm.uuid })} title={vm.name_label}>
+              {vm.name_label}
+            </a>
+            {isByLoad ? (
+              <Meter fraction={value} />
+            ) : (
+              <Meter
+                fraction={value! / (top[0]!.value || 1)}
+                tone="info"
+                text={formatBytes(value!)}
+              />
+            )}
           </li>
         ))}
       </ol>
@@ -67,26 +107,62 @@ function scheduledJobs(): { name: string; time: Date }[] {
     return next ? [{ name: `Replication of ${vm.name_label}`, time: new Date(next) }] : [];
   });
   const jobs = [
-    ...Object.entries(pool.value?.backup_schedules ?? {}).map(([name, schedule]) => ({ name: name ? `Backups: ${name}` : "Backups", time: nextBackup(schedule) })),
-    ...[...records.vmss.value.values()].map((vmss) => ({ name: `Snapshots: ${vmss.name_label}`, time: nextSnapshot(vmss) })),
+    ...Object.entries(pool.value?.backup_schedules ?? {}).map(([name, schedule]) => ({
+      name: name ? `Backups: ${name}` : "Backups",
+      time: nextBackup(schedule),
+    })),
+    ...[...records.vmss.value.values()].map((vmss) => ({
+      name: `Snapshots: ${vmss.name_label}`,
+      time: nextSnapshot(vmss),
+    })),
     ...replications,
   ];
-  return jobs.flatMap(({ name, time }) => (time ? [{ name, time }] : [])).sort((a, b) => a.time.getTime() - b.time.getTime());
+  return jobs
+    .flatMap(({ name, time }) => (time ? [{ name, time }] : []))
+    .sort((a, b) => a.time.getTime() - b.time.getTime());
 }
 
 function Tasks() {
   const running = [...records.task.value.values()].filter(isInProgress);
-  const scheduled = pastRecords.value ? [] : scheduledJobs().slice(0, Math.max(1, ROWS_MAX - 1 - running.length));
+  const scheduled = pastRecords.value
+    ? []
+    : scheduledJobs().slice(0, Math.max(1, ROWS_MAX - 1 - running.length));
   return (
-    <Card title="Tasks and next jobs" icon="task" aside={<a href={linkTo({ view: "tasks" })}>All tasks</a>}>
-      <ul>{running.slice(0, ROWS_MAX).map((task) => <TaskRow key={task.ref} task={task} />)}</ul>
-      <ul class="facts">
-        {running.length === 0 && <li class="detail"><Icon name="check" />No tasks are running</li>}
-        {running.length > ROWS_MAX && <li class="detail">{running.length - ROWS_MAX} more tasks are running</li>}
-        {scheduled.map(({ name, time }, index) => (
-          <li key={index}><Icon name="clock" /><span class="grow">{name}</span><time dateTime={time.toISOString()} title={formatMoment(time)}>{formatWeekdayTime(time)}</time></li>
+    <Card
+      title="Tasks and next jobs"
+      icon="task"
+      aside={<a href={linkTo({ view: "tasks" })}>All tasks</a>}
+    >
+      <ul>
+        {running.slice(0, ROWS_MAX).map((task) => (
+          <TaskRow key={task.ref} task={task} />
         ))}
-        {scheduled.length === 0 && !pastRecords.value && <li class="detail"><Icon name="clock" />No jobs are scheduled</li>}
+      </ul>
+      <ul class="facts">
+        {running.length === 0 && (
+          <li class="detail">
+            <Icon name="check" />
+            No tasks are running
+          </li>
+        )}
+        {running.length > ROWS_MAX && (
+          <li class="detail">{running.length - ROWS_MAX} more tasks are running</li>
+        )}
+        {scheduled.map(({ name, time }, index) => (
+          <li key={index}>
+            <Icon name="clock" />
+            <span class="grow">{name}</span>
+            <time dateTime={time.toISOString()} title={formatMoment(time)}>
+              {formatWeekdayTime(time)}
+            </time>
+          </li>
+        ))}
+        {scheduled.length === 0 && !pastRecords.value && (
+          <li class="detail">
+            <Icon name="clock" />
+            No jobs are scheduled
+          </li>
+        )}
       </ul>
     </Card>
   );

@@ -25,14 +25,51 @@ function steps(): Step[] {
   const { other_config: config = {}, backup_schedules = {} } = pool.value ?? {};
   const hasStorage = [...records.sr.value.values()].some((sr) => sr.content_type !== "iso");
   const hasNetwork = [...records.network.value.values()].some((network) => network.PIFs.length > 0);
-  const isNotifying = !!config["mail-destination"] || (config["alert-secrets"] ?? "").includes("webhook-url");
+  const isNotifying =
+    !!config["mail-destination"] || (config["alert-secrets"] ?? "").includes("webhook-url");
   return [
-    { title: "Add hosts", detail: "Two hosts allow live migration. Three hosts tolerate one host failure.", isDone: hosts.value.length > 1, label: "Add host…", action: { method: "pool.create_join_token", run: () => reportFailure("Add host", addHost()) } },
-    { title: "Add storage", detail: "VMs on shared storage can restart on any host.", isDone: hasStorage, label: "View storage", to: { view: "storage" } },
-    { title: "Connect a network", detail: "Use the hosts' own network, or add a VLAN or a bond.", isDone: hasNetwork, label: "View networks", to: { view: "networks" } },
-    { title: "Create the first VM", detail: "Install from an ISO file, or copy a cloud image. Import these files under Storage.", isDone: false, label: "Create VM", action: { method: "VM.clone", run: () => (isCreating.value = true) } },
-    { title: "Schedule backups", detail: "Back up VMs to a directory, an NFS share or S3.", isDone: Object.keys(backup_schedules).length > 0, label: "Set up backups", to: { view: "backups" } },
-    { title: "Send alerts by email", detail: "Learn of a failed host or backup without watching this dashboard.", isDone: isNotifying, label: "Set up notifications", to: { view: "pool" } },
+    {
+      title: "Add hosts",
+      detail: "Two hosts allow live migration. Three hosts tolerate one host failure.",
+      isDone: hosts.value.length > 1,
+      label: "Add host…",
+      action: { method: "pool.create_join_token", run: () => reportFailure("Add host", addHost()) },
+    },
+    {
+      title: "Add storage",
+      detail: "VMs on shared storage can restart on any host.",
+      isDone: hasStorage,
+      label: "View storage",
+      to: { view: "storage" },
+    },
+    {
+      title: "Connect a network",
+      detail: "Use the hosts' own network, or add a VLAN or a bond.",
+      isDone: hasNetwork,
+      label: "View networks",
+      to: { view: "networks" },
+    },
+    {
+      title: "Create the first VM",
+      detail: "Install from an ISO file, or copy a cloud image. Import these files under Storage.",
+      isDone: false,
+      label: "Create VM",
+      action: { method: "VM.clone", run: () => (isCreating.value = true) },
+    },
+    {
+      title: "Schedule backups",
+      detail: "Back up VMs to a directory, an NFS share or S3.",
+      isDone: Object.keys(backup_schedules).length > 0,
+      label: "Set up backups",
+      to: { view: "backups" },
+    },
+    {
+      title: "Send alerts by email",
+      detail: "Learn of a failed host or backup without watching this dashboard.",
+      isDone: isNotifying,
+      label: "Set up notifications",
+      to: { view: "pool" },
+    },
   ];
 }
 
@@ -42,20 +79,44 @@ export function Checklist() {
   const next = all.find(({ isDone }) => !isDone);
   return (
     <section class="card checklist" aria-label="Getting started">
-      <div class="card-heading"><h2>Getting started</h2></div>
-      <Meter fraction={doneCount / all.length} tone="good" text={`${doneCount} of ${all.length} done`} />
+      <div class="card-heading">
+        <h2>Getting started</h2>
+      </div>
+      <Meter
+        fraction={doneCount / all.length}
+        tone="good"
+        text={`${doneCount} of ${all.length} done`}
+      />
       <ol>
         {all.map((step, index) => {
           const style = step === next ? "button primary" : step.isDone ? "button quiet" : "button";
           return (
             <li key={step.title}>
-              {step.isDone ? <span class="step is-good" role="img" aria-label="Done"><Icon name="check" /></span> : <span class={step === next ? "step is-info" : "step is-neutral"}>{index + 1}</span>}
+              {step.isDone ? (
+                <span class="step is-good" role="img" aria-label="Done">
+                  <Icon name="check" />
+                </span>
+              ) : (
+                <span class={step === next ? "step is-info" : "step is-neutral"}>{index + 1}</span>
+              )}
               <div class="grow">
                 <h3>{step.title}</h3>
                 <p class="detail">{step.detail}</p>
               </div>
-              {step.to && <a class={style} href={linkTo(step.to)}>{step.label}</a>}
-              {step.action && <button class={style} disabled={!!pastRecords.value || !isPermitted(step.action.method)} onClick={step.action.run}>{step.label}</button>}
+              {step.to && (
+                <a class={style} href={linkTo(step.to)}>
+                  {step.label}
+                </a>
+              )}
+              {step.action && (
+                <button
+                  class={style}
+                  disabled={!!pastRecords.value || !isPermitted(step.action.method)}
+                  onClick={step.action.run}
+                >
+                  {step.label}
+                </button>
+              )}
             </li>
           );
         })}

@@ -32,7 +32,11 @@ function useIdle(): boolean {
 
 /** The status and the tiles come first. The trends and cards need further code and records, and must not delay input. */
 export function Dashboard() {
-  const polled = useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS);
+  const polled = useQuery(
+    () => call<Record<string, Master>>("pool.get_masters"),
+    [],
+    POLL_INTERVAL_MS,
+  );
   const masters = pastRecords.value ? {} : (polled ?? {});
   const isNew = guests.value.length === 0 && !pastRecords.value && !isScoped.value;
   const isIdle = useIdle();

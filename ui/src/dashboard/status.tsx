@@ -9,7 +9,16 @@ import { activeAlerts, severityOf } from "../alerts/alert-state";
 import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../alerts/alert-rows";
 import type { Remedy } from "../alerts/remedies";
 import { statusOf } from "../host/unresponsive";
-import { formatCount, guests, hasFailed, hosts, linkTo, pluralize, pool, stoppedVms } from "../model/view";
+import {
+  formatCount,
+  guests,
+  hasFailed,
+  hosts,
+  linkTo,
+  pluralize,
+  pool,
+  stoppedVms,
+} from "../model/view";
 import { formatPercent, SEVERITIES, SeverityIcon, usageSeverity, type Severity } from "../severity";
 
 const SHOWN_MAX = 4;
@@ -26,19 +35,43 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
   for (const host of hosts.value) {
     if (!hasFailed(host) && !(host.is_unresponsive && !host.pending_power_action)) continue;
     const remedy = { label: "View host", to: linkTo({ host: host.uuid }) };
-    yield { severity: hasFailed(host) ? "critical" : "warning", text: `Host ${host.name_label} is ${statusOf(host)}.`, remedy, alert: `HA_HOST_FAILED ${host.uuid}` };
+    yield {
+      severity: hasFailed(host) ? "critical" : "warning",
+      text: `Host ${host.name_label} is ${statusOf(host)}.`,
+      remedy,
+      alert: `HA_HOST_FAILED ${host.uuid}`,
+    };
   }
   const remedy = { label: "View pool", to: linkTo({ view: "pool" }) };
   for (const [name, { state, error }] of Object.entries(masters)) {
-    if (state === "unreachable" || error) yield { severity: "warning", text: `Master ${name}: ${error || state}`, remedy, alert: `MASTER_DEGRADED ${pool.value?.uuid}` };
+    if (state === "unreachable" || error)
+      yield {
+        severity: "warning",
+        text: `Master ${name}: ${error || state}`,
+        remedy,
+        alert: `MASTER_DEGRADED ${pool.value?.uuid}`,
+      };
   }
   if (pool.value?.ha_enabled && pool.value.ha_overcommitted) {
-    yield { severity: "warning", text: "The pool tolerates fewer host failures than configured.", remedy, alert: `HA_POOL_OVERCOMMITTED ${pool.value.uuid}` };
+    yield {
+      severity: "warning",
+      text: "The pool tolerates fewer host failures than configured.",
+      remedy,
+      alert: `HA_POOL_OVERCOMMITTED ${pool.value.uuid}`,
+    };
   }
   for (const sr of records.sr.value.values()) {
     const fraction = sr.physical_size > 0 ? sr.physical_utilisation / sr.physical_size : 0;
     const severity = usageSeverity(fraction);
-    if (severity !== "info" && sr.content_type !== "iso") yield { severity, text: `Storage ${sr.name_label} is ${formatPercent(fraction)} full.`, remedy: { label: "View storage", to: linkTo({ view: "storage", sr: sr.uuid, tab: "usage" }) } };
+    if (severity !== "info" && sr.content_type !== "iso")
+      yield {
+        severity,
+        text: `Storage ${sr.name_label} is ${formatPercent(fraction)} full.`,
+        remedy: {
+          label: "View storage",
+          to: linkTo({ view: "storage", sr: sr.uuid, tab: "usage" }),
+        },
+      };
   }
 }
 
@@ -46,10 +79,26 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
 function problemRows(masters: Record<string, Master>) {
   const problems = [...currentProblems(masters)];
   const covered = new Set(problems.map(({ alert }) => alert));
-  const alerts = groupAlerts(activeAlerts.value.filter(({ name, obj_uuid }) => !covered.has(`${name} ${obj_uuid}`)));
+  const alerts = groupAlerts(
+    activeAlerts.value.filter(({ name, obj_uuid }) => !covered.has(`${name} ${obj_uuid}`)),
+  );
   const rows = [
-    ...problems.map(({ severity, text, remedy }) => ({ severity, row: <ProblemRow key={`${remedy.to} ${text.replace(/\d+ s/, "")}`} tone={severity} actions={<RemedyButton {...remedy} />}>{text}</ProblemRow> })),
-    ...alerts.map((group) => ({ severity: severityOf(group[0]!), row: <AlertRow key={group[0]!.ref} alerts={group} /> })),
+    ...problems.map(({ severity, text, remedy }) => ({
+      severity,
+      row: (
+        <ProblemRow
+          key={`${remedy.to} ${text.replace(/\d+ s/, "")}`}
+          tone={severity}
+          actions={<RemedyButton {...remedy} />}
+        >
+          {text}
+        </ProblemRow>
+      ),
+    })),
+    ...alerts.map((group) => ({
+      severity: severityOf(group[0]!),
+      row: <AlertRow key={group[0]!.ref} alerts={group} />,
+    })),
   ];
   return SEVERITIES.flatMap((severity) => rows.filter((row) => row.severity === severity));
 }
@@ -59,7 +108,10 @@ export function Status({ masters }: { masters: Record<string, Master> }) {
   const urgent = rows.filter(({ severity }) => severity !== "info");
   const isStale = connection.value === "lost";
   const tone = urgent[0]?.severity ?? (isStale ? "warning" : "good");
-  const headline = urgent.length === 0 ? "The pool is healthy" : `${pluralize(urgent.length, "problem")} ${urgent.length === 1 ? "needs" : "need"} attention`;
+  const headline =
+    urgent.length === 0
+      ? "The pool is healthy"
+      : `${pluralize(urgent.length, "problem")} ${urgent.length === 1 ? "needs" : "need"} attention`;
   const available = hosts.value.filter((host) => host.live && !host.is_unresponsive).length;
   return (
     <section class="card status-card" aria-label="Pool status">
@@ -67,11 +119,20 @@ export function Status({ masters }: { masters: Record<string, Master> }) {
         <SeverityIcon tone={tone} />
         <div class="grow">
           <h2 aria-live="polite">{isStale ? "The status is unknown" : headline}</h2>
-          <p class="detail">{pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on {pluralize(available, "host")}, {formatCount(stoppedVms.value.length)} not running</p>
+          <p class="detail">
+            {pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on{" "}
+            {pluralize(available, "host")}, {formatCount(stoppedVms.value.length)} not running
+          </p>
         </div>
-        {rows.length > SHOWN_MAX && <a class="button" href={linkTo({ view: "alerts" })}>View {rows.length - SHOWN_MAX} more</a>}
+        {rows.length > SHOWN_MAX && (
+          <a class="button" href={linkTo({ view: "alerts" })}>
+            View {rows.length - SHOWN_MAX} more
+          </a>
+        )}
       </div>
-      {rows.length > 0 && <ul class="messages">{rows.slice(0, SHOWN_MAX).map(({ row }) => row)}</ul>}
+      {rows.length > 0 && (
+        <ul class="messages">{rows.slice(0, SHOWN_MAX).map(({ row }) => row)}</ul>
+      )}
     </section>
   );
 }

@@ -4,7 +4,15 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { TextWithCode } from "../text-with-code";
 import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
-import { fetchEventsAfter, fetchEventsBefore, fetchMainEventsBefore, LATEST_SEQUENCE, significantEvents, type Filter, type LogEvent } from "./log";
+import {
+  fetchEventsAfter,
+  fetchEventsBefore,
+  fetchMainEventsBefore,
+  LATEST_SEQUENCE,
+  significantEvents,
+  type Filter,
+  type LogEvent,
+} from "./log";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { actorName, describeEvent, isSetting } from "./sentences";
@@ -30,13 +38,17 @@ interface Options {
   isEnough?: (events: LogEvent[]) => boolean;
 }
 
-const hasEntries = (count: number) => (events: LogEvent[]) => groupEvents(events.toReversed()).length >= count;
+const hasEntries = (count: number) => (events: LogEvent[]) =>
+  groupEvents(events.toReversed()).length >= count;
 
 /**
  * Watch the events that match the initial `filter`. Returns them newest first, or undefined until they are loaded, and a
  * function that loads earlier events if there are any. Without permission, there are no events.
  */
-export function useAuditLog(filter: Filter, { withReads, omitsSteps, isEnough = hasEntries(ENTRIES_MIN) }: Options = {}) {
+export function useAuditLog(
+  filter: Filter,
+  { withReads, omitsSteps, isEnough = hasEntries(ENTRIES_MIN) }: Options = {},
+) {
   const events = useSignal<LogEvent[] | null>(null);
   /** The sequence number of the oldest loaded event, or "" if there are no earlier events. */
   const oldest = useSignal("");
@@ -59,8 +71,19 @@ export function useAuditLog(filter: Filter, { withReads, omitsSteps, isEnough = 
     if (isLoading.peek()) return;
     isLoading.value = true;
     try {
-      for (let count = 0; count < EARLIER_PAGES_MAX && oldest.peek() && !controller.signal.aborted && !isDone(events.peek()!); count++) {
-        const page = await (omitsSteps ? fetchMainEventsBefore : fetchEventsBefore)(oldest.peek(), EARLIER_PAGE_SIZE, filter);
+      for (
+        let count = 0;
+        count < EARLIER_PAGES_MAX &&
+        oldest.peek() &&
+        !controller.signal.aborted &&
+        !isDone(events.peek()!);
+        count++
+      ) {
+        const page = await (omitsSteps ? fetchMainEventsBefore : fetchEventsBefore)(
+          oldest.peek(),
+          EARLIER_PAGE_SIZE,
+          filter,
+        );
         oldest.value = page.length < EARLIER_PAGE_SIZE ? "" : page[0]!.sequence;
         events.value = [...significantEvents(page, withReads), ...events.peek()!];
       }
@@ -69,9 +92,16 @@ export function useAuditLog(filter: Filter, { withReads, omitsSteps, isEnough = 
     }
   }
 
-  const loadMore = () => void reportFailure("Load events", loadEarlier(hasEntries(groupEvents(events.peek()!.toReversed()).length + ENTRIES_MIN)));
+  const loadMore = () =>
+    void reportFailure(
+      "Load events",
+      loadEarlier(hasEntries(groupEvents(events.peek()!.toReversed()).length + ENTRIES_MIN)),
+    );
   const isPending = isLoading.value && events.value?.length === 0;
-  return { events: isPending ? undefined : events.value?.toReversed(), onLoadMore: oldest.value ? loadMore : undefined };
+  return {
+    events: isPending ? undefined : events.value?.toReversed(),
+    onLoadMore: oldest.value ? loadMore : undefined,
+  };
 }
 
 /** The audit log of one object, as a compact list for its panel. */
@@ -98,14 +128,32 @@ export interface Entry {
 export const entriesOf = (all: LogEvent[]): Entry[] =>
   groupEvents(all).map((events) => {
     const event = events.findLast(({ part }) => part === "start") ?? events[0]!;
-    return { events, event, time: new Date(event.time), refusal: events.find(({ outcome }) => outcome === "failure" || outcome === "denied")?.outcome };
+    return {
+      events,
+      event,
+      time: new Date(event.time),
+      refusal: events.find(({ outcome }) => outcome === "failure" || outcome === "denied")?.outcome,
+    };
   });
 
 /** The time of an entry, as a button that shows the pool as it was after the entry. */
-export function MomentButton({ entry: { events, event, time }, format }: { entry: Entry; format: (time: Date) => string }) {
+export function MomentButton({
+  entry: { events, event, time },
+  format,
+}: {
+  entry: Entry;
+  format: (time: Date) => string;
+}) {
   const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
   return (
-    <button class="moment" disabled={!isPermitted("session.create_historical")} title={permissionError("session.create_historical") || "Show the pool as it was after this event"} onClick={() => showMoment(String(last))}>
+    <button
+      class="moment"
+      disabled={!isPermitted("session.create_historical")}
+      title={
+        permissionError("session.create_historical") || "Show the pool as it was after this event"
+      }
+      onClick={() => showMoment(String(last))}
+    >
       <time dateTime={event.time}>{format(time)}</time>
     </button>
   );
@@ -143,9 +191,13 @@ export function EventList({ events }: { events: LogEvent[] }) {
 
 /** Describe events. Identical descriptions are merged and counted. */
 const describeEvents = (events: LogEvent[]): string[] =>
-  [...Map.groupBy(events, describeEvent)].map(([text, { length }]) => (length > 1 ? `${text}, ${formatCount(length)} times` : text));
+  [...Map.groupBy(events, describeEvent)].map(([text, { length }]) =>
+    length > 1 ? `${text}, ${formatCount(length)} times` : text,
+  );
 
-export const RefusalBadge = ({ refusal }: { refusal: string }) => <Badge tone="warning">{refusal === "failure" ? "failed" : refusal}</Badge>;
+export const RefusalBadge = ({ refusal }: { refusal: string }) => (
+  <Badge tone="warning">{refusal === "failure" ? "failed" : refusal}</Badge>
+);
 
 /**
  * Return the events that summarize an entry, whose events are given oldest first. In order of preference, these are its
@@ -168,27 +220,49 @@ export function EventSummary({ events }: { events: LogEvent[] }) {
   const all = events.toReversed();
   const main = mainEvents(all);
   const [summary, ...others] = describeEvents(main);
-  const incomplete = all.find(({ lacksSteps, outcome, type }) => lacksSteps && (outcome === "requested" || type === "VmCreated"));
+  const incomplete = all.find(
+    ({ lacksSteps, outcome, type }) =>
+      lacksSteps && (outcome === "requested" || type === "VmCreated"),
+  );
   // A result or an effect repeats the request.
   const steps = describeEvents((loaded.value ?? all).filter((event) => !isRequest(event)));
   const collapsed = [...new Set([...others, ...steps])].filter((text) => text !== summary);
   if (collapsed.length === 0 && !incomplete) return <TextWithCode text={summary!} />;
 
-  const loadSteps = async () => (loaded.value ??= significantEvents(await fetchEventsBefore(LATEST_SEQUENCE, STEPS_MAX, { action: incomplete!.action! })));
+  const loadSteps = async () =>
+    (loaded.value ??= significantEvents(
+      await fetchEventsBefore(LATEST_SEQUENCE, STEPS_MAX, { action: incomplete!.action! }),
+    ));
   return (
-    <details class="steps" onToggle={incomplete && (() => void reportFailure("Load events", loadSteps()))}>
-      <summary><TextWithCode text={summary!} /> <span class="detail">Details</span></summary>
+    <details
+      class="steps"
+      onToggle={incomplete && (() => void reportFailure("Load events", loadSteps()))}
+    >
+      <summary>
+        <TextWithCode text={summary!} /> <span class="detail">Details</span>
+      </summary>
       <ul>
-        {collapsed.slice(-STEPS_MAX).map((text) => <li key={text}><TextWithCode text={text} /></li>)}
-        {collapsed.length === 0 && <li>{loaded.value ? "No further events." : "Loading events…"}</li>}
-        {collapsed.length > STEPS_MAX / 2 && <li>Run <code>vmpool log</code> for the complete list.</li>}
+        {collapsed.slice(-STEPS_MAX).map((text) => (
+          <li key={text}>
+            <TextWithCode text={text} />
+          </li>
+        ))}
+        {collapsed.length === 0 && (
+          <li>{loaded.value ? "No further events." : "Loading events…"}</li>
+        )}
+        {collapsed.length > STEPS_MAX / 2 && (
+          <li>
+            Run <code>vmpool log</code> for the complete list.
+          </li>
+        )}
       </ul>
     </details>
   );
 }
 
 /** Return whether an event is a request for an operation on a host. Its effects follow as events of that host. */
-const isRequest = ({ type, outcome }: LogEvent) => type === "OperationAccepted" || outcome === "requested";
+const isRequest = ({ type, outcome }: LogEvent) =>
+  type === "OperationAccepted" || outcome === "requested";
 
 /** Group the events of each action. Neighbours are merged if they belong to one command, or are repetitions or setting changes by one actor. */
 function groupEvents(events: LogEvent[]): LogEvent[][] {
@@ -197,7 +271,12 @@ function groupEvents(events: LogEvent[]): LogEvent[][] {
     const previous = groups.at(-1)?.at(-1);
     const event = action[0]!;
     const isSimple = action.length === 1 && !groups.at(-1)?.some(({ part }) => part === "result");
-    if (previous && isSimple && (previous.command_id === event.command_id || isSameSeries(previous, event))) groups.at(-1)!.push(event);
+    if (
+      previous &&
+      isSimple &&
+      (previous.command_id === event.command_id || isSameSeries(previous, event))
+    )
+      groups.at(-1)!.push(event);
     else groups.push(action);
   }
   return groups;
@@ -206,18 +285,28 @@ function groupEvents(events: LogEvent[]): LogEvent[][] {
 /** Return whether one actor caused both events in quick succession, and they are identical or both change settings. */
 function isSameSeries(a: LogEvent, b: LogEvent): boolean {
   const distance = Math.abs(Date.parse(a.time) - Date.parse(b.time));
-  return ((isSetting(a) && isSetting(b)) || a.text === b.text) && a.actor === b.actor && distance < GROUPING_WINDOW_MS;
+  return (
+    ((isSetting(a) && isSetting(b)) || a.text === b.text) &&
+    a.actor === b.actor &&
+    distance < GROUPING_WINDOW_MS
+  );
 }
 
 /**
  * Pass the latest page of events to `onEvents`, and then each new event exactly once, until
  * `abortSignal` fires or the filter's time range has ended. Failed requests are retried silently.
  */
-async function watchEvents(filter: Filter, abortSignal: AbortSignal, onEvents: (page: LogEvent[]) => void): Promise<void> {
+async function watchEvents(
+  filter: Filter,
+  abortSignal: AbortSignal,
+  onEvents: (page: LogEvent[]) => void,
+): Promise<void> {
   let after = "";
   while (!abortSignal.aborted) {
     try {
-      const page = after ? await fetchEventsAfter(after, PAGE_SIZE, filter, abortSignal) : await fetchEventsBefore(LATEST_SEQUENCE, PAGE_SIZE, filter);
+      const page = after
+        ? await fetchEventsAfter(after, PAGE_SIZE, filter, abortSignal)
+        : await fetchEventsBefore(LATEST_SEQUENCE, PAGE_SIZE, filter);
       if (abortSignal.aborted) return;
       after = page.at(-1)?.sequence ?? (after || "0");
       onEvents(page);

@@ -24,14 +24,16 @@ export function changesSince(): Change[] {
     if (change) changes.push({ name: vm.name_label, change });
   }
   for (const vm of now.values()) {
-    if (isGuest(vm) && !before.has(vm.ref)) changes.push({ name: vm.name_label, change: "was created" });
+    if (isGuest(vm) && !before.has(vm.ref))
+      changes.push({ name: vm.name_label, change: "was created" });
   }
   return changes;
 }
 
 function describeChange(before: Vm, now: Vm): string {
   const host = (vm: Vm) => currentRecords.host.value.get(vm.resident_on)?.name_label ?? "no host";
-  const location = (vm: Vm) => (vm.power_state === "Running" ? `on ${host(vm)}` : vm.power_state.toLowerCase());
+  const location = (vm: Vm) =>
+    vm.power_state === "Running" ? `on ${host(vm)}` : vm.power_state.toLowerCase();
   const parts = [
     before.name_label !== now.name_label && `was renamed to ${now.name_label}`,
     location(before) !== location(now) && `was ${location(before)}, is now ${location(now)}`,

@@ -37,32 +37,56 @@ interface Props {
  */
 export function Explanation({ of, stateKey, topics, isOpen }: Props) {
   const moment = route.value.moment ?? "";
-  const all = useQuery(() => callAt<StateReason[]>(moment, "event.get_reasons", of), [of, moment, stateKey, statusesKey.value]);
-  const reasons = all?.map((entry) => ({ ...entry, state: entry.stable_state ?? entry.state })).filter(({ topic = "" }) => !topics || topics.includes(topic));
+  const all = useQuery(
+    () => callAt<StateReason[]>(moment, "event.get_reasons", of),
+    [of, moment, stateKey, statusesKey.value],
+  );
+  const reasons = all
+    ?.map((entry) => ({ ...entry, state: entry.stable_state ?? entry.state }))
+    .filter(({ topic = "" }) => !topics || topics.includes(topic));
 
-  if (isOpen && reasons?.length === 0) return <p class="detail">The state has changed in the meantime.</p>;
-  return <>{[...Map.groupBy(reasons ?? [], (entry) => entry.state).values()].map((entries) => <Reason key={entries[0]!.state} entries={entries} isOpen={isOpen} />)}</>;
+  if (isOpen && reasons?.length === 0)
+    return <p class="detail">The state has changed in the meantime.</p>;
+  return (
+    <>
+      {[...Map.groupBy(reasons ?? [], (entry) => entry.state).values()].map((entries) => (
+        <Reason key={entries[0]!.state} entries={entries} isOpen={isOpen} />
+      ))}
+    </>
+  );
 }
 
-const LAST_BACKUP = /^The last backup of .*?( under the schedule .*)? is from ([\d-]+) ([\d:]+) UTC$/s;
+const LAST_BACKUP =
+  /^The last backup of .*?( under the schedule .*)? is from ([\d-]+) ([\d:]+) UTC$/s;
 
 /** Shorten the most common states. The panel or card that shows them already names the object. */
 const shorten = (state: string): string =>
   state
     .replace(/^.* is ((?:Running|Halted|Paused|Suspended)(?: on \S+)?)$/s, "$1")
     .replace(/^High availability is on$/, "Enabled")
-    .replace(LAST_BACKUP, (_, schedule = "", day, time) => `Last backup${schedule}: ${formatMoment(new Date(`${day}T${time}Z`))}`);
+    .replace(
+      LAST_BACKUP,
+      (_, schedule = "", day, time) =>
+        `Last backup${schedule}: ${formatMoment(new Date(`${day}T${time}Z`))}`,
+    );
 
 function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean }) {
   const { state, advice } = entries[0]!;
-  const events = entries.filter((event): event is StateReason & LogEvent => event.sequence !== undefined);
+  const events = entries.filter(
+    (event): event is StateReason & LogEvent => event.sequence !== undefined,
+  );
   const since = events[0] && formatTimeOrDate(new Date(events[0].time));
   return (
     <details class="explanation" open={isOpen}>
       <summary>
         {shorten(state)}
         {since && !LAST_BACKUP.test(state) && <span class="detail"> · since {since}</span>}
-        {!isOpen && <> <span class="link">Explain</span></>}
+        {!isOpen && (
+          <>
+            {" "}
+            <span class="link">Explain</span>
+          </>
+        )}
       </summary>
       {events[0] && <EventList events={events} />}
       <p>{advice}</p>
@@ -76,6 +100,17 @@ function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean 
  */
 export function ExplainLink({ of, about, topics }: { of: Ref; about: string; topics?: string[] }) {
   if (!isPermitted("event.get_reasons")) return null;
-  const open = () => void showDialog({ title: about, detail: <Explanation of={of} topics={topics} isOpen />, confirmLabel: "Close", isNotice: true, isWide: true });
-  return <button type="button" class="explain" aria-label={`Explain: ${about}`} onClick={open}>Explain</button>;
+  const open = () =>
+    void showDialog({
+      title: about,
+      detail: <Explanation of={of} topics={topics} isOpen />,
+      confirmLabel: "Close",
+      isNotice: true,
+      isWide: true,
+    });
+  return (
+    <button type="button" class="explain" aria-label={`Explain: ${about}`} onClick={open}>
+      Explain
+    </button>
+  );
 }

@@ -39,10 +39,25 @@ export const LATEST_SEQUENCE = String(2 ** 53);
 
 // Event types that are hidden in addition to those that the event log marks as bookkeeping. The steps and the end of an
 // operation are implied by its effects.
-const HIDDEN_TYPES = new Set(["TaskSucceeded", "TaskUpdated", "OperationAdvanced", "StorageOperationAdvanced", "VmGuestInfoReported", "VmLoadReported", "HostPropertiesChanged", "SrMeasured", "VmBackupsReported", "BackupTargetScanned"]);
+const HIDDEN_TYPES = new Set([
+  "TaskSucceeded",
+  "TaskUpdated",
+  "OperationAdvanced",
+  "StorageOperationAdvanced",
+  "VmGuestInfoReported",
+  "VmLoadReported",
+  "HostPropertiesChanged",
+  "SrMeasured",
+  "VmBackupsReported",
+  "BackupTargetScanned",
+]);
 
 /** Return the last `limit` matching events before `sequence`, oldest first. By default, bookkeeping events are excluded. */
-export async function fetchEventsBefore(sequence: string, limit: number, criteria: Filter = {}): Promise<LogEvent[]> {
+export async function fetchEventsBefore(
+  sequence: string,
+  limit: number,
+  criteria: Filter = {},
+): Promise<LogEvent[]> {
   const filter = { bookkeeping: "false", ...criteria, before: sequence, limit: String(limit) };
   return call<LogEvent[]>("event.get_log", filter);
 }
@@ -59,7 +74,13 @@ export const fetchMainEventsBefore: typeof fetchEventsBefore = (sequence, limit,
 
 /** Return the last `limit` events of one type since a time, oldest first. */
 export const fetchEventsOfType = (type: string, since: Date, limit: number) =>
-  call<LogEvent[]>("event.get_log", { type, since: since.toISOString(), before: LATEST_SEQUENCE, limit: String(limit), bookkeeping: "true" });
+  call<LogEvent[]>("event.get_log", {
+    type,
+    since: since.toISOString(),
+    before: LATEST_SEQUENCE,
+    limit: String(limit),
+    bookkeeping: "true",
+  });
 
 const neverAborted = new AbortController().signal;
 
@@ -74,26 +95,40 @@ export async function fetchEventsAfter(
   criteria: Filter = {},
   abortSignal = neverAborted,
 ): Promise<LogEvent[]> {
-  const filter = { bookkeeping: "false", ...criteria, after: sequence, limit: String(limit), wait: String(LONG_POLL_S) };
+  const filter = {
+    bookkeeping: "false",
+    ...criteria,
+    after: sequence,
+    limit: String(limit),
+    wait: String(LONG_POLL_S),
+  };
   const deadline = AbortSignal.any([abortSignal, AbortSignal.timeout(POLL_TIMEOUT_MS)]);
   return callWithDeadline<LogEvent[]>(deadline, "event.get_log", filter);
 }
 
 /** Return whether an event concerns only disk chain internals: the creation of a base image, or a rebase. */
-const isChainInternal = ({ type, detail }: LogEvent) => type === "VdiRebased" || (type === "VdiCreated" && detail.includes('"managed":false'));
+const isChainInternal = ({ type, detail }: LogEvent) =>
+  type === "VdiRebased" || (type === "VdiCreated" && detail.includes('"managed":false'));
 
 /**
  * Return the events that are shown to users: results, and all others except HIDDEN_TYPES and disk chain internals. Reads
  * of the audit log are included only on request, because the web UI itself causes many of them.
  */
 export const significantEvents = (events: LogEvent[], withReads = false): LogEvent[] =>
-  events.filter((event) => (event.type === "AuditLogRead" ? withReads : event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event))));
+  events.filter((event) =>
+    event.type === "AuditLogRead"
+      ? withReads
+      : event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event)),
+  );
 
 /** The numbers of events to search for a significant one. An idle pool logs long runs of hidden events. */
 const SEARCH_LIMITS = [20, 500];
 
 /** Return the nearest significant event before or after `sequence`, if there is one within the last of SEARCH_LIMITS. */
-export async function findSignificantEvent(sequence: string, isAfter = false): Promise<LogEvent | undefined> {
+export async function findSignificantEvent(
+  sequence: string,
+  isAfter = false,
+): Promise<LogEvent | undefined> {
   for (const limit of SEARCH_LIMITS) {
     const events = await (isAfter ? fetchEventsAfter : fetchEventsBefore)(sequence, limit);
     const found = significantEvents(events).at(isAfter ? 0 : -1);

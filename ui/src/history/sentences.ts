@@ -31,7 +31,8 @@ const FIELD_LABELS: Record<string, string> = {
   other_config: "setting",
 };
 
-export const isSetting = (event: LogEvent) => ["FieldSet", "MapKeySet", "MapKeyRemoved"].includes(event.type);
+export const isSetting = (event: LogEvent) =>
+  ["FieldSet", "MapKeySet", "MapKeyRemoved"].includes(event.type);
 
 export const capitalize = (text: string): string => text.charAt(0).toUpperCase() + text.slice(1);
 
@@ -39,8 +40,12 @@ export const capitalize = (text: string): string => text.charAt(0).toUpperCase()
 function describeSetting(sentence: string): string {
   const field = /^\w+/.exec(sentence)?.[0] ?? "";
   const label = FIELD_LABELS[field] ?? field.replaceAll("_", " ");
-  const text = sentence.replace(new RegExp(`(^|; )${field}(:| (?=of ))`, "g"), `$1the ${label} `).replace(' was changed from "" to ', " was set to ");
-  return field.startsWith("memory_") ? text.replace(/\b\d{7,}(?= to \d+$|$)/g, (bytes) => formatBytes(Number(bytes))) : text;
+  const text = sentence
+    .replace(new RegExp(`(^|; )${field}(:| (?=of ))`, "g"), `$1the ${label} `)
+    .replace(' was changed from "" to ', " was set to ");
+  return field.startsWith("memory_")
+    ? text.replace(/\b\d{7,}(?= to \d+$|$)/g, (bytes) => formatBytes(Number(bytes)))
+    : text;
 }
 
 /** Return whether a sentence starts with a name that a user has chosen, whose case must not change. */

@@ -11,11 +11,23 @@ import { pluralize } from "../model/view";
 import { Badge } from "../severity";
 import { formatInstant } from "../time";
 import { changesSince } from "./changes-since";
-import { fetchEventsBefore, findSignificantEvent, LATEST_SEQUENCE, significantEvents, type LogEvent } from "./log";
+import {
+  fetchEventsBefore,
+  findSignificantEvent,
+  LATEST_SEQUENCE,
+  significantEvents,
+  type LogEvent,
+} from "./log";
 import { actorName, describeEvent } from "./sentences";
 import { returnToPresent, isTimelineOpen, lastEvent, showMoment, shownTime } from "./moment";
 
-const TIME_RANGES_S: Record<string, number> = { hour: 3_600, day: 86_400, week: 604_800, month: 2_592_000, year: 31_536_000 };
+const TIME_RANGES_S: Record<string, number> = {
+  hour: 3_600,
+  day: 86_400,
+  week: 604_800,
+  month: 2_592_000,
+  year: 31_536_000,
+};
 const STEPS = 1_000;
 const MARKS_MAX = 300;
 /** The slider must be still for this long before the pool is queried. */
@@ -26,7 +38,13 @@ export function Timeline() {
   const milliseconds = TIME_RANGES_S[range.value]! * 1_000;
   const start = useMemo(() => Date.now() - milliseconds, [milliseconds]);
   const fractionOf = (time: number) => Math.max(0, Math.min(1, (time - start) / milliseconds));
-  const marks = useQuery(() => fetchEventsBefore(LATEST_SEQUENCE, MARKS_MAX, { since: new Date(start).toISOString() }).then((events) => significantEvents(events)), [start]);
+  const marks = useQuery(
+    () =>
+      fetchEventsBefore(LATEST_SEQUENCE, MARKS_MAX, { since: new Date(start).toISOString() }).then(
+        (events) => significantEvents(events),
+      ),
+    [start],
+  );
 
   let timer = 0;
   function slide(step: number) {
@@ -44,26 +62,50 @@ export function Timeline() {
   return (
     <section class="card timeline" aria-label="Timeline">
       <div class="row">
-        <select aria-label="Time range" value={range} onChange={(event) => (range.value = event.currentTarget.value)}>
-          {Object.keys(TIME_RANGES_S).map((name) => <option key={name} value={name}>last {name}</option>)}
+        <select
+          aria-label="Time range"
+          value={range}
+          onChange={(event) => (range.value = event.currentTarget.value)}
+        >
+          {Object.keys(TIME_RANGES_S).map((name) => (
+            <option key={name} value={name}>
+              last {name}
+            </option>
+          ))}
         </select>
         <IconButton icon="previous" label="Previous event" onClick={() => void step(false)} />
         <div class="slider">
           {marks?.map((event) => (
-            <i key={event.sequence} style={{ left: `${100 * fractionOf(Date.parse(event.time))}%` }} />
+            <i
+              key={event.sequence}
+              style={{ left: `${100 * fractionOf(Date.parse(event.time))}%` }}
+            />
           ))}
           <input
             type="range"
             aria-label="Point in time"
             aria-valuetext={shownTime.value ? formatInstant(shownTime.value) : "now"}
             max={STEPS}
-            value={shownTime.value ? Math.round(STEPS * fractionOf(shownTime.value.getTime())) : STEPS}
+            value={
+              shownTime.value ? Math.round(STEPS * fractionOf(shownTime.value.getTime())) : STEPS
+            }
             onInput={(event) => slide(Number(event.currentTarget.value))}
           />
         </div>
-        <IconButton icon="next" label="Next event" disabled={!pastRecords.value} onClick={() => void step(true)} />
-        {pastRecords.value && <Badge tone="warning" icon="history">Viewing the past (read-only)</Badge>}
-        <button class="primary" onClick={returnToPresent}>Return to present</button>
+        <IconButton
+          icon="next"
+          label="Next event"
+          disabled={!pastRecords.value}
+          onClick={() => void step(true)}
+        />
+        {pastRecords.value && (
+          <Badge tone="warning" icon="history">
+            Viewing the past (read-only)
+          </Badge>
+        )}
+        <button class="primary" onClick={returnToPresent}>
+          Return to present
+        </button>
       </div>
       {lastEvent.value && <MomentSummary event={lastEvent.value} />}
     </section>
@@ -72,7 +114,13 @@ export function Timeline() {
 
 async function shareLink(): Promise<void> {
   const detail = "This link opens the current view as it was at the selected time.";
-  await showDialog({ title: "Share link", detail, confirmLabel: "Done", isNotice: true, text: { label: "Link", value: location.href } });
+  await showDialog({
+    title: "Share link",
+    detail,
+    confirmLabel: "Done",
+    isNotice: true,
+    text: { label: "Link", value: location.href },
+  });
 }
 
 function MomentSummary({ event }: { event: LogEvent }) {
@@ -80,15 +128,26 @@ function MomentSummary({ event }: { event: LogEvent }) {
   return (
     <div class="moment-summary">
       <p role="status">
-        <strong>{formatInstant(new Date(event.time))}</strong> · {describeEvent(event)} <span class="detail">by {actorName(event)}</span>
+        <strong>{formatInstant(new Date(event.time))}</strong> · {describeEvent(event)}{" "}
+        <span class="detail">by {actorName(event)}</span>
       </p>
       <details>
-        <summary>{changes.length === 0 ? "No VMs have changed since then" : `${pluralize(changes.length, "VM")} ${changes.length === 1 ? "has" : "have"} changed since then`}</summary>
+        <summary>
+          {changes.length === 0
+            ? "No VMs have changed since then"
+            : `${pluralize(changes.length, "VM")} ${changes.length === 1 ? "has" : "have"} changed since then`}
+        </summary>
         <ul class="changes">
-          {changes.map(({ name, change }) => <li key={name + change}><strong>{name}</strong> {change}</li>)}
+          {changes.map(({ name, change }) => (
+            <li key={name + change}>
+              <strong>{name}</strong> {change}
+            </li>
+          ))}
         </ul>
       </details>
-      <button class="quiet" onClick={() => void shareLink()}>Share…</button>
+      <button class="quiet" onClick={() => void shareLink()}>
+        Share…
+      </button>
     </div>
   );
 }

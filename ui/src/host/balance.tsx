@@ -30,12 +30,25 @@ const hostName = (ref: Ref = "") => records.host.value.get(ref)?.name_label ?? "
 const vmName = (ref: Ref = "") => records.vm.value.get(ref)?.name_label ?? "";
 
 const describe = ({ VM, destination, destination_percent, obstacle }: Recommendation) =>
-  VM ? `Migrate ${vmName(VM)} to ${hostName(destination)} (at ${destination_percent} %)` : `None: ${obstacle}`;
+  VM
+    ? `Migrate ${vmName(VM)} to ${hostName(destination)} (at ${destination_percent} %)`
+    : `None: ${obstacle}`;
 
 const COLUMNS: Column<Recommendation>[] = [
   { label: "Host", value: ({ host }) => hostName(host) },
-  { label: "CPU", kind: "numeric", value: ({ percent }) => Number(percent), cell: ({ percent }) => `${percent} %` },
-  { label: "Overloaded", kind: "numeric", needs: "medium", value: ({ minutes }) => Number(minutes), cell: ({ minutes }) => `${minutes} min` },
+  {
+    label: "CPU",
+    kind: "numeric",
+    value: ({ percent }) => Number(percent),
+    cell: ({ percent }) => `${percent} %`,
+  },
+  {
+    label: "Overloaded",
+    kind: "numeric",
+    needs: "medium",
+    value: ({ minutes }) => Number(minutes),
+    cell: ({ minutes }) => `${minutes} min`,
+  },
   { label: "Recommendation", kind: "text", value: describe },
 ];
 
@@ -50,14 +63,29 @@ export function Recommendations() {
 
   async function apply({ VM, destination }: Recommendation) {
     isApplying.value = true;
-    await runAndReport(`Migrate ${vmName(VM)}`, APPLY, VM, destination).finally(() => (isApplying.value = false));
+    await runAndReport(`Migrate ${vmName(VM)}`, APPLY, VM, destination).finally(
+      () => (isApplying.value = false),
+    );
     finished.value += 1;
   }
   const actions = (row: Recommendation) =>
-    row.VM && isPermitted(APPLY) && <button disabled={isApplying.value} onClick={() => void apply(row)}>Apply</button>;
+    row.VM &&
+    isPermitted(APPLY) && (
+      <button disabled={isApplying.value} onClick={() => void apply(row)}>
+        Apply
+      </button>
+    );
   return (
     <Card title="Load balancing" icon="load">
-      <Table label="Overloaded hosts" rows={rows} columns={COLUMNS} keyOf={({ host }) => host} nameOf={({ host }) => hostName(host)} actions={actions} empty={null} />
+      <Table
+        label="Overloaded hosts"
+        rows={rows}
+        columns={COLUMNS}
+        keyOf={({ host }) => host}
+        nameOf={({ host }) => hostName(host)}
+        actions={actions}
+        empty={null}
+      />
     </Card>
   );
 }

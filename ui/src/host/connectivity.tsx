@@ -14,13 +14,23 @@ interface Props {
 }
 
 export function Connectivity({ connectedHosts, isPoolWide, of }: Props) {
-  const [connected, disconnected] = [true, false].map((isConnected) => hosts.value.filter((host) => connectedHosts.has(host.ref) === isConnected)) as [HostView[], HostView[]];
+  const [connected, disconnected] = [true, false].map((isConnected) =>
+    hosts.value.filter((host) => connectedHosts.has(host.ref) === isConnected),
+  ) as [HostView[], HostView[]];
   return (
     <div class="detail">
-      {connected.length === 0 ? <Badge tone="warning">Not connected to any host</Badge> : disconnected.length === 0 ? <Badge tone="good">On all hosts</Badge> : <span>On {formatNames(connected)}</span>}
+      {connected.length === 0 ? (
+        <Badge tone="warning">Not connected to any host</Badge>
+      ) : disconnected.length === 0 ? (
+        <Badge tone="good">On all hosts</Badge>
+      ) : (
+        <span>On {formatNames(connected)}</span>
+      )}
       {isPoolWide && disconnected.length > 0 && (
         <>
-          {connected.length > 0 && <span class="attention"> · not on {formatNames(disconnected)}</span>}
+          {connected.length > 0 && (
+            <span class="attention"> · not on {formatNames(disconnected)}</span>
+          )}
           <ExplainLink of={of.ref} about={of.name_label} />
         </>
       )}

@@ -25,9 +25,14 @@ export interface ForecastEntry {
 export const fetchForecast = () => call<Record<Ref, ForecastEntry>>("pool.ha_get_forecast");
 
 /** Describe the outcome for a VM. A time applies only if the VM was on this host at the time of the forecast. */
-function describeOutcome({ host, downtime_s, is_boot_assumed, risk, risk_case }: ForecastEntry, hostName: string): string {
+function describeOutcome(
+  { host, downtime_s, is_boot_assumed, risk, risk_case }: ForecastEntry,
+  hostName: string,
+): string {
   if (host !== hostName) return "Not in the forecast";
-  const downtime = downtime_s ? `${downtime_s} s${is_boot_assumed === "true" ? " (boot time assumed)" : ""}` : "Stays down";
+  const downtime = downtime_s
+    ? `${downtime_s} s${is_boot_assumed === "true" ? " (boot time assumed)" : ""}`
+    : "Stays down";
   if (!risk || !downtime_s) return downtime;
   return `${downtime}, ${risk === "stays-down" ? "stays down" : "misses its RTO"}${risk_case === hostName ? "" : ` in case ${risk_case}`}`;
 }
@@ -42,10 +47,14 @@ export function ForecastTimes({ host }: { host: HostView }) {
   return (
     <section aria-label="Predicted downtime">
       <h3>Predicted downtime</h3>
-      {summary.status === "failed" && <p class="problem">The last daily forecast failed. See the alerts for the reason.</p>}
+      {summary.status === "failed" && (
+        <p class="problem">The last daily forecast failed. See the alerts for the reason.</p>
+      )}
       {summary.time && (
         <dl class="properties">
-          {[...Map.groupBy(vms, (vm) => describeOutcome(forecast[vm.ref] ?? {}, host.name_label))].map(([outcome, group]) => (
+          {[
+            ...Map.groupBy(vms, (vm) => describeOutcome(forecast[vm.ref] ?? {}, host.name_label)),
+          ].map(([outcome, group]) => (
             <div key={outcome} class={group.some((vm) => isAtRisk(vm.ref)) ? "problem" : ""}>
               <dt>{formatNames(group, LISTED_NAMES_MAX)}</dt>
               <dd>{outcome}</dd>
@@ -53,7 +62,11 @@ export function ForecastTimes({ host }: { host: HostView }) {
           ))}
         </dl>
       )}
-      <p class="detail">{summary.time ? `Daily forecast of ${formatMoment(new Date(summary.time))}.` : "The daily forecast has no result yet."}</p>
+      <p class="detail">
+        {summary.time
+          ? `Daily forecast of ${formatMoment(new Date(summary.time))}.`
+          : "The daily forecast has no result yet."}
+      </p>
     </section>
   );
 }

@@ -10,7 +10,13 @@ import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import type { Vm } from "../api/records";
 import { plan } from "./plan";
-import { performAction, shutdownActionFor, startActionFor, moveActionFor, type Action } from "../vm/actions";
+import {
+  performAction,
+  shutdownActionFor,
+  startActionFor,
+  moveActionFor,
+  type Action,
+} from "../vm/actions";
 import { loadOf, loadOfVm } from "../model/load";
 import { filterBySearch, hostMatchesSearch, query } from "../model/search";
 import {
@@ -44,7 +50,9 @@ const SHOW_ALL_VMS_MAX = 600;
 const TILE_BUDGET = 150;
 const TILES_PER_HOST_MIN = 6;
 const tilesPerHost = computed(() =>
-  guests.value.length <= SHOW_ALL_VMS_MAX ? SHOW_ALL_VMS_MAX : Math.max(TILES_PER_HOST_MIN, Math.floor(TILE_BUDGET / (hosts.value.length + 1))),
+  guests.value.length <= SHOW_ALL_VMS_MAX
+    ? SHOW_ALL_VMS_MAX
+    : Math.max(TILES_PER_HOST_MIN, Math.floor(TILE_BUDGET / (hosts.value.length + 1))),
 );
 
 const draggedVm = signal<Vm | null>(null);
@@ -53,7 +61,10 @@ const draggedVm = signal<Vm | null>(null);
 function useIsNearViewport(element: RefObject<HTMLElement | null>): boolean {
   const isNear = useSignal(false);
   useLayoutEffect(() => {
-    const observer = new IntersectionObserver(([entry]) => (isNear.value ||= entry!.isIntersecting), { rootMargin: "50%" });
+    const observer = new IntersectionObserver(
+      ([entry]) => (isNear.value ||= entry!.isIntersecting),
+      { rootMargin: "50%" },
+    );
     observer.observe(element.current!);
     return () => observer.disconnect();
   }, []);
@@ -88,14 +99,25 @@ export function HostsView() {
 function HostGrid() {
   const stopped = filterBySearch(stoppedVms.value);
   const stopAction = draggedVm.value ? shutdownActionFor(draggedVm.value) : undefined;
-  const shown = query.value ? hosts.value.filter((host) => hostMatchesSearch(host) || filterBySearch(host.vms).length > 0) : hosts.value;
+  const shown = query.value
+    ? hosts.value.filter((host) => hostMatchesSearch(host) || filterBySearch(host.vms).length > 0)
+    : hosts.value;
   return (
     <>
       <div class="hosts">
-        {shown.map((host) => <HostCard key={host.ref} host={host} />)}
+        {shown.map((host) => (
+          <HostCard key={host.ref} host={host} />
+        ))}
         {(stopped.length > 0 || stopAction) && (
-          <section class={stopAction ? "card host target" : "card host"} aria-label="Not running" {...dropHandlers(stopAction)}>
-            <h2><Icon name="power" />Not running</h2>
+          <section
+            class={stopAction ? "card host target" : "card host"}
+            aria-label="Not running"
+            {...dropHandlers(stopAction)}
+          >
+            <h2>
+              <Icon name="power" />
+              Not running
+            </h2>
             <VmTiles vms={stopped} searchTerm="halted" />
           </section>
         )}
@@ -107,15 +129,29 @@ function HostGrid() {
 }
 
 function AddHost() {
-  const add = () => void reportFailure("Add host", import("./add-host").then(({ addHost }) => addHost()));
-  return <button disabled={!!pastRecords.value || !isPermitted("pool.create_join_token")} onClick={add}><Icon name="add" />Add host…</button>;
+  const add = () =>
+    void reportFailure(
+      "Add host",
+      import("./add-host").then(({ addHost }) => addHost()),
+    );
+  return (
+    <button disabled={!!pastRecords.value || !isPermitted("pool.create_join_token")} onClick={add}>
+      <Icon name="add" />
+      Add host…
+    </button>
+  );
 }
 
 function HostCard({ host }: { host: HostView }) {
   const action = draggedVm.value ? moveActionFor(draggedVm.value, host) : undefined;
   const card = useRef<HTMLElement>(null);
   const isRendered = useIsNearViewport(card) || guests.value.length <= SHOW_ALL_VMS_MAX;
-  const classes = ["card", "host", !host.live && !isJoining(host) && "dead", draggedVm.value && (action ? "target" : "no-target")];
+  const classes = [
+    "card",
+    "host",
+    !host.live && !isJoining(host) && "dead",
+    draggedVm.value && (action ? "target" : "no-target"),
+  ];
   return (
     <section
       ref={card}
@@ -126,12 +162,21 @@ function HostCard({ host }: { host: HostView }) {
       <h2>
         <Icon name="host" />
         <a href={linkTo({ host: host.uuid })}>{host.name_label}</a>
-        {host.isLeader && <Badge tone="info" title="This host runs the leader">leader</Badge>}
+        {host.isLeader && (
+          <Badge tone="info" title="This host runs the leader">
+            leader
+          </Badge>
+        )}
         {(!host.live || host.is_unresponsive || !host.enabled) && <HostStatus host={host} />}
       </h2>
       {host.memoryTotal > 0 && <Meters host={host} />}
       {/* If the host itself matches the search, all of its VMs are shown. */}
-      {isRendered && <VmTiles vms={hostMatchesSearch(host) ? host.vms : filterBySearch(host.vms)} searchTerm={host.name_label} />}
+      {isRendered && (
+        <VmTiles
+          vms={hostMatchesSearch(host) ? host.vms : filterBySearch(host.vms)}
+          searchTerm={host.name_label}
+        />
+      )}
     </section>
   );
 }
@@ -153,14 +198,15 @@ function Meters({ host }: { host: HostView }) {
       <dt>Memory</dt>
       <dd class="bar">
         {host.vms.length > tilesPerHost.value && <span style={widthOf(host.memoryUsed)} />}
-        {host.vms.length <= tilesPerHost.value && host.vms.map((vm) => (
-          <span
-            key={vm.ref}
-            class={vm.uuid === openVm.value ? "selected" : ""}
-            title={`${vm.name_label}: ${formatBytes(memoryOf(vm))}`}
-            style={widthOf(memoryOf(vm))}
-          />
-        ))}
+        {host.vms.length <= tilesPerHost.value &&
+          host.vms.map((vm) => (
+            <span
+              key={vm.ref}
+              class={vm.uuid === openVm.value ? "selected" : ""}
+              title={`${vm.name_label}: ${formatBytes(memoryOf(vm))}`}
+              style={widthOf(memoryOf(vm))}
+            />
+          ))}
         {expected.map((vm) => (
           <span
             key={vm.ref}
@@ -184,10 +230,17 @@ function VmTiles({ vms, searchTerm }: { vms: Vm[]; searchTerm: string }) {
   if (vms.length === 0) return null;
   return (
     <ul class="vms">
-      {vms.slice(0, count).map((vm) => <VmTile key={vm.ref} vm={vm} />)}
+      {vms.slice(0, count).map((vm) => (
+        <VmTile key={vm.ref} vm={vm} />
+      ))}
       {vms.length > count && (
         <li>
-          <a class="vm" href={linkTo({ view: "vms", search: `${query.value} ${searchTerm}`.trim() })}>{formatCount(vms.length - count)} more…</a>
+          <a
+            class="vm"
+            href={linkTo({ view: "vms", search: `${query.value} ${searchTerm}`.trim() })}
+          >
+            {formatCount(vms.length - count)} more…
+          </a>
         </li>
       )}
     </ul>
@@ -212,9 +265,15 @@ function VmTile({ vm }: { vm: Vm }) {
         onDragEnd={() => (draggedVm.value = null)}
       >
         <PowerState vm={vm} />
-        <span class="name" title={vm.name_label}>{vm.name_label}</span>
+        <span class="name" title={vm.name_label}>
+          {vm.name_label}
+        </span>
         {/* The usage is not part of the link's name, which would otherwise change every few seconds. */}
-        {load !== undefined && <span class="load" title="CPU usage" aria-hidden="true">{formatPercent(load)}</span>}
+        {load !== undefined && (
+          <span class="load" title="CPU usage" aria-hidden="true">
+            {formatPercent(load)}
+          </span>
+        )}
         {activity && <span class="activity">{activity}</span>}
       </a>
       {!activity && !pastRecords.value && <Shortcut vm={vm} />}
@@ -230,6 +289,12 @@ function Shortcut({ vm }: { vm: Vm }) {
   const action = startActionFor(vm);
   const isRunning = vm.power_state === "Running";
   const label = `${isRunning ? "Console" : action.label} ${vm.name_label}`;
-  const onClick = isRunning ? () => navigate({ vm: vm.uuid, tab: "console" }) : () => void performAction(vm, action);
-  return <button class="shortcut" aria-label={label} title={label} onClick={onClick}><Icon name={isRunning ? "console" : "start"} /></button>;
+  const onClick = isRunning
+    ? () => navigate({ vm: vm.uuid, tab: "console" })
+    : () => void performAction(vm, action);
+  return (
+    <button class="shortcut" aria-label={label} title={label} onClick={onClick}>
+      <Icon name={isRunning ? "console" : "start"} />
+    </button>
+  );
 }

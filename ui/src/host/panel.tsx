@@ -11,7 +11,17 @@ import { Explanation } from "../history/explanation";
 import { RequirePermission } from "../require-permission";
 import { PropertyList, Panel, type Tab } from "../panel";
 import { statusOf } from "./unresponsive";
-import { updateRoute, linkTo, pluralize, formatBytes, formatCount, nameOf, formatNames, pool, type HostView } from "../model/view";
+import {
+  updateRoute,
+  linkTo,
+  pluralize,
+  formatBytes,
+  formatCount,
+  nameOf,
+  formatNames,
+  pool,
+  type HostView,
+} from "../model/view";
 import { Console } from "../vm/console";
 import { ForecastTimes } from "./forecast";
 import { SystemTab } from "./system";
@@ -37,8 +47,18 @@ export function HostPanel({ host }: { host: HostView }) {
     <Panel
       name={host.name_label}
       icon="host"
-      state={<span class={`state ${!host.live ? "halted" : host.is_unresponsive ? "unknown" : host.enabled ? "running" : "paused"}`} />}
-      status={[statusOf(host) ? `Status: ${statusOf(host)}` : "Available", host.isLeader && "pool leader", pluralize(host.vms.length, "VM")].filter(Boolean).join(", ")}
+      state={
+        <span
+          class={`state ${!host.live ? "halted" : host.is_unresponsive ? "unknown" : host.enabled ? "running" : "paused"}`}
+        />
+      }
+      status={[
+        statusOf(host) ? `Status: ${statusOf(host)}` : "Available",
+        host.isLeader && "pool leader",
+        pluralize(host.vms.length, "VM"),
+      ]
+        .filter(Boolean)
+        .join(", ")}
       actions={<Actions host={host} />}
       tabs={TABS}
       of={{ host }}
@@ -65,18 +85,48 @@ function Actions({ host }: { host: HostView }) {
             Enable
           </button>
         )}
-        {host.live && <button onClick={() => showPlan("evacuate")}>{EVACUATION_ACTIONS.evacuate.label}…</button>}
+        {host.live && (
+          <button onClick={() => showPlan("evacuate")}>{EVACUATION_ACTIONS.evacuate.label}…</button>
+        )}
         {(!host.live || host.is_unresponsive) && (
-          <button class="danger" onClick={() => reportFailure(`Declare ${name} dead`, confirmDeclareDead(host))}>Declare dead…</button>
+          <button
+            class="danger"
+            onClick={() => reportFailure(`Declare ${name} dead`, confirmDeclareDead(host))}
+          >
+            Declare dead…
+          </button>
         )}
       </RequirePermission>
       <Menu label="More">
-        <button title="Show where the VMs would restart if this host failed. Nothing is changed." onClick={() => showPlan("failure")}><Icon name="protection" />Preview failover</button>
+        <button
+          title="Show where the VMs would restart if this host failed. Nothing is changed."
+          onClick={() => showPlan("failure")}
+        >
+          <Icon name="protection" />
+          Preview failover
+        </button>
         <hr />
         <RequirePermission method="host.disable">
-          {host.enabled && <button title="Prevent new VMs from starting on this host. Running VMs keep running." onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}><Icon name="pause" />Disable</button>}
-          {host.live && (["reboot", "shutdown"] as const).map((kind) => <button key={kind} onClick={() => showPlan(kind)}><Icon name={kind === "reboot" ? kind : "power"} />{EVACUATION_ACTIONS[kind].label}…</button>)}
-          <button class="danger" onClick={() => showPlan("removal")}><Icon name="delete" />Remove…</button>
+          {host.enabled && (
+            <button
+              title="Prevent new VMs from starting on this host. Running VMs keep running."
+              onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}
+            >
+              <Icon name="pause" />
+              Disable
+            </button>
+          )}
+          {host.live &&
+            (["reboot", "shutdown"] as const).map((kind) => (
+              <button key={kind} onClick={() => showPlan(kind)}>
+                <Icon name={kind === "reboot" ? kind : "power"} />
+                {EVACUATION_ACTIONS[kind].label}…
+              </button>
+            ))}
+          <button class="danger" onClick={() => showPlan("removal")}>
+            <Icon name="delete" />
+            Remove…
+          </button>
         </RequirePermission>
       </Menu>
     </>
@@ -88,8 +138,11 @@ function Actions({ host }: { host: HostView }) {
  * the user lacks the permission, or if the host is not live or has no control domain.
  */
 function HostConsole({ host }: { host: HostView }) {
-  const domain = [...records.vm.value.values()].find((vm) => vm.is_control_domain && vm.resident_on === host.ref);
-  if (!isPermitted("http/connect_console/host_console")) return <p>{permissionError("http/connect_console/host_console")}</p>;
+  const domain = [...records.vm.value.values()].find(
+    (vm) => vm.is_control_domain && vm.resident_on === host.ref,
+  );
+  if (!isPermitted("http/connect_console/host_console"))
+    return <p>{permissionError("http/connect_console/host_console")}</p>;
   if (!domain || !host.live) return <p>The host is not responding.</p>;
   return (
     <>
@@ -103,22 +156,57 @@ function HostConsole({ host }: { host: HostView }) {
 function VmLinks({ host }: { host: HostView }) {
   return (
     <>
-      {host.vms.slice(0, LISTED_NAMES_MAX).map((vm, index) => <span key={vm.ref}>{index > 0 && ", "}<a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a></span>)}
-      {host.vms.length > LISTED_NAMES_MAX && <>, <a href={linkTo({ view: "vms", search: host.name_label })}>{formatCount(host.vms.length - LISTED_NAMES_MAX)} more…</a></>}
+      {host.vms.slice(0, LISTED_NAMES_MAX).map((vm, index) => (
+        <span key={vm.ref}>
+          {index > 0 && ", "}
+          <a href={linkTo({ vm: vm.uuid })}>{vm.name_label}</a>
+        </span>
+      ))}
+      {host.vms.length > LISTED_NAMES_MAX && (
+        <>
+          ,{" "}
+          <a href={linkTo({ view: "vms", search: host.name_label })}>
+            {formatCount(host.vms.length - LISTED_NAMES_MAX)} more…
+          </a>
+        </>
+      )}
     </>
   );
 }
 
 function Overview({ host }: { host: HostView }) {
-  const facts = { Address: host.address, CPUs: host.cpu_info.cpu_count, Memory: host.memoryTotal > 0 && `${formatBytes(host.memoryUsed)} of ${formatBytes(host.memoryTotal)}` };
+  const facts = {
+    Address: host.address,
+    CPUs: host.cpu_info.cpu_count,
+    Memory:
+      host.memoryTotal > 0 && `${formatBytes(host.memoryUsed)} of ${formatBytes(host.memoryTotal)}`,
+  };
   return (
     <>
-      <dl class="key-facts host-facts">{Object.entries(facts).map(([name, value]) => <div key={name}><dt>{name}</dt><dd>{value || "–"}</dd></div>)}</dl>
+      <dl class="key-facts host-facts">
+        {Object.entries(facts).map(([name, value]) => (
+          <div key={name}>
+            <dt>{name}</dt>
+            <dd>{value || "–"}</dd>
+          </div>
+        ))}
+      </dl>
       <RemovalProgress host={host} />
-      {!pastRecords.value && plan.value?.host === host.ref && <PlanPreview host={host} plan={plan.value} />}
-      <Explanation of={host.ref} stateKey={`${host.enabled} ${host.live} ${host.software_version.vmpool} ${pool.value?.software_update.version}`} />
+      {!pastRecords.value && plan.value?.host === host.ref && (
+        <PlanPreview host={host} plan={plan.value} />
+      )}
+      <Explanation
+        of={host.ref}
+        stateKey={`${host.enabled} ${host.live} ${host.software_version.vmpool} ${pool.value?.software_update.version}`}
+      />
       {!pastRecords.value && host.live && <Charts kind="host" uuid={host.uuid} />}
-      <PropertyList properties={{ VMs: host.vms.length > 0 && <VmLinks host={host} />, "CPU model": host.cpu_info.modelname, UUID: host.uuid }} />
+      <PropertyList
+        properties={{
+          VMs: host.vms.length > 0 && <VmLinks host={host} />,
+          "CPU model": host.cpu_info.modelname,
+          UUID: host.uuid,
+        }}
+      />
     </>
   );
 }
@@ -149,10 +237,23 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
             <Moves host={host} plan={shown} />
             <div class="buttons">
               {cancel}
-              <button class="primary" disabled={unplaced.length > 0} title={unplaced.length > 0 ? "Some VMs cannot be migrated." : ""} onClick={() => (close(), void runAndReport(title, action.method, host.ref, ...action.parameters))}>{action.label} now</button>
+              <button
+                class="primary"
+                disabled={unplaced.length > 0}
+                title={unplaced.length > 0 ? "Some VMs cannot be migrated." : ""}
+                onClick={() => (
+                  close(), void runAndReport(title, action.method, host.ref, ...action.parameters)
+                )}
+              >
+                {action.label} now
+              </button>
             </div>
           </>
-        ) : <Removal host={host} plan={shown} cancel={cancel}><Moves host={host} plan={shown} /></Removal>}
+        ) : (
+          <Removal host={host} plan={shown} cancel={cancel}>
+            <Moves host={host} plan={shown} />
+          </Removal>
+        )}
       </section>
     </Modal>
   );
@@ -165,7 +266,15 @@ function Moves({ host, plan: { kind, moves, reasons, unplaced } }: { host: HostV
   const unprotected = host.vms.filter((vm) => vm.ha_restart_priority !== "restart");
   return (
     <div class="moves">
-      <h3>{host.vms.length === 0 ? "No running VMs" : !isDown ? "Migration plan" : host.live ? `Failover plan for ${name}` : "Restart plan"}</h3>
+      <h3>
+        {host.vms.length === 0
+          ? "No running VMs"
+          : !isDown
+            ? "Migration plan"
+            : host.live
+              ? `Failover plan for ${name}`
+              : "Restart plan"}
+      </h3>
       <dl class="properties">
         {[...moves].map(([destination, vms]) => (
           <div key={destination}>
@@ -173,7 +282,8 @@ function Moves({ host, plan: { kind, moves, reasons, unplaced } }: { host: HostV
             <dd>
               {[...Map.groupBy(vms, (vm) => reasons.get(vm.ref))].map(([reason, vms]) => (
                 <p key={reason}>
-                  {formatNames(vms, LISTED_NAMES_MAX)} {reason && <span class="detail">({reason})</span>}
+                  {formatNames(vms, LISTED_NAMES_MAX)}{" "}
+                  {reason && <span class="detail">({reason})</span>}
                 </p>
               ))}
             </dd>
@@ -183,7 +293,11 @@ function Moves({ host, plan: { kind, moves, reasons, unplaced } }: { host: HostV
           <div key={reason} class="problem">
             <dt>No destination</dt>
             <dd>
-              {formatNames(vms.map(({ vm }) => vm), LISTED_NAMES_MAX)}: {reason}
+              {formatNames(
+                vms.map(({ vm }) => vm),
+                LISTED_NAMES_MAX,
+              )}
+              : {reason}
             </dd>
           </div>
         ))}

@@ -10,9 +10,25 @@ import { pluralize, hosts, pool, type HostView } from "../model/view";
 
 /** The actions that evacuate a host: the button label, the API method, its parameters after the host, and a description. */
 export const EVACUATION_ACTIONS = {
-  evacuate: { label: "Evacuate", method: "host.evacuate", parameters: [], description: "Migrates all VMs to other hosts. No VM starts on the host until you enable it again." },
-  reboot: { label: "Reboot", method: "host.reboot", parameters: ["migrate"], description: "Migrates all VMs to other hosts, then reboots the host." },
-  shutdown: { label: "Shut down", method: "host.shutdown", parameters: ["migrate"], description: "Migrates all VMs to other hosts, then shuts down the host." },
+  evacuate: {
+    label: "Evacuate",
+    method: "host.evacuate",
+    parameters: [],
+    description:
+      "Migrates all VMs to other hosts. No VM starts on the host until you enable it again.",
+  },
+  reboot: {
+    label: "Reboot",
+    method: "host.reboot",
+    parameters: ["migrate"],
+    description: "Migrates all VMs to other hosts, then reboots the host.",
+  },
+  shutdown: {
+    label: "Shut down",
+    method: "host.shutdown",
+    parameters: ["migrate"],
+    description: "Migrates all VMs to other hosts, then shuts down the host.",
+  },
 };
 
 export interface Plan {
@@ -54,7 +70,10 @@ export async function computePlan(kind: Plan["kind"], host: HostView): Promise<v
       if (placement?.host) moves.set(placement.host, [...(moves.get(placement.host) ?? []), vm]);
       else if (placement) unplaced.push({ vm, reason: placement.reason ?? "" });
     }
-    const [impact, stranded] = kind === "removal" ? await Promise.all([fetchRemovalImpact(host), fetchStrandedDisks(host)]) : [undefined, []];
+    const [impact, stranded] =
+      kind === "removal"
+        ? await Promise.all([fetchRemovalImpact(host), fetchStrandedDisks(host)])
+        : [undefined, []];
     plan.value = { kind, host: host.ref, moves, reasons, unplaced, impact, stranded };
   } catch (error) {
     reportError(`Compute plan for ${host.name_label}`, error);
@@ -75,17 +94,28 @@ interface RemovalImpact {
  * live host, or if the machine is a master and another master's log store is behind. For a master,
  * `warning` says whether another machine can take over that role.
  */
-async function fetchRemovalImpact({ ref, uuid, live }: HostView): Promise<RemovalImpact | undefined> {
+async function fetchRemovalImpact({
+  ref,
+  uuid,
+  live,
+}: HostView): Promise<RemovalImpact | undefined> {
   const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
   const machine = machines[uuid];
   if (!machine) return undefined;
-  if (live && (await call<boolean>("pool.get_ha_enabled", pool.value!.ref))) machine.needed ||= await fetchHaBlocker(ref);
-  const { [machine.name]: master, ...others } = await call<Record<string, Master>>("pool.get_masters");
-  const isMaster = (entry?: Master) => entry !== undefined && (entry.log_store_state !== "none" || entry.state !== "unreachable");
+  if (live && (await call<boolean>("pool.get_ha_enabled", pool.value!.ref)))
+    machine.needed ||= await fetchHaBlocker(ref);
+  const { [machine.name]: master, ...others } =
+    await call<Record<string, Master>>("pool.get_masters");
+  const isMaster = (entry?: Master) =>
+    entry !== undefined && (entry.log_store_state !== "none" || entry.state !== "unreachable");
   if (!isMaster(master)) return { needed: machine.needed, warning: "" };
   const behind = Object.keys(others).filter((name) => others[name]!.log_store_state === "behind");
-  const needed = machine.needed || (behind.length > 0 ? `the log store on ${behind.join(", ")} is incomplete` : "");
-  const hasSuccessor = Object.values(machines).some(({ name }) => name !== machine.name && !isMaster(others[name]));
+  const needed =
+    machine.needed ||
+    (behind.length > 0 ? `the log store on ${behind.join(", ")} is incomplete` : "");
+  const hasSuccessor = Object.values(machines).some(
+    ({ name }) => name !== machine.name && !isMaster(others[name]),
+  );
   const warning = hasSuccessor
     ? "This machine is a master and stores the event log. Another machine will take over that role. Keep this machine powered on until the removal has finished."
     : "This machine is a master and stores the event log. No other machine can take over that role. Until a new machine joins, the pool cannot make changes while another master is down.";
@@ -101,7 +131,8 @@ async function fetchHaBlocker(host: Ref): Promise<string> {
     await call("host.assert_can_evacuate", host);
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
-    if (error.code === "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN") return "not all protected VMs could be restarted if another host failed. Protect fewer VMs or disable high availability";
+    if (error.code === "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN")
+      return "not all protected VMs could be restarted if another host failed. Protect fewer VMs or disable high availability";
   }
   return ""; // VMs that cannot be migrated are listed separately
 }
@@ -109,8 +140,12 @@ async function fetchHaBlocker(host: Ref): Promise<string> {
 /** Describe the disks in SRs that only this host is connected to, for example ["3 disks in local"]. */
 async function fetchStrandedDisks({ ref }: HostView): Promise<string[]> {
   const hostPbds = await call<Ref[]>("host.get_PBDs", ref);
-  const srs = await call<Record<Ref, { name_label: string; PBDs: Ref[]; VDIs: Ref[] }>>("SR.get_all_records");
-  const stranded = Object.values(srs).filter(({ PBDs, VDIs }) => VDIs.length > 0 && PBDs.length > 0 && PBDs.every((pbd) => hostPbds.includes(pbd)));
+  const srs =
+    await call<Record<Ref, { name_label: string; PBDs: Ref[]; VDIs: Ref[] }>>("SR.get_all_records");
+  const stranded = Object.values(srs).filter(
+    ({ PBDs, VDIs }) =>
+      VDIs.length > 0 && PBDs.length > 0 && PBDs.every((pbd) => hostPbds.includes(pbd)),
+  );
   return stranded.map((sr) => `${pluralize(sr.VDIs.length, "disk")} in ${sr.name_label}`);
 }
 
@@ -123,11 +158,22 @@ const POLL_INTERVAL_MS = 1_000;
  * start elsewhere. Returns whether the user confirmed. While the host still has a lease, the call
  * is retried for up to two minutes.
  */
-export async function confirmDeclareDead({ ref, name_label: name, vms }: HostView, title = `Declare ${name} dead`): Promise<boolean> {
+export async function confirmDeclareDead(
+  { ref, name_label: name, vms }: HostView,
+  title = `Declare ${name} dead`,
+): Promise<boolean> {
   const text = { label: "Reason (how you verified that the machine is off)", value: "" };
-  const affected = vms.length ? `These VMs can then start on other hosts: ${vms.map((vm) => vm.name_label).join(", ")}. ` : "";
+  const affected = vms.length
+    ? `These VMs can then start on other hosts: ${vms.map((vm) => vm.name_label).join(", ")}. `
+    : "";
   const detail = `${affected}Make sure that the machine is powered off. If it is still running, its VMs would run twice (split brain) and corrupt their disks.`;
-  const result = await showDialog({ title, detail, confirmLabel: "Declare dead", text, isDestructive: true });
+  const result = await showDialog({
+    title,
+    detail,
+    confirmLabel: "Declare dead",
+    text,
+    isDestructive: true,
+  });
   if (result) await retryUntilLeaseExpires(() => runTask("host.declare_dead", ref, result.text));
   return result !== null;
 }
@@ -140,7 +186,8 @@ export async function retryUntilLeaseExpires(action: () => Promise<unknown>): Pr
     try {
       return void (await action());
     } catch (error) {
-      if (!(error instanceof ApiError && error.code === "HOST_IS_LIVE") || Date.now() > deadline) throw error;
+      if (!(error instanceof ApiError && error.code === "HOST_IS_LIVE") || Date.now() > deadline)
+        throw error;
     }
   }
 }
@@ -148,23 +195,27 @@ export async function retryUntilLeaseExpires(action: () => Promise<unknown>): Pr
 export type Placements = Map<Ref, { host?: Ref; reason?: string }>;
 
 const RESTART_PROBLEMS: Record<string, string> = {
-  HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN: "The free memory is reserved for protected VMs, in case another host fails.",
+  HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN:
+    "The free memory is reserved for protected VMs, in case another host fails.",
   HOST_NOT_ENOUGH_FREE_MEMORY: "No host has enough free memory.",
-  OPERATION_BLOCKED: "The start operation is blocked, so high availability does not restart the VM. Remove start from its blocked operations.",
+  OPERATION_BLOCKED:
+    "The start operation is blocked, so high availability does not restart the VM. Remove start from its blocked operations.",
 };
 
 /** Return where each VM of a host would restart if the host failed, or why it would not. */
 async function fetchFailoverPlan(host: HostView): Promise<Placements> {
   const vms = host.vms.map((vm) => vm.ref);
-  const result = await call<Record<Ref, { host?: Ref; reason?: string; error_code?: string; awaits_confirmation?: string }>>(
-    "pool.ha_compute_vm_failover_plan",
-    [host.ref],
-    vms,
-  );
+  const result = await call<
+    Record<Ref, { host?: Ref; reason?: string; error_code?: string; awaits_confirmation?: string }>
+  >("pool.ha_compute_vm_failover_plan", [host.ref], vms);
   return new Map(
     Object.entries(result).map(([vm, { host, reason, error_code, awaits_confirmation }]) => {
-      const problem = RESTART_PROBLEMS[error_code ?? ""] ?? "No other host can run this VM. Select the VM and click Explain for details.";
-      const delay = awaits_confirmation ? ", but only after you declare its current host dead, because the pool cannot fence that host without a working fence agent" : "";
+      const problem =
+        RESTART_PROBLEMS[error_code ?? ""] ??
+        "No other host can run this VM. Select the VM and click Explain for details.";
+      const delay = awaits_confirmation
+        ? ", but only after you declare its current host dead, because the pool cannot fence that host without a working fence agent"
+        : "";
       return [vm, { host, reason: host ? `${reason ?? ""}${delay}` : problem }];
     }),
   );
@@ -172,11 +223,20 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
 
 /** Return where an evacuation would migrate each VM of a host, or why the VM cannot be migrated. */
 export async function fetchEvacuationPlan(host: HostView): Promise<Placements> {
-  const result = await call<Record<Ref, string[]>>("host.retrieve_wlb_evacuate_recommendations", host.ref);
+  const result = await call<Record<Ref, string[]>>(
+    "host.retrieve_wlb_evacuate_recommendations",
+    host.ref,
+  );
   return new Map(
     Object.entries(result).map(([vm, [code = "", ...parameters]]) => {
-      const destination = code === "WLB" && hosts.value.find((other) => other.uuid === parameters[0]);
-      return [vm, destination ? { host: destination.ref, reason: parameters[1] } : { reason: errorMessageForCode(code, parameters) }];
+      const destination =
+        code === "WLB" && hosts.value.find((other) => other.uuid === parameters[0]);
+      return [
+        vm,
+        destination
+          ? { host: destination.ref, reason: parameters[1] }
+          : { reason: errorMessageForCode(code, parameters) },
+      ];
     }),
   );
 }

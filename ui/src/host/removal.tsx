@@ -14,21 +14,43 @@ import { navigate, type HostView } from "../model/view";
  * that starts it. The button is disabled if the pool needs the machine, or if the host is
  * live and some of its VMs cannot be migrated.
  */
-export function Removal({ host, plan: { unplaced, impact, stranded }, cancel, children }: { host: HostView; plan: Plan; cancel: ComponentChildren; children: ComponentChildren }) {
+export function Removal({
+  host,
+  plan: { unplaced, impact, stranded },
+  cancel,
+  children,
+}: {
+  host: HostView;
+  plan: Plan;
+  cancel: ComponentChildren;
+  children: ComponentChildren;
+}) {
   const { name_label: name, live } = host;
-  const blocker = impact?.needed || (live && unplaced.length > 0 ? "some VMs cannot be migrated" : "");
+  const blocker =
+    impact?.needed || (live && unplaced.length > 0 ? "some VMs cannot be migrated" : "");
   return (
     <>
       {impact?.warning && <p>{impact.warning}</p>}
-      {stranded.length > 0 && <p class="problem">These disks will become inaccessible: {stranded.join(", ")}. Move them first if they are still needed.</p>}
+      {stranded.length > 0 && (
+        <p class="problem">
+          These disks will become inaccessible: {stranded.join(", ")}. Move them first if they are
+          still needed.
+        </p>
+      )}
       {impact?.needed && <p class="problem">The host cannot be removed now: {impact.needed}.</p>}
       <p>
         {impact ? (
-          <>The machine's keys are revoked and it is removed from the pool. Afterwards, run this command on the machine: <code>sudo apt-get purge vmpool</code></>
+          <>
+            The machine's keys are revoked and it is removed from the pool. Afterwards, run this
+            command on the machine: <code>sudo apt-get purge vmpool</code>
+          </>
         ) : (
           <>
-            {live ? "The host is shut down and removed from the pool. " : "The host is removed from the pool. "}
-            If you no longer control the machine, also run <code>vmpool host revoke {name}</code> on a master. Its keys remain valid until you do.
+            {live
+              ? "The host is shut down and removed from the pool. "
+              : "The host is removed from the pool. "}
+            If you no longer control the machine, also run <code>vmpool host revoke {name}</code> on
+            a master. Its keys remain valid until you do.
           </>
         )}
       </p>
@@ -67,14 +89,28 @@ async function removeMachine(host: HostView): Promise<void> {
  * shows the cleanup command.
  */
 export async function removeMasterOnlyMachine(uuid: string, name: string): Promise<void> {
-  const detail = "This machine runs a master but no VMs. Until another machine joins, the pool becomes unavailable if one more master fails.";
-  if (!(await showDialog({ title: `Remove ${name} from the pool`, detail, confirmLabel: "Remove", isDestructive: true }))) return;
+  const detail =
+    "This machine runs a master but no VMs. Until another machine joins, the pool becomes unavailable if one more master fails.";
+  if (
+    !(await showDialog({
+      title: `Remove ${name} from the pool`,
+      detail,
+      confirmLabel: "Remove",
+      isDestructive: true,
+    }))
+  )
+    return;
   await runTask("pool.eject_machine", uuid);
   await showCleanupNotice(name);
 }
 
 async function showCleanupNotice(name: string): Promise<void> {
-  const detail = <>To reuse the machine for another purpose or in another pool, run this command on it: <code>sudo apt-get purge vmpool</code></>;
+  const detail = (
+    <>
+      To reuse the machine for another purpose or in another pool, run this command on it:{" "}
+      <code>sudo apt-get purge vmpool</code>
+    </>
+  );
   await showDialog({ title: `Removed ${name}`, detail, confirmLabel: "OK", isNotice: true });
 }
 
@@ -90,7 +126,9 @@ async function removeHost(host: HostView): Promise<void> {
 }
 
 const removalTaskOf = (host: Ref): Task | undefined =>
-  [...records.task.value.values()].find((task) => methodOf(task) === "pool.eject" && task.resident_on === host && isInProgress(task));
+  [...records.task.value.values()].find(
+    (task) => methodOf(task) === "pool.eject" && task.resident_on === host && isInProgress(task),
+  );
 
 /**
  * The progress of the host's removal with a Cancel button, if one is running. Hidden while the
@@ -103,10 +141,17 @@ export function RemovalProgress({ host: { ref, name_label: name } }: { host: Hos
     <section class="plan" aria-label={`Removing ${name}`}>
       <h3>Removal in progress</h3>
       <p role="status">
-        <progress aria-label={`Removal of ${name}`} value={task.progress} /> {task.name_description || "The removal starts within seconds if vmpool-machine is running on the leader's machine."}
+        <progress aria-label={`Removal of ${name}`} value={task.progress} />{" "}
+        {task.name_description ||
+          "The removal starts within seconds if vmpool-machine is running on the leader's machine."}
       </p>
       <RequirePermission method="task.cancel">
-        <button disabled={!task.allowed_operations.includes("cancel")} onClick={() => void callAndReport("Cancel removal", "task.cancel", task.ref)}>Cancel</button>
+        <button
+          disabled={!task.allowed_operations.includes("cancel")}
+          onClick={() => void callAndReport("Cancel removal", "task.cancel", task.ref)}
+        >
+          Cancel
+        </button>
       </RequirePermission>
     </section>
   );

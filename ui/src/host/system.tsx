@@ -19,7 +19,9 @@ interface Finding {
 }
 
 export function SystemTab({ host }: { host: HostView }) {
-  const nics = [...records.pif.value.values()].filter((pif) => pif.host === host.ref && pif.physical);
+  const nics = [...records.pif.value.values()].filter(
+    (pif) => pif.host === host.ref && pif.physical,
+  );
   const storage = [...records.pbd.value.values()]
     .filter((pbd) => pbd.host === host.ref && pbd.currently_attached)
     .flatMap((pbd) => records.sr.value.get(pbd.SR) ?? []);
@@ -28,19 +30,33 @@ export function SystemTab({ host }: { host: HostView }) {
     CPUs: [cpu_count, modelname].filter(Boolean).join(" × "),
     Sockets: socket_count,
     Memory: formatBytes(host.memoryTotal),
-    ...Object.fromEntries(nics.map((pif) => [pif.device, `${pif.MAC}${pif.currently_attached ? "" : ", not connected"}`])),
-    Storage: storage.length > 0 && storage.map((sr) => (
-      <div key={sr.ref}>
-        <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>
-        <div class="detail">{formatBytes(sr.physical_size - sr.physical_utilisation)} free of {formatBytes(sr.physical_size)}</div>
-      </div>
-    )),
+    ...Object.fromEntries(
+      nics.map((pif) => [
+        pif.device,
+        `${pif.MAC}${pif.currently_attached ? "" : ", not connected"}`,
+      ]),
+    ),
+    Storage:
+      storage.length > 0 &&
+      storage.map((sr) => (
+        <div key={sr.ref}>
+          <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>
+          <div class="detail">
+            {formatBytes(sr.physical_size - sr.physical_utilisation)} free of{" "}
+            {formatBytes(sr.physical_size)}
+          </div>
+        </div>
+      )),
     Versions: versionsOf(host),
   };
   return (
     <>
-      {!pastRecords.value && host.live && isPermitted("host.get_findings") && <Diagnostics host={host} />}
-      <div class="section-heading"><h3>Hardware and software</h3></div>
+      {!pastRecords.value && host.live && isPermitted("host.get_findings") && (
+        <Diagnostics host={host} />
+      )}
+      <div class="section-heading">
+        <h3>Hardware and software</h3>
+      </div>
       <PropertyList properties={properties} />
     </>
   );
@@ -49,7 +65,9 @@ export function SystemTab({ host }: { host: HostView }) {
 /** Format the vmpool, libvirt and hypervisor versions. The other keys of software_version are for XenAPI clients. */
 function versionsOf({ software_version: { vmpool, libvirt, hypervisor } }: HostView): string {
   const versions = { vmpool, libvirt, hypervisor };
-  return Object.entries(versions).flatMap(([name, version]) => (version ? [`${name} ${version}`] : [])).join(", ");
+  return Object.entries(versions)
+    .flatMap(([name, version]) => (version ? [`${name} ${version}`] : []))
+    .join(", ");
 }
 
 function Diagnostics({ host }: { host: HostView }) {
@@ -71,9 +89,17 @@ function Diagnostics({ host }: { host: HostView }) {
     <section aria-label={`Diagnostics for ${host.name_label}`}>
       <div class="section-heading">
         <h3>Diagnostics</h3>
-        <button disabled={isRunning} onClick={runDiagnostics}><Icon name="reboot" />Run again</button>
+        <button disabled={isRunning} onClick={runDiagnostics}>
+          <Icon name="reboot" />
+          Run again
+        </button>
       </div>
-      {isRunning && <p role="status" class="row detail"><Icon name="spinner" />Running diagnostics…</p>}
+      {isRunning && (
+        <p role="status" class="row detail">
+          <Icon name="spinner" />
+          Running diagnostics…
+        </p>
+      )}
       {problem.value && <p class="problem">{problem}</p>}
       {findings.value && <Findings findings={findings.value} />}
     </section>
@@ -92,13 +118,23 @@ function Findings({ findings }: { findings: Finding[] }) {
         {issues.map(({ level, text, advice }) => (
           <li key={text} class={level === "error" ? "problem" : "attention"}>
             {text}
-            {advice && <p class="detail"><TextWithCode text={advice.charAt(0).toUpperCase() + advice.slice(1)} /></p>}
+            {advice && (
+              <p class="detail">
+                <TextWithCode text={advice.charAt(0).toUpperCase() + advice.slice(1)} />
+              </p>
+            )}
           </li>
         ))}
       </ul>
       <details>
         <summary>{issues.length ? "Passed checks" : "All checks passed"}</summary>
-        <ul>{findings.filter(({ level }) => level === "ok").map(({ text }) => <li key={text}>{text}</li>)}</ul>
+        <ul>
+          {findings
+            .filter(({ level }) => level === "ok")
+            .map(({ text }) => (
+              <li key={text}>{text}</li>
+            ))}
+        </ul>
       </details>
     </>
   );

@@ -15,10 +15,15 @@ interface HostStatus {
 }
 
 /** Read a value of host.get_unresponsive_hosts. This is the only reader of the transmitted text. */
-const decodeStatus = (text: string): HostStatus => ({ state: text.replace(/, failover in \d+ s$/, ""), text });
+const decodeStatus = (text: string): HostStatus => ({
+  state: text.replace(/, failover in \d+ s$/, ""),
+  text,
+});
 
 const statuses = signal<Record<Ref, HostStatus>>({});
-const hasUnresponsiveHost = computed(() => [...currentRecords.host.value.values()].some((host) => host.is_unresponsive));
+const hasUnresponsiveHost = computed(() =>
+  [...currentRecords.host.value.values()].some((host) => host.is_unresponsive),
+);
 
 effect(() => {
   if (!hasUnresponsiveHost.value) return;
@@ -28,7 +33,9 @@ effect(() => {
     // Without a response the countdown is unknown, and is not shown.
     const result = await call<Record<Ref, string>>("host.get_unresponsive_hosts").catch(() => ({}));
     if (!isActive) return;
-    statuses.value = Object.fromEntries(Object.entries<string>(result).map(([ref, text]) => [ref, decodeStatus(text)]));
+    statuses.value = Object.fromEntries(
+      Object.entries<string>(result).map(([ref, text]) => [ref, decodeStatus(text)]),
+    );
     timer = setTimeout(poll, POLL_INTERVAL_MS);
   }
   timer = setTimeout(poll);
@@ -45,9 +52,16 @@ effect(() => {
  * history is shown.
  */
 export function statusOf(host: HostView): string {
-  if (!host.live || (host.is_unresponsive && host.pending_power_action)) return unavailabilityReason(host);
-  return host.is_unresponsive ? (!pastRecords.value && statuses.value[host.ref]?.text) || "unresponsive" : "";
+  if (!host.live || (host.is_unresponsive && host.pending_power_action))
+    return unavailabilityReason(host);
+  return host.is_unresponsive
+    ? (!pastRecords.value && statuses.value[host.ref]?.text) || "unresponsive"
+    : "";
 }
 
 /** A value that changes whenever a status changes in more than its countdown. */
-export const statusesKey = computed(() => Object.entries(statuses.value).map(([ref, status]) => ref + status.state).join());
+export const statusesKey = computed(() =>
+  Object.entries(statuses.value)
+    .map(([ref, status]) => ref + status.state)
+    .join(),
+);

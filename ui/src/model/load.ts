@@ -28,7 +28,8 @@ export const hasVmLoads = computed(() => guests.value.length <= VMS_MAX);
  * if the pool has too many VMs for their metrics to be polled. In that last case, the caller is not
  * re-rendered on each poll.
  */
-export const loadOfVm = (uuid: string): number | undefined => (hasVmLoads.value ? loadOf(uuid) : undefined);
+export const loadOfVm = (uuid: string): number | undefined =>
+  hasVmLoads.value ? loadOf(uuid) : undefined;
 
 /**
  * Poll the CPU usage for as long as the web UI is open. Polling pauses while the browser tab is
@@ -37,7 +38,12 @@ export const loadOfVm = (uuid: string): number | undefined => (hasVmLoads.value 
 export async function pollLoad(): Promise<never> {
   for (;;) {
     if (document.visibilityState === "visible") {
-      const query = { start: `-${SAMPLE_WINDOW_S}`, host: "true", host_uuid: "all", vms: String(hasVmLoads.peek()) };
+      const query = {
+        start: `-${SAMPLE_WINDOW_S}`,
+        host: "true",
+        host_uuid: "all",
+        vms: String(hasVmLoads.peek()),
+      };
       const result = await fetchMetrics(query).catch(() => undefined);
       if (result) loads.value = latestLoads(result.series);
     }
@@ -50,7 +56,8 @@ function latestLoads(series: Map<string, (number | null)[]>): Map<string, number
   for (const [name, values] of series) {
     const [uuid = "", metric] = name.split(" ");
     const last = values.findLast((value) => value !== null);
-    if (metric === "cpu_avg" && last !== undefined && last !== null) result.set(uuid, Math.min(1, last));
+    if (metric === "cpu_avg" && last !== undefined && last !== null)
+      result.set(uuid, Math.min(1, last));
   }
   return result;
 }

@@ -11,20 +11,25 @@ export const query = computed(() => route.value.search ?? "");
 const words = computed(() => query.value.toLowerCase().split(/\s+/).filter(Boolean));
 
 /** Return whether a text contains every search word, ignoring case. True if the search is empty. */
-export const matchesSearch = (text: string): boolean => words.value.every((word) => text.toLowerCase().includes(word));
+export const matchesSearch = (text: string): boolean =>
+  words.value.every((word) => text.toLowerCase().includes(word));
 
-export const hostMatchesSearch = (host: HostView): boolean => matchesSearch([host.name_label, host.uuid, host.address].join(" "));
+export const hostMatchesSearch = (host: HostView): boolean =>
+  matchesSearch([host.name_label, host.uuid, host.address].join(" "));
 
 /**
  * Return the VMs that match the search, or all of them if the search is empty. Templates, snapshots
  * and control domains never match a search word.
  */
-export const filterBySearch = (vms: Vm[]): Vm[] => (words.value.length ? vms.filter((vm) => matchingVms.value.has(vm.ref)) : vms);
+export const filterBySearch = (vms: Vm[]): Vm[] =>
+  words.value.length ? vms.filter((vm) => matchingVms.value.has(vm.ref)) : vms;
 
 /** The references of all matching VMs, computed once per search for all callers. */
 const matchingVms = computed(() => {
   const predicates = words.value.map(predicateFor);
-  return new Set(guests.value.filter((vm) => predicates.every((matches) => matches(vm))).map((vm) => vm.ref));
+  return new Set(
+    guests.value.filter((vm) => predicates.every((matches) => matches(vm))).map((vm) => vm.ref),
+  );
 });
 
 /**
@@ -33,15 +38,20 @@ const matchingVms = computed(() => {
  */
 function predicateFor(word: string): (vm: Vm) => boolean {
   const has = (text: string) => text.toLowerCase().includes(word);
-  const refsOf = (objects: Iterable<{ ref: Ref; name_label: string }>) => new Set([...objects].filter(({ name_label }) => has(name_label)).map(({ ref }) => ref));
-  const [hosts, networks] = [refsOf(records.host.value.values()), refsOf(records.network.value.values())];
+  const refsOf = (objects: Iterable<{ ref: Ref; name_label: string }>) =>
+    new Set([...objects].filter(({ name_label }) => has(name_label)).map(({ ref }) => ref));
+  const [hosts, networks] = [
+    refsOf(records.host.value.values()),
+    refsOf(records.network.value.values()),
+  ];
   const [vdis, guestMetrics] = [records.vdi.value, records.vm_guest_metrics.value];
   const deviceMatches = new Set<Ref>();
   for (const { VM, VDI } of records.vbd.value.values()) {
     const disk = vdis.get(VDI);
     if (disk && (has(disk.name_label) || disk.uuid.includes(word))) deviceMatches.add(VM);
   }
-  for (const { VM, MAC, network } of records.vif.value.values()) if (has(MAC) || networks.has(network)) deviceMatches.add(VM);
+  for (const { VM, MAC, network } of records.vif.value.values())
+    if (has(MAC) || networks.has(network)) deviceMatches.add(VM);
   return (vm) =>
     has(vm.name_label) ||
     vm.uuid.includes(word) ||

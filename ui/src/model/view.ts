@@ -39,10 +39,13 @@ const OPERATION_LABELS: Record<string, string> = {
 };
 
 /** Return whether a VM is a regular VM, not a template, snapshot or control domain. */
-export const isGuest = (vm: Vm): boolean => !vm.is_a_template && !vm.is_a_snapshot && !vm.is_control_domain;
+export const isGuest = (vm: Vm): boolean =>
+  !vm.is_a_template && !vm.is_a_snapshot && !vm.is_control_domain;
 
 /** The regular VMs, sorted by name. */
-export const guests = computed<Vm[]>(() => [...records.vm.value.values()].filter(isGuest).sort(byName));
+export const guests = computed<Vm[]>(() =>
+  [...records.vm.value.values()].filter(isGuest).sort(byName),
+);
 
 export const templates = computed<Vm[]>(() =>
   [...records.vm.value.values()].filter((vm) => vm.is_a_template && !vm.is_a_snapshot).sort(byName),
@@ -66,13 +69,29 @@ const views = new WeakMap<Host, { view: HostView; metrics: HostMetrics | undefin
  * reserved for them. Without `metrics`, the host counts as not live. The previous object is reused
  * if nothing has changed, which avoids re-rendering.
  */
-function viewOf(host: Host, metrics: HostMetrics | undefined, isLeader: boolean, vms: Vm[]): HostView {
+function viewOf(
+  host: Host,
+  metrics: HostMetrics | undefined,
+  isLeader: boolean,
+  vms: Vm[],
+): HostView {
   const last = views.get(host);
   const { view: { vms: before, isLeader: wasLeader } = {} } = last ?? {};
-  const isSame = before?.length === vms.length && wasLeader === isLeader && last?.metrics === metrics && before.every((vm, index) => vm === vms[index]);
+  const isSame =
+    before?.length === vms.length &&
+    wasLeader === isLeader &&
+    last?.metrics === metrics &&
+    before.every((vm, index) => vm === vms[index]);
   if (isSame) return last!.view;
   const memoryUsed = vms.reduce((sum, vm) => sum + memoryOf(vm), 0);
-  const view = { ...host, live: metrics?.live ?? false, isLeader, memoryTotal: metrics?.memory_total ?? 0, memoryUsed, vms };
+  const view = {
+    ...host,
+    live: metrics?.live ?? false,
+    isLeader,
+    memoryTotal: metrics?.memory_total ?? 0,
+    memoryUsed,
+    vms,
+  };
   views.set(host, { view, metrics });
   return view;
 }
@@ -81,11 +100,13 @@ function viewOf(host: Host, metrics: HostMetrics | undefined, isLeader: boolean,
 export const isJoining = ({ live, memoryTotal }: HostView): boolean => !live && memoryTotal === 0;
 
 /** Return whether a host is down although no reboot or shutdown was requested. */
-export const hasFailed = (host: HostView): boolean => !host.live && !host.pending_power_action && !isJoining(host);
+export const hasFailed = (host: HostView): boolean =>
+  !host.live && !host.pending_power_action && !isJoining(host);
 
 /** Return "rebooting", "shut down", "joining" or "not available" for a host that is known to be unavailable. */
 export const unavailabilityReason = (host: HostView): string =>
-  ({ reboot: "rebooting", shutdown: "shut down" })[host.pending_power_action] ?? (isJoining(host) ? "joining" : "not available");
+  ({ reboot: "rebooting", shutdown: "shut down" })[host.pending_power_action] ??
+  (isJoining(host) ? "joining" : "not available");
 
 /** The VMs that are not resident on any host. */
 export const stoppedVms = computed(() => guests.value.filter((vm) => vm.resident_on === NULL_REF));
@@ -96,7 +117,19 @@ export const isCreating = signal(false);
 // --- Routing. The URL fragment describes the current view, so that it survives a reload and can be shared.
 
 /** The name of a main view in the URL; "" is the dashboard. */
-export type ViewName = "" | "hosts" | "vms" | "storage" | "networks" | "backups" | "replicas" | "alerts" | "tasks" | "activity" | "pool" | "users";
+export type ViewName =
+  | ""
+  | "hosts"
+  | "vms"
+  | "storage"
+  | "networks"
+  | "backups"
+  | "replicas"
+  | "alerts"
+  | "tasks"
+  | "activity"
+  | "pool"
+  | "users";
 
 export interface Route {
   view?: ViewName;
@@ -122,22 +155,46 @@ export interface Route {
 }
 
 /** The parameters that belong to one view. A link to a view resets them. */
-const VIEW_PARAMETERS = ["section", "order", "actor", "category", "outcome", "day", "reads"] as const;
-const PERSISTENT_PARAMETERS = ["view", ...VIEW_PARAMETERS, "search", "tag", "columns", "moment"] as const;
+const VIEW_PARAMETERS = [
+  "section",
+  "order",
+  "actor",
+  "category",
+  "outcome",
+  "day",
+  "reads",
+] as const;
+const PERSISTENT_PARAMETERS = [
+  "view",
+  ...VIEW_PARAMETERS,
+  "search",
+  "tag",
+  "columns",
+  "moment",
+] as const;
 
 export const route = signal(parseRoute());
 
 /** The UUID of the VM whose panel is open. */
 export const openVm = computed(() => route.value.vm);
-export const selectedVm = computed(() => (openVm.value ? guests.value.find((vm) => vm.uuid === openVm.value) : undefined));
+export const selectedVm = computed(() =>
+  openVm.value ? guests.value.find((vm) => vm.uuid === openVm.value) : undefined,
+);
 effect(() => void (priorityVm.value = selectedVm.value?.ref));
-export const selectedSr = computed(() => [...records.sr.value.values()].find((sr) => sr.uuid === route.value.sr));
-export const selectedHost = computed(() => hosts.value.find((host) => host.uuid === route.value.host));
+export const selectedSr = computed(() =>
+  [...records.sr.value.values()].find((sr) => sr.uuid === route.value.sr),
+);
+export const selectedHost = computed(() =>
+  hosts.value.find((host) => host.uuid === route.value.host),
+);
 
 const encodeRoute = (to: Route): string =>
-  Object.entries(to).map(([name, value]) => (value ? `&${name}=${encodeURIComponent(value)}` : "")).join("");
+  Object.entries(to)
+    .map(([name, value]) => (value ? `&${name}=${encodeURIComponent(value)}` : ""))
+    .join("");
 
-const persistentPart = (from: Route): Route => Object.fromEntries(PERSISTENT_PARAMETERS.map((name) => [name, from[name]]));
+const persistentPart = (from: Route): Route =>
+  Object.fromEntries(PERSISTENT_PARAMETERS.map((name) => [name, from[name]]));
 
 /** The persistent part of the URL. Hundreds of links may share it, and are re-rendered only when it changes. */
 const persistentQuery = computed(() => encodeRoute(persistentPart(route.value)));
@@ -178,7 +235,16 @@ function parseRoute(): Route {
 /** Return the name of a host, pool, SR, network, VM, VDI, VM group or snapshot schedule; "" for any other reference. */
 export function nameOf(ref: Ref): string {
   // Search the small tables first, so that the caller does not subscribe to changes in the large ones unnecessarily.
-  for (const table of [records.host, records.pool, records.sr, records.network, records.vm, records.vdi, records.vm_group, records.vmss]) {
+  for (const table of [
+    records.host,
+    records.pool,
+    records.sr,
+    records.network,
+    records.vm,
+    records.vdi,
+    records.vm_group,
+    records.vmss,
+  ]) {
     const name = table.value.get(ref)?.name_label;
     if (name) return name;
   }
@@ -190,7 +256,10 @@ export function nameOf(ref: Ref): string {
  * least its static minimum and its dynamic minimum (capped at the static maximum).
  */
 export function memoryOf(vm: Vm): number {
-  const minimum = Math.max(vm.memory_static_min, Math.min(vm.memory_static_max, vm.memory_dynamic_min));
+  const minimum = Math.max(
+    vm.memory_static_min,
+    Math.min(vm.memory_static_max, vm.memory_dynamic_min),
+  );
   return Math.max(minimum, vm.memory_static_max - vm.memory_overcommit);
 }
 
@@ -208,14 +277,18 @@ export function activityOf(vm: Vm): string {
   if (!operation) return "";
   const label = OPERATION_LABELS[operation] ?? operation.replaceAll("_", " ");
   const destination = vm.scheduled_to_be_resident_on;
-  return operation === "pool_migrate" && destination !== NULL_REF ? `${label} to ${nameOf(destination)}` : label;
+  return operation === "pool_migrate" && destination !== NULL_REF
+    ? `${label} to ${nameOf(destination)}`
+    : label;
 }
 
 /** Format a whole number with thousands separators. Intl.NumberFormat would delay the first view. */
-export const formatCount = (count: number): string => String(count).replace(/\B(?=(\d{3})+$)/g, ",");
+export const formatCount = (count: number): string =>
+  String(count).replace(/\B(?=(\d{3})+$)/g, ",");
 
 /** Format a count with a singular or plural noun, for example "2 VMs". */
-export const pluralize = (count: number, label: string): string => `${formatCount(count)} ${label}${count === 1 ? "" : "s"}`;
+export const pluralize = (count: number, label: string): string =>
+  `${formatCount(count)} ${label}${count === 1 ? "" : "s"}`;
 
 /**
  * Join the objects' names with commas. A list of more than `max` + 1 names is cut after `max` names
@@ -223,7 +296,9 @@ export const pluralize = (count: number, label: string): string => `${formatCoun
  */
 export function formatNames(objects: { name_label: string }[], max = 8): string {
   const names = objects.map((object) => object.name_label);
-  return names.length > max + 1 ? `${names.slice(0, max).join(", ")} and ${formatCount(names.length - max)} more` : names.join(", ");
+  return names.length > max + 1
+    ? `${names.slice(0, max).join(", ")} and ${formatCount(names.length - max)} more`
+    : names.join(", ");
 }
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -238,7 +313,11 @@ export function formatBytes(bytes: number, { isPrecise = false } = {}): string {
   return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? 1 : 0))}\u00a0${UNITS[unit]}`; // a no-break space keeps the number with its unit
 }
 
-const DURATIONS = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"]] as const;
+const DURATIONS = [
+  [86_400_000, "d"],
+  [3_600_000, "h"],
+  [60_000, "min"],
+] as const;
 
 /**
  * Format a duration in its largest whole unit (d, h, min or s), rounded down, for example "5 d".

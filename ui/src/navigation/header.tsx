@@ -13,7 +13,18 @@ import { activeAlerts, severityOf } from "../alerts/alert-state";
 import { groupAlerts } from "../alerts/alert-rows";
 import { currentView, isPaletteOpen, NAVIGATION } from "./navigation";
 import { query } from "../model/search";
-import { formatCount, stoppedVms, updateRoute, pluralize, formatBytes, guests, hosts, isCreating, linkTo, pool } from "../model/view";
+import {
+  formatCount,
+  stoppedVms,
+  updateRoute,
+  pluralize,
+  formatBytes,
+  guests,
+  hosts,
+  isCreating,
+  linkTo,
+  pool,
+} from "../model/view";
 
 const PALETTE_KEYS = /^(Mac|iP)/.test(navigator.platform) ? "⌘ K" : "Ctrl K";
 
@@ -31,26 +42,59 @@ export function Header() {
   return (
     <header onKeyDown={(event) => event.key === "Escape" && closeRail()}>
       <div class="top-bar">
-        <IconButton class="rail-toggle" icon="menu" label="Navigation" aria-expanded={isRailOpen.value} onClick={() => (isRailOpen.value = !isRailOpen.value)} />
+        <IconButton
+          class="rail-toggle"
+          icon="menu"
+          label="Navigation"
+          aria-expanded={isRailOpen.value}
+          onClick={() => (isRailOpen.value = !isRailOpen.value)}
+        />
         <h1>{label}</h1>
         <AlertCount />
         <Search />
-        <button class="quiet optional" aria-keyshortcuts="Control+K Meta+K" onClick={() => (isPaletteOpen.value = true)}>Commands <kbd aria-hidden="true">{PALETTE_KEYS}</kbd></button>
-        <button aria-pressed={isTimelineOpen.value} disabled={!isPermitted("session.create_historical")} onClick={() => (isTimelineOpen.value ? returnToPresent() : (isTimelineOpen.value = true))}>
-          <Icon name="history" /><span class="label">History</span>
+        <button
+          class="quiet optional"
+          aria-keyshortcuts="Control+K Meta+K"
+          onClick={() => (isPaletteOpen.value = true)}
+        >
+          Commands <kbd aria-hidden="true">{PALETTE_KEYS}</kbd>
         </button>
-        <button class="primary" disabled={!!pastRecords.value || !isPermitted("VM.clone")} onClick={() => (isCreating.value = true)}><Icon name="add" /><span class="label">New VM</span></button>
+        <button
+          aria-pressed={isTimelineOpen.value}
+          disabled={!isPermitted("session.create_historical")}
+          onClick={() => (isTimelineOpen.value ? returnToPresent() : (isTimelineOpen.value = true))}
+        >
+          <Icon name="history" />
+          <span class="label">History</span>
+        </button>
+        <button
+          class="primary"
+          disabled={!!pastRecords.value || !isPermitted("VM.clone")}
+          onClick={() => (isCreating.value = true)}
+        >
+          <Icon name="add" />
+          <span class="label">New VM</span>
+        </button>
       </div>
       {connection.value === "lost" && <ConnectionLost />}
       {isRailOpen.value && <div class="rail-backdrop" onClick={closeRail} />}
       <div class={isRailOpen.value ? "rail open" : "rail"}>
-        <div class="brand"><Logo /><span title={name}>{name}</span></div>
+        <div class="brand">
+          <Logo />
+          <span title={name}>{name}</span>
+        </div>
         <Navigation onNavigate={closeRail} />
         <Summary />
         <div class="row">
-          <span class="user-name" title={`Logged in as ${userName.value}`}>{userName}</span>
+          <span class="user-name" title={`Logged in as ${userName.value}`}>
+            {userName}
+          </span>
           <IconButton icon="theme" label="Switch between light and dark" onClick={toggleTheme} />
-          <IconButton icon="logOut" label="Log out" onClick={() => void logOut().then(() => location.reload())} />
+          <IconButton
+            icon="logOut"
+            label="Log out"
+            onClick={() => void logOut().then(() => location.reload())}
+          />
         </div>
       </div>
     </header>
@@ -62,7 +106,15 @@ function Navigation({ onNavigate }: { onNavigate: () => void }) {
     <nav aria-label="Views">
       {NAVIGATION.flatMap(({ view, label, icon, startsGroup }) => [
         startsGroup && <p key={startsGroup}>{startsGroup}</p>,
-        <a key={view} href={linkTo(view ? { view } : { view, search: "" })} aria-current={currentView.value.view === view ? "page" : undefined} onClick={onNavigate}><Icon name={icon} />{label}</a>,
+        <a
+          key={view}
+          href={linkTo(view ? { view } : { view, search: "" })}
+          aria-current={currentView.value.view === view ? "page" : undefined}
+          onClick={onNavigate}
+        >
+          <Icon name={icon} />
+          {label}
+        </a>,
       ])}
     </nav>
   );
@@ -76,8 +128,10 @@ function Search() {
     const handleKey = (event: KeyboardEvent) => {
       const target = event.target as HTMLElement;
       if (target.closest(".console") || document.querySelector("dialog[open]")) return;
-      if (event.key.toLowerCase() === "k" && (event.ctrlKey || event.metaKey)) isPaletteOpen.value = true;
-      else if (event.key === "/" && !target.matches("input, select, textarea")) search.current?.focus();
+      if (event.key.toLowerCase() === "k" && (event.ctrlKey || event.metaKey))
+        isPaletteOpen.value = true;
+      else if (event.key === "/" && !target.matches("input, select, textarea"))
+        search.current?.focus();
       else return;
       event.preventDefault();
     };
@@ -96,7 +150,10 @@ function Search() {
         placeholder={["", "pool"].includes(currentView.value.view) ? "Search" : "Filter"}
         value={query}
         onInput={(event) => updateRoute({ search: event.currentTarget.value })}
-        onKeyDown={(event) => event.key === "Enter" && document.querySelector<HTMLElement>("main a.vm, main tbody a")?.focus()}
+        onKeyDown={(event) =>
+          event.key === "Enter" &&
+          document.querySelector<HTMLElement>("main a.vm, main tbody a")?.focus()
+        }
       />
       <kbd aria-hidden="true">/</kbd>
     </div>
@@ -107,14 +164,20 @@ function AlertCount() {
   const [mostUrgent] = activeAlerts.value;
   if (!mostUrgent) return null;
   const severity = severityOf(mostUrgent);
-  return <a class={`button alert-count is-${severity}`} href={linkTo({ view: "alerts" })}><Icon name={severity} /><span class="label">{pluralize(groupAlerts(activeAlerts.value).length, "alert")}</span></a>;
+  return (
+    <a class={`button alert-count is-${severity}`} href={linkTo({ view: "alerts" })}>
+      <Icon name={severity} />
+      <span class="label">{pluralize(groupAlerts(activeAlerts.value).length, "alert")}</span>
+    </a>
+  );
 }
 
 function ConnectionLost() {
   return (
     <p role="status" class="lost">
       <Icon name="spinner" />
-      <strong>Reconnecting…</strong> The pool is not responding. The last known state is shown, and your input is kept. <OtherMasterLinks />
+      <strong>Reconnecting…</strong> The pool is not responding. The last known state is shown, and
+      your input is kept. <OtherMasterLinks />
     </p>
   );
 }
@@ -125,10 +188,23 @@ function Summary() {
   const total = live.reduce((sum, host) => sum + host.memoryTotal, 0);
   return (
     <p class="summary">
-      <span>{live.filter((host) => !host.is_unresponsive).length} of {pluralize(hosts.value.length, "host")} available</span>
-      <span>{formatCount(guests.value.length - stoppedVms.value.length)} of {pluralize(guests.value.length, "VM")} running</span>
-      <span>{formatBytes(used)} of {formatBytes(total)} memory</span>
-      {role.value !== "pool-admin" && <span>role: {role.value}{isScoped.value && " (scoped)"}</span>}
+      <span>
+        {live.filter((host) => !host.is_unresponsive).length} of{" "}
+        {pluralize(hosts.value.length, "host")} available
+      </span>
+      <span>
+        {formatCount(guests.value.length - stoppedVms.value.length)} of{" "}
+        {pluralize(guests.value.length, "VM")} running
+      </span>
+      <span>
+        {formatBytes(used)} of {formatBytes(total)} memory
+      </span>
+      {role.value !== "pool-admin" && (
+        <span>
+          role: {role.value}
+          {isScoped.value && " (scoped)"}
+        </span>
+      )}
     </p>
   );
 }

@@ -10,7 +10,13 @@ import { useDialog } from "../dialog";
 import { isTimelineOpen } from "../history/moment";
 import { Icon, type IconName } from "../icon";
 import { toggleTheme } from "../theme";
-import { appliesTo, COMMON_ACTIONS, performAction, START_ACTIONS, whyUnavailable } from "../vm/actions";
+import {
+  appliesTo,
+  COMMON_ACTIONS,
+  performAction,
+  START_ACTIONS,
+  whyUnavailable,
+} from "../vm/actions";
 import { isPaletteOpen, NAVIGATION } from "./navigation";
 import { guests, hosts, isCreating, navigate, type Route } from "../model/view";
 
@@ -24,28 +30,55 @@ interface Command {
   run: () => unknown;
 }
 
-const link = (label: string, kind: string, icon: IconName, to: Route): Command => ({ label, kind, icon, run: () => navigate({ search: "", ...to }) });
+const link = (label: string, kind: string, icon: IconName, to: Route): Command => ({
+  label,
+  kind,
+  icon,
+  run: () => navigate({ search: "", ...to }),
+});
 
 function* globalActions(): Iterable<Command> {
-  if (!pastRecords.value && isPermitted("VM.clone")) yield { label: "New VM", kind: "Action", icon: "add", run: () => (isCreating.value = true) };
-  if (isPermitted("session.create_historical")) yield { label: "Show history", kind: "Action", icon: "history", run: () => (isTimelineOpen.value = true) };
+  if (!pastRecords.value && isPermitted("VM.clone"))
+    yield { label: "New VM", kind: "Action", icon: "add", run: () => (isCreating.value = true) };
+  if (isPermitted("session.create_historical"))
+    yield {
+      label: "Show history",
+      kind: "Action",
+      icon: "history",
+      run: () => (isTimelineOpen.value = true),
+    };
   yield { label: "Switch between light and dark", kind: "Action", icon: "theme", run: toggleTheme };
 }
 
 function* actionsOf(vm: Vm): Iterable<Command> {
-  if (vm.power_state === "Running") yield link(`Console of ${vm.name_label}`, "Action", "console", { view: "vms", vm: vm.uuid, tab: "console" });
+  if (vm.power_state === "Running")
+    yield link(`Console of ${vm.name_label}`, "Action", "console", {
+      view: "vms",
+      vm: vm.uuid,
+      tab: "console",
+    });
   for (const action of [...START_ACTIONS, ...COMMON_ACTIONS]) {
-    if (appliesTo(vm, action) && !whyUnavailable(vm, action.operation)) yield { label: `${action.label} ${vm.name_label}`, kind: "Action", icon: action.icon, run: () => performAction(vm, action) };
+    if (appliesTo(vm, action) && !whyUnavailable(vm, action.operation))
+      yield {
+        label: `${action.label} ${vm.name_label}`,
+        kind: "Action",
+        icon: action.icon,
+        run: () => performAction(vm, action),
+      };
   }
 }
 
 /** Yield all commands. Objects precede their actions, so that a name followed by Enter never changes anything. */
 function* allCommands(): Iterable<Command> {
   for (const { label, icon, view } of NAVIGATION) yield link(label, "View", icon, { view });
-  for (const { name_label, uuid } of hosts.value) yield link(name_label, "Host", "host", { view: "hosts", host: uuid });
-  for (const { name_label, uuid } of guests.value) yield link(name_label, "VM", "vm", { view: "vms", vm: uuid });
-  for (const { name_label, uuid } of records.sr.value.values()) yield link(name_label, "Storage", "storage", { view: "storage", sr: uuid });
-  for (const { name_label } of records.network.value.values()) yield link(name_label, "Network", "network", { view: "networks", search: name_label });
+  for (const { name_label, uuid } of hosts.value)
+    yield link(name_label, "Host", "host", { view: "hosts", host: uuid });
+  for (const { name_label, uuid } of guests.value)
+    yield link(name_label, "VM", "vm", { view: "vms", vm: uuid });
+  for (const { name_label, uuid } of records.sr.value.values())
+    yield link(name_label, "Storage", "storage", { view: "storage", sr: uuid });
+  for (const { name_label } of records.network.value.values())
+    yield link(name_label, "Network", "network", { view: "networks", search: name_label });
   yield* globalActions();
   for (const vm of guests.value) yield* actionsOf(vm);
 }
@@ -80,7 +113,13 @@ export function Palette() {
   }
 
   return (
-    <dialog ref={dialog} class="palette" aria-label="Command palette" onClose={close} onClick={(event) => event.target === dialog.current && close()}>
+    <dialog
+      ref={dialog}
+      class="palette"
+      aria-label="Command palette"
+      onClose={close}
+      onClick={(event) => event.target === dialog.current && close()}
+    >
       <div class="row">
         <Icon name="search" />
         <input
@@ -98,12 +137,24 @@ export function Palette() {
       </div>
       <ul id="commands" role="listbox" aria-label="Results">
         {commands.map((command, index) => (
-          <li key={index} id={`command-${index}`} role="option" aria-selected={index === active} onPointerMove={() => (position.value = index)} onClick={() => run(command)}>
-            <Icon name={command.icon} /><span class="grow">{command.label}</span> <span class="detail">{command.kind}</span>
+          <li
+            key={index}
+            id={`command-${index}`}
+            role="option"
+            aria-selected={index === active}
+            onPointerMove={() => (position.value = index)}
+            onClick={() => run(command)}
+          >
+            <Icon name={command.icon} />
+            <span class="grow">{command.label}</span> <span class="detail">{command.kind}</span>
           </li>
         ))}
       </ul>
-      {commands.length === 0 && <p role="status" class="detail">No matches.</p>}
+      {commands.length === 0 && (
+        <p role="status" class="detail">
+          No matches.
+        </p>
+      )}
     </dialog>
   );
 }

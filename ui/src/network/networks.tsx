@@ -20,7 +20,8 @@ import { forEachRow, Table, type BulkAction, type Column } from "../table";
 
 const LISTED_NAMES_MAX = 3;
 
-const pifsOf = (network: Network): Pif[] => network.PIFs.flatMap((ref) => records.pif.value.get(ref) ?? []);
+const pifsOf = (network: Network): Pif[] =>
+  network.PIFs.flatMap((ref) => records.pif.value.get(ref) ?? []);
 
 /**
  * Return whether VMs can use a network: true unless it has PIFs and all are bond members. Bond
@@ -37,34 +38,66 @@ const networks = (): Network[] => [...records.network.value.values()].filter(isF
  * Return the networks that can carry a VLAN, sorted by name: the VM networks on a physical NIC or a
  * bond.
  */
-const vlanParents = (): Network[] => networks().filter((network) => pifsOf(network).some((pif) => pif.physical || pif.bond_master_of.length > 0));
+const vlanParents = (): Network[] =>
+  networks().filter((network) =>
+    pifsOf(network).some((pif) => pif.physical || pif.bond_master_of.length > 0),
+  );
 
 const interfaces = computed(() => Map.groupBy(records.vif.value.values(), (vif) => vif.network));
 
 const DEFAULT_MTU = 1500;
 
 /** Return the VMs and snapshots that have an interface on a network. */
-const usersOf = (network: Network) => [...new Set((interfaces.value.get(network.ref) ?? []).flatMap(({ VM }) => records.vm.value.get(VM) ?? []))];
+const usersOf = (network: Network) => [
+  ...new Set(
+    (interfaces.value.get(network.ref) ?? []).flatMap(({ VM }) => records.vm.value.get(VM) ?? []),
+  ),
+];
 const vmsOf = (network: Network) => usersOf(network).filter((vm) => !vm.is_a_snapshot);
 
 function typeOf(network: Network): string {
   const pifs = pifsOf(network);
   const tag = pifs.find((pif) => pif.VLAN >= 0)?.VLAN;
   if (tag !== undefined) return `VLAN ${tag}`;
-  return pifs.some((pif) => pif.bond_master_of.length > 0) ? "Bond" : pifs.length > 0 ? "Physical" : "Host-internal";
+  return pifs.some((pif) => pif.bond_master_of.length > 0)
+    ? "Bond"
+    : pifs.length > 0
+      ? "Physical"
+      : "Host-internal";
 }
 
 const COLUMNS: Column<Network>[] = [
   { label: "Name", value: (network) => network.name_label },
   { label: "Type", value: typeOf },
   { label: "Hosts", cell: (network) => <Connections network={network} /> },
-  { label: "Used by", kind: "text", needs: "wide", cell: (network) => formatNames(vmsOf(network).sort(byName), LISTED_NAMES_MAX) || <span class="detail">No VMs</span> },
+  {
+    label: "Used by",
+    kind: "text",
+    needs: "wide",
+    cell: (network) =>
+      formatNames(vmsOf(network).sort(byName), LISTED_NAMES_MAX) || (
+        <span class="detail">No VMs</span>
+      ),
+  },
   { label: "VMs", kind: "numeric", needs: "medium", value: (network) => vmsOf(network).length },
-  { label: "MTU", kind: "numeric", needs: "medium", value: (network) => Number(network.MTU), cell: (network) => String(network.MTU) },
+  {
+    label: "MTU",
+    kind: "numeric",
+    needs: "medium",
+    value: (network) => Number(network.MTU),
+    cell: (network) => String(network.MTU),
+  },
 ];
 
 const BULK_ACTIONS: BulkAction<Network>[] = [
-  { label: "Delete", method: "network.destroy", isDestructive: true, consequences: "No VM or snapshot has an interface on these networks.", appliesTo: (network) => !whyNotDeletable(network), run: forEachRow(destroy) },
+  {
+    label: "Delete",
+    method: "network.destroy",
+    isDestructive: true,
+    consequences: "No VM or snapshot has an interface on these networks.",
+    appliesTo: (network) => !whyNotDeletable(network),
+    run: forEachRow(destroy),
+  },
 ];
 
 export function NetworksView() {
@@ -73,7 +106,9 @@ export function NetworksView() {
     <>
       <div class="toolbar">
         <p>The networks to which VMs can connect.</p>
-        <FormDialog label="Add network" icon="add" method="network.create">{(close, cancel) => <NewNetwork close={close} cancel={cancel} />}</FormDialog>
+        <FormDialog label="Add network" icon="add" method="network.create">
+          {(close, cancel) => <NewNetwork close={close} cancel={cancel} />}
+        </FormDialog>
       </div>
       <Table
         label="Networks"
@@ -95,14 +130,21 @@ function Connections({ network }: { network: Network }) {
   if (pifs.length === 0) return <span class="detail">Within each host</span>;
   return (
     <>
-      <Connectivity connectedHosts={new Set(pifs.filter((pif) => pif.currently_attached).map((pif) => pif.host))} isPoolWide of={network} />
+      <Connectivity
+        connectedHosts={
+          new Set(pifs.filter((pif) => pif.currently_attached).map((pif) => pif.host))
+        }
+        isPoolWide
+        of={network}
+      />
       <RetryButtons network={network} pifs={pifs} />
     </>
   );
 }
 
 function whyNotDeletable(network: Network): string {
-  if (!pifsOf(network).every(isPoolCreated)) return "The network is configured on the machines, not by the pool.";
+  if (!pifsOf(network).every(isPoolCreated))
+    return "The network is configured on the machines, not by the pool.";
   return usersOf(network).length > 0 ? "The network is used by VMs or snapshots." : "";
 }
 
@@ -110,19 +152,34 @@ function Actions({ network }: { network: Network }) {
   const blocker = permissionError("network.destroy") || whyNotDeletable(network);
   return (
     <>
-      <IconButton icon="edit" label={`Rename network ${network.name_label}`} disabled={!!pastRecords.value || !isPermitted("network.set_name_label")} onClick={() => void rename("network", network)} />
-      <IconButton icon="delete" class="danger" label={`Delete network ${network.name_label}`} title={blocker} disabled={!!pastRecords.value || blocker !== ""} onClick={() => reportFailure(`Delete ${network.name_label}`, remove(network))} />
+      <IconButton
+        icon="edit"
+        label={`Rename network ${network.name_label}`}
+        disabled={!!pastRecords.value || !isPermitted("network.set_name_label")}
+        onClick={() => void rename("network", network)}
+      />
+      <IconButton
+        icon="delete"
+        class="danger"
+        label={`Delete network ${network.name_label}`}
+        title={blocker}
+        disabled={!!pastRecords.value || blocker !== ""}
+        onClick={() => reportFailure(`Delete ${network.name_label}`, remove(network))}
+      />
     </>
   );
 }
 
 /** Return whether the pool created a PIF for a VLAN or bond, as opposed to a machine's own interface. */
-const isPoolCreated = (pif: Pif): boolean => pif.VLAN_master_of !== NULL_REF || pif.bond_master_of.length > 0;
+const isPoolCreated = (pif: Pif): boolean =>
+  pif.VLAN_master_of !== NULL_REF || pif.bond_master_of.length > 0;
 
 /** Retry buttons for the live hosts that failed to connect the network's VLAN or bond. */
 function RetryButtons({ network, pifs }: { network: Network; pifs: Pif[] }) {
   const failed = pifs.filter((pif) => isPoolCreated(pif) && !pif.currently_attached);
-  const disconnected = hosts.value.flatMap((host) => (host.live ? failed.filter((pif) => pif.host === host.ref).map((pif) => ({ host, pif })) : []));
+  const disconnected = hosts.value.flatMap((host) =>
+    host.live ? failed.filter((pif) => pif.host === host.ref).map((pif) => ({ host, pif })) : [],
+  );
   if (disconnected.length === 0) return null;
   return (
     <div class="actions">
@@ -131,7 +188,13 @@ function RetryButtons({ network, pifs }: { network: Network; pifs: Pif[] }) {
           key={pif.ref}
           disabled={!!pastRecords.value || !isPermitted("PIF.plug")}
           title={permissionError("PIF.plug")}
-          onClick={() => void runAndReport(`Connect ${host.name_label} to ${network.name_label}`, "PIF.plug", pif.ref)}
+          onClick={() =>
+            void runAndReport(
+              `Connect ${host.name_label} to ${network.name_label}`,
+              "PIF.plug",
+              pif.ref,
+            )
+          }
         >
           Retry on {host.name_label}
         </button>
@@ -142,7 +205,15 @@ function RetryButtons({ network, pifs }: { network: Network; pifs: Pif[] }) {
 
 async function remove(network: Network): Promise<void> {
   const detail = "No VM or snapshot has an interface on this network, so no VM is affected.";
-  if (await showDialog({ title: `Delete network ${network.name_label}`, detail, confirmLabel: "Delete", isDestructive: true })) await destroy(network);
+  if (
+    await showDialog({
+      title: `Delete network ${network.name_label}`,
+      detail,
+      confirmLabel: "Delete",
+      isDestructive: true,
+    })
+  )
+    await destroy(network);
 }
 
 /**
@@ -164,9 +235,13 @@ async function destroy(network: Network): Promise<void> {
 
 /** Forget the member PIFs of a deleted bond, and delete each of their networks that has no PIFs left. */
 async function forgetMembers(members: Ref[]): Promise<void> {
-  const memberNetworks = new Set(await Promise.all(members.map((pif) => call<Ref>("PIF.get_network", pif))));
+  const memberNetworks = new Set(
+    await Promise.all(members.map((pif) => call<Ref>("PIF.get_network", pif))),
+  );
   for (const pif of members) await runTask("PIF.forget", pif);
-  for (const network of memberNetworks) if ((await call<Ref[]>("network.get_PIFs", network)).length === 0) await runTask("network.destroy", network);
+  for (const network of memberNetworks)
+    if ((await call<Ref[]>("network.get_PIFs", network)).length === 0)
+      await runTask("network.destroy", network);
 }
 
 interface NetworkSpec {
@@ -185,11 +260,33 @@ interface NetworkSpec {
  * cannot be created, the network is deleted again.
  */
 async function createNetwork({ name, mtu, tag, carrier, bond, lacp }: NetworkSpec): Promise<void> {
-  const network = await runTask("network.create", { name_label: name, name_description: "", MTU: mtu, other_config: {} });
-  await completeOrUndo(() => runTask("network.destroy", network), async () => {
-    if (tag) await runTask("pool.create_VLAN_from_PIF", pifsOf(records.network.value.get(carrier)!)[0]!.ref, network, Number(tag));
-    else if (bond) await runTask("Bond.create", network, await introducePifs(bond.split(/[\s,]+/).filter(Boolean)), "", lacp ? "lacp" : "active-backup", {});
+  const network = await runTask("network.create", {
+    name_label: name,
+    name_description: "",
+    MTU: mtu,
+    other_config: {},
   });
+  await completeOrUndo(
+    () => runTask("network.destroy", network),
+    async () => {
+      if (tag)
+        await runTask(
+          "pool.create_VLAN_from_PIF",
+          pifsOf(records.network.value.get(carrier)!)[0]!.ref,
+          network,
+          Number(tag),
+        );
+      else if (bond)
+        await runTask(
+          "Bond.create",
+          network,
+          await introducePifs(bond.split(/[\s,]+/).filter(Boolean)),
+          "",
+          lacp ? "lacp" : "active-backup",
+          {},
+        );
+    },
+  );
 }
 
 /**
@@ -219,19 +316,38 @@ function NewNetwork({ close, cancel }: FormControls) {
   const isBusy = useSignal(false);
   const selected = useSignal("");
   const kind = selected.value || (vlanParents().length > 0 ? "vlan" : "host");
-  const kinds = Object.entries(KINDS).map(([value, label]): Option => [value, label, value === "vlan" && vlanParents().length === 0]);
+  const kinds = Object.entries(KINDS).map(
+    ([value, label]): Option => [value, label, value === "vlan" && vlanParents().length === 0],
+  );
 
   function submit(values: FormValues) {
     const name = values.text("name");
-    const spec = { name, mtu: Number(values.text("mtu") || DEFAULT_MTU), tag: values.text("tag"), carrier: values.text("carrier"), bond: values.text("bond"), lacp: values.has("lacp") };
+    const spec = {
+      name,
+      mtu: Number(values.text("mtu") || DEFAULT_MTU),
+      tag: values.text("tag"),
+      carrier: values.text("carrier"),
+      bond: values.text("bond"),
+      lacp: values.has("lacp"),
+    };
     isBusy.value = true;
-    void reportFailure(`Add ${name}`, createNetwork(spec).then(close).finally(() => (isBusy.value = false)));
+    void reportFailure(
+      `Add ${name}`,
+      createNetwork(spec)
+        .then(close)
+        .finally(() => (isBusy.value = false)),
+    );
   }
 
   return (
     <Form aria-label="Add network" onValues={submit}>
       <Field label="Name" name="name" required />
-      <Select label="Type" value={kind} options={kinds} onPick={(value) => (selected.value = value)} />
+      <Select
+        label="Type"
+        value={kind}
+        options={kinds}
+        onPick={(value) => (selected.value = value)}
+      />
       {kind === "vlan" && (
         <>
           <Field label="VLAN ID" type="number" name="tag" min="0" max="4094" required />
@@ -248,10 +364,19 @@ function NewNetwork({ close, cancel }: FormControls) {
           <Checkbox name="lacp">Use LACP (requires switch configuration)</Checkbox>
         </>
       )}
-      <Field label="MTU" type="number" name="mtu" min="68" max="65535" placeholder={String(DEFAULT_MTU)} />
+      <Field
+        label="MTU"
+        type="number"
+        name="mtu"
+        min="68"
+        max="65535"
+        placeholder={String(DEFAULT_MTU)}
+      />
       <div class="buttons">
         {cancel}
-        <button class="primary" disabled={isBusy.value}>Add</button>
+        <button class="primary" disabled={isBusy.value}>
+          Add
+        </button>
       </div>
     </Form>
   );

@@ -50,14 +50,22 @@ const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> =
     "mail-summary-at": ["Daily summary"],
   },
 };
-const sectionOf = ({ key }: Setting) => Object.keys(SECTIONS).find((section) => key in SECTIONS[section]!) ?? "Other";
+const sectionOf = ({ key }: Setting) =>
+  Object.keys(SECTIONS).find((section) => key in SECTIONS[section]!) ?? "Other";
 const titleOf = (setting: Setting) => SECTIONS[sectionOf(setting)]?.[setting.key] ?? [setting.key];
 
 /** The settings that the card shows even if they have their default values. */
 const MAIN_KEYS = ["balance", "return-after-s", "guests-at-host-stop"];
 
-const CHOICE_LABELS: Record<string, string> = { auto: "Automatic", shutdown: "Shut down", starttls: "STARTTLS", tls: "TLS", offered: "STARTTLS if offered" };
-const labelOf = (choice: string) => CHOICE_LABELS[choice] ?? choice.charAt(0).toUpperCase() + choice.slice(1);
+const CHOICE_LABELS: Record<string, string> = {
+  auto: "Automatic",
+  shutdown: "Shut down",
+  starttls: "STARTTLS",
+  tls: "TLS",
+  offered: "STARTTLS if offered",
+};
+const labelOf = (choice: string) =>
+  CHOICE_LABELS[choice] ?? choice.charAt(0).toUpperCase() + choice.slice(1);
 
 const SUMMARY_AT = "mail-summary-at";
 
@@ -65,12 +73,17 @@ const SUMMARY_AT = "mail-summary-at";
 const PERCENT_MINIMUMS: Record<string, number> = { "balance-above": 50, "ha-storm-share": 0 };
 
 /** Multiply a number in text form, without the rounding errors of floating point. Empty text stays empty. */
-const scale = (text: string, factor: number) => text && String(Number((Number(text) * factor).toPrecision(12)));
+const scale = (text: string, factor: number) =>
+  text && String(Number((Number(text) * factor).toPrecision(12)));
 
 /** Return the value of a setting's field. A text field shows the default of a setting that is not set; a list has an option for it. */
 function shownValue({ key, choices, default: defaultValue }: Setting): string {
   const value = pool.value?.other_config[key] || (choices.length > 0 ? "" : defaultValue);
-  return key === SUMMARY_AT ? withExplicitZone(value) : key in PERCENT_MINIMUMS ? scale(value, 100) : value;
+  return key === SUMMARY_AT
+    ? withExplicitZone(value)
+    : key in PERCENT_MINIMUMS
+      ? scale(value, 100)
+      : value;
 }
 
 /**
@@ -86,7 +99,11 @@ export async function saveSettings(values: FormValues, settings: Setting[]): Pro
     const value = key in PERCENT_MINIMUMS ? scale(text, 0.01) : text;
     if (key !== SUMMARY_AT || !value) await setOtherConfig("pool", ref, key, value);
     // Replaced in one call: a key that is removed and added again would lose its time zone.
-    else await call("pool.set_other_config", ref, { ...(await call<object>("pool.get_other_config", ref)), [key]: value });
+    else
+      await call("pool.set_other_config", ref, {
+        ...(await call<object>("pool.get_other_config", ref)),
+        [key]: value,
+      });
   }
 }
 
@@ -96,13 +113,32 @@ export function SettingField({ setting }: { setting: Setting }) {
   const value = shownValue(setting);
   return (
     <label class="wide">
-      <span title={`Key for the CLI: ${key}`}>{title}{unit && ` (${unit})`}</span>
+      <span title={`Key for the CLI: ${key}`}>
+        {title}
+        {unit && ` (${unit})`}
+      </span>
       {choices.length > 0 ? (
         <select name={key}>
-          <Options initial={value} of={[["", labelOf(defaultValue || "default")], ...choices.filter((choice) => choice !== defaultValue || choice === value).map((choice): Option => [choice, labelOf(choice)])]} />
+          <Options
+            initial={value}
+            of={[
+              ["", labelOf(defaultValue || "default")],
+              ...choices
+                .filter((choice) => choice !== defaultValue || choice === value)
+                .map((choice): Option => [choice, labelOf(choice)]),
+            ]}
+          />
         </select>
       ) : key in PERCENT_MINIMUMS ? (
-        <input name={key} type="number" min={PERCENT_MINIMUMS[key]} max="100" step="any" defaultValue={value} placeholder={scale(defaultValue, 100)} />
+        <input
+          name={key}
+          type="number"
+          min={PERCENT_MINIMUMS[key]}
+          max="100"
+          step="any"
+          defaultValue={value}
+          placeholder={scale(defaultValue, 100)}
+        />
       ) : (
         <input name={key} defaultValue={value} placeholder={defaultValue} title={takes} />
       )}
@@ -114,9 +150,20 @@ export function SettingField({ setting }: { setting: Setting }) {
 export function GeneralSettings() {
   const isBusy = useSignal(false);
   const shown = GENERAL_SETTINGS.flatMap((setting) => {
-    const value = pool.value?.other_config[setting.key] || (MAIN_KEYS.includes(setting.key) ? setting.default : "");
+    const value =
+      pool.value?.other_config[setting.key] ||
+      (MAIN_KEYS.includes(setting.key) ? setting.default : "");
     const [title, unit = ""] = titleOf(setting);
-    return value ? [[title, setting.choices.length > 0 ? labelOf(value) : `${shownValue(setting)} ${unit.replace("seconds", "s")}`]] : [];
+    return value
+      ? [
+          [
+            title,
+            setting.choices.length > 0
+              ? labelOf(value)
+              : `${shownValue(setting)} ${unit.replace("seconds", "s")}`,
+          ],
+        ]
+      : [];
   });
 
   async function submit(values: FormValues, close: () => void) {
@@ -126,18 +173,29 @@ export function GeneralSettings() {
   }
 
   const edit = (
-    <FormDialog label="Edit settings" title="Pool settings" method="pool.add_to_other_config" isWide>
+    <FormDialog
+      label="Edit settings"
+      title="Pool settings"
+      method="pool.add_to_other_config"
+      isWide
+    >
       {(close, cancel) => (
         <Form onValues={(values) => submit(values, close)}>
           {[...Map.groupBy(GENERAL_SETTINGS, sectionOf)].map(([section, settings]) => (
             <div key={section} class="form-section">
               <h3>{section}</h3>
-              <div class="fields setting-fields">{settings.map((setting) => <SettingField key={setting.key} setting={setting} />)}</div>
+              <div class="fields setting-fields">
+                {settings.map((setting) => (
+                  <SettingField key={setting.key} setting={setting} />
+                ))}
+              </div>
             </div>
           ))}
           <div class="buttons">
             {cancel}
-            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>Save</button>
+            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>
+              Save
+            </button>
           </div>
         </Form>
       )}

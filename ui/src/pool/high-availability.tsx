@@ -28,40 +28,116 @@ const TIMEOUT_S = { default: 60, min: 10, max: 600 };
 
 export function HighAvailability() {
   if (!pool.value) return null;
-  const { ref, ha_enabled: isEnabled, ha_host_failures_to_tolerate: tolerated, ha_overcommitted, ha_paused_until } = pool.value;
+  const {
+    ref,
+    ha_enabled: isEnabled,
+    ha_host_failures_to_tolerate: tolerated,
+    ha_overcommitted,
+    ha_paused_until,
+  } = pool.value;
   const isPast = !!pastRecords.value;
   const isPaused = parseTime(ha_paused_until).getTime() > Date.now();
   const unprotected = guests.value.filter((vm) => vm.ha_restart_priority !== "restart");
   const facts = {
     "Protected VMs": `${formatCount(guests.value.length - unprotected.length)} of ${formatCount(guests.value.length)}`,
-    ...(isEnabled && { "Failures to tolerate": String(tolerated), "Failover capacity": pluralize(Number(pool.value.ha_plan_exists_for), "host"), Timeout: `${timeoutOf(pool.value)} s` }),
+    ...(isEnabled && {
+      "Failures to tolerate": String(tolerated),
+      "Failover capacity": pluralize(Number(pool.value.ha_plan_exists_for), "host"),
+      Timeout: `${timeoutOf(pool.value)} s`,
+    }),
   };
   const problem = describeProblem(pool.value);
-  const badge = <Badge tone={isEnabled && !isPaused ? "good" : "warning"}>{!isEnabled ? "disabled" : isPaused ? "paused" : "enabled"}</Badge>;
+  const badge = (
+    <Badge tone={isEnabled && !isPaused ? "good" : "warning"}>
+      {!isEnabled ? "disabled" : isPaused ? "paused" : "enabled"}
+    </Badge>
+  );
 
   return (
-    <Card title="High availability" icon="protection" aside={<>{badge}<RequirePermission method="pool.enable_ha"><HaActions pool={pool.value} isPaused={isPaused} unprotected={unprotected} /></RequirePermission></>}>
+    <Card
+      title="High availability"
+      icon="protection"
+      aside={
+        <>
+          {badge}
+          <RequirePermission method="pool.enable_ha">
+            <HaActions pool={pool.value} isPaused={isPaused} unprotected={unprotected} />
+          </RequirePermission>
+        </>
+      }
+    >
       <p class="detail">Restarts protected VMs on another host if their host fails.</p>
-      <dl class="key-facts">{Object.entries(facts).map(([name, value]) => <div key={name}><dt>{name}</dt><dd>{value}</dd></div>)}</dl>
+      <dl class="key-facts">
+        {Object.entries(facts).map(([name, value]) => (
+          <div key={name}>
+            <dt>{name}</dt>
+            <dd>{value}</dd>
+          </div>
+        ))}
+      </dl>
       {problem && <Notice tone={isEnabled ? "warning" : "info"}>{problem}</Notice>}
       {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, tolerated)} />}
-      <Explanation of={ref} stateKey={`${isEnabled} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`} topics={["high_availability"]} />
+      <Explanation
+        of={ref}
+        stateKey={`${isEnabled} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`}
+        topics={["high_availability"]}
+      />
     </Card>
   );
 }
 
 /** The button that enables or configures high availability, and a menu with all other actions. */
-function HaActions({ pool, isPaused, unprotected }: { pool: Pool; isPaused: boolean; unprotected: Vm[] }) {
+function HaActions({
+  pool,
+  isPaused,
+  unprotected,
+}: {
+  pool: Pool;
+  isPaused: boolean;
+  unprotected: Vm[];
+}) {
   const isEnabled = pool.ha_enabled;
   return (
     <div class="row">
-      <FormDialog label={isEnabled ? "Configure" : "Enable"} title="High availability" isPrimary={!isEnabled} method="pool.enable_ha">{(close) => <HaForm pool={pool} onDone={close} />}</FormDialog>
+      <FormDialog
+        label={isEnabled ? "Configure" : "Enable"}
+        title="High availability"
+        isPrimary={!isEnabled}
+        method="pool.enable_ha"
+      >
+        {(close) => <HaForm pool={pool} onDone={close} />}
+      </FormDialog>
       {!pastRecords.value && (isEnabled || unprotected.length > 0) && (
         <Menu label="More" icon="more">
-          {unprotected.length > 0 && <button onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}><Icon name="protection" />Protect all VMs</button>}
-          {isEnabled && isPaused && <button onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}><Icon name="start" />Resume HA</button>}
-          {isEnabled && !isPaused && <button onClick={() => reportFailure("Pause high availability", pauseHa())}><Icon name="pause" />Pause for 1 hour…</button>}
-          {isEnabled && <button class="danger" onClick={() => reportFailure("Disable high availability", disableHa())}><Icon name="power" />Disable…</button>}
+          {unprotected.length > 0 && (
+            <button onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}>
+              <Icon name="protection" />
+              Protect all VMs
+            </button>
+          )}
+          {isEnabled && isPaused && (
+            <button
+              onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}
+            >
+              <Icon name="start" />
+              Resume HA
+            </button>
+          )}
+          {isEnabled && !isPaused && (
+            <button onClick={() => reportFailure("Pause high availability", pauseHa())}>
+              <Icon name="pause" />
+              Pause for 1 hour…
+            </button>
+          )}
+          {isEnabled && (
+            <button
+              class="danger"
+              onClick={() => reportFailure("Disable high availability", disableHa())}
+            >
+              <Icon name="power" />
+              Disable…
+            </button>
+          )}
         </Menu>
       )}
     </div>
@@ -71,8 +147,16 @@ function HaActions({ pool, isPaused, unprotected }: { pool: Pool; isPaused: bool
 /** A warning if `failures` host failures could cost the masters their quorum, so that no VM would be restarted. */
 function QuorumWarning({ failures }: { failures: number }) {
   const live = hosts.value.filter((host) => host.live).length;
-  const impact = useQuery(() => call<{ warning: string }>("pool.ha_compute_quorum_loss", failures, []), [failures, live], QUORUM_POLL_INTERVAL_MS);
-  return impact?.warning ? <Notice tone="warning" role="status">{impact.warning.replaceAll("`", "")}</Notice> : null;
+  const impact = useQuery(
+    () => call<{ warning: string }>("pool.ha_compute_quorum_loss", failures, []),
+    [failures, live],
+    QUORUM_POLL_INTERVAL_MS,
+  );
+  return impact?.warning ? (
+    <Notice tone="warning" role="status">
+      {impact.warning.replaceAll("`", "")}
+    </Notice>
+  ) : null;
 }
 
 /**
@@ -88,26 +172,49 @@ function HaForm({ pool, onDone }: { pool: Pool; onDone: () => void }) {
     const timeout = Number(values.text("timeout"));
     if (!isEnabled) await runTask("pool.enable_ha", [], { timeout: String(timeout) });
     else if (timeout !== timeoutOf(pool)) await call("pool.set_ha_timeout", ref, timeout);
-    if (tolerated.value !== saved) await call("pool.set_ha_host_failures_to_tolerate", ref, tolerated.value);
+    if (tolerated.value !== saved)
+      await call("pool.set_ha_host_failures_to_tolerate", ref, tolerated.value);
   }
 
   const counts = hosts.value.map((_, count): Option => [String(count), String(count)]);
   return (
-    <EditForm label="High availability settings" saveLabel={isEnabled ? "Save" : "Enable"} save={save} onDone={onDone}>
-      {counts.length > 1 && <Select label="Host failures to tolerate" value={String(tolerated.value)} options={counts} onPick={(count) => (tolerated.value = Number(count))} />}
+    <EditForm
+      label="High availability settings"
+      saveLabel={isEnabled ? "Save" : "Enable"}
+      save={save}
+      onDone={onDone}
+    >
+      {counts.length > 1 && (
+        <Select
+          label="Host failures to tolerate"
+          value={String(tolerated.value)}
+          options={counts}
+          onPick={(count) => (tolerated.value = Number(count))}
+        />
+      )}
       {counts.length > 1 && <QuorumWarning failures={Math.max(1, tolerated.value)} />}
-      <NumberField label="Timeout (seconds)" name="timeout" value={timeoutOf(pool)} min={TIMEOUT_S.min} max={TIMEOUT_S.max} step="1" />
+      <NumberField
+        label="Timeout (seconds)"
+        name="timeout"
+        value={timeoutOf(pool)}
+        min={TIMEOUT_S.min}
+        max={TIMEOUT_S.max}
+        step="1"
+      />
       <p class="detail">VMs fail over after their host has been unreachable for this long.</p>
     </EditForm>
   );
 }
 
 /** Return the HA timeout in effect, in seconds. */
-const timeoutOf = ({ ha_configuration: { timeout } }: Pool): number => Number(timeout) || TIMEOUT_S.default;
+const timeoutOf = ({ ha_configuration: { timeout } }: Pool): number =>
+  Number(timeout) || TIMEOUT_S.default;
 
 /** Set the restart priority of each VM to "restart", and list the failures in a dialog. */
 async function protectAll(vms: Vm[]): Promise<void> {
-  await tryEach("Unprotected VMs", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));
+  await tryEach("Unprotected VMs", vms, (vm) =>
+    call("VM.set_ha_restart_priority", vm.ref, "restart"),
+  );
 }
 
 /**
@@ -116,7 +223,15 @@ async function protectAll(vms: Vm[]): Promise<void> {
  */
 async function disableHa(): Promise<void> {
   const detail = <ProtectionWarning until="they are started manually" />;
-  if (await showDialog({ title: "Disable high availability", detail, confirmLabel: "Disable", isDestructive: true })) await runTask("pool.disable_ha");
+  if (
+    await showDialog({
+      title: "Disable high availability",
+      detail,
+      confirmLabel: "Disable",
+      isDestructive: true,
+    })
+  )
+    await runTask("pool.disable_ha");
 }
 
 /**
@@ -125,14 +240,28 @@ async function disableHa(): Promise<void> {
  */
 async function pauseHa(): Promise<void> {
   const detail = <ProtectionWarning until="the pause ends or they are started manually" />;
-  if (await showDialog({ title: "Pause high availability for 1 hour", detail, confirmLabel: "Pause", isDestructive: true })) await call("pool.pause_ha", PAUSE_DURATION_S);
+  if (
+    await showDialog({
+      title: "Pause high availability for 1 hour",
+      detail,
+      confirmLabel: "Pause",
+      isDestructive: true,
+    })
+  )
+    await call("pool.pause_ha", PAUSE_DURATION_S);
 }
 
 function ProtectionWarning({ until }: { until: string }) {
-  const vms = guests.value.filter((vm) => vm.ha_restart_priority === "restart" && vm.power_state === "Running");
+  const vms = guests.value.filter(
+    (vm) => vm.ha_restart_priority === "restart" && vm.power_state === "Running",
+  );
   return (
     <>
-      <p>{vms.length ? `If their host fails, these VMs stay down until ${until}:` : "No running VM is protected."}</p>
+      <p>
+        {vms.length
+          ? `If their host fails, these VMs stay down until ${until}:`
+          : "No running VM is protected."}
+      </p>
       <AffectedVms vms={vms} />
     </>
   );
@@ -141,7 +270,10 @@ function ProtectionWarning({ until }: { until: string }) {
 /** Return why VMs would not fail over, or "". */
 function describeProblem({ ha_enabled, ha_overcommitted, ha_paused_until }: Pool): string {
   const paused = parseTime(ha_paused_until);
-  if (paused.getTime() > Date.now()) return `High availability is paused until ${formatMoment(paused)}. No VM fails over until then.`;
+  if (paused.getTime() > Date.now())
+    return `High availability is paused until ${formatMoment(paused)}. No VM fails over until then.`;
   if (hosts.value.length < 2) return "Failover requires a second host.";
-  return ha_enabled && ha_overcommitted ? "The pool has capacity for fewer host failures than configured." : "";
+  return ha_enabled && ha_overcommitted
+    ? "The pool has capacity for fewer host failures than configured."
+    : "";
 }

@@ -28,7 +28,8 @@ const POLL_INTERVAL_MS = 10_000;
 const MASTER_STATE_LABELS: Record<string, string> = { leads: "leader", follows: "standby" };
 
 export function PoolSettings() {
-  const masters = useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS) ?? {};
+  const masters =
+    useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS) ?? {};
   useEffect(watchDetails, []);
   return (
     <div class="card-grid">
@@ -50,10 +51,18 @@ export function PoolSettings() {
 function General() {
   return (
     <Card title="General" icon="info">
-      <PropertyList properties={{ Name: pool.value?.name_label || <span class="detail">Not set</span>, "Time zone": <TimeZone />, UUID: pool.value?.uuid }} />
+      <PropertyList
+        properties={{
+          Name: pool.value?.name_label || <span class="detail">Not set</span>,
+          "Time zone": <TimeZone />,
+          UUID: pool.value?.uuid,
+        }}
+      />
       <div class="actions">
         <RequirePermission method="pool.set_name_label">
-          <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>Rename…</button>
+          <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>
+            Rename…
+          </button>
         </RequirePermission>
         <EditTimeZone />
         <Shutdown />
@@ -63,7 +72,8 @@ function General() {
 }
 
 /** Return the number of alerts about masters. A new alert may mean a new state, so the explanation is fetched again. */
-const masterAlertCount = () => [...records.message.value.values()].filter(({ name }) => name.startsWith("MASTER_")).length;
+const masterAlertCount = () =>
+  [...records.message.value.values()].filter(({ name }) => name.startsWith("MASTER_")).length;
 
 /**
  * Describe the fault tolerance of `count` masters, or warn about the masters named in
@@ -71,12 +81,15 @@ const masterAlertCount = () => [...records.message.value.values()].filter(({ nam
  * only they are named.
  */
 function describeQuorum(count: number, unreachable: string[], removed: string[]): string {
-  if (removed.length > 0) return `${removed.join(" and ")} left the pool. Until another machine joins, the pool becomes unavailable if one more master fails.`;
+  if (removed.length > 0)
+    return `${removed.join(" and ")} left the pool. Until another machine joins, the pool becomes unavailable if one more master fails.`;
   if (unreachable.length > 0) {
     const names = unreachable.join(" and ");
     return `${names} ${unreachable.length === 1 ? "is" : "are"} not responding. Check power and network. Until this is fixed, the pool becomes unavailable if another master fails.`;
   }
-  return count < 3 ? "Three masters are required to tolerate the failure of one." : "The pool tolerates the failure of any one master.";
+  return count < 3
+    ? "Three masters are required to tolerate the failure of one."
+    : "The pool tolerates the failure of any one master.";
 }
 
 /**
@@ -85,7 +98,8 @@ function describeQuorum(count: number, unreachable: string[], removed: string[])
  * removed in the host panel.
  */
 function RemoveMasterButton({ name }: { name: string }) {
-  const [uuid, machine] = Object.entries(pool.value?.machines ?? {}).find(([, machine]) => machine.name === name) ?? [];
+  const [uuid, machine] =
+    Object.entries(pool.value?.machines ?? {}).find(([, machine]) => machine.name === name) ?? [];
   if (!uuid || hosts.value.some((host) => host.uuid === uuid)) return null;
   return (
     <RequirePermission method="pool.eject_machine">
@@ -104,20 +118,41 @@ function RemoveMasterButton({ name }: { name: string }) {
 
 function Masters({ masters }: { masters: Record<string, Master> }) {
   const count = Object.keys(masters).length;
-  const unreachable = Object.entries(masters).filter(([, { state }]) => state === "unreachable").map(([name]) => name);
+  const unreachable = Object.entries(masters)
+    .filter(([, { state }]) => state === "unreachable")
+    .map(([name]) => name);
   const machines = Object.values(pool.value?.machines ?? {});
-  const removed = machines.length > 0 ? unreachable.filter((name) => !machines.some((machine) => machine.name === name)) : [];
+  const removed =
+    machines.length > 0
+      ? unreachable.filter((name) => !machines.some((machine) => machine.name === name))
+      : [];
   return (
     <Card title="Masters" icon="host">
-      <p class={unreachable.length ? "attention" : "detail"} role="status">{describeQuorum(count, unreachable, removed)}</p>
-      {pool.value && <Explanation of={pool.value.ref} stateKey={`${masterAlertCount()} ${hosts.value.map(({ live }) => live).join()}`} topics={["master", ...unreachable.map((name) => `host_unavailable:${name}`)]} />}
+      <p class={unreachable.length ? "attention" : "detail"} role="status">
+        {describeQuorum(count, unreachable, removed)}
+      </p>
+      {pool.value && (
+        <Explanation
+          of={pool.value.ref}
+          stateKey={`${masterAlertCount()} ${hosts.value.map(({ live }) => live).join()}`}
+          topics={["master", ...unreachable.map((name) => `host_unavailable:${name}`)]}
+        />
+      )}
       <ul class="devices">
         {Object.entries(masters).map(([name, { address, state, error }]) => (
           <li key={name}>
             <span>
               {name} <span class="detail">{address}</span>
             </span>
-            {error && !removed.includes(name) ? <span class="attention">{error}</span> : <Badge tone={state === "leader" ? "info" : state === "unreachable" ? "warning" : undefined}>{removed.includes(name) ? "removed" : (MASTER_STATE_LABELS[state] ?? state)}</Badge>}
+            {error && !removed.includes(name) ? (
+              <span class="attention">{error}</span>
+            ) : (
+              <Badge
+                tone={state === "leader" ? "info" : state === "unreachable" ? "warning" : undefined}
+              >
+                {removed.includes(name) ? "removed" : (MASTER_STATE_LABELS[state] ?? state)}
+              </Badge>
+            )}
             <RemoveMasterButton name={name} />
           </li>
         ))}

@@ -10,15 +10,32 @@ import { showDialog } from "../dialog";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { formatNames, pluralize, guests, hosts, pool } from "../model/view";
 
-const runningVms = (): Vm[] => guests.value.filter((vm) => ["Running", "Paused"].includes(vm.power_state));
+const runningVms = (): Vm[] =>
+  guests.value.filter((vm) => ["Running", "Paused"].includes(vm.power_state));
 
 export function Shutdown() {
   const progress = useSignal("");
-  const start = () => reportFailure("Shut down pool", confirmShutdown((text) => (progress.value = text)).finally(() => (progress.value = "")));
+  const start = () =>
+    reportFailure(
+      "Shut down pool",
+      confirmShutdown((text) => (progress.value = text)).finally(() => (progress.value = "")),
+    );
   return (
     <RequirePermission method="host.shutdown">
-      <button class="danger" disabled={!!pastRecords.value || !guests.value.every(isFullyLoaded) || progress.value !== ""} onClick={start}>Shut down pool…</button>
-      {progress.value && <span role="status" class="detail">{progress}</span>}
+      <button
+        class="danger"
+        disabled={
+          !!pastRecords.value || !guests.value.every(isFullyLoaded) || progress.value !== ""
+        }
+        onClick={start}
+      >
+        Shut down pool…
+      </button>
+      {progress.value && (
+        <span role="status" class="detail">
+          {progress}
+        </span>
+      )}
     </RequirePermission>
   );
 }
@@ -26,12 +43,22 @@ export function Shutdown() {
 /** Return the names of the machines that are not hosts. They have no agent, so the pool cannot shut them down. */
 async function fetchTiebreakers(): Promise<string[]> {
   const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
-  return Object.entries(machines).filter(([uuid]) => !hosts.value.some((host) => host.uuid === uuid)).map(([, { name }]) => name);
+  return Object.entries(machines)
+    .filter(([uuid]) => !hosts.value.some((host) => host.uuid === uuid))
+    .map(([, { name }]) => name);
 }
 
 async function confirmShutdown(onProgress: (progress: string) => void): Promise<void> {
   const detail = <ShutdownPreview vms={runningVms()} tiebreakers={await fetchTiebreakers()} />;
-  if (await showDialog({ title: "Shut down pool", detail, confirmLabel: "Shut down", isDestructive: true })) await guardUnload(shutDownAll(onProgress));
+  if (
+    await showDialog({
+      title: "Shut down pool",
+      detail,
+      confirmLabel: "Shut down",
+      isDestructive: true,
+    })
+  )
+    await guardUnload(shutDownAll(onProgress));
 }
 
 /**
@@ -44,14 +71,21 @@ async function shutDownAll(onProgress: (progress: string) => void): Promise<void
   const blockers = vms.filter((vm) => !vm.allowed_operations.includes("clean_shutdown"));
   if (blockers.length > 0) {
     const detail = `These VMs cannot shut down now: ${formatNames(blockers)}. They are paused, busy, blocked or on an unreachable host. Resolve this or power them off, and try again.`;
-    return void (await showDialog({ title: "Pool not shut down", detail, confirmLabel: "Close", isNotice: true }));
+    return void (await showDialog({
+      title: "Pool not shut down",
+      detail,
+      confirmLabel: "Close",
+      isNotice: true,
+    }));
   }
   onProgress("Shutting down VMs. Keep this browser tab open.");
   // If any VM fails to shut down, all machines stay on so that an administrator can investigate.
   await Promise.all(vms.map((vm) => runTask("VM.clean_shutdown", vm.ref)));
   onProgress("Shutting down hosts.");
   // The leader goes last: it sends the commands to the others, and there is no leader once two masters are off.
-  const live = hosts.value.filter((host) => host.live).sort((a, b) => Number(a.isLeader) - Number(b.isLeader));
+  const live = hosts.value
+    .filter((host) => host.live)
+    .sort((a, b) => Number(a.isLeader) - Number(b.isLeader));
   for (const host of live) await call("host.disable", host.ref, true, true);
   for (const host of live) await call("Async.host.shutdown", host.ref);
 }
@@ -60,7 +94,9 @@ async function shutDownAll(onProgress: (progress: string) => void): Promise<void
 function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[] }) {
   return (
     <>
-      <p class="attention">All hosts will be shut down. They cannot be powered on from the web UI.</p>
+      <p class="attention">
+        All hosts will be shut down. They cannot be powered on from the web UI.
+      </p>
       <p>
         {vms.length === 0
           ? "No VMs are running."
@@ -69,7 +105,8 @@ function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[
       <AffectedVms vms={vms} />
       {tiebreakers.length > 0 && (
         <p class="attention">
-          The pool cannot shut down tiebreakers. After the hosts are off, run <code>sudo poweroff</code> on {tiebreakers.join(" and ")}.
+          The pool cannot shut down tiebreakers. After the hosts are off, run{" "}
+          <code>sudo poweroff</code> on {tiebreakers.join(" and ")}.
         </p>
       )}
     </>

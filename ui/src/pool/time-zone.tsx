@@ -18,7 +18,11 @@ export function TimeZoneField({ zone = poolZone() }: { zone?: string }) {
   return (
     <>
       <Field label="Time zone" name="time_zone" required list={list} defaultValue={zone} />
-      <datalist id={list}>{[...names].map((name) => <option key={name} value={name} />)}</datalist>
+      <datalist id={list}>
+        {[...names].map((name) => (
+          <option key={name} value={name} />
+        ))}
+      </datalist>
     </>
   );
 }
@@ -32,24 +36,46 @@ function schedulesInOtherZones(): { name_label: string }[] {
   const { backup_schedules = {}, other_config = {} } = pool.value ?? {};
   const setting = (name: string, text?: string) => (text ? [[name, zoneOf(text)]] : []);
   const all = [
-    ...Object.entries(backup_schedules).map(([name, { time_zone = "UTC" }]) => [`backups ${name}`.trim(), time_zone]),
-    ...[...records.vmss.value.values()].map((vmss) => [`snapshots ${vmss.name_label}`, vmss.time_zone]),
+    ...Object.entries(backup_schedules).map(([name, { time_zone = "UTC" }]) => [
+      `backups ${name}`.trim(),
+      time_zone,
+    ]),
+    ...[...records.vmss.value.values()].map((vmss) => [
+      `snapshots ${vmss.name_label}`,
+      vmss.time_zone,
+    ]),
     ...setting("daily summary", other_config["mail-summary-at"]),
-    ...guests.value.flatMap((vm) => [...setting(`start of ${vm.name_label}`, vm.other_config["start-at"]), ...setting(`shutdown of ${vm.name_label}`, vm.other_config["stop-at"])]),
+    ...guests.value.flatMap((vm) => [
+      ...setting(`start of ${vm.name_label}`, vm.other_config["start-at"]),
+      ...setting(`shutdown of ${vm.name_label}`, vm.other_config["stop-at"]),
+    ]),
   ];
-  return all.filter(([, zone]) => zone !== poolZone()).map(([name, zone]) => ({ name_label: `${name} (${zone})` }));
+  return all
+    .filter(([, zone]) => zone !== poolZone())
+    .map(([name, zone]) => ({ name_label: `${name} (${zone})` }));
 }
 
 export function EditTimeZone() {
   return (
     <FormDialog label="Edit time zone" method="pool.set_time_zone">
       {(close, cancel) => (
-        <Form onValues={(values) => reportFailure("Set the time zone", call("pool.set_time_zone", pool.value!.ref, values.text("time_zone")).then(close))}>
+        <Form
+          onValues={(values) =>
+            reportFailure(
+              "Set the time zone",
+              call("pool.set_time_zone", pool.value!.ref, values.text("time_zone")).then(close),
+            )
+          }
+        >
           <TimeZoneField />
-          <p class="detail">New schedules use this time zone. Existing schedules keep their zones.</p>
+          <p class="detail">
+            New schedules use this time zone. Existing schedules keep their zones.
+          </p>
           <div class="buttons">
             {cancel}
-            <button class="primary" disabled={!!pastRecords.value}>Save</button>
+            <button class="primary" disabled={!!pastRecords.value}>
+              Save
+            </button>
           </div>
         </Form>
       )}
@@ -64,7 +90,8 @@ export function TimeZone() {
       {poolZone()}
       {others.length > 0 && (
         <p class="detail">
-          These schedules keep their zones: {formatNames(others)}. To move a schedule, edit its time zone, or run <code>vmpool schedule move-all</code>.
+          These schedules keep their zones: {formatNames(others)}. To move a schedule, edit its time
+          zone, or run <code>vmpool schedule move-all</code>.
         </p>
       )}
     </>

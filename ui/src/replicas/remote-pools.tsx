@@ -48,19 +48,32 @@ async function invite(own: string, other: string, hours: number): Promise<void> 
   const masters = await call<Record<string, { address: string }>>("pool.get_masters");
   const [replicator] = await call<Ref[]>("role.get_by_name_label", "replicator");
   const account = {
-    server: Object.values(masters).map(({ address }) => originOf(address)).join(),
+    server: Object.values(masters)
+      .map(({ address }) => originOf(address))
+      .join(),
     user: "token",
     password: await issueToken(other, replicator!, ACCOUNT_VALIDITY_DAYS),
     known_as: other,
     authority: await call<string>("pool.get_ca_certificates"),
   };
   if (hours) {
-    const [subject] = Object.keys(await call<object>("subject.get_all_records_where", `field "subject_identifier" = "${other}"`));
+    const [subject] = Object.keys(
+      await call<object>(
+        "subject.get_all_records_where",
+        `field "subject_identifier" = "${other}"`,
+      ),
+    );
     await call("subject.add_to_other_config", subject, MIN_RETENTION_KEY, String(hours));
   }
   const invitation: Invitation = { name: own, account };
   const detail = `Copy this invitation and paste it into the web UI of ${other}, under Replicas > Remote pools. It is shown only once. Anyone who has it can send replicas to this pool and request the VMs that are replicated to that pool. To revoke it, remove its token under Users.`;
-  await showDialog({ title: `Invitation for ${other}`, detail, confirmLabel: "Done", isNotice: true, text: { label: "Invitation", value: btoa(JSON.stringify(invitation)) } });
+  await showDialog({
+    title: `Invitation for ${other}`,
+    detail,
+    confirmLabel: "Done",
+    isNotice: true,
+    text: { label: "Invitation", value: btoa(JSON.stringify(invitation)) },
+  });
 }
 
 /**
@@ -72,17 +85,30 @@ async function accept(text: string): Promise<void> {
   try {
     invitation = JSON.parse(atob(text.trim()));
   } catch {
-    await showDialog({ title: "Invalid invitation", detail: "Create an invitation in the web UI of the other pool, under Replicas > Remote pools > Invite pool.", confirmLabel: "Close", isNotice: true });
+    await showDialog({
+      title: "Invalid invitation",
+      detail:
+        "Create an invitation in the web UI of the other pool, under Replicas > Remote pools > Invite pool.",
+      confirmLabel: "Close",
+      isNotice: true,
+    });
     return;
   }
   await call("pool.set_site_account", invitation.name, invitation.account);
 }
 
-const replicatedTo = (name: string) => [...records.vm.value.values()].filter((vm) => vm.site_replication.pool === name && !isRemoteReplica(vm) && !vm.is_a_snapshot);
+const replicatedTo = (name: string) =>
+  [...records.vm.value.values()].filter(
+    (vm) => vm.site_replication.pool === name && !isRemoteReplica(vm) && !vm.is_a_snapshot,
+  );
 
 const COLUMNS: Column<string>[] = [
   { label: "Pool", value: (name) => name },
-  { label: "Replicated VMs", value: (name) => replicatedTo(name).length, cell: (name) => pluralize(replicatedTo(name).length, "VM") },
+  {
+    label: "Replicated VMs",
+    value: (name) => replicatedTo(name).length,
+    cell: (name) => pluralize(replicatedTo(name).length, "VM"),
+  },
 ];
 
 export function RemotePools() {
@@ -100,7 +126,12 @@ export function RemotePools() {
         keyOf={(name) => name}
         nameOf={(name) => name}
         actions={(name) => <DisconnectButton name={name} />}
-        empty={<EmptyState icon="replica" title="No remote pools">A remote pool holds VM replicas and can run them if this pool fails. To connect one, accept its invitation.</EmptyState>}
+        empty={
+          <EmptyState icon="replica" title="No remote pools">
+            A remote pool holds VM replicas and can run them if this pool fails. To connect one,
+            accept its invitation.
+          </EmptyState>
+        }
       />
       {[...Map.groupBy(replicas, (vm) => vm.other_config[REPLICA_OF]!)].map(([source, vms]) => (
         <Card key={source} title={`Replicas from ${source}`} icon="replica">
@@ -122,33 +153,63 @@ export function RemotePools() {
 function DisconnectButton({ name }: { name: string }) {
   async function disconnect() {
     const replicated = replicatedTo(name);
-    const detail = replicated.length ? `${pluralize(replicated.length, "VM")} will no longer be replicated, and their working snapshots will be deleted. Existing replicas in ${name} are kept.` : `Existing replicas in ${name} are kept.`;
-    if (!(await showDialog({ title: `Disconnect ${name}`, detail, confirmLabel: "Disconnect", isDestructive: true }))) return;
-    if (!(await tryEach("VMs still replicated", replicated, (vm) => call("VM.replicate_to_pool", vm.ref, "")))) return;
+    const detail = replicated.length
+      ? `${pluralize(replicated.length, "VM")} will no longer be replicated, and their working snapshots will be deleted. Existing replicas in ${name} are kept.`
+      : `Existing replicas in ${name} are kept.`;
+    if (
+      !(await showDialog({
+        title: `Disconnect ${name}`,
+        detail,
+        confirmLabel: "Disconnect",
+        isDestructive: true,
+      }))
+    )
+      return;
+    if (
+      !(await tryEach("VMs still replicated", replicated, (vm) =>
+        call("VM.replicate_to_pool", vm.ref, ""),
+      ))
+    )
+      return;
     await call("pool.set_site_account", name, {});
   }
 
   return (
     <RequirePermission method="pool.set_site_account">
-      <button class="danger" disabled={!!pastRecords.value} aria-label={`Disconnect ${name}`} onClick={() => reportFailure(`Disconnect ${name}`, disconnect())}>Disconnect…</button>
+      <button
+        class="danger"
+        disabled={!!pastRecords.value}
+        aria-label={`Disconnect ${name}`}
+        onClick={() => reportFailure(`Disconnect ${name}`, disconnect())}
+      >
+        Disconnect…
+      </button>
     </RequirePermission>
   );
 }
 
 /** Forms to create and accept invitations. Failback requires that both pools invite each other. */
 function PairingForms() {
-  const submitHandler = (title: string, close: () => void, action: (values: FormData) => Promise<void>) => (event: SubmitEvent) => {
-    event.preventDefault();
-    const form = event.target as HTMLFormElement;
-    reportFailure(title, action(new FormData(form)).then(close));
-  };
+  const submitHandler =
+    (title: string, close: () => void, action: (values: FormData) => Promise<void>) =>
+    (event: SubmitEvent) => {
+      event.preventDefault();
+      const form = event.target as HTMLFormElement;
+      reportFailure(title, action(new FormData(form)).then(close));
+    };
   return (
     <div class="row">
       <FormDialog label="Invite pool" method="subject.create_token">
         {(close, cancel) => (
           <form
             aria-label="Invite pool"
-            onSubmit={submitHandler("Invite pool", close, (values) => invite(String(values.get("own")), String(values.get("other")), Number(values.get("hours"))))}
+            onSubmit={submitHandler("Invite pool", close, (values) =>
+              invite(
+                String(values.get("own")),
+                String(values.get("other")),
+                Number(values.get("hours")),
+              ),
+            )}
           >
             <label>
               Name of the remote pool
@@ -158,7 +219,13 @@ function PairingForms() {
               Name of this pool at the remote site
               <input name="own" required pattern={NAME_PATTERN} placeholder="rome" />
             </label>
-            <NumberField label="Minimum replica retention (hours)" name="hours" value={MIN_RETENTION_HOURS_DEFAULT} min={0} step="1" />
+            <NumberField
+              label="Minimum replica retention (hours)"
+              name="hours"
+              value={MIN_RETENTION_HOURS_DEFAULT}
+              min={0}
+              step="1"
+            />
             <div class="buttons">
               {cancel}
               <button class="primary">Invite</button>
@@ -168,10 +235,21 @@ function PairingForms() {
       </FormDialog>
       <FormDialog label="Accept invitation" method="pool.set_site_account">
         {(close, cancel) => (
-          <form aria-label="Accept invitation" onSubmit={submitHandler("Accept invitation", close, (values) => accept(String(values.get("text"))))}>
+          <form
+            aria-label="Accept invitation"
+            onSubmit={submitHandler("Accept invitation", close, (values) =>
+              accept(String(values.get("text"))),
+            )}
+          >
             <label class="wide">
               Invitation from the remote pool
-              <input name="text" required type="password" autocomplete="off" placeholder="Paste the invitation" />
+              <input
+                name="text"
+                required
+                type="password"
+                autocomplete="off"
+                placeholder="Paste the invitation"
+              />
             </label>
             <div class="buttons">
               {cancel}

@@ -42,7 +42,8 @@ export function LunFields({ type, isIscsi, host, onPick }: Props) {
   // The results may appear below the visible part of the dialog.
   const searchRow = useRef<HTMLDivElement>(null);
   useEffect(() => {
-    if (luns.value || targets.value.length > 0 || error.value) searchRow.current?.scrollIntoView({ block: "start" });
+    if (luns.value || targets.value.length > 0 || error.value)
+      searchRow.current?.scrollIntoView({ block: "start" });
   }, [luns.value, targets.value, error.value]);
 
   function clear({ keepsTargets = false } = {}) {
@@ -59,7 +60,9 @@ export function LunFields({ type, isIscsi, host, onPick }: Props) {
     clear({ keepsTargets: "targetIQN" in config });
     const current = searches.value;
     isBusy.value = true;
-    const results = await call<ProbeResult[]>("SR.probe_ext", host, config, type, {}).catch(errorMessage);
+    const results = await call<ProbeResult[]>("SR.probe_ext", host, config, type, {}).catch(
+      errorMessage,
+    );
     if (current !== searches.value) return;
     isBusy.value = false;
     if (typeof results === "string") error.value = results;
@@ -70,8 +73,11 @@ export function LunFields({ type, isIscsi, host, onPick }: Props) {
 
   function searchWithFields({ currentTarget: { form } }: { currentTarget: HTMLButtonElement }) {
     const values = new FormValues(form!);
-    const given = ISCSI_FIELDS.map((field) => [field, values.text(field)]).filter(([, value]) => value);
-    if (!isIscsi || (form!.elements.namedItem("target") as HTMLInputElement).reportValidity()) void search(Object.fromEntries(given));
+    const given = ISCSI_FIELDS.map((field) => [field, values.text(field)]).filter(
+      ([, value]) => value,
+    );
+    if (!isIscsi || (form!.elements.namedItem("target") as HTMLInputElement).reportValidity())
+      void search(Object.fromEntries(given));
   }
 
   function pickTarget(iqn: string) {
@@ -80,27 +86,87 @@ export function LunFields({ type, isIscsi, host, onPick }: Props) {
     else clear({ keepsTargets: true });
   }
 
-  const targetOptions = targets.value.map(({ configuration }): Option => [configuration.targetIQN!, configuration.targetIQN!]);
+  const targetOptions = targets.value.map(
+    ({ configuration }): Option => [configuration.targetIQN!, configuration.targetIQN!],
+  );
   return (
     <>
       {isIscsi && (
         <>
-          <Field isWide label="iSCSI portals" name="target" required placeholder="10.0.0.1, 10.0.1.1:3260" onInput={() => clear()} />
-          <Field label="CHAP user" name="chapuser" placeholder="none" autocomplete="off" onInput={() => clear()} />
-          <Field label="CHAP password" name="chappassword" type="password" autocomplete="new-password" onInput={() => clear()} />
+          <Field
+            isWide
+            label="iSCSI portals"
+            name="target"
+            required
+            placeholder="10.0.0.1, 10.0.1.1:3260"
+            onInput={() => clear()}
+          />
+          <Field
+            label="CHAP user"
+            name="chapuser"
+            placeholder="none"
+            autocomplete="off"
+            onInput={() => clear()}
+          />
+          <Field
+            label="CHAP password"
+            name="chappassword"
+            type="password"
+            autocomplete="new-password"
+            onInput={() => clear()}
+          />
           <details class="wide">
             <summary>Initiator names of the hosts</summary>
-            <ul class="devices">{hosts.value.map((each) => <li key={each.ref}><span>{each.name_label}</span><span>{each.iscsi_iqn || "none"}</span></li>)}</ul>
+            <ul class="devices">
+              {hosts.value.map((each) => (
+                <li key={each.ref}>
+                  <span>{each.name_label}</span>
+                  <span>{each.iscsi_iqn || "none"}</span>
+                </li>
+              ))}
+            </ul>
           </details>
         </>
       )}
-      <div class="wide" ref={searchRow}><button type="button" disabled={isBusy.value} onClick={searchWithFields}>{isBusy.value ? "Searching…" : "Find LUNs"}</button></div>
-      {targets.value.length > 0 && <Select isWide label="Target" required options={targetOptions.length > 1 ? [["", "Choose a target"], ...targetOptions] : targetOptions} onPick={pickTarget} />}
-      {!!luns.value?.length && (
-        <Select isWide label="LUN" required options={[["", "Choose a LUN"], ...luns.value.map(lunOption)]} onPick={(id) => onPick(luns.value!.find((each) => each.extra_info.SCSIid === id))} />
+      <div class="wide" ref={searchRow}>
+        <button type="button" disabled={isBusy.value} onClick={searchWithFields}>
+          {isBusy.value ? "Searching…" : "Find LUNs"}
+        </button>
+      </div>
+      {targets.value.length > 0 && (
+        <Select
+          isWide
+          label="Target"
+          required
+          options={
+            targetOptions.length > 1 ? [["", "Choose a target"], ...targetOptions] : targetOptions
+          }
+          onPick={pickTarget}
+        />
       )}
-      {luns.value?.length === 0 && <div class="wide"><Notice role="status" tone="warning">The SAN offers no LUN to the pool. Allow the hosts' initiators on the SAN.</Notice></div>}
-      {error.value && <div class="wide"><Notice role="alert" tone="critical">{error.value}</Notice></div>}
+      {!!luns.value?.length && (
+        <Select
+          isWide
+          label="LUN"
+          required
+          options={[["", "Choose a LUN"], ...luns.value.map(lunOption)]}
+          onPick={(id) => onPick(luns.value!.find((each) => each.extra_info.SCSIid === id))}
+        />
+      )}
+      {luns.value?.length === 0 && (
+        <div class="wide">
+          <Notice role="status" tone="warning">
+            The SAN offers no LUN to the pool. Allow the hosts' initiators on the SAN.
+          </Notice>
+        </div>
+      )}
+      {error.value && (
+        <div class="wide">
+          <Notice role="alert" tone="critical">
+            {error.value}
+          </Notice>
+        </div>
+      )}
     </>
   );
 }

@@ -39,10 +39,17 @@ const KINDS: Record<string, Kind> = {
     scope: "either",
     locate(values): Location {
       const [, server, serverpath] = NFS.exec(values.text("location")) ?? [];
-      return server ? { type: "nfs", config: { server, serverpath: serverpath! } } : { type: "file", config: { location: values.text("location") } };
+      return server
+        ? { type: "nfs", config: { server, serverpath: serverpath! } }
+        : { type: "file", config: { location: values.text("location") } };
     },
   },
-  iso: { label: "ISO files", scope: "either", isLibrary: true, locate: (values) => ({ type: "iso", config: { location: values.text("location") } }) },
+  iso: {
+    label: "ISO files",
+    scope: "either",
+    isLibrary: true,
+    locate: (values) => ({ type: "iso", config: { location: values.text("location") } }),
+  },
   iscsi: { label: "Disks on an iSCSI SAN", scope: "shared", lunType: "lvmoiscsi" },
   hba: { label: "Disks on a Fibre Channel or SAS SAN", scope: "shared", lunType: "lvmohba" },
   lvm: {
@@ -50,7 +57,9 @@ const KINDS: Record<string, Kind> = {
     scope: "local",
     locate(values) {
       const location = values.text("location");
-      const config: Location["config"] = location.startsWith("/") ? { device: location.replaceAll(" ", "") } : { vg: location };
+      const config: Location["config"] = location.startsWith("/")
+        ? { device: location.replaceAll(" ", "") }
+        : { vg: location };
       return { type: "lvm", config };
     },
   },
@@ -67,7 +76,9 @@ const KINDS: Record<string, Kind> = {
 /** Return the host that inspects and creates a shared SR: one that responds and supports LUNs, if possible. */
 function chooseHost(live: HostView[]): Ref {
   const responsive = live.filter((host) => !host.is_unresponsive);
-  return (responsive.find((host) => host.multipathing) ?? responsive[0] ?? live[0])?.ref ?? NULL_REF;
+  return (
+    (responsive.find((host) => host.multipathing) ?? responsive[0] ?? live[0])?.ref ?? NULL_REF
+  );
 }
 
 /**
@@ -75,34 +86,88 @@ function chooseHost(live: HostView[]): Ref {
  * the default SR. The user must confirm before a device is erased or an existing SR is reattached.
  * `lun` is the chosen LUN, if any. Returns false if the user cancels.
  */
-async function create(name: string, kind: Kind, { type, config }: Location, localHost?: HostView, lun?: ProbeResult): Promise<boolean> {
+async function create(
+  name: string,
+  kind: Kind,
+  { type, config }: Location,
+  localHost?: HostView,
+  lun?: ProbeResult,
+): Promise<boolean> {
   const live = localHost ? [localHost] : hosts.value.filter((host) => host.live);
   const host = chooseHost(live);
   const found = lun ?? (await probe({ type, config }, host));
-  const confirmed = await (found?.sr ? confirmReattach(config, found) : confirmErase(name, config, localHost, lun));
+  const confirmed = await (found?.sr
+    ? confirmReattach(config, found)
+    : confirmErase(name, config, localHost, lun));
   if (!confirmed) return false;
   const targetHosts = new Set([host, ...live.map((each) => each.ref)]);
   const sr = found?.sr
     ? await reattach(found.sr.uuid, name, { type, config: confirmed }, [...targetHosts], !localHost)
-    : await runTask("SR.create", host, confirmed, 0, name, "", type, kind.isLibrary ? "iso" : "user", !localHost, {});
+    : await runTask(
+        "SR.create",
+        host,
+        confirmed,
+        0,
+        name,
+        "",
+        type,
+        kind.isLibrary ? "iso" : "user",
+        !localHost,
+        {},
+      );
   if (!kind.isLibrary && !localHost) await preferAsDefault(sr);
   return true;
 }
 
 /** Ask before a device or a LUN with data is erased. Returns the device configuration to use, or null if the user cancels. */
-async function confirmErase(name: string, config: Location["config"], localHost?: HostView, lun?: ProbeResult) {
-  const ask = (device: string, detail: string) => showDialog({ title: `Use ${device} for ${name}`, detail, confirmLabel: "Erase and use", isDestructive: true });
-  if (config.device) return (await ask(config.device, `All data on ${config.device} of ${localHost!.name_label} will be erased.`)) && config;
+async function confirmErase(
+  name: string,
+  config: Location["config"],
+  localHost?: HostView,
+  lun?: ProbeResult,
+) {
+  const ask = (device: string, detail: string) =>
+    showDialog({
+      title: `Use ${device} for ${name}`,
+      detail,
+      confirmLabel: "Erase and use",
+      isDestructive: true,
+    });
+  if (config.device)
+    return (
+      (await ask(
+        config.device,
+        `All data on ${config.device} of ${localHost!.name_label} will be erased.`,
+      )) && config
+    );
   if (lun?.extra_info.use !== "erase") return config;
   const { LUNid, SCSIid, content } = lun.extra_info;
-  return (await ask(`LUN ${LUNid}`, `The LUN ${SCSIid} holds ${content}. All its data will be erased.`)) && { ...config, erase: SCSIid! };
+  return (
+    (await ask(
+      `LUN ${LUNid}`,
+      `The LUN ${SCSIid} holds ${content}. All its data will be erased.`,
+    )) && { ...config, erase: SCSIid! }
+  );
 }
 
 /** Ask before an existing SR is reattached. Returns the device configuration to use, or null if the user cancels. */
 async function confirmReattach(config: Location["config"], found: ProbeResult) {
-  const detail = "This location contains storage that was disconnected from a pool. Its disks can be reused. Make sure that no other pool uses it, or VMs would corrupt each other's disks.";
-  const choice = Number(found.extra_info.keys) > 0 ? { label: "Clear the other pool's reservation keys. Its hosts can then no longer write to the LUN.", value: false } : undefined;
-  const answer = await showDialog({ title: "Reattach existing storage", detail, choice, confirmLabel: "Reattach" });
+  const detail =
+    "This location contains storage that was disconnected from a pool. Its disks can be reused. Make sure that no other pool uses it, or VMs would corrupt each other's disks.";
+  const choice =
+    Number(found.extra_info.keys) > 0
+      ? {
+          label:
+            "Clear the other pool's reservation keys. Its hosts can then no longer write to the LUN.",
+          value: false,
+        }
+      : undefined;
+  const answer = await showDialog({
+    title: "Reattach existing storage",
+    detail,
+    choice,
+    confirmLabel: "Reattach",
+  });
   return answer && (answer.choice ? { ...config, clear_keys: "true" } : config);
 }
 
@@ -121,11 +186,18 @@ async function probe({ type, config }: Location, host: Ref): Promise<ProbeResult
 }
 
 /** Introduce an SR, connect the hosts, and scan it. If the first host cannot connect, the SR is forgotten again. */
-async function reattach(uuid: string, name: string, { type, config }: Location, targetHosts: Ref[], isShared: boolean): Promise<Ref> {
+async function reattach(
+  uuid: string,
+  name: string,
+  { type, config }: Location,
+  targetHosts: Ref[],
+  isShared: boolean,
+): Promise<Ref> {
   const sr = await runTask("SR.introduce", uuid, name, "", type, "user", isShared, {});
   const pbds: Ref[] = [];
   try {
-    for (const host of targetHosts) pbds.push(await runTask("PBD.create", { host, SR: sr, device_config: config }));
+    for (const host of targetHosts)
+      pbds.push(await runTask("PBD.create", { host, SR: sr, device_config: config }));
     await runTask("PBD.plug", pbds[0]);
   } catch (error) {
     await runTask("SR.forget", sr);
@@ -144,15 +216,29 @@ export function NewSr({ close, cancel }: FormControls) {
   const kind = KINDS[content.value]!;
   const live = hosts.value.filter((host) => host.live);
   const isLocalOnly = kind.scope === "local";
-  const localHost = kind.scope === "shared" ? undefined : (live.find((host) => host.ref === selectedHost.value) ?? (isLocalOnly ? live[0] : undefined));
-  const hostOptions: Option[] = isLocalOnly ? optionsOf(live) : [["", "all hosts"], ...optionsOf(live)];
+  const localHost =
+    kind.scope === "shared"
+      ? undefined
+      : (live.find((host) => host.ref === selectedHost.value) ??
+        (isLocalOnly ? live[0] : undefined));
+  const hostOptions: Option[] = isLocalOnly
+    ? optionsOf(live)
+    : [["", "all hosts"], ...optionsOf(live)];
 
   function submit(values: FormValues) {
     const name = values.text("name");
-    const location = kind.locate?.(values) ?? { type: kind.lunType!, config: lun.value!.configuration };
+    const location = kind.locate?.(values) ?? {
+      type: kind.lunType!,
+      config: lun.value!.configuration,
+    };
     isBusy.value = true;
-    const created = create(name, kind, location, localHost, lun.value).then((isDone) => isDone && close());
-    reportFailure(`Add ${name}`, created.finally(() => (isBusy.value = false)));
+    const created = create(name, kind, location, localHost, lun.value).then(
+      (isDone) => isDone && close(),
+    );
+    reportFailure(
+      `Add ${name}`,
+      created.finally(() => (isBusy.value = false)),
+    );
   }
 
   function pickContent(value: string) {
@@ -163,17 +249,44 @@ export function NewSr({ close, cancel }: FormControls) {
   return (
     <Form aria-label="Add storage" onValues={submit}>
       <Field label="Name" name="name" required />
-      <Select label="Content" value={content} options={Object.entries(KINDS).map(([value, { label }]) => [value, label])} onPick={pickContent} />
-      {kind.lunType && <LunFields key={kind.lunType} type={kind.lunType} isIscsi={kind === KINDS.iscsi} host={chooseHost(live)} onPick={(chosen) => (lun.value = chosen)} />}
+      <Select
+        label="Content"
+        value={content}
+        options={Object.entries(KINDS).map(([value, { label }]) => [value, label])}
+        onPick={pickContent}
+      />
+      {kind.lunType && (
+        <LunFields
+          key={kind.lunType}
+          type={kind.lunType}
+          isIscsi={kind === KINDS.iscsi}
+          host={chooseHost(live)}
+          onPick={(chosen) => (lun.value = chosen)}
+        />
+      )}
       {kind === KINDS.rbd && <CephFields />}
       {kind.scope !== "shared" && <LocationField isLvm={isLocalOnly} localHost={localHost} />}
-      {kind.scope !== "shared" && <Select label="Available on" value={localHost?.ref ?? ""} options={hostOptions} onPick={(host) => (selectedHost.value = host)} />}
+      {kind.scope !== "shared" && (
+        <Select
+          label="Available on"
+          value={localHost?.ref ?? ""}
+          options={hostOptions}
+          onPick={(host) => (selectedHost.value = host)}
+        />
+      )}
       {lun.value?.extra_info.persistent_reservations === "false" && (
-        <div class="wide"><Notice role="status" tone="warning">This LUN has no persistent reservations. Only a fence agent or an operator can fence a failed host from it.</Notice></div>
+        <div class="wide">
+          <Notice role="status" tone="warning">
+            This LUN has no persistent reservations. Only a fence agent or an operator can fence a
+            failed host from it.
+          </Notice>
+        </div>
       )}
       <div class="buttons">
         {cancel}
-        <button class="primary" disabled={isBusy.value || (!!kind.lunType && !lun.value)}>{isBusy.value ? "Connecting…" : "Add"}</button>
+        <button class="primary" disabled={isBusy.value || (!!kind.lunType && !lun.value)}>
+          {isBusy.value ? "Connecting…" : "Add"}
+        </button>
       </div>
     </Form>
   );
@@ -181,10 +294,18 @@ export function NewSr({ close, cancel }: FormControls) {
 
 function LocationField({ isLvm, localHost }: { isLvm: boolean; localHost?: HostView }) {
   const field = isLvm
-    ? { label: `Volume group on ${localHost?.name_label}, or a disk to erase`, pattern: "\\/dev\\/.+|[^\\/\\s]+", placeholder: "vg0 or /dev/sdb" }
+    ? {
+        label: `Volume group on ${localHost?.name_label}, or a disk to erase`,
+        pattern: "\\/dev\\/.+|[^\\/\\s]+",
+        placeholder: "vg0 or /dev/sdb",
+      }
     : localHost
       ? { label: `Directory on ${localHost.name_label}`, pattern: "\\/.+", placeholder: "/path" }
-      : { label: "NFS share or shared directory", pattern: "[^\\/]*:?\\/.*", placeholder: "server:/path or /path" };
+      : {
+          label: "NFS share or shared directory",
+          pattern: "[^\\/]*:?\\/.*",
+          placeholder: "server:/path or /path",
+        };
   return <Field isWide name="location" required {...field} />;
 }
 
@@ -192,7 +313,14 @@ function LocationField({ isLvm, localHost }: { isLvm: boolean; localHost?: HostV
 function CephFields() {
   return (
     <>
-      <Field isWide label="Ceph monitors" name="hosts" required placeholder="10.0.0.1, 10.0.0.2" pattern="[^\s,]+(\s*,\s*[^\s,]+)*" />
+      <Field
+        isWide
+        label="Ceph monitors"
+        name="hosts"
+        required
+        placeholder="10.0.0.1, 10.0.0.2"
+        pattern="[^\s,]+(\s*,\s*[^\s,]+)*"
+      />
       <Field label="Ceph pool" name="pool" required />
       <Field label="User" name="user" placeholder="none" />
       <Field label="libvirt secret" name="secret" placeholder="UUID" pattern="[0-9a-f\-]{36}" />

@@ -13,7 +13,17 @@ import { AuditLog } from "../history/audit-log";
 import { Icon } from "../icon";
 import { Menu } from "../menu";
 import { Panel, type Tab } from "../panel";
-import { byName, formatBytes, navigate, hosts, linkTo, formatNames, route, pool, type HostView } from "../model/view";
+import {
+  byName,
+  formatBytes,
+  navigate,
+  hosts,
+  linkTo,
+  formatNames,
+  route,
+  pool,
+  type HostView,
+} from "../model/view";
 import { rename } from "../rename";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
@@ -33,16 +43,50 @@ const TABS: Record<string, Tab<{ sr: Sr }>> = {
 const LUN_TABS: typeof TABS = { ...TABS, paths: { label: "Paths", Content: Paths } };
 
 export function SrPanel({ sr }: { sr: Sr }) {
-  const badges = <><Badge>{sr.shared ? "shared" : "local"}</Badge> <Badge title="Storage type">{sr.type}</Badge> {sr.ref === pool.value?.default_SR && <Badge tone="info" title="New disks are created here by default">default</Badge>}</>;
+  const badges = (
+    <>
+      <Badge>{sr.shared ? "shared" : "local"}</Badge> <Badge title="Storage type">{sr.type}</Badge>{" "}
+      {sr.ref === pool.value?.default_SR && (
+        <Badge tone="info" title="New disks are created here by default">
+          default
+        </Badge>
+      )}
+    </>
+  );
   const isOnLun = pbdsOf(sr.ref).some((pbd) => pbd.device_config.SCSIid);
-  return <Panel name={sr.name_label} icon="storage" state={badges} status="" actions={<Actions sr={sr} />} tabs={isOnLun ? LUN_TABS : TABS} of={{ sr }} at={{ sr: sr.uuid }} />;
+  return (
+    <Panel
+      name={sr.name_label}
+      icon="storage"
+      state={badges}
+      status=""
+      actions={<Actions sr={sr} />}
+      tabs={isOnLun ? LUN_TABS : TABS}
+      of={{ sr }}
+      at={{ sr: sr.uuid }}
+    />
+  );
 }
 
 /** One button, which connects the first disconnected host or else rescans the SR, and a menu with all other actions. */
 function Actions({ sr }: { sr: Sr }) {
   const [first, ...others] = disconnectedHosts(sr);
-  const connectButton = (host: HostView, style?: string) => <button key={host.ref} class={style} onClick={() => reportFailure(`Connect ${host.name_label}`, connect(sr, host.ref))}><Icon name="host" />Connect {host.name_label}</button>;
-  const rescanButton = <button onClick={() => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref)}><Icon name="reboot" />Rescan</button>;
+  const connectButton = (host: HostView, style?: string) => (
+    <button
+      key={host.ref}
+      class={style}
+      onClick={() => reportFailure(`Connect ${host.name_label}`, connect(sr, host.ref))}
+    >
+      <Icon name="host" />
+      Connect {host.name_label}
+    </button>
+  );
+  const rescanButton = (
+    <button onClick={() => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref)}>
+      <Icon name="reboot" />
+      Rescan
+    </button>
+  );
   return (
     <RequirePermission method="SR.forget">
       {first ? connectButton(first, "primary") : rescanButton}
@@ -50,11 +94,32 @@ function Actions({ sr }: { sr: Sr }) {
         {others.map((host) => connectButton(host))}
         {first && rescanButton}
         {!isIsoLibrary(sr) && sr.ref !== pool.value?.default_SR && (
-          <button onClick={() => void callAndReport(`Set ${sr.name_label} as default`, "pool.set_default_SR", pool.value?.ref, sr.ref)}><Icon name="check" />Set as default</button>
+          <button
+            onClick={() =>
+              void callAndReport(
+                `Set ${sr.name_label} as default`,
+                "pool.set_default_SR",
+                pool.value?.ref,
+                sr.ref,
+              )
+            }
+          >
+            <Icon name="check" />
+            Set as default
+          </button>
         )}
-        <button onClick={() => void rename("SR", sr)}><Icon name="edit" />Rename</button>
+        <button onClick={() => void rename("SR", sr)}>
+          <Icon name="edit" />
+          Rename
+        </button>
         <hr />
-        <button class="danger" onClick={() => reportFailure(`Disconnect ${sr.name_label}`, forget(sr))}><Icon name="close" />Disconnect</button>
+        <button
+          class="danger"
+          onClick={() => reportFailure(`Disconnect ${sr.name_label}`, forget(sr))}
+        >
+          <Icon name="close" />
+          Disconnect
+        </button>
       </Menu>
     </RequirePermission>
   );
@@ -78,7 +143,11 @@ async function connect(sr: Sr, host: Ref): Promise<void> {
   const pbds = pbdsOf(sr.ref);
   const existingPbd = pbds.find((pbd) => pbd.host === host)?.ref;
   const fetchConfig = async () => (await call<Pbd>("PBD.get_record", pbds[0]!.ref)).device_config;
-  await runTask("PBD.plug", existingPbd ?? (await runTask("PBD.create", { host, SR: sr.ref, device_config: await fetchConfig() })));
+  await runTask(
+    "PBD.plug",
+    existingPbd ??
+      (await runTask("PBD.create", { host, SR: sr.ref, device_config: await fetchConfig() })),
+  );
 }
 
 /**
@@ -86,14 +155,29 @@ async function connect(sr: Sr, host: Ref): Promise<void> {
  * Shows a notice instead if a VM that is not halted uses it.
  */
 async function forget(sr: Sr): Promise<void> {
-  const refs = [...records.vdi.value.values()].filter((vdi) => vdi.SR === sr.ref).flatMap(attachedVms);
+  const refs = [...records.vdi.value.values()]
+    .filter((vdi) => vdi.SR === sr.ref)
+    .flatMap(attachedVms);
   const vms = [...new Set(refs)].flatMap((ref) => records.vm.value.get(ref) ?? []).sort(byName);
   const users = vms.filter((vm) => vm.power_state !== "Halted");
   if (users.length > 0) {
     const detail = `Shut down the VMs that use this storage first: ${formatNames(users, LISTED_NAMES_MAX)}.`;
-    return void (await showDialog({ title: `Cannot disconnect ${sr.name_label}`, detail, confirmLabel: "Close", isNotice: true }));
+    return void (await showDialog({
+      title: `Cannot disconnect ${sr.name_label}`,
+      detail,
+      confirmLabel: "Close",
+      isNotice: true,
+    }));
   }
-  if (!(await showDialog({ title: `Disconnect ${sr.name_label}`, detail: <DisconnectWarning vms={vms} />, confirmLabel: "Disconnect", isDestructive: true }))) return;
+  if (
+    !(await showDialog({
+      title: `Disconnect ${sr.name_label}`,
+      detail: <DisconnectWarning vms={vms} />,
+      confirmLabel: "Disconnect",
+      isDestructive: true,
+    }))
+  )
+    return;
   for (const pbd of pbdsOf(sr.ref)) await runTask("PBD.unplug", pbd.ref);
   await runTask("SR.forget", sr.ref);
   // Close the panel, unless the user has opened another one meanwhile.
@@ -104,8 +188,13 @@ async function forget(sr: Sr): Promise<void> {
 function DisconnectWarning({ vms }: { vms: Vm[] }) {
   return (
     <>
-      <p>The storage and its disks are removed from the pool. The data is kept, and the storage can be reattached later.</p>
-      {vms.length > 0 && <p>These VMs will lose their disks: {formatNames(vms, LISTED_NAMES_MAX)}.</p>}
+      <p>
+        The storage and its disks are removed from the pool. The data is kept, and the storage can
+        be reattached later.
+      </p>
+      {vms.length > 0 && (
+        <p>These VMs will lose their disks: {formatNames(vms, LISTED_NAMES_MAX)}.</p>
+      )}
     </>
   );
 }
@@ -114,14 +203,23 @@ function UsageBar({ sr }: { sr: Sr }) {
   return (
     <dl class="meters">
       <dt>Used</dt>
-      <dd><Bar fraction={sr.physical_utilisation / (sr.physical_size || 1)} /></dd>
-      <dd>{formatBytes(sr.physical_utilisation)} of {formatBytes(sr.physical_size)}</dd>
+      <dd>
+        <Bar fraction={sr.physical_utilisation / (sr.physical_size || 1)} />
+      </dd>
+      <dd>
+        {formatBytes(sr.physical_utilisation)} of {formatBytes(sr.physical_size)}
+      </dd>
     </dl>
   );
 }
 
 function Disks({ sr }: { sr: Sr }) {
-  return <div class="stack"><UsageBar sr={sr} /><DiskTable sr={sr} /></div>;
+  return (
+    <div class="stack">
+      <UsageBar sr={sr} />
+      <DiskTable sr={sr} />
+    </div>
+  );
 }
 
 /** Each host's paths to the SR's LUN. */
@@ -132,13 +230,22 @@ function Paths({ sr }: { sr: Sr }) {
       <p class="detail">LUN {pbds[0]?.device_config.SCSIid}</p>
       <ul class="devices" aria-label="Paths">
         {hosts.value.map((host) => {
-          const pbd = pbds.find((each) => each.host === host.ref && each.currently_attached && host.live);
+          const pbd = pbds.find(
+            (each) => each.host === host.ref && each.currently_attached && host.live,
+          );
           return (
             <li key={host.ref}>
-              <span>{host.name_label} <span class="detail">{pbd?.device_config.target && host.iscsi_iqn}</span></span>
+              <span>
+                {host.name_label}{" "}
+                <span class="detail">{pbd?.device_config.target && host.iscsi_iqn}</span>
+              </span>
               <span>
                 {!pbd && <Badge tone="warning">Not connected</Badge>}
-                {Object.entries(pbd?.paths ?? {}).map(([name, isUp]) => <Badge key={name} tone={isUp ? "good" : "critical"}>{name} {isUp ? "up" : "failed"}</Badge>)}
+                {Object.entries(pbd?.paths ?? {}).map(([name, isUp]) => (
+                  <Badge key={name} tone={isUp ? "good" : "critical"}>
+                    {name} {isUp ? "up" : "failed"}
+                  </Badge>
+                ))}
               </span>
             </li>
           );
@@ -148,13 +255,25 @@ function Paths({ sr }: { sr: Sr }) {
   );
 }
 
-type UsageEntry = { VM: Ref; name_label: string; disks: string; snapshots: string; is_shared?: string };
+type UsageEntry = {
+  VM: Ref;
+  name_label: string;
+  disks: string;
+  snapshots: string;
+  is_shared?: string;
+};
 
 const WEEK_MS = 7 * 24 * 3_600_000;
 const total = (each?: UsageEntry) => Number(each?.disks ?? 0) + Number(each?.snapshots ?? 0);
 
 /** A size, with a bar for its share of the used space of an SR. */
-const Share = ({ bytes, of }: { bytes: number; of: Sr }) => <Meter fraction={bytes / (of.physical_utilisation || 1)} tone="info" text={formatBytes(bytes, { isPrecise: true })} />;
+const Share = ({ bytes, of }: { bytes: number; of: Sr }) => (
+  <Meter
+    fraction={bytes / (of.physical_utilisation || 1)}
+    tone="info"
+    text={formatBytes(bytes, { isPrecise: true })}
+  />
+);
 
 /**
  * The space used per VM, largest first, with the change over the last week. It also lists
@@ -163,12 +282,17 @@ const Share = ({ bytes, of }: { bytes: number; of: Sr }) => <Meter fraction={byt
  */
 function Usage({ sr }: { sr: Sr }) {
   const reason = permissionError("SR.get_usage");
-  const usageAt = async (moment: string) => (reason ? undefined : callAt<UsageEntry[]>(moment, "SR.get_usage", sr.ref));
-  const used = useQuery(() => usageAt("").catch((error) => void reportError(`Load usage of ${sr.name_label}`, error)), [sr.physical_utilisation]);
+  const usageAt = async (moment: string) =>
+    reason ? undefined : callAt<UsageEntry[]>(moment, "SR.get_usage", sr.ref);
+  const used = useQuery(
+    () => usageAt("").catch((error) => void reportError(`Load usage of ${sr.name_label}`, error)),
+    [sr.physical_utilisation],
+  );
   // For an SR that is less than a week old, this query fails and no change is shown.
   const before = useQuery(() => usageAt(new Date(Date.now() - WEEK_MS).toISOString()), []);
   if (!used) return <p class="detail">{reason || "…"}</p>;
-  const remainder = sr.physical_utilisation - used.slice(0, SHOWN_MAX).reduce((sum, each) => sum + total(each), 0);
+  const remainder =
+    sr.physical_utilisation - used.slice(0, SHOWN_MAX).reduce((sum, each) => sum + total(each), 0);
   return (
     <>
       <UsageBar sr={sr} />
@@ -176,12 +300,15 @@ function Usage({ sr }: { sr: Sr }) {
         {used.slice(0, SHOWN_MAX).map((each) => {
           const vm = records.vm.value.get(each.VM);
           const snapshots = Number(each.snapshots);
-          const previous = before?.find((old) => old.VM === each.VM && (vm || old.name_label === each.name_label));
+          const previous = before?.find(
+            (old) => old.VM === each.VM && (vm || old.name_label === each.name_label),
+          );
           const growth = before ? total(each) - total(previous) : 0;
           const details = [
             !vm && !each.is_shared && "unattached",
             snapshots > 0 && `${formatBytes(snapshots)} for snapshots`,
-            growth !== 0 && `${formatBytes(Math.abs(growth))} ${growth > 0 ? "more" : "less"} than a week ago`,
+            growth !== 0 &&
+              `${formatBytes(Math.abs(growth))} ${growth > 0 ? "more" : "less"} than a week ago`,
           ];
           return (
             <li key={`${each.VM} ${each.name_label}`}>
@@ -193,9 +320,36 @@ function Usage({ sr }: { sr: Sr }) {
             </li>
           );
         })}
-        {remainder > 0 && <li><span>Other <span class="detail">{used.length > SHOWN_MAX && "further VMs, "}metadata, and files that the pool does not manage</span></span><Share bytes={remainder} of={sr} /></li>}
-        {(used.length > 0 || remainder > 0) && <li><strong>Total used</strong><strong>{formatBytes(sr.physical_utilisation - Math.min(0, remainder), { isPrecise: true })}</strong></li>}
-        {sr.physical_size > 0 && <li><span>Free</span><span>{formatBytes(Math.max(0, sr.physical_size - sr.physical_utilisation), { isPrecise: true })}</span></li>}
+        {remainder > 0 && (
+          <li>
+            <span>
+              Other{" "}
+              <span class="detail">
+                {used.length > SHOWN_MAX && "further VMs, "}metadata, and files that the pool does
+                not manage
+              </span>
+            </span>
+            <Share bytes={remainder} of={sr} />
+          </li>
+        )}
+        {(used.length > 0 || remainder > 0) && (
+          <li>
+            <strong>Total used</strong>
+            <strong>
+              {formatBytes(sr.physical_utilisation - Math.min(0, remainder), { isPrecise: true })}
+            </strong>
+          </li>
+        )}
+        {sr.physical_size > 0 && (
+          <li>
+            <span>Free</span>
+            <span>
+              {formatBytes(Math.max(0, sr.physical_size - sr.physical_utilisation), {
+                isPrecise: true,
+              })}
+            </span>
+          </li>
+        )}
       </ul>
       {used.length === 0 && remainder <= 0 && <p class="detail">No space is in use.</p>}
     </>

@@ -12,17 +12,27 @@ export const srs = (): Sr[] => [...records.sr.value.values()].sort(byName);
 /** Return the SRs that can hold disks, with the default SR first. */
 export function diskSrs(): Sr[] {
   const rank = (sr: Sr) => Number(sr.ref !== pool.value?.default_SR);
-  return srs().filter((sr) => !isIsoLibrary(sr)).sort((a, b) => rank(a) - rank(b));
+  return srs()
+    .filter((sr) => !isIsoLibrary(sr))
+    .sort((a, b) => rank(a) - rank(b));
 }
 
-export const pbdsOf = (sr: Ref): Pbd[] => [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr);
+export const pbdsOf = (sr: Ref): Pbd[] =>
+  [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr);
 
 /** Return the hosts that are connected to an SR. */
-export const hostsOf = (sr: Ref): Ref[] => pbdsOf(sr).filter((pbd) => pbd.currently_attached).map((pbd) => pbd.host);
+export const hostsOf = (sr: Ref): Ref[] =>
+  pbdsOf(sr)
+    .filter((pbd) => pbd.currently_attached)
+    .map((pbd) => pbd.host);
 
 /** Return whether some host is connected to both SRs, so that one VM can use both. */
-export const shareHost = (a: Ref, b: Ref): boolean => hostsOf(a).some((host) => hostsOf(b).includes(host));
+export const shareHost = (a: Ref, b: Ref): boolean =>
+  hostsOf(a).some((host) => hostsOf(b).includes(host));
 
 /** Return options for SRs. Local SRs often have identical names, so their host is appended. */
 export const srOptions = (srs: Sr[]): Option[] =>
-  srs.map((sr) => [sr.ref, sr.shared ? sr.name_label : [sr.name_label, ...hostsOf(sr.ref).map(nameOf)].join(" · ")]);
+  srs.map((sr) => [
+    sr.ref,
+    sr.shared ? sr.name_label : [sr.name_label, ...hostsOf(sr.ref).map(nameOf)].join(" · "),
+  ]);

@@ -19,27 +19,65 @@ import { ImportForm, ImportStatus } from "./uploads";
 
 const SECTIONS = { "": "Repositories", disks: "Disks" };
 
-const usageOf = (sr: Sr) => (sr.physical_size > 0 ? sr.physical_utilisation / sr.physical_size : undefined);
-const typeOf = (sr: Sr) => (isIsoLibrary(sr) ? "ISO library" : `${sr.shared ? "Shared" : "Local"} (${sr.type})`);
-const sizeColumn = (label: string, needs: Column<Sr>["needs"], value: (sr: Sr) => number): Column<Sr> => ({ label, needs, kind: "numeric", value, cell: (sr) => formatBytes(value(sr)) });
+const usageOf = (sr: Sr) =>
+  sr.physical_size > 0 ? sr.physical_utilisation / sr.physical_size : undefined;
+const typeOf = (sr: Sr) =>
+  isIsoLibrary(sr) ? "ISO library" : `${sr.shared ? "Shared" : "Local"} (${sr.type})`;
+const sizeColumn = (
+  label: string,
+  needs: Column<Sr>["needs"],
+  value: (sr: Sr) => number,
+): Column<Sr> => ({ label, needs, kind: "numeric", value, cell: (sr) => formatBytes(value(sr)) });
 
 const COLUMNS: Column<Sr>[] = [
   {
     label: "Name",
     value: (sr) => sr.name_label,
-    cell: (sr) => <><a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>{sr.ref === pool.value?.default_SR && <Badge tone="info" title="Default storage for new disks">default</Badge>}</>,
+    cell: (sr) => (
+      <>
+        <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>
+        {sr.ref === pool.value?.default_SR && (
+          <Badge tone="info" title="Default storage for new disks">
+            default
+          </Badge>
+        )}
+      </>
+    ),
   },
   { label: "Type", needs: "medium", value: typeOf },
-  { label: "Hosts", needs: "medium", cell: (sr) => <><Connectivity connectedHosts={new Set(hostsOf(sr.ref))} isPoolWide={sr.shared} of={sr} /><FailedPaths sr={sr} /></> },
-  { label: "Usage", value: (sr) => usageOf(sr) ?? -1, cell: (sr) => <Meter fraction={usageOf(sr)} /> },
+  {
+    label: "Hosts",
+    needs: "medium",
+    cell: (sr) => (
+      <>
+        <Connectivity connectedHosts={new Set(hostsOf(sr.ref))} isPoolWide={sr.shared} of={sr} />
+        <FailedPaths sr={sr} />
+      </>
+    ),
+  },
+  {
+    label: "Usage",
+    value: (sr) => usageOf(sr) ?? -1,
+    cell: (sr) => <Meter fraction={usageOf(sr)} />,
+  },
   sizeColumn("Used", "wide", (sr) => sr.physical_utilisation),
   sizeColumn("Free", "medium", (sr) => sr.physical_size - sr.physical_utilisation),
   sizeColumn("Size", "wide", (sr) => sr.physical_size),
 ];
 
 function FailedPaths({ sr }: { sr: Sr }) {
-  const count = pbdsOf(sr.ref).flatMap((pbd) => Object.values(pbd.paths)).filter((isUp) => !isUp).length;
-  return count > 0 && <a href={linkTo({ sr: sr.uuid, tab: "paths" })}><Badge tone="warning">{count} failed {count === 1 ? "path" : "paths"}</Badge></a>;
+  const count = pbdsOf(sr.ref)
+    .flatMap((pbd) => Object.values(pbd.paths))
+    .filter((isUp) => !isUp).length;
+  return (
+    count > 0 && (
+      <a href={linkTo({ sr: sr.uuid, tab: "paths" })}>
+        <Badge tone="warning">
+          {count} failed {count === 1 ? "path" : "paths"}
+        </Badge>
+      </a>
+    )
+  );
 }
 
 export function StorageView() {
@@ -50,8 +88,14 @@ export function StorageView() {
     <>
       <div class="toolbar">
         <SectionTabs sections={SECTIONS} />
-        {srs().length > 0 && <FormDialog label="Import files" icon="upload" method="http/put_import">{(close, cancel) => <ImportForm close={close} cancel={cancel} />}</FormDialog>}
-        <FormDialog label="Add storage" icon="add" method="SR.create">{(close, cancel) => <NewSr close={close} cancel={cancel} />}</FormDialog>
+        {srs().length > 0 && (
+          <FormDialog label="Import files" icon="upload" method="http/put_import">
+            {(close, cancel) => <ImportForm close={close} cancel={cancel} />}
+          </FormDialog>
+        )}
+        <FormDialog label="Add storage" icon="add" method="SR.create">
+          {(close, cancel) => <NewSr close={close} cancel={cancel} />}
+        </FormDialog>
       </div>
       <ImportStatus />
       {isLoaded && (currentSection(SECTIONS) ? <DiskTable /> : <SrTable />)}
@@ -69,8 +113,15 @@ function SrTable() {
       nameOf={(sr) => `Storage ${sr.name_label}`}
       searchText={(sr) => `${sr.name_label} ${typeOf(sr)}`}
       current={route.value.sr}
-      bulkActions={[{ label: "Rescan", method: "SR.scan", run: forEachRow((sr) => runTask("SR.scan", sr.ref)) }]}
-      empty={<EmptyState icon="storage" title="No storage yet">VMs need storage for their disks. Add an NFS share, a LUN on a SAN, a directory, a volume group or a Ceph pool.</EmptyState>}
+      bulkActions={[
+        { label: "Rescan", method: "SR.scan", run: forEachRow((sr) => runTask("SR.scan", sr.ref)) },
+      ]}
+      empty={
+        <EmptyState icon="storage" title="No storage yet">
+          VMs need storage for their disks. Add an NFS share, a LUN on a SAN, a directory, a volume
+          group or a Ceph pool.
+        </EmptyState>
+      }
     />
   );
 }

@@ -23,13 +23,17 @@ const imported = signal<readonly string[]>([]);
  * remaining imports continue.
  */
 async function importAll(sources: (File | string)[], sr: Ref): Promise<void> {
-  const entries = sources.map((source) => [source, source instanceof File ? source.name : fileNameOf(source)] as const);
+  const entries = sources.map(
+    (source) => [source, source instanceof File ? source.name : fileNameOf(source)] as const,
+  );
   importing.value = [...importing.value, ...entries.map(([, name]) => name)];
   imported.value = [];
   for (const [source, name] of entries) {
     const query = { name, sr_id: sr, ...(source instanceof File ? {} : { url: source }) };
     try {
-      const createdRef = await guardUnload(upload(`Import ${name}`, "import_file", query, source instanceof File ? source : ""));
+      const createdRef = await guardUnload(
+        upload(`Import ${name}`, "import_file", query, source instanceof File ? source : ""),
+      );
       const vm = records.vm.peek().get(createdRef);
       if (vm) navigate({ vm: vm.uuid });
       else imported.value = [...imported.value, name];
@@ -69,9 +73,24 @@ export function ImportForm({ close, cancel }: FormControls) {
       onDragLeave={() => (isDragOver.value = false)}
       onDrop={drop}
     >
-      <div class={isDragOver.value ? "drop-zone target" : "drop-zone"}><FileField label="ISO files, disk images, OVAs or XVAs" name="files" /></div>
-      <Field isWide label="Or import from URL" type="url" name="address" pattern="https?://.+" title="The URL must start with https:// or http://" placeholder="https://" />
-      <Select label="Destination" name="sr" key={pool.value?.default_SR} options={srOptions([...diskSrs(), ...srs().filter(isIsoLibrary)])} />
+      <div class={isDragOver.value ? "drop-zone target" : "drop-zone"}>
+        <FileField label="ISO files, disk images, OVAs or XVAs" name="files" />
+      </div>
+      <Field
+        isWide
+        label="Or import from URL"
+        type="url"
+        name="address"
+        pattern="https?://.+"
+        title="The URL must start with https:// or http://"
+        placeholder="https://"
+      />
+      <Select
+        label="Destination"
+        name="sr"
+        key={pool.value?.default_SR}
+        options={srOptions([...diskSrs(), ...srs().filter(isIsoLibrary)])}
+      />
       <div class="buttons">
         {cancel}
         <button class="primary">Import</button>
@@ -84,10 +103,20 @@ export function ImportForm({ close, cancel }: FormControls) {
 export function ImportStatus() {
   return (
     <>
-      {importing.value.length > 0 && <Notice role="status" tone="info">Importing {importing.value.join(", ")}. Keep this browser tab open.</Notice>}
+      {importing.value.length > 0 && (
+        <Notice role="status" tone="info">
+          Importing {importing.value.join(", ")}. Keep this browser tab open.
+        </Notice>
+      )}
       {imported.value.length > 0 && (
         <Notice role="status" tone="good">
-          Imported: {imported.value.join(", ")}. <a href={location.hash} onClick={(event) => (event.preventDefault(), (isCreating.value = true))}>Create VM</a>
+          Imported: {imported.value.join(", ")}.{" "}
+          <a
+            href={location.hash}
+            onClick={(event) => (event.preventDefault(), (isCreating.value = true))}
+          >
+            Create VM
+          </a>
         </Notice>
       )}
     </>

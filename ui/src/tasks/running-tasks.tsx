@@ -20,12 +20,26 @@ const BACKUP_TASK_LABELS: Record<string, string> = {
   "Scheduled scrub": "Scheduled scrub",
 };
 
-const CLASS_LABELS: Record<string, string> = { VDI: "Disk", VBD: "Disk attachment", VIF: "Network interface", SR: "Storage", PBD: "Storage connection", PIF: "NIC", VMSS: "Snapshot schedule", subject: "User" };
+const CLASS_LABELS: Record<string, string> = {
+  VDI: "Disk",
+  VBD: "Disk attachment",
+  VIF: "Network interface",
+  SR: "Storage",
+  PBD: "Storage connection",
+  PIF: "NIC",
+  VMSS: "Snapshot schedule",
+  subject: "User",
+};
 
 /** Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to "VM: start". Other task names are returned unchanged. */
 function describeMethod(method: string): string {
   const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
-  return kind ? `${CLASS_LABELS[kind] ?? kind[0]!.toUpperCase() + kind.slice(1)}: ${operation!.replace(/_on$/, "")}`.replaceAll("_", " ") : method;
+  return kind
+    ? `${CLASS_LABELS[kind] ?? kind[0]!.toUpperCase() + kind.slice(1)}: ${operation!.replace(/_on$/, "")}`.replaceAll(
+        "_",
+        " ",
+      )
+    : method;
 }
 
 export function RunningTasks() {
@@ -33,7 +47,11 @@ export function RunningTasks() {
   if (running.length === 0) return null;
   return (
     <section class="running-tasks" aria-label="Running tasks">
-      <ul>{running.map((task) => <TaskRow key={task.ref} task={task} />)}</ul>
+      <ul>
+        {running.map((task) => (
+          <TaskRow key={task.ref} task={task} />
+        ))}
+      </ul>
     </section>
   );
 }
@@ -42,8 +60,11 @@ export function RunningTasks() {
 export function describeTask(task: Task): string {
   const vm = isInProgress(task) && guests.value.find((vm) => task.ref in vm.current_operations);
   const method = methodOf(task);
-  const removal = method.startsWith("pool.eject") && `Removing ${nameOf(task.resident_on) || "a machine"}`;
-  return vm ? `${vm.name_label}: ${activityOf(vm)}` : removal || (BACKUP_TASK_LABELS[method] ?? describeMethod(method));
+  const removal =
+    method.startsWith("pool.eject") && `Removing ${nameOf(task.resident_on) || "a machine"}`;
+  return vm
+    ? `${vm.name_label}: ${activityOf(vm)}`
+    : removal || (BACKUP_TASK_LABELS[method] ?? describeMethod(method));
 }
 
 export function TaskRow({ task }: { task: Task }) {

@@ -28,7 +28,9 @@ const POLL_INTERVAL_MS = 2_000;
 export function TasksView() {
   return (
     <>
-      <div class="toolbar"><SectionTabs sections={SECTIONS} /></div>
+      <div class="toolbar">
+        <SectionTabs sections={SECTIONS} />
+      </div>
       {currentSection(SECTIONS) ? <JobQueue /> : <TaskTable key={shownTime.value?.getTime()} />}
     </>
   );
@@ -42,8 +44,12 @@ const STATUSES: Record<Task["status"], [label: string, tone?: Tone]> = {
   cancelled: ["cancelled"],
 };
 
-const messageOf = ({ error_info: [code, ...parameters], name_description }: Task) => (code ? errorMessageForCode(code, parameters) : name_description);
-const durationOf = (task: Task) => (isInProgress(task) ? 0 : Math.max(1, parseTime(task.finished).getTime() - parseTime(task.created).getTime()));
+const messageOf = ({ error_info: [code, ...parameters], name_description }: Task) =>
+  code ? errorMessageForCode(code, parameters) : name_description;
+const durationOf = (task: Task) =>
+  isInProgress(task)
+    ? 0
+    : Math.max(1, parseTime(task.finished).getTime() - parseTime(task.created).getTime());
 const canCancel = (task: Task) => task.allowed_operations.includes("cancel");
 
 /** A task, with its description and user from the audit log. The task's own record names neither its object nor its user. */
@@ -54,28 +60,78 @@ function titleOf(task: Task, request?: LogEvent): string {
   const phrase = /^asked to (.*)/.exec(request?.message ?? "")?.[1];
   if (phrase) return capitalize(phrase);
   const title = describeTask(task);
-  return request?.object_name && !title.includes(request.object_name) ? `${title} ${request.object_name}` : title;
+  return request?.object_name && !title.includes(request.object_name)
+    ? `${title} ${request.object_name}`
+    : title;
 }
 
 const TASK_COLUMNS: Column<TaskRow>[] = [
-  { label: "Task", value: (task) => task.title, cell: (task) => <>{task.title}<div class="detail"><TextWithCode text={messageOf(task)} /></div></> },
+  {
+    label: "Task",
+    value: (task) => task.title,
+    cell: (task) => (
+      <>
+        {task.title}
+        <div class="detail">
+          <TextWithCode text={messageOf(task)} />
+        </div>
+      </>
+    ),
+  },
   {
     label: "Status",
     value: ({ status }) => STATUSES[status][0],
-    cell: ({ status, progress }) => (status === "pending" && progress > 0 ? <Meter fraction={progress} tone="info" /> : <Badge tone={STATUSES[status][1]}>{STATUSES[status][0]}</Badge>),
+    cell: ({ status, progress }) =>
+      status === "pending" && progress > 0 ? (
+        <Meter fraction={progress} tone="info" />
+      ) : (
+        <Badge tone={STATUSES[status][1]}>{STATUSES[status][0]}</Badge>
+      ),
   },
   { label: "User", needs: "wide", value: (task) => task.user },
-  { label: "Started", kind: "numeric", needs: "medium", isEssential: true, value: (task) => parseTime(task.created).getTime(), cell: (task) => formatInstant(parseTime(task.created)) },
-  { label: "Duration", kind: "numeric", needs: "medium", value: durationOf, cell: (task) => (isInProgress(task) ? "" : durationOf(task) < 1_000 ? "< 1 s" : formatDuration(durationOf(task))) },
+  {
+    label: "Started",
+    kind: "numeric",
+    needs: "medium",
+    isEssential: true,
+    value: (task) => parseTime(task.created).getTime(),
+    cell: (task) => formatInstant(parseTime(task.created)),
+  },
+  {
+    label: "Duration",
+    kind: "numeric",
+    needs: "medium",
+    value: durationOf,
+    cell: (task) =>
+      isInProgress(task)
+        ? ""
+        : durationOf(task) < 1_000
+          ? "< 1 s"
+          : formatDuration(durationOf(task)),
+  },
 ];
 
 /** Return the tasks, the running ones first. Beyond the limit of `useAuditLog`, a task is described by its method alone. */
 function useTasks(): TaskRow[] {
-  const tasks = [...records.task.value.values()].reverse().sort((a, b) => Number(isInProgress(b)) - Number(isInProgress(a)));
+  const tasks = [...records.task.value.values()]
+    .reverse()
+    .sort((a, b) => Number(isInProgress(b)) - Number(isInProgress(a)));
   const since = Math.min(...tasks.map((task) => parseTime(task.created).getTime()));
   const until = shownTime.value && new Date(shownTime.value.getTime() + 1_000).toISOString();
-  const { events = [] } = useAuditLog({ outcome: "requested", bookkeeping: "true", ...(until && { until }) }, { isEnough: ([first]) => !first || Date.parse(first.time) < since });
-  const requests = useMemo(() => new Map(events.toReversed().filter(({ type }) => type !== "CancelRequested").map((event) => [JSON.parse(event.detail).task as string, event])), [events.length]);
+  const { events = [] } = useAuditLog(
+    { outcome: "requested", bookkeeping: "true", ...(until && { until }) },
+    { isEnough: ([first]) => !first || Date.parse(first.time) < since },
+  );
+  const requests = useMemo(
+    () =>
+      new Map(
+        events
+          .toReversed()
+          .filter(({ type }) => type !== "CancelRequested")
+          .map((event) => [JSON.parse(event.detail).task as string, event]),
+      ),
+    [events.length],
+  );
   return tasks.map((task) => {
     const request = requests.get(task.ref);
     return { ...task, title: titleOf(task, request), user: request ? actorName(request) : "" };
@@ -91,12 +147,37 @@ function TaskTable() {
       columns={TASK_COLUMNS}
       keyOf={(task) => task.ref}
       nameOf={(task) => task.title}
-      searchText={(task) => `${task.title} ${task.user} ${STATUSES[task.status][0]} ${messageOf(task)}`}
-      actions={(task) => canCancel(task) && !pastRecords.value && (
-        <button aria-label={`Cancel ${task.title}`} onClick={() => void callAndReport(`Cancel ${task.title}`, "task.cancel", task.ref)}>Cancel</button>
-      )}
-      bulkActions={tasks.some(canCancel) ? [{ label: "Cancel tasks", method: "task.cancel", appliesTo: canCancel, run: forEachRow((task) => call("task.cancel", task.ref)) }] : []}
-      empty={<EmptyState icon="task" title="No recent tasks">Operations such as starting or migrating a VM appear here.</EmptyState>}
+      searchText={(task) =>
+        `${task.title} ${task.user} ${STATUSES[task.status][0]} ${messageOf(task)}`
+      }
+      actions={(task) =>
+        canCancel(task) &&
+        !pastRecords.value && (
+          <button
+            aria-label={`Cancel ${task.title}`}
+            onClick={() => void callAndReport(`Cancel ${task.title}`, "task.cancel", task.ref)}
+          >
+            Cancel
+          </button>
+        )
+      }
+      bulkActions={
+        tasks.some(canCancel)
+          ? [
+              {
+                label: "Cancel tasks",
+                method: "task.cancel",
+                appliesTo: canCancel,
+                run: forEachRow((task) => call("task.cancel", task.ref)),
+              },
+            ]
+          : []
+      }
+      empty={
+        <EmptyState icon="task" title="No recent tasks">
+          Operations such as starting or migrating a VM appear here.
+        </EmptyState>
+      }
     />
   );
 }
@@ -105,7 +186,8 @@ function TaskTable() {
 type Job = Record<"id" | "name" | "kind" | "status" | "note", string>;
 
 /** Return the task of a job if it can be cancelled. A job that has a task uses the task's UUID as its ID. */
-const cancellableTaskOf = (job: Job) => [...records.task.value.values()].find((task) => task.uuid === job.id && canCancel(task));
+const cancellableTaskOf = (job: Job) =>
+  [...records.task.value.values()].find((task) => task.uuid === job.id && canCancel(task));
 const cancelJob = async (job: Job) => {
   const task = cancellableTaskOf(job);
   if (task) await call("task.cancel", task.ref);
@@ -113,16 +195,30 @@ const cancelJob = async (job: Job) => {
 
 const JOB_COLUMNS: Column<Job>[] = [
   { label: "Job", value: (job) => job.name },
-  { label: "Status", value: (job) => job.status, cell: ({ status }) => <Badge tone={status === "running" ? "info" : undefined}>{status}</Badge> },
+  {
+    label: "Status",
+    value: (job) => job.status,
+    cell: ({ status }) => <Badge tone={status === "running" ? "info" : undefined}>{status}</Badge>,
+  },
   { label: "Kind", needs: "medium", value: (job) => job.kind },
-  { label: "Message", kind: "text", value: (job) => job.note, cell: (job) => <TextWithCode text={job.note} /> },
+  {
+    label: "Message",
+    kind: "text",
+    value: (job) => job.note,
+    cell: (job) => <TextWithCode text={job.note} />,
+  },
 ];
 
 function JobQueue() {
   const jobs = useQuery(() => call<Job[]>("task.get_jobs"), [], POLL_INTERVAL_MS);
   if (pastRecords.value) return <p>The job queue is not available in the history.</p>;
   if (!isPermitted("task.get_jobs")) return <p>{permissionError("task.get_jobs")}</p>;
-  const empty = <EmptyState icon="task" title="No jobs">Backups, replication to other pools, failovers, updates and machine removals appear here while they run or wait.</EmptyState>;
+  const empty = (
+    <EmptyState icon="task" title="No jobs">
+      Backups, replication to other pools, failovers, updates and machine removals appear here while
+      they run or wait.
+    </EmptyState>
+  );
   if (!jobs) return null;
   return (
     <Table
@@ -131,8 +227,25 @@ function JobQueue() {
       columns={JOB_COLUMNS}
       keyOf={(job) => job.id}
       nameOf={(job) => job.name}
-      actions={(job) => cancellableTaskOf(job) && <button aria-label={`Cancel ${job.name}`} disabled={!isPermitted("task.cancel")} onClick={() => void reportFailure(`Cancel ${job.name}`, cancelJob(job))}>Cancel</button>}
-      bulkActions={[{ label: "Cancel jobs", method: "task.cancel", appliesTo: (job) => !!cancellableTaskOf(job), run: forEachRow(cancelJob) }]}
+      actions={(job) =>
+        cancellableTaskOf(job) && (
+          <button
+            aria-label={`Cancel ${job.name}`}
+            disabled={!isPermitted("task.cancel")}
+            onClick={() => void reportFailure(`Cancel ${job.name}`, cancelJob(job))}
+          >
+            Cancel
+          </button>
+        )
+      }
+      bulkActions={[
+        {
+          label: "Cancel jobs",
+          method: "task.cancel",
+          appliesTo: (job) => !!cancellableTaskOf(job),
+          run: forEachRow(cancelJob),
+        },
+      ]}
       empty={empty}
     />
   );

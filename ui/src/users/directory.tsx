@@ -22,37 +22,94 @@ interface Settings {
 }
 
 const TYPES = { LDAP: "LDAP", AD: "Active Directory" };
-const ADVANCED_FIELDS = { "user-dn": "User DN pattern", "user-filter": "User filter", "group-base": "Group base DN", "group-filter": "Group filter", "group-attribute": "Group name attribute" };
+const ADVANCED_FIELDS = {
+  "user-dn": "User DN pattern",
+  "user-filter": "User filter",
+  "group-base": "Group base DN",
+  "group-filter": "Group filter",
+  "group-attribute": "Group name attribute",
+};
 
 export function Directory() {
   const changeCount = useSignal(0);
   const host = hosts.value[0]?.ref;
-  const settings = useQuery(() => call<Settings>("host.get_record", host), [host, changeCount.value]);
+  const settings = useQuery(
+    () => call<Settings>("host.get_record", host),
+    [host, changeCount.value],
+  );
   if (!settings || pastRecords.value) return null;
-  const { external_auth_type: type, external_auth_service_name: domain, external_auth_configuration: config } = settings;
+  const {
+    external_auth_type: type,
+    external_auth_service_name: domain,
+    external_auth_configuration: config,
+  } = settings;
 
   async function disable() {
     const detail = "The sessions of the directory's users are terminated. Groups keep their roles.";
-    if (!(await showDialog({ title: "Disable the LDAP directory", detail, confirmLabel: "Disable", isDestructive: true }))) return;
+    if (
+      !(await showDialog({
+        title: "Disable the LDAP directory",
+        detail,
+        confirmLabel: "Disable",
+        isDestructive: true,
+      }))
+    )
+      return;
     await call("pool.disable_external_auth", pool.value!.ref, {});
     changeCount.value += 1;
   }
 
   return (
-    <Card title="LDAP directory" icon="network" aside={<Badge tone={type ? "good" : undefined}>{type ? "enabled" : "not configured"}</Badge>}>
-      <p class="detail">Members of a directory group can log in once you have added the group and given it a role.</p>
-      {type && <PropertyList properties={{ Type: TYPES[type as keyof typeof TYPES], Domain: type === "AD" && domain, Servers: config.url, "Base DN": config.base }} />}
+    <Card
+      title="LDAP directory"
+      icon="network"
+      aside={<Badge tone={type ? "good" : undefined}>{type ? "enabled" : "not configured"}</Badge>}
+    >
+      <p class="detail">
+        Members of a directory group can log in once you have added the group and given it a role.
+      </p>
+      {type && (
+        <PropertyList
+          properties={{
+            Type: TYPES[type as keyof typeof TYPES],
+            Domain: type === "AD" && domain,
+            Servers: config.url,
+            "Base DN": config.base,
+          }}
+        />
+      )}
       <div class="actions">
         <FormDialog label="Configure directory" method="pool.enable_external_auth" isWide>
-          {(close, cancel) => <DirectoryForm saved={settings} cancel={cancel} onSaved={() => ((changeCount.value += 1), close())} />}
+          {(close, cancel) => (
+            <DirectoryForm
+              saved={settings}
+              cancel={cancel}
+              onSaved={() => ((changeCount.value += 1), close())}
+            />
+          )}
         </FormDialog>
-        {type && <button class="danger" onClick={() => void reportFailure("Disable the LDAP directory", disable())}>Disable…</button>}
+        {type && (
+          <button
+            class="danger"
+            onClick={() => void reportFailure("Disable the LDAP directory", disable())}
+          >
+            Disable…
+          </button>
+        )}
       </div>
     </Card>
   );
 }
 
-function DirectoryForm({ saved, cancel, onSaved }: { saved: Settings; cancel: ComponentChildren; onSaved: () => void }) {
+function DirectoryForm({
+  saved,
+  cancel,
+  onSaved,
+}: {
+  saved: Settings;
+  cancel: ComponentChildren;
+  onSaved: () => void;
+}) {
   const type = useSignal(saved.external_auth_type || "LDAP");
   const { runAction, isBusy, errorAlert } = useFormAction();
   const isAd = type.value === "AD";
@@ -61,34 +118,95 @@ function DirectoryForm({ saved, cancel, onSaved }: { saved: Settings; cancel: Co
 
   function submit(values: FormValues) {
     const { domain = "", ...entered } = Object.fromEntries(values);
-    void runAction(call("pool.enable_external_auth", pool.value!.ref, entered, domain, type.value).then(onSaved));
+    void runAction(
+      call("pool.enable_external_auth", pool.value!.ref, entered, domain, type.value).then(onSaved),
+    );
   }
 
   return (
     <Form aria-label="Directory settings" onValues={submit}>
       <div class="fields">
-        <Select label="Type" value={type} options={Object.entries(TYPES)} onPick={(value) => (type.value = value)} />
-        {isAd && <Field isWide label="Domain" name="domain" required defaultValue={saved.external_auth_service_name} placeholder="corp.example.org" />}
+        <Select
+          label="Type"
+          value={type}
+          options={Object.entries(TYPES)}
+          onPick={(value) => (type.value = value)}
+        />
+        {isAd && (
+          <Field
+            isWide
+            label="Domain"
+            name="domain"
+            required
+            defaultValue={saved.external_auth_service_name}
+            placeholder="corp.example.org"
+          />
+        )}
       </div>
       <div class="fields">
-        <Field isWide label="Server URLs (up to three)" name="url" required={!isAd} defaultValue={config.url} placeholder={isAd ? "from the domain" : "ldaps://ldap.example.org"} />
-        <Field isWide label="Base DN" name="base" required={!isAd} defaultValue={config.base} placeholder={isAd ? "from the domain" : "dc=example,dc=org"} />
-        <Field isWide label="Bind user" name="user" required={isAd} autocomplete="off" defaultValue={config.user} placeholder={isAd ? "" : "anonymous"} />
-        <Field isWide label="Bind password" name="pass" type="password" autocomplete="new-password" />
+        <Field
+          isWide
+          label="Server URLs (up to three)"
+          name="url"
+          required={!isAd}
+          defaultValue={config.url}
+          placeholder={isAd ? "from the domain" : "ldaps://ldap.example.org"}
+        />
+        <Field
+          isWide
+          label="Base DN"
+          name="base"
+          required={!isAd}
+          defaultValue={config.base}
+          placeholder={isAd ? "from the domain" : "dc=example,dc=org"}
+        />
+        <Field
+          isWide
+          label="Bind user"
+          name="user"
+          required={isAd}
+          autocomplete="off"
+          defaultValue={config.user}
+          placeholder={isAd ? "" : "anonymous"}
+        />
+        <Field
+          isWide
+          label="Bind password"
+          name="pass"
+          type="password"
+          autocomplete="new-password"
+        />
       </div>
       <label>
         CA certificate (PEM)
         <textarea name="ca-certificate" rows={3} />
-        {saved.external_auth_type && <span class="detail">Saving replaces all settings, so enter the password and the certificate again.</span>}
+        {saved.external_auth_type && (
+          <span class="detail">
+            Saving replaces all settings, so enter the password and the certificate again.
+          </span>
+        )}
       </label>
       <details>
         <summary>Advanced</summary>
-        <div class="fields" key={type.value}>{Object.entries(ADVANCED_FIELDS).map(([key, label]) => <Field key={key} isWide label={label} name={key} defaultValue={config[key]} placeholder="default" />)}</div>
+        <div class="fields" key={type.value}>
+          {Object.entries(ADVANCED_FIELDS).map(([key, label]) => (
+            <Field
+              key={key}
+              isWide
+              label={label}
+              name={key}
+              defaultValue={config[key]}
+              placeholder="default"
+            />
+          ))}
+        </div>
       </details>
       <div class="buttons">
         {errorAlert}
         {cancel}
-        <button class="primary" disabled={isBusy}>{isBusy ? "Testing…" : "Test and save"}</button>
+        <button class="primary" disabled={isBusy}>
+          {isBusy ? "Testing…" : "Test and save"}
+        </button>
       </div>
     </Form>
   );

@@ -2,7 +2,17 @@
 
 import { useSignal } from "@preact/signals";
 import { useEffect, useRef } from "preact/hooks";
-import { adoptSession, callInSession, connection, EnrolmentRequired, originOf, server, session, logIn, UnreachableError } from "../api/xenapi";
+import {
+  adoptSession,
+  callInSession,
+  connection,
+  EnrolmentRequired,
+  originOf,
+  server,
+  session,
+  logIn,
+  UnreachableError,
+} from "../api/xenapi";
 import { Field, Form, useFormAction, type FormValues } from "../form";
 import { readCode, EnrolSteps, useCodePrompt, type Secret } from "./second-factor";
 import { Logo } from "../icon";
@@ -28,10 +38,22 @@ export function LoginDialog() {
    * unless data is already displayed or the user has started typing.
    */
   async function checkMaster() {
-    const health = await fetch(`${server.peek()}/health`).then((response) => response.json(), () => ({})); // the login attempt will report the error
+    const health = await fetch(`${server.peek()}/health`).then(
+      (response) => response.json(),
+      () => ({}),
+    ); // the login attempt will report the error
     hasSso.value = health.has_sso === true;
-    const isUntouched = [...(dialog.current?.querySelectorAll("input") ?? [])].every((input) => !input.value);
-    if (!health.is_leader && health.leader && session.peek() === "" && connection.peek() === "" && isUntouched) redirectTo(originOf(health.leader));
+    const isUntouched = [...(dialog.current?.querySelectorAll("input") ?? [])].every(
+      (input) => !input.value,
+    );
+    if (
+      !health.is_leader &&
+      health.leader &&
+      session.peek() === "" &&
+      connection.peek() === "" &&
+      isUntouched
+    )
+      redirectTo(originOf(health.leader));
   }
 
   function redirectTo(origin: string) {
@@ -44,11 +66,23 @@ export function LoginDialog() {
       await prompt.attempt(logIn(values.text("user"), values.text("password"), readCode(values)));
     } catch (error) {
       if (error instanceof EnrolmentRequired) {
-        enrolment.value = { ref: error.ref, secret: await callInSession<Secret>(error.ref, "session.begin_totp_enrolment", values.text("password")) };
+        enrolment.value = {
+          ref: error.ref,
+          secret: await callInSession<Secret>(
+            error.ref,
+            "session.begin_totp_enrolment",
+            values.text("password"),
+          ),
+        };
         return;
       }
       // A browser offers to accept the leader's untrusted certificate only when it navigates to the leader.
-      if (error instanceof UnreachableError && server.peek() !== location.origin && connection.peek() === "") redirectTo(server.peek());
+      if (
+        error instanceof UnreachableError &&
+        server.peek() !== location.origin &&
+        connection.peek() === ""
+      )
+        redirectTo(server.peek());
       else throw error;
     }
   }
@@ -56,22 +90,59 @@ export function LoginDialog() {
   const pending = enrolment.value;
   return (
     // Chromium closes the dialog on a second Escape unless `closedby` is set, which other browsers do not support yet.
-    <dialog ref={dialog} class="sign-in" closedby="none" onCancel={(event) => event.preventDefault()} aria-labelledby={pending ? "enrol-title" : "sign-in-title"}>
-      {pending && <EnrolSteps sessionRef={pending.ref} initialSecret={pending.secret} onDone={() => adoptSession(pending.ref)} onCancel={() => (enrolment.value = null)} />}
-      {!pending && <Form onValues={(values) => runAction(submit(values))}>
-        <h1 id="sign-in-title" class="brand"><Logo />vmpool</h1>
-        {connection.value !== "" && <p>Your session has expired. Log in again to continue.</p>}
-        <Field label="User" name="user" autocomplete="username" required autofocus disabled={isRedirecting.value} />
-        <Field label="Password" name="password" type="password" autocomplete="current-password" required disabled={isRedirecting.value} />
-        {prompt.field}
-        {errorAlert}
-        <button class="primary" disabled={isBusy}>Log in</button>
-        {hasSso.value && (
-          <a href={`${server.value}/sign-in`} onClick={() => sessionStorage.setItem(ROUTE_STORAGE_KEY, location.hash)}>
-            Use single sign-on
-          </a>
-        )}
-      </Form>}
+    <dialog
+      ref={dialog}
+      class="sign-in"
+      closedby="none"
+      onCancel={(event) => event.preventDefault()}
+      aria-labelledby={pending ? "enrol-title" : "sign-in-title"}
+    >
+      {pending && (
+        <EnrolSteps
+          sessionRef={pending.ref}
+          initialSecret={pending.secret}
+          onDone={() => adoptSession(pending.ref)}
+          onCancel={() => (enrolment.value = null)}
+        />
+      )}
+      {!pending && (
+        <Form onValues={(values) => runAction(submit(values))}>
+          <h1 id="sign-in-title" class="brand">
+            <Logo />
+            vmpool
+          </h1>
+          {connection.value !== "" && <p>Your session has expired. Log in again to continue.</p>}
+          <Field
+            label="User"
+            name="user"
+            autocomplete="username"
+            required
+            autofocus
+            disabled={isRedirecting.value}
+          />
+          <Field
+            label="Password"
+            name="password"
+            type="password"
+            autocomplete="current-password"
+            required
+            disabled={isRedirecting.value}
+          />
+          {prompt.field}
+          {errorAlert}
+          <button class="primary" disabled={isBusy}>
+            Log in
+          </button>
+          {hasSso.value && (
+            <a
+              href={`${server.value}/sign-in`}
+              onClick={() => sessionStorage.setItem(ROUTE_STORAGE_KEY, location.hash)}
+            >
+              Use single sign-on
+            </a>
+          )}
+        </Form>
+      )}
     </dialog>
   );
 }

@@ -11,13 +11,26 @@ export const isEnrolling = signal(false);
 function CodeField() {
   const ref = useRef<HTMLInputElement>(null);
   useEffect(() => ref.current?.focus(), []);
-  return <label>One-time code or recovery code<input ref={ref} name="code" autocomplete="one-time-code" autocapitalize="none" spellcheck={false} required /></label>;
+  return (
+    <label>
+      One-time code or recovery code
+      <input
+        ref={ref}
+        name="code"
+        autocomplete="one-time-code"
+        autocapitalize="none"
+        spellcheck={false}
+        required
+      />
+    </label>
+  );
 }
 
 export const readCode = (values: FormValues): string => values.text("code").replace(/\s/g, "");
 
 /** Return the password in the form field `field` with the one-time code appended, as the API expects it. */
-export const withCode = (values: FormValues, field: string): string => values.text(field) + readCode(values);
+export const withCode = (values: FormValues, field: string): string =>
+  values.text(field) + readCode(values);
 
 /**
  * A hook that prompts for a one-time code once the pool requires one. `attempt` waits for an action
@@ -45,31 +58,63 @@ export function useCodePrompt() {
  * The steps to set up, replace or disable two-factor authentication for the user of the session `sessionRef`.
  * `initialSecret` is given if the enrolment has already begun. Disabling logs out and reloads the page, without `onDone`.
  */
-export function EnrolSteps({ sessionRef, initialSecret, onDone, onCancel }: { sessionRef: string; initialSecret?: Secret; onDone: () => void; onCancel: () => void }) {
+export function EnrolSteps({
+  sessionRef,
+  initialSecret,
+  onDone,
+  onCancel,
+}: {
+  sessionRef: string;
+  initialSecret?: Secret;
+  onDone: () => void;
+  onCancel: () => void;
+}) {
   const { runAction, isBusy, errorAlert } = useFormAction();
   const prompt = useCodePrompt();
   const secret = useSignal(initialSecret);
   const codes = useSignal<string[]>([]);
 
   async function begin(values: FormValues) {
-    secret.value = await prompt.attempt(callInSession<Secret>(sessionRef, "session.begin_totp_enrolment", withCode(values, "password")));
+    secret.value = await prompt.attempt(
+      callInSession<Secret>(
+        sessionRef,
+        "session.begin_totp_enrolment",
+        withCode(values, "password"),
+      ),
+    );
   }
 
   async function confirm(values: FormValues) {
-    codes.value = await callInSession<string[]>(sessionRef, "session.confirm_totp_enrolment", values.text("confirmation").replace(/\s/g, ""));
+    codes.value = await callInSession<string[]>(
+      sessionRef,
+      "session.confirm_totp_enrolment",
+      values.text("confirmation").replace(/\s/g, ""),
+    );
     forgetPassword();
   }
 
   async function disable(values: FormValues) {
-    const done = callInSession(sessionRef, "session.disable_totp", withCode(values, "password")).then(() => true);
+    const done = callInSession(
+      sessionRef,
+      "session.disable_totp",
+      withCode(values, "password"),
+    ).then(() => true);
     if (await prompt.attempt(done)) await logOut().then(() => location.reload());
   }
 
   const buttons = (confirmLabel: string) => (
     <div class="buttons">
-      <button type="button" onClick={onCancel}>Cancel</button>
-      <button class="primary" disabled={isBusy}>{confirmLabel}</button>
-      {!secret.value && prompt.field && <button class="danger" name="disable" value="yes" disabled={isBusy}>Disable</button>}
+      <button type="button" onClick={onCancel}>
+        Cancel
+      </button>
+      <button class="primary" disabled={isBusy}>
+        {confirmLabel}
+      </button>
+      {!secret.value && prompt.field && (
+        <button class="danger" name="disable" value="yes" disabled={isBusy}>
+          Disable
+        </button>
+      )}
     </div>
   );
   const title = <h2 id="enrol-title">Two-factor authentication</h2>;
@@ -77,9 +122,16 @@ export function EnrolSteps({ sessionRef, initialSecret, onDone, onCancel }: { se
     return (
       <Form key="codes" onValues={onDone}>
         {title}
-        <p>Store these recovery codes in a safe place. Each works once in place of a one-time code. They are shown only now.</p>
-        <pre aria-label="Recovery codes" role="group">{codes.value.join("\n")}</pre>
-        <button class="primary" autofocus>Done</button>
+        <p>
+          Store these recovery codes in a safe place. Each works once in place of a one-time code.
+          They are shown only now.
+        </p>
+        <pre aria-label="Recovery codes" role="group">
+          {codes.value.join("\n")}
+        </pre>
+        <button class="primary" autofocus>
+          Done
+        </button>
       </Form>
     );
   }
@@ -87,20 +139,46 @@ export function EnrolSteps({ sessionRef, initialSecret, onDone, onCancel }: { se
     return (
       <Form key="confirm" onValues={(values) => runAction(confirm(values))}>
         {title}
-        <p>{initialSecret && "This pool requires a second factor. "}Scan the QR code with an authenticator app, or type the secret into it.</p>
-        <p><img src={secret.value.qr_code} alt="QR code of the secret" /></p>
+        <p>
+          {initialSecret && "This pool requires a second factor. "}Scan the QR code with an
+          authenticator app, or type the secret into it.
+        </p>
+        <p>
+          <img src={secret.value.qr_code} alt="QR code of the secret" />
+        </p>
         <Field label="Secret" readOnly value={secret.value.secret} />
-        <Field label="Code from the app" name="confirmation" inputMode="numeric" autocomplete="one-time-code" required autofocus />
+        <Field
+          label="Code from the app"
+          name="confirmation"
+          inputMode="numeric"
+          autocomplete="one-time-code"
+          required
+          autofocus
+        />
         {errorAlert}
         {buttons("Confirm")}
       </Form>
     );
   }
   return (
-    <Form key="begin" onValues={(values) => runAction(values.has("disable") ? disable(values) : begin(values))}>
+    <Form
+      key="begin"
+      onValues={(values) => runAction(values.has("disable") ? disable(values) : begin(values))}
+    >
       {title}
-      <p>{prompt.field ? "You have a second factor. Continue to replace it, or disable it." : "Enter your password to set up an authenticator app."}</p>
-      <Field label="Your password" name="password" type="password" autocomplete="current-password" required autofocus />
+      <p>
+        {prompt.field
+          ? "You have a second factor. Continue to replace it, or disable it."
+          : "Enter your password to set up an authenticator app."}
+      </p>
+      <Field
+        label="Your password"
+        name="password"
+        type="password"
+        autocomplete="current-password"
+        required
+        autofocus
+      />
       {prompt.field}
       {errorAlert}
       {buttons("Continue")}

@@ -30,7 +30,8 @@ const ROLES: Record<string, string> = {
   "vm-power-admin": "Can also migrate VMs and take snapshots.",
   "pool-operator": "Can also manage hosts, storage, networks and high availability.",
   "pool-admin": "Has full access.",
-  replicator: "For a remote pool: can send replicas of its VMs and request the VMs that are replicated to it.",
+  replicator:
+    "For a remote pool: can send replicas of its VMs and request the VMs that are replicated to it.",
 };
 const KINDS = { user: "user", group: "LDAP or single sign-on group", token: "API token" };
 const TOKEN_DAYS = 90;
@@ -39,26 +40,45 @@ const DAY_MS = 86_400_000;
 
 type Roles = Record<string, Ref>;
 
-const roleOptions = (roles: Roles): Option[] => Object.entries(roles).map(([role, ref]) => [ref, role]);
+const roleOptions = (roles: Roles): Option[] =>
+  Object.entries(roles).map(([role, ref]) => [ref, role]);
 
 const BULK_ACTIONS: BulkAction<Subject>[] = [
-  { label: "Remove", method: "subject.destroy", isDestructive: true, consequences: "Their sessions are terminated immediately.", run: forEachRow((subject) => runTask("subject.destroy", subject.ref)) },
+  {
+    label: "Remove",
+    method: "subject.destroy",
+    isDestructive: true,
+    consequences: "Their sessions are terminated immediately.",
+    run: forEachRow((subject) => runTask("subject.destroy", subject.ref)),
+  },
 ];
 
 export function UsersView() {
   useEffect(watchDetails, []);
   const roles = useSignal<Roles>({});
   useEffect(() => {
-    const lookups = Object.keys(ROLES).map(async (name) => [name, (await call<Ref[]>("role.get_by_name_label", name))[0]!] as const);
-    reportFailure("Load roles", Promise.all(lookups).then((entries) => (roles.value = Object.fromEntries(entries))));
+    const lookups = Object.keys(ROLES).map(
+      async (name) => [name, (await call<Ref[]>("role.get_by_name_label", name))[0]!] as const,
+    );
+    reportFailure(
+      "Load roles",
+      Promise.all(lookups).then((entries) => (roles.value = Object.fromEntries(entries))),
+    );
   }, []);
-  const subjects = [...records.subject.value.values()].sort((a, b) => a.subject_identifier.localeCompare(b.subject_identifier));
+  const subjects = [...records.subject.value.values()].sort((a, b) =>
+    a.subject_identifier.localeCompare(b.subject_identifier),
+  );
   return (
     <>
       <section class="stack" aria-label="Users">
         <div class="toolbar">
-          <p>Users, groups and API tokens. Users in the masters' password files, such as root, are not listed.</p>
-          <FormDialog label="Add user, group or token" icon="add" method="subject.create">{(close, cancel) => <NewUser roles={roles.value} close={close} cancel={cancel} />}</FormDialog>
+          <p>
+            Users, groups and API tokens. Users in the masters' password files, such as root, are
+            not listed.
+          </p>
+          <FormDialog label="Add user, group or token" icon="add" method="subject.create">
+            {(close, cancel) => <NewUser roles={roles.value} close={close} cancel={cancel} />}
+          </FormDialog>
         </div>
         <Table
           label="Users"
@@ -69,7 +89,11 @@ export function UsersView() {
           nameOf={(subject) => subject.subject_identifier}
           actions={(subject) => <Actions subject={subject} roles={roles.value} />}
           bulkActions={BULK_ACTIONS}
-          empty={<EmptyState icon="user" title="No users yet">Only users in the masters' password files can log in.</EmptyState>}
+          empty={
+            <EmptyState icon="user" title="No users yet">
+              Only users in the masters' password files can log in.
+            </EmptyState>
+          }
         />
       </section>
       <div class="card-grid even">
@@ -83,10 +107,16 @@ export function UsersView() {
 function Authentication() {
   return (
     <Card title="Authentication" icon="key">
-      <p class="detail">Change your own password, or set up an authenticator app as a second factor.</p>
+      <p class="detail">
+        Change your own password, or set up an authenticator app as a second factor.
+      </p>
       <div class="actions">
-        <FormDialog label="Change password" method="session.change_password">{(close, cancel) => <PasswordForm close={close} cancel={cancel} />}</FormDialog>
-        <button disabled={!!pastRecords.value} onClick={() => (isEnrolling.value = true)}>Two-factor authentication…</button>
+        <FormDialog label="Change password" method="session.change_password">
+          {(close, cancel) => <PasswordForm close={close} cancel={cancel} />}
+        </FormDialog>
+        <button disabled={!!pastRecords.value} onClick={() => (isEnrolling.value = true)}>
+          Two-factor authentication…
+        </button>
       </div>
       {isPermitted("pool.set_totp_required") && <TotpPolicy />}
       {isEnrolling.value && <EnrolDialog />}
@@ -99,12 +129,28 @@ function TotpPolicy() {
   if (!pool) return null;
 
   async function change(ref: Ref, isRequired: boolean) {
-    const detail = "Users without a second factor are logged out and must enrol at their next login. Mark service accounts first.";
-    if (!isRequired || (await showDialog({ title: "Require two-factor authentication", detail, confirmLabel: "Require" }))) await call("pool.set_totp_required", ref, isRequired);
+    const detail =
+      "Users without a second factor are logged out and must enrol at their next login. Mark service accounts first.";
+    if (
+      !isRequired ||
+      (await showDialog({
+        title: "Require two-factor authentication",
+        detail,
+        confirmLabel: "Require",
+      }))
+    )
+      await call("pool.set_totp_required", ref, isRequired);
   }
 
   return (
-    <Checkbox checked={pool.totp_required} disabled={!!pastRecords.value} onClick={(event) => (event.preventDefault(), reportFailure("Set the two-factor policy", change(pool.ref, !pool.totp_required)))}>
+    <Checkbox
+      checked={pool.totp_required}
+      disabled={!!pastRecords.value}
+      onClick={(event) => (
+        event.preventDefault(),
+        reportFailure("Set the two-factor policy", change(pool.ref, !pool.totp_required))
+      )}
+    >
       Require two-factor authentication
     </Checkbox>
   );
@@ -112,14 +158,30 @@ function TotpPolicy() {
 
 function kindOf(subject: Subject): string {
   if (subject.is_token) return `token, expires ${formatMoment(parseTime(subject.valid_until))}`;
-  return [subject.is_group ? "group" : "user", subject.is_service_account && "service account", subject.has_totp && "two-factor"].filter(Boolean).join(", ");
+  return [
+    subject.is_group ? "group" : "user",
+    subject.is_service_account && "service account",
+    subject.has_totp && "two-factor",
+  ]
+    .filter(Boolean)
+    .join(", ");
 }
 
 const columnsFor = (roles: Roles): Column<Subject>[] => [
   { label: "Name", value: (subject) => subject.subject_identifier },
   { label: "Type", needs: "medium", value: kindOf },
-  { label: "Role", value: (subject) => Object.keys(roles).find((role) => subject.roles.includes(roles[role]!)) ?? "", cell: (subject) => <RoleSelect subject={subject} roles={roles} /> },
-  { label: "Scope", kind: "text", needs: "medium", value: (subject) => describeScope(subject.scope) || "entire pool" },
+  {
+    label: "Role",
+    value: (subject) =>
+      Object.keys(roles).find((role) => subject.roles.includes(roles[role]!)) ?? "",
+    cell: (subject) => <RoleSelect subject={subject} roles={roles} />,
+  },
+  {
+    label: "Scope",
+    kind: "text",
+    needs: "medium",
+    value: (subject) => describeScope(subject.scope) || "entire pool",
+  },
 ];
 
 function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
@@ -127,12 +189,19 @@ function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
 
   async function setRole(role: Ref) {
     if (!subject.roles.includes(role)) await runTask("subject.add_to_roles", subject.ref, role);
-    for (const current of subject.roles) if (current !== role) await call("subject.remove_from_roles", subject.ref, current);
+    for (const current of subject.roles)
+      if (current !== role) await call("subject.remove_from_roles", subject.ref, current);
   }
 
   const isDisabled = !!pastRecords.value || subject.is_token || !isPermitted("subject.create");
   return (
-    <select {...openOnKey} aria-label={label} disabled={isDisabled} value={subject.roles[0]} onChange={(event) => reportFailure(label, setRole(event.currentTarget.value))}>
+    <select
+      {...openOnKey}
+      aria-label={label}
+      disabled={isDisabled}
+      value={subject.roles[0]}
+      onChange={(event) => reportFailure(label, setRole(event.currentTarget.value))}
+    >
       <Options of={roleOptions(roles)} />
     </select>
   );
@@ -141,8 +210,19 @@ function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
 function ScopeForm({ subject, close, cancel }: { subject: Subject } & FormControls) {
   const name = subject.subject_identifier;
   return (
-    <Form aria-label={`Scope of ${name}`} onValues={(values) => reportFailure(`Set scope of ${name}`, call("subject.set_scope", subject.ref, readScope(values)).then(close))}>
-      <p class="detail">With a scope, {name} sees only the matching VMs. Without one, the role applies to the entire pool.</p>
+    <Form
+      aria-label={`Scope of ${name}`}
+      onValues={(values) =>
+        reportFailure(
+          `Set scope of ${name}`,
+          call("subject.set_scope", subject.ref, readScope(values)).then(close),
+        )
+      }
+    >
+      <p class="detail">
+        With a scope, {name} sees only the matching VMs. Without one, the role applies to the entire
+        pool.
+      </p>
       <ScopeFields scope={subject.scope} />
       <div class="buttons">
         {cancel}
@@ -158,16 +238,36 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
 
   async function setPassword() {
     const text = { label: "Password", value: "", isSecret: true };
-    await showDialog({ title: `Set password for ${name}`, detail: "The user's sessions will be terminated.", confirmLabel: "Set", text, run: (input) => call("subject.set_password", subject.ref, input.text) });
+    await showDialog({
+      title: `Set password for ${name}`,
+      detail: "The user's sessions will be terminated.",
+      confirmLabel: "Set",
+      text,
+      run: (input) => call("subject.set_password", subject.ref, input.text),
+    });
   }
 
   async function resetTotp() {
-    const options = { title: `Reset second factor of ${name}`, detail: "The user's sessions will be terminated. The password alone is then sufficient to enrol again.", confirmLabel: "Reset", isDestructive: true };
+    const options = {
+      title: `Reset second factor of ${name}`,
+      detail:
+        "The user's sessions will be terminated. The password alone is then sufficient to enrol again.",
+      confirmLabel: "Reset",
+      isDestructive: true,
+    };
     if (await showDialog(options)) await call("subject.reset_totp", subject.ref);
   }
 
   async function remove() {
-    if (await showDialog({ title: `Remove ${name}`, detail: "Its sessions are terminated immediately.", confirmLabel: "Remove", isDestructive: true })) await runTask("subject.destroy", subject.ref);
+    if (
+      await showDialog({
+        title: `Remove ${name}`,
+        detail: "Its sessions are terminated immediately.",
+        confirmLabel: "Remove",
+        isDestructive: true,
+      })
+    )
+      await runTask("subject.destroy", subject.ref);
   }
 
   return (
@@ -177,17 +277,50 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
           checked={subject.is_service_account}
           disabled={isPast}
           aria-label={`Service account: ${name}`}
-          onClick={(event) => (event.preventDefault(), reportFailure(`Service account: ${name}`, call("subject.set_is_service_account", subject.ref, !subject.is_service_account)))}
+          onClick={(event) => (
+            event.preventDefault(),
+            reportFailure(
+              `Service account: ${name}`,
+              call("subject.set_is_service_account", subject.ref, !subject.is_service_account),
+            )
+          )}
         >
           <span class="detail">Service account</span>
         </Checkbox>
       )}
-      {subject.has_totp && <IconButton icon="reboot" label={`Reset second factor of ${name}`} disabled={isPast} onClick={() => reportFailure(`Reset second factor of ${name}`, resetTotp())} />}
-      {SCOPED_ROLES.some((role) => subject.roles.includes(roles[role]!)) && (
-        <FormDialog label={`Edit scope of ${name}`} icon="edit" isCompact method="subject.set_scope">{(close, cancel) => <ScopeForm subject={subject} close={close} cancel={cancel} />}</FormDialog>
+      {subject.has_totp && (
+        <IconButton
+          icon="reboot"
+          label={`Reset second factor of ${name}`}
+          disabled={isPast}
+          onClick={() => reportFailure(`Reset second factor of ${name}`, resetTotp())}
+        />
       )}
-      {!subject.is_token && !subject.is_group && <IconButton icon="key" label={`Set password for ${name}`} disabled={isPast} onClick={() => reportFailure(`Set password for ${name}`, setPassword())} />}
-      <IconButton icon="delete" class="danger" label={`Remove ${name}`} disabled={isPast} onClick={() => reportFailure(`Remove ${name}`, remove())} />
+      {SCOPED_ROLES.some((role) => subject.roles.includes(roles[role]!)) && (
+        <FormDialog
+          label={`Edit scope of ${name}`}
+          icon="edit"
+          isCompact
+          method="subject.set_scope"
+        >
+          {(close, cancel) => <ScopeForm subject={subject} close={close} cancel={cancel} />}
+        </FormDialog>
+      )}
+      {!subject.is_token && !subject.is_group && (
+        <IconButton
+          icon="key"
+          label={`Set password for ${name}`}
+          disabled={isPast}
+          onClick={() => reportFailure(`Set password for ${name}`, setPassword())}
+        />
+      )}
+      <IconButton
+        icon="delete"
+        class="danger"
+        label={`Remove ${name}`}
+        disabled={isPast}
+        onClick={() => reportFailure(`Remove ${name}`, remove())}
+      />
     </RequirePermission>
   );
 }
@@ -197,21 +330,34 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
  * identity provider. An empty `scope` means the whole pool. If the password, scope or role cannot
  * be set, the subject is destroyed again.
  */
-async function createUser(name: string, role: Ref, password: string, scope: string[]): Promise<void> {
+async function createUser(
+  name: string,
+  role: Ref,
+  password: string,
+  scope: string[],
+): Promise<void> {
   const kind = { "subject-is-group": String(!password) };
   const user = await runTask("subject.create", { subject_identifier: name, other_config: kind });
-  await completeOrUndo(() => runTask("subject.destroy", user), async () => {
-    if (password) await call("subject.set_password", user, password);
-    if (scope.length > 0) await call("subject.set_scope", user, scope);
-    await runTask("subject.add_to_roles", user, role);
-  });
+  await completeOrUndo(
+    () => runTask("subject.destroy", user),
+    async () => {
+      if (password) await call("subject.set_password", user, password);
+      if (scope.length > 0) await call("subject.set_scope", user, scope);
+      await runTask("subject.add_to_roles", user, role);
+    },
+  );
 }
 
 /**
  * Create an API token that is valid for `days` days, and return it. The pool cannot show the token
  * again. An empty `scope` means the whole pool.
  */
-export function issueToken(name: string, role: Ref, days: number, scope: string[] = []): Promise<string> {
+export function issueToken(
+  name: string,
+  role: Ref,
+  days: number,
+  scope: string[] = [],
+): Promise<string> {
   const expiry = new Date(Date.now() + days * DAY_MS).toISOString().replace(/-|\.\d+/g, "");
   return call<string>("subject.create_token", name, role, expiry, scope);
 }
@@ -219,16 +365,39 @@ export function issueToken(name: string, role: Ref, days: number, scope: string[
 async function createToken(name: string, role: Ref, days: number, scope: string[]): Promise<void> {
   const token = await issueToken(name, role, days, scope);
   const detail = `The token is valid for ${days} days and is shown only once.`;
-  await showDialog({ title: `API token ${name}`, detail, confirmLabel: "Done", isNotice: true, text: { label: "Token", value: token } });
+  await showDialog({
+    title: `API token ${name}`,
+    detail,
+    confirmLabel: "Done",
+    isNotice: true,
+    text: { label: "Token", value: token },
+  });
 }
 
 function PasswordForm({ close, cancel }: FormControls) {
   const prompt = useCodePrompt();
-  const submit = (values: FormValues) => reportFailure("Change password", prompt.attempt(changePassword(withCode(values, "old"), values.text("next")).then(close)));
+  const submit = (values: FormValues) =>
+    reportFailure(
+      "Change password",
+      prompt.attempt(changePassword(withCode(values, "old"), values.text("next")).then(close)),
+    );
   return (
     <Form aria-label="Change password" onValues={submit}>
-      <Field label="Current password" name="old" type="password" required autocomplete="current-password" />
-      <Field label="New password" name="next" type="password" required minLength={8} autocomplete="new-password" />
+      <Field
+        label="Current password"
+        name="old"
+        type="password"
+        required
+        autocomplete="current-password"
+      />
+      <Field
+        label="New password"
+        name="next"
+        type="password"
+        required
+        minLength={8}
+        autocomplete="new-password"
+      />
       {prompt.field}
       <div class="buttons">
         {cancel}
@@ -244,19 +413,51 @@ function NewUser({ roles, close, cancel }: { roles: Roles } & FormControls) {
 
   function submit(values: FormValues) {
     const [name, role, scope] = [values.text("name"), values.text("role"), readScope(values)];
-    const created = kind.value === "token" ? createToken(name, role, Number(values.get("days")), scope) : createUser(name, role, values.text("password"), scope);
+    const created =
+      kind.value === "token"
+        ? createToken(name, role, Number(values.get("days")), scope)
+        : createUser(name, role, values.text("password"), scope);
     reportFailure(`Add ${name}`, created.then(close));
   }
 
   return (
     <Form aria-label="Add user" onValues={submit}>
-      <Select label="Type" value={kind} options={Object.entries(KINDS)} onPick={(value) => (kind.value = value)} />
+      <Select
+        label="Type"
+        value={kind}
+        options={Object.entries(KINDS)}
+        onPick={(value) => (kind.value = value)}
+      />
       <Field label="Name" name="name" required autocomplete="off" />
-      {kind.value === "user" && <Field label="Password" name="password" type="password" required minLength={8} autocomplete="new-password" />}
-      {kind.value === "token" && (
-        <Field label="Validity (days)" name="days" type="number" min="1" max={TOKEN_DAYS_MAX} required defaultValue={String(TOKEN_DAYS)} />
+      {kind.value === "user" && (
+        <Field
+          label="Password"
+          name="password"
+          type="password"
+          required
+          minLength={8}
+          autocomplete="new-password"
+        />
       )}
-      <Select label="Role" name="role" options={roleOptions(roles)} onPick={(ref) => (selectedRole.value = Object.keys(roles).find((role) => roles[role] === ref)!)} />
+      {kind.value === "token" && (
+        <Field
+          label="Validity (days)"
+          name="days"
+          type="number"
+          min="1"
+          max={TOKEN_DAYS_MAX}
+          required
+          defaultValue={String(TOKEN_DAYS)}
+        />
+      )}
+      <Select
+        label="Role"
+        name="role"
+        options={roleOptions(roles)}
+        onPick={(ref) =>
+          (selectedRole.value = Object.keys(roles).find((role) => roles[role] === ref)!)
+        }
+      />
       <p class="detail">{ROLES[selectedRole.value]}</p>
       {SCOPED_ROLES.includes(selectedRole.value) && <ScopeFields scope={[]} />}
       <div class="buttons">

@@ -7,5 +7,9 @@ import { formatNames } from "../model/view";
 const LISTED_NAMES_MAX = 10;
 
 export function AffectedVms({ vms }: { vms: Vm[] }) {
-  return vms.length > 0 ? <p><strong>{formatNames(vms, LISTED_NAMES_MAX)}</strong></p> : null;
+  return vms.length > 0 ? (
+    <p>
+      <strong>{formatNames(vms, LISTED_NAMES_MAX)}</strong>
+    </p>
+  ) : null;
 }

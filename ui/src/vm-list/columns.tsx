@@ -5,7 +5,16 @@ import { records } from "../api/live";
 import type { Vm } from "../api/records";
 import { Checkbox } from "../form";
 import { hasVmLoads, loadOfVm } from "../model/load";
-import { updateRoute, formatBytes, formatDuration, guests, memoryOf, nameOf, route, parseTime } from "../model/view";
+import {
+  updateRoute,
+  formatBytes,
+  formatDuration,
+  guests,
+  memoryOf,
+  nameOf,
+  route,
+  parseTime,
+} from "../model/view";
 import { protectionOf } from "../vm/protection";
 import { Menu } from "../menu";
 import { lastBackupDate } from "../backups/restore-points";
@@ -35,15 +44,35 @@ const NAME_SHARE_MAX = 0.4;
 /** The columns, keyed by their names in the URL parameter "columns". If space is limited, earlier columns take precedence. */
 export const COLUMNS: Record<string, Column> = {
   host: { label: "Host", px: 90, text: (vm) => nameOf(vm.resident_on) },
-  cpu: { label: "CPU", px: 70, text: (vm) => formatLoad(loadOfVm(vm.uuid)), amount: (vm) => loadOfVm(vm.uuid) ?? -1 },
+  cpu: {
+    label: "CPU",
+    px: 70,
+    text: (vm) => formatLoad(loadOfVm(vm.uuid)),
+    amount: (vm) => loadOfVm(vm.uuid) ?? -1,
+  },
   memory: { label: "Memory", px: 90, text: (vm) => formatBytes(memoryOf(vm)), amount: memoryOf },
   address: { label: "IP address", px: 140, text: addressOf, isOptional: true },
   protection: { label: "Protection", px: 100, text: describeProtection, isOptional: true },
   tags: { label: "Tags", px: 135, text: (vm) => vm.tags.join(", "), isOptional: true },
   uptime: { label: "Uptime", px: 80, text: (vm) => formatDuration(uptimeOf(vm)), amount: uptimeOf },
-  disk: { label: "Disk", px: 80, text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""), amount: totalDiskSize },
-  backup: { label: "Backup", px: 140, text: ({ uuid }) => lastBackupDate(uuid) && `${lastBackupDate(uuid)} UTC`, isOptional: true },
-  cpus: { label: "vCPUs", px: 80, text: (vm) => String(vm.VCPUs_at_startup), amount: (vm) => vm.VCPUs_at_startup },
+  disk: {
+    label: "Disk",
+    px: 80,
+    text: (vm) => (totalDiskSize(vm) ? formatBytes(totalDiskSize(vm)) : ""),
+    amount: totalDiskSize,
+  },
+  backup: {
+    label: "Backup",
+    px: 140,
+    text: ({ uuid }) => lastBackupDate(uuid) && `${lastBackupDate(uuid)} UTC`,
+    isOptional: true,
+  },
+  cpus: {
+    label: "vCPUs",
+    px: 80,
+    text: (vm) => String(vm.VCPUs_at_startup),
+    amount: (vm) => vm.VCPUs_at_startup,
+  },
 };
 
 /**
@@ -61,11 +90,15 @@ const usedColumns = computed(() =>
 /** Return the columns named in the URL, or by default `usedColumns`. */
 function requestedColumns(): string[] {
   const { columns } = route.value;
-  return columns ? Object.keys(COLUMNS).filter((id) => columns.split(",").includes(id)) : usedColumns.value;
+  return columns
+    ? Object.keys(COLUMNS).filter((id) => columns.split(",").includes(id))
+    : usedColumns.value;
 }
 
 const longestName = computed(() => Math.max(0, ...guests.value.map((vm) => vm.name_label.length)));
-const longestTags = computed(() => Math.max(0, ...guests.value.map((vm) => vm.tags.join(", ").length)));
+const longestTags = computed(() =>
+  Math.max(0, ...guests.value.map((vm) => vm.tags.join(", ").length)),
+);
 
 interface Layout {
   /** The widths of the visible columns, by ID. */
@@ -83,44 +116,74 @@ export const layout = computed<Layout>(() => layoutFor(width.value));
 function layoutFor(width: number): Layout {
   const hasAction = width >= WITH_ACTION_PX_MIN;
   let space = width - NAME_PX_MIN - (hasAction ? ACTION_PX : 0);
-  const columns = requestedColumns().filter((id) => (space -= COLUMNS[id]!.px) >= 0).map((id) => ({ id, px: COLUMNS[id]!.px }));
-  space = width - NAME_PX_MIN - (hasAction ? ACTION_PX : 0) - columns.reduce((sum, { px }) => sum + px, 0);
+  const columns = requestedColumns()
+    .filter((id) => (space -= COLUMNS[id]!.px) >= 0)
+    .map((id) => ({ id, px: COLUMNS[id]!.px }));
+  space =
+    width -
+    NAME_PX_MIN -
+    (hasAction ? ACTION_PX : 0) -
+    columns.reduce((sum, { px }) => sum + px, 0);
   const allocate = (requested: number) => {
     const allocatedPx = Math.max(0, Math.min(space, requested));
     space -= allocatedPx;
     return allocatedPx;
   };
-  const namePx = Math.min(NAME_SHARE_MAX * width, NAME_CONTROLS_PX + CHARACTER_PX * longestName.value);
+  const namePx = Math.min(
+    NAME_SHARE_MAX * width,
+    NAME_CONTROLS_PX + CHARACTER_PX * longestName.value,
+  );
   const name = NAME_PX_MIN + allocate(namePx - NAME_PX_MIN);
   const tags = columns.find(({ id }) => id === "tags");
   if (tags) tags.px += allocate(CHARACTER_PX * longestTags.value + 30 - tags.px);
-  return { widths: Object.fromEntries(columns.map(({ id, px }) => [id, px])), namePx: name - CHECKBOX_PX, hasAction };
+  return {
+    widths: Object.fromEntries(columns.map(({ id, px }) => [id, px])),
+    namePx: name - CHECKBOX_PX,
+    hasAction,
+  };
 }
 
 export function ColumnPicker() {
   const requested = requestedColumns();
   const hidden = requested.filter((id) => !layout.value.widths[id]);
-  const toggle = (id: string) => updateRoute({ columns: (requested.includes(id) ? requested.filter((each) => each !== id) : [...requested, id]).join() });
+  const toggle = (id: string) =>
+    updateRoute({
+      columns: (requested.includes(id)
+        ? requested.filter((each) => each !== id)
+        : [...requested, id]
+      ).join(),
+    });
   return (
     <Menu label="Columns">
       {Object.entries(COLUMNS).map(([id, { label }]) => (
-        <Checkbox key={id} checked={requested.includes(id)} onChange={() => toggle(id)}>{label}</Checkbox>
+        <Checkbox key={id} checked={requested.includes(id)} onChange={() => toggle(id)}>
+          {label}
+        </Checkbox>
       ))}
-      {hidden.length > 0 && <p class="detail">Not enough space for {hidden.map((id) => COLUMNS[id]!.label).join(", ")}</p>}
+      {hidden.length > 0 && (
+        <p class="detail">
+          Not enough space for {hidden.map((id) => COLUMNS[id]!.label).join(", ")}
+        </p>
+      )}
     </Menu>
   );
 }
 
 function describeProtection(vm: Vm): string {
   const { hasHa, hasReplica, hasRecentBackup } = protectionOf(vm);
-  return [hasHa && "HA", hasReplica && "Replica", hasRecentBackup && "Backup"].filter(Boolean).join(", ");
+  return [hasHa && "HA", hasReplica && "Replica", hasRecentBackup && "Backup"]
+    .filter(Boolean)
+    .join(", ");
 }
 
-const formatLoad = (load: number | undefined) => (load === undefined ? "" : `${Math.round(100 * load)} %`);
+const formatLoad = (load: number | undefined) =>
+  load === undefined ? "" : `${Math.round(100 * load)} %`;
 
 /** Return the first IP address that the guest reported, preferring IPv4, or "" if there is none. */
 function addressOf(vm: Vm): string {
-  const addresses = Object.values(records.vm_guest_metrics.value.get(vm.guest_metrics)?.networks ?? {});
+  const addresses = Object.values(
+    records.vm_guest_metrics.value.get(vm.guest_metrics)?.networks ?? {},
+  );
   return addresses.find((address) => !address.includes(":")) ?? addresses[0] ?? "";
 }
 
@@ -137,6 +200,8 @@ function uptimeOf(vm: Vm): number {
  * do not count.
  */
 function totalDiskSize(vm: Vm): number {
-  const disks = vm.VBDs.map((ref) => records.vbd.value.get(ref)).filter((vbd) => vbd?.type === "Disk");
+  const disks = vm.VBDs.map((ref) => records.vbd.value.get(ref)).filter(
+    (vbd) => vbd?.type === "Disk",
+  );
   return disks.reduce((sum, vbd) => sum + (records.vdi.value.get(vbd!.VDI)?.virtual_size ?? 0), 0);
 }

@@ -25,7 +25,15 @@ const membersOf = (group: VmGroup) => guests.value.filter((vm) => vm.groups.incl
 const COLUMNS: Column<VmGroup>[] = [
   { label: "Name", value: (group) => group.name_label },
   { label: "Placement", value: (group) => PLACEMENTS[group.placement] },
-  { label: "Members", kind: "text", needs: "medium", cell: (group) => formatNames(membersOf(group)) || <span class="detail">No VMs. To add a VM, select it and click Edit.</span> },
+  {
+    label: "Members",
+    kind: "text",
+    needs: "medium",
+    cell: (group) =>
+      formatNames(membersOf(group)) || (
+        <span class="detail">No VMs. To add a VM, select it and click Edit.</span>
+      ),
+  },
 ];
 
 export function Groups() {
@@ -37,15 +45,26 @@ export function Groups() {
       keyOf={(group) => group.ref}
       nameOf={(group) => group.name_label}
       actions={(group) => <RemoveButton group={group} />}
-      empty={<EmptyState icon="vm" title="No groups">A group keeps its VMs on different hosts (anti-affinity) or on the same host (affinity).</EmptyState>}
+      empty={
+        <EmptyState icon="vm" title="No groups">
+          A group keeps its VMs on different hosts (anti-affinity) or on the same host (affinity).
+        </EmptyState>
+      }
     />
   );
 }
 
 export function AddGroup() {
   function submit(values: FormValues, close: () => void) {
-    const record = { name_label: values.get("name"), name_description: "", placement: values.get("placement") };
-    void reportFailure(`Add group ${record.name_label}`, runTask("VM_group.create", record).then(close));
+    const record = {
+      name_label: values.get("name"),
+      name_description: "",
+      placement: values.get("placement"),
+    };
+    void reportFailure(
+      `Add group ${record.name_label}`,
+      runTask("VM_group.create", record).then(close),
+    );
   }
 
   return (
@@ -53,7 +72,11 @@ export function AddGroup() {
       {(close, cancel) => (
         <Form aria-label="Add group" onValues={(values) => submit(values, close)}>
           <Field label="Name" name="name" required />
-          <Select label="Placement rule" name="placement" options={Object.entries(PLACEMENTS).filter(([value]) => value !== "normal")} />
+          <Select
+            label="Placement rule"
+            name="placement"
+            options={Object.entries(PLACEMENTS).filter(([value]) => value !== "normal")}
+          />
           <div class="buttons">
             {cancel}
             <button class="primary">Add</button>
@@ -67,12 +90,26 @@ export function AddGroup() {
 function RemoveButton({ group: { ref, name_label: name } }: { group: VmGroup }) {
   async function remove() {
     const detail = "The VMs are kept, but the placement rule no longer applies to them.";
-    if (await showDialog({ title: `Remove group ${name}`, detail, confirmLabel: "Remove", isDestructive: true })) await runTask("VM_group.destroy", ref);
+    if (
+      await showDialog({
+        title: `Remove group ${name}`,
+        detail,
+        confirmLabel: "Remove",
+        isDestructive: true,
+      })
+    )
+      await runTask("VM_group.destroy", ref);
   }
 
   return (
     <RequirePermission method="VM_group.destroy">
-      <IconButton icon="delete" class="danger" label={`Remove group ${name}`} disabled={!!pastRecords.value} onClick={() => void reportFailure(`Remove group ${name}`, remove())} />
+      <IconButton
+        icon="delete"
+        class="danger"
+        label={`Remove group ${name}`}
+        disabled={!!pastRecords.value}
+        onClick={() => void reportFailure(`Remove group ${name}`, remove())}
+      />
     </RequirePermission>
   );
 }

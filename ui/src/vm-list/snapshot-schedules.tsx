@@ -24,8 +24,10 @@ import { nextSnapshot } from "../backups/next-run";
 const DAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 const RETAINED_MAX = 10;
 
-const timeOf = ({ schedule }: Vmss) => [schedule.hour, schedule.min].map((part = "0") => part.padStart(2, "0")).join(":");
-const daysOf = ({ frequency, schedule }: Vmss) => (frequency === "weekly" ? (schedule.days ?? "Monday").split(",") : DAYS);
+const timeOf = ({ schedule }: Vmss) =>
+  [schedule.hour, schedule.min].map((part = "0") => part.padStart(2, "0")).join(":");
+const daysOf = ({ frequency, schedule }: Vmss) =>
+  frequency === "weekly" ? (schedule.days ?? "Monday").split(",") : DAYS;
 
 /**
  * Describe when a schedule takes snapshots and how many it retains, for example "daily at 02:00
@@ -34,7 +36,10 @@ const daysOf = ({ frequency, schedule }: Vmss) => (frequency === "weekly" ? (sch
  */
 export function describeSchedule(vmss: Vmss): string {
   const days = vmss.frequency === "weekly" ? daysOf(vmss).join(", ") : "daily";
-  const when = vmss.frequency === "hourly" ? `hourly at ${timeOf(vmss).slice(2)}` : `${days} at ${timeOf(vmss)}`;
+  const when =
+    vmss.frequency === "hourly"
+      ? `hourly at ${timeOf(vmss).slice(2)}`
+      : `${days} at ${timeOf(vmss)}`;
   return `${when} ${vmss.time_zone}${vmss.type === "checkpoint" ? ", with memory" : ""}, keeps ${vmss.retained_snapshots}${vmss.enabled ? "" : "; disabled"}`;
 }
 
@@ -43,8 +48,21 @@ const membersOf = (vmss: Vmss) => guests.value.filter((vm) => vm.snapshot_schedu
 const COLUMNS: Column<Vmss>[] = [
   { label: "Name", value: (vmss) => vmss.name_label },
   { label: "Runs", value: describeSchedule },
-  { label: "Members", kind: "text", needs: "medium", cell: (vmss) => formatNames(membersOf(vmss)) || <span class="detail">No VMs. To add a VM, select it and click Schedule.</span> },
-  { label: "Next run", kind: "numeric", needs: "wide", cell: (vmss) => formatMoment(nextSnapshot(vmss) ?? new Date(NaN)) },
+  {
+    label: "Members",
+    kind: "text",
+    needs: "medium",
+    cell: (vmss) =>
+      formatNames(membersOf(vmss)) || (
+        <span class="detail">No VMs. To add a VM, select it and click Schedule.</span>
+      ),
+  },
+  {
+    label: "Next run",
+    kind: "numeric",
+    needs: "wide",
+    cell: (vmss) => formatMoment(nextSnapshot(vmss) ?? new Date(NaN)),
+  },
 ];
 
 export function Schedules() {
@@ -56,29 +74,63 @@ export function Schedules() {
       keyOf={(vmss) => vmss.ref}
       nameOf={(vmss) => vmss.name_label}
       actions={(vmss) => <Actions vmss={vmss} />}
-      empty={<EmptyState icon="snapshot" title="No snapshot schedules">A schedule takes VM snapshots at fixed times and deletes old snapshots.</EmptyState>}
+      empty={
+        <EmptyState icon="snapshot" title="No snapshot schedules">
+          A schedule takes VM snapshots at fixed times and deletes old snapshots.
+        </EmptyState>
+      }
     />
   );
 }
 
 export function AddSchedule() {
-  return <FormDialog label="Add schedule" icon="add" method="VMSS.create">{(close, cancel) => <ScheduleForm close={close}>{cancel}</ScheduleForm>}</FormDialog>;
+  return (
+    <FormDialog label="Add schedule" icon="add" method="VMSS.create">
+      {(close, cancel) => <ScheduleForm close={close}>{cancel}</ScheduleForm>}
+    </FormDialog>
+  );
 }
 
 function Actions({ vmss }: { vmss: Vmss }) {
   const name = vmss.name_label;
 
   async function remove() {
-    if (!(await showDialog({ title: `Remove schedule ${name}`, detail: "Existing snapshots are kept.", confirmLabel: "Remove", isDestructive: true }))) return;
-    for (const vm of await call<string[]>("VMSS.get_VMs", vmss.ref)) await call("VM.set_snapshot_schedule", vm, NULL_REF);
+    if (
+      !(await showDialog({
+        title: `Remove schedule ${name}`,
+        detail: "Existing snapshots are kept.",
+        confirmLabel: "Remove",
+        isDestructive: true,
+      }))
+    )
+      return;
+    for (const vm of await call<string[]>("VMSS.get_VMs", vmss.ref))
+      await call("VM.set_snapshot_schedule", vm, NULL_REF);
     await runTask("VMSS.destroy", vmss.ref);
   }
 
   return (
     <RequirePermission method="VMSS.destroy">
-      <button disabled={!!pastRecords.value || membersOf(vmss).length === 0} onClick={() => void runAndReport(`Run schedule ${name}`, "VMSS.snapshot_now", vmss.ref)}>Run now</button>
-      <FormDialog label={`Edit schedule ${name}`} icon="edit" isCompact method="VMSS.set_schedule">{(close, cancel) => <ScheduleForm saved={vmss} close={close}>{cancel}</ScheduleForm>}</FormDialog>
-      <IconButton icon="delete" class="danger" label={`Remove schedule ${name}`} disabled={!!pastRecords.value} onClick={() => void reportFailure(`Remove schedule ${name}`, remove())} />
+      <button
+        disabled={!!pastRecords.value || membersOf(vmss).length === 0}
+        onClick={() => void runAndReport(`Run schedule ${name}`, "VMSS.snapshot_now", vmss.ref)}
+      >
+        Run now
+      </button>
+      <FormDialog label={`Edit schedule ${name}`} icon="edit" isCompact method="VMSS.set_schedule">
+        {(close, cancel) => (
+          <ScheduleForm saved={vmss} close={close}>
+            {cancel}
+          </ScheduleForm>
+        )}
+      </FormDialog>
+      <IconButton
+        icon="delete"
+        class="danger"
+        label={`Remove schedule ${name}`}
+        disabled={!!pastRecords.value}
+        onClick={() => void reportFailure(`Remove schedule ${name}`, remove())}
+      />
     </RequirePermission>
   );
 }
@@ -90,7 +142,11 @@ function Actions({ vmss }: { vmss: Vmss }) {
 function recordOf(form: FormData) {
   const [hour, min] = String(form.get("time")).split(":");
   const days = form.getAll("day");
-  const frequency = form.has("hourly") ? "hourly" : days.length === DAYS.length ? "daily" : "weekly";
+  const frequency = form.has("hourly")
+    ? "hourly"
+    : days.length === DAYS.length
+      ? "daily"
+      : "weekly";
   return {
     // Saved first, so that an unknown zone changes nothing.
     time_zone: String(form.get("time_zone")),
@@ -98,7 +154,9 @@ function recordOf(form: FormData) {
     retained_snapshots: Number(form.get("keep")),
     type: form.has("memory") ? "checkpoint" : "snapshot",
     frequency,
-    schedule: { hourly: { min }, daily: { hour, min }, weekly: { hour, min, days: days.join() } }[frequency],
+    schedule: { hourly: { min }, daily: { hour, min }, weekly: { hour, min, days: days.join() } }[
+      frequency
+    ],
     enabled: form.has("enabled"),
   };
 }
@@ -107,7 +165,8 @@ function recordOf(form: FormData) {
  * Return whether a value from the form equals the saved one, ignoring the form's zero padding of
  * hours and minutes. A missing saved value counts as 0.
  */
-const matchesSavedValue = (entered: string | undefined, saved = "0"): boolean => entered === saved.padStart(2, "0");
+const matchesSavedValue = (entered: string | undefined, saved = "0"): boolean =>
+  entered === saved.padStart(2, "0");
 
 /** Create a snapshot schedule and then set its time zone. If the pool rejects the zone, the schedule is destroyed. */
 async function create({ time_zone, ...record }: ReturnType<typeof recordOf>): Promise<void> {
@@ -118,17 +177,37 @@ async function create({ time_zone, ...record }: ReturnType<typeof recordOf>): Pr
   });
 }
 
-function ScheduleForm({ saved, close, children }: { saved?: Vmss; close: () => void; children: ComponentChildren }) {
+function ScheduleForm({
+  saved,
+  close,
+  children,
+}: {
+  saved?: Vmss;
+  close: () => void;
+  children: ComponentChildren;
+}) {
   const isHourly = useSignal(saved?.frequency === "hourly");
   // The schedule when the form was opened: only fields that differ from it are saved.
   const { value: original } = useSignal(saved);
 
   async function save(record: ReturnType<typeof recordOf>) {
     if (!original) return void (await create(record).then(close));
-    const isTimeUnchanged = record.frequency === original.frequency && Object.entries(record.schedule!).every(([key, value]) => matchesSavedValue(value, original.schedule[key as keyof Vmss["schedule"]]));
-    const changes = Object.entries(record).filter(([field, value]) => (field === "schedule" ? !isTimeUnchanged : String(value) !== String(original[field as keyof Vmss])));
+    const isTimeUnchanged =
+      record.frequency === original.frequency &&
+      Object.entries(record.schedule!).every(([key, value]) =>
+        matchesSavedValue(value, original.schedule[key as keyof Vmss["schedule"]]),
+      );
+    const changes = Object.entries(record).filter(([field, value]) =>
+      field === "schedule"
+        ? !isTimeUnchanged
+        : String(value) !== String(original[field as keyof Vmss]),
+    );
     const isRetentionChanged = changes.some(([field]) => field === "retained_snapshots");
-    if (isRetentionChanged && !(await confirmEdit("VMSS.set_retained_snapshots", original.ref, record.retained_snapshots))) return;
+    if (
+      isRetentionChanged &&
+      !(await confirmEdit("VMSS.set_retained_snapshots", original.ref, record.retained_snapshots))
+    )
+      return;
     for (const [field, value] of changes) await call(`VMSS.set_${field}`, original.ref, value);
     close();
   }
@@ -142,22 +221,51 @@ function ScheduleForm({ saved, close, children }: { saved?: Vmss; close: () => v
     <Form class="settings" aria-label="Snapshot schedule" onValues={submit}>
       <div class="fields">
         <Field label="Name" name="name" required defaultValue={saved?.name_label} />
-        <TimeField label="Time" name="time" required defaultValue={saved ? timeOf(saved) : "02:00"} />
+        <TimeField
+          label="Time"
+          name="time"
+          required
+          defaultValue={saved ? timeOf(saved) : "02:00"}
+        />
       </div>
       <div class="fields">
         <TimeZoneField zone={saved?.time_zone} />
-        <NumberField label="Snapshots to keep" name="keep" value={Number(saved?.retained_snapshots ?? 7)} min={1} max={RETAINED_MAX} step="1" />
+        <NumberField
+          label="Snapshots to keep"
+          name="keep"
+          value={Number(saved?.retained_snapshots ?? 7)}
+          min={1}
+          max={RETAINED_MAX}
+          step="1"
+        />
       </div>
-      <Checkbox name="hourly" checked={isHourly.value} onChange={(event) => (isHourly.value = event.currentTarget.checked)}>Hourly, at the given minute</Checkbox>
+      <Checkbox
+        name="hourly"
+        checked={isHourly.value}
+        onChange={(event) => (isHourly.value = event.currentTarget.checked)}
+      >
+        Hourly, at the given minute
+      </Checkbox>
       {!isHourly.value && (
         <div class="row wrapping" role="group" aria-label="Days">
           {DAYS.map((day) => (
-            <Checkbox key={day} name="day" value={day} defaultChecked={!saved || daysOf(saved).includes(day)}>{day.slice(0, 3)}</Checkbox>
+            <Checkbox
+              key={day}
+              name="day"
+              value={day}
+              defaultChecked={!saved || daysOf(saved).includes(day)}
+            >
+              {day.slice(0, 3)}
+            </Checkbox>
           ))}
         </div>
       )}
-      <Checkbox name="memory" defaultChecked={saved?.type === "checkpoint"}>Include the memory of running VMs</Checkbox>
-      <Checkbox name="enabled" defaultChecked={saved?.enabled ?? true}>Enabled</Checkbox>
+      <Checkbox name="memory" defaultChecked={saved?.type === "checkpoint"}>
+        Include the memory of running VMs
+      </Checkbox>
+      <Checkbox name="enabled" defaultChecked={saved?.enabled ?? true}>
+        Enabled
+      </Checkbox>
       <div class="buttons">
         {children}
         <button class="primary">Save</button>

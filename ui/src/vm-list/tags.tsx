@@ -25,7 +25,12 @@ function add(root: Branch, tag: string, vm: Vm): void {
     if (!name) continue;
     let next = branch.branches.get(name);
     if (!next) {
-      next = { path: branch.path ? `${branch.path}/${name}` : name, name, count: 0, branches: new Map() };
+      next = {
+        path: branch.path ? `${branch.path}/${name}` : name,
+        name,
+        count: 0,
+        branches: new Map(),
+      };
       branch.branches.set(name, next);
     }
     if (next.last !== vm) next.count += 1;
@@ -43,7 +48,8 @@ export function filterByTag(vms: Vm[]): Vm[] {
 /** With more tags than this, only the path to the selected tag and its children are expanded. */
 const ALL_SHOWN_MAX = 40;
 
-const count = ({ branches }: Branch): number => [...branches.values()].reduce((sum, branch) => sum + 1 + count(branch), 0);
+const count = ({ branches }: Branch): number =>
+  [...branches.values()].reduce((sum, branch) => sum + 1 + count(branch), 0);
 
 export function Tags() {
   if (tree.value.branches.size === 0) return null;
@@ -52,25 +58,46 @@ export function Tags() {
     <details class="sidebar" open={matchMedia("(min-width: 70rem)").matches}>
       <summary>Tags{selected && `: ${selected}`}</summary>
       <nav aria-label="Tags">
-        <a href={linkTo({ tag: "" })} aria-current={selected ? undefined : "true"}>All VMs <span>{formatCount(guests.value.length)}</span></a>
-        <Branches of={tree.value} selected={selected} isExpanded={count(tree.value) <= ALL_SHOWN_MAX} />
+        <a href={linkTo({ tag: "" })} aria-current={selected ? undefined : "true"}>
+          All VMs <span>{formatCount(guests.value.length)}</span>
+        </a>
+        <Branches
+          of={tree.value}
+          selected={selected}
+          isExpanded={count(tree.value) <= ALL_SHOWN_MAX}
+        />
       </nav>
     </details>
   );
 }
 
-function Branches({ of, selected, isExpanded }: { of: Branch; selected: string; isExpanded: boolean }) {
+function Branches({
+  of,
+  selected,
+  isExpanded,
+}: {
+  of: Branch;
+  selected: string;
+  isExpanded: boolean;
+}) {
   if (of.branches.size === 0) return null;
   return (
     <ul>
-      {[...of.branches.values()].sort((a, b) => compareNames(a.name, b.name)).map((branch) => (
-        <li key={branch.path}>
-          <a href={linkTo({ tag: branch.path })} aria-current={branch.path === selected ? "true" : undefined}>
-            {branch.name} <span>{formatCount(branch.count)}</span>
-          </a>
-          {(isExpanded || `${selected}/`.startsWith(`${branch.path}/`)) && <Branches of={branch} selected={selected} isExpanded={isExpanded} />}
-        </li>
-      ))}
+      {[...of.branches.values()]
+        .sort((a, b) => compareNames(a.name, b.name))
+        .map((branch) => (
+          <li key={branch.path}>
+            <a
+              href={linkTo({ tag: branch.path })}
+              aria-current={branch.path === selected ? "true" : undefined}
+            >
+              {branch.name} <span>{formatCount(branch.count)}</span>
+            </a>
+            {(isExpanded || `${selected}/`.startsWith(`${branch.path}/`)) && (
+              <Branches of={branch} selected={selected} isExpanded={isExpanded} />
+            )}
+          </li>
+        ))}
     </ul>
   );
 }

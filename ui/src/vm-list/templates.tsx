@@ -26,7 +26,11 @@ export function Templates() {
       keyOf={(vm) => vm.ref}
       nameOf={(vm) => vm.name_label}
       actions={(vm) => <Actions template={vm} />}
-      empty={<EmptyState icon="template" title="No custom templates">To create a template, shut down a VM and choose “Convert to template” from its menu.</EmptyState>}
+      empty={
+        <EmptyState icon="template" title="No custom templates">
+          To create a template, shut down a VM and choose “Convert to template” from its menu.
+        </EmptyState>
+      }
     />
   );
 }
@@ -34,13 +38,35 @@ export function Templates() {
 function Actions({ template: { ref, name_label: name } }: { template: Vm }) {
   async function remove() {
     const detail = "VMs created from this template are kept. This cannot be undone.";
-    if (await showDialog({ title: `Delete template ${name}`, detail, confirmLabel: "Delete", isDestructive: true })) await deleteVm(ref, true);
+    if (
+      await showDialog({
+        title: `Delete template ${name}`,
+        detail,
+        confirmLabel: "Delete",
+        isDestructive: true,
+      })
+    )
+      await deleteVm(ref, true);
   }
 
   return (
     <RequirePermission method="VM.set_is_a_template">
-      <button disabled={!!pastRecords.value} aria-label={`Convert ${name} to VM`} onClick={() => void runAndReport(`Convert ${name} to VM`, "VM.set_is_a_template", ref, false)}>Convert to VM</button>
-      <IconButton icon="delete" class="danger" label={`Delete template ${name}`} disabled={!!pastRecords.value} onClick={() => void reportFailure(`Delete ${name}`, remove())} />
+      <button
+        disabled={!!pastRecords.value}
+        aria-label={`Convert ${name} to VM`}
+        onClick={() =>
+          void runAndReport(`Convert ${name} to VM`, "VM.set_is_a_template", ref, false)
+        }
+      >
+        Convert to VM
+      </button>
+      <IconButton
+        icon="delete"
+        class="danger"
+        label={`Delete template ${name}`}
+        disabled={!!pastRecords.value}
+        onClick={() => void reportFailure(`Delete ${name}`, remove())}
+      />
     </RequirePermission>
   );
 }

@@ -23,19 +23,56 @@ import { SortSelect, Table, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
 
-const SECTIONS = { "": "Inventory", groups: "Groups", schedules: "Snapshot schedules", templates: "Templates" };
+const SECTIONS = {
+  "": "Inventory",
+  groups: "Groups",
+  schedules: "Snapshot schedules",
+  templates: "Templates",
+};
 
 export function VmsView() {
   const section = currentSection(SECTIONS);
   const tabs = <SectionTabs sections={SECTIONS} />;
   useEffect(watchDetails, []);
-  if (section === "groups") return <section class="stack" aria-label="Groups"><div class="toolbar">{tabs}<AddGroup /></div><Groups /></section>;
-  if (section === "schedules") return <section class="stack" aria-label="Snapshot schedules"><div class="toolbar">{tabs}<AddSchedule /></div><Schedules /></section>;
-  if (section === "templates") return <section class="stack" aria-label="Templates"><div class="toolbar">{tabs}</div><Templates /></section>;
+  if (section === "groups")
+    return (
+      <section class="stack" aria-label="Groups">
+        <div class="toolbar">
+          {tabs}
+          <AddGroup />
+        </div>
+        <Groups />
+      </section>
+    );
+  if (section === "schedules")
+    return (
+      <section class="stack" aria-label="Snapshot schedules">
+        <div class="toolbar">
+          {tabs}
+          <AddSchedule />
+        </div>
+        <Schedules />
+      </section>
+    );
+  if (section === "templates")
+    return (
+      <section class="stack" aria-label="Templates">
+        <div class="toolbar">{tabs}</div>
+        <Templates />
+      </section>
+    );
   const isEmpty = guests.value.length === 0;
   return (
     <>
-      <div class="toolbar">{tabs}{!isEmpty && <><ColumnPicker /><SortSelect table="VMs" columns={columns.value} /></>}</div>
+      <div class="toolbar">
+        {tabs}
+        {!isEmpty && (
+          <>
+            <ColumnPicker />
+            <SortSelect table="VMs" columns={columns.value} />
+          </>
+        )}
+      </div>
       <div class="with-sidebar">
         <Tags />
         {isEmpty ? <NoVms /> : <VmTable />}
@@ -48,9 +85,21 @@ export function VmsView() {
 function NoVms() {
   return (
     <div class="card">
-      <EmptyState icon="vm" title="No VMs yet" action={<button class="primary" disabled={!!pastRecords.value || !isPermitted("VM.clone")} onClick={() => (isCreating.value = true)}>Create VM</button>}>
-        First, <a href={linkTo({ view: "storage" })}>import an ISO file or a disk image</a>. Then create a VM from it.
-        Existing VMs can be imported in the same way, as OVA or XVA files.
+      <EmptyState
+        icon="vm"
+        title="No VMs yet"
+        action={
+          <button
+            class="primary"
+            disabled={!!pastRecords.value || !isPermitted("VM.clone")}
+            onClick={() => (isCreating.value = true)}
+          >
+            Create VM
+          </button>
+        }
+      >
+        First, <a href={linkTo({ view: "storage" })}>import an ISO file or a disk image</a>. Then
+        create a VM from it. Existing VMs can be imported in the same way, as OVA or XVA files.
       </EmptyState>
     </div>
   );
@@ -62,8 +111,28 @@ const layoutKey = computed(() => JSON.stringify(layout.value));
 const columns = computed((): Column<Vm>[] => {
   const { widths, namePx } = JSON.parse(layoutKey.value) as typeof layout.value;
   return [
-    { label: "Name", px: namePx, value: (vm) => vm.name_label, cell: (vm) => <div><PowerState vm={vm} /><Name vm={vm} /><span class="activity">{activityOf(vm) || hostProblemOf(vm)}</span></div> },
-    ...Object.entries(COLUMNS).map(([id, { label, text, amount }]): Column<Vm> => ({ label, px: widths[id], isHidden: !widths[id], kind: amount && "numeric", value: amount ?? text, cell: text })),
+    {
+      label: "Name",
+      px: namePx,
+      value: (vm) => vm.name_label,
+      cell: (vm) => (
+        <div>
+          <PowerState vm={vm} />
+          <Name vm={vm} />
+          <span class="activity">{activityOf(vm) || hostProblemOf(vm)}</span>
+        </div>
+      ),
+    },
+    ...Object.entries(COLUMNS).map(
+      ([id, { label, text, amount }]): Column<Vm> => ({
+        label,
+        px: widths[id],
+        isHidden: !widths[id],
+        kind: amount && "numeric",
+        value: amount ?? text,
+        cell: text,
+      }),
+    ),
   ];
 });
 
@@ -79,7 +148,11 @@ function VmTable() {
       search={filterBySearch}
       isPresorted
       current={selectedVm.value?.ref}
-      actions={layout.value.hasAction && !pastRecords.value && isPermitted("VM.start") ? renderPowerButton : undefined}
+      actions={
+        layout.value.hasAction && !pastRecords.value && isPermitted("VM.start")
+          ? renderPowerButton
+          : undefined
+      }
       selection={{ keys: selectedRefs, allLabel: "Select all listed VMs" }}
       virtualWidth={width}
       empty={<NoMatches />}
@@ -89,7 +162,16 @@ function VmTable() {
 
 function renderPowerButton(vm: Vm) {
   const action = vm.power_state === "Running" ? COMMON_ACTIONS[0]! : startActionFor(vm);
-  return <OperationButton vm={vm} operation={action.operation} label={`${action.label} ${vm.name_label}`} onClick={() => void performAction(vm, action)}>{action.label}</OperationButton>;
+  return (
+    <OperationButton
+      vm={vm}
+      operation={action.operation}
+      label={`${action.label} ${vm.name_label}`}
+      onClick={() => void performAction(vm, action)}
+    >
+      {action.label}
+    </OperationButton>
+  );
 }
 
 /**
@@ -102,10 +184,16 @@ const SUFFIX_LENGTH = 8;
 function Name({ vm }: { vm: Vm }) {
   const name = vm.name_label;
   const href = linkTo({ vm: vm.uuid });
-  if (!GENERATED_NAME.test(name)) return <a href={href} title={name}><span>{name}</span></a>;
+  if (!GENERATED_NAME.test(name))
+    return (
+      <a href={href} title={name}>
+        <span>{name}</span>
+      </a>
+    );
   return (
     <a href={href} title={name} aria-label={name}>
-      <span>{name.slice(0, -SUFFIX_LENGTH)}</span>{name.slice(-SUFFIX_LENGTH)}
+      <span>{name.slice(0, -SUFFIX_LENGTH)}</span>
+      {name.slice(-SUFFIX_LENGTH)}
     </a>
   );
 }

@@ -24,30 +24,102 @@ export interface Action {
 }
 
 export const START_ACTIONS: Action[] = [
-  { label: "Start", icon: "start", operation: "start", method: "VM.start", parameters: [false, false], states: ["Halted"] },
-  { label: "Resume", icon: "start", operation: "resume", method: "VM.resume", parameters: [false, false], states: ["Suspended"] },
-  { label: "Unpause", icon: "start", operation: "unpause", method: "VM.unpause", parameters: [], states: ["Paused"] },
+  {
+    label: "Start",
+    icon: "start",
+    operation: "start",
+    method: "VM.start",
+    parameters: [false, false],
+    states: ["Halted"],
+  },
+  {
+    label: "Resume",
+    icon: "start",
+    operation: "resume",
+    method: "VM.resume",
+    parameters: [false, false],
+    states: ["Suspended"],
+  },
+  {
+    label: "Unpause",
+    icon: "start",
+    operation: "unpause",
+    method: "VM.unpause",
+    parameters: [],
+    states: ["Paused"],
+  },
 ];
 
 export const COMMON_ACTIONS: Action[] = [
-  { label: "Shut down", icon: "power", operation: "clean_shutdown", method: "VM.clean_shutdown", parameters: [], states: ["Running"], disruption: "The guest shuts down, and its services stop." },
-  { label: "Reboot", icon: "reboot", operation: "clean_reboot", method: "VM.clean_reboot", parameters: [], states: ["Running"], disruption: "The guest restarts, and its services are interrupted." },
+  {
+    label: "Shut down",
+    icon: "power",
+    operation: "clean_shutdown",
+    method: "VM.clean_shutdown",
+    parameters: [],
+    states: ["Running"],
+    disruption: "The guest shuts down, and its services stop.",
+  },
+  {
+    label: "Reboot",
+    icon: "reboot",
+    operation: "clean_reboot",
+    method: "VM.clean_reboot",
+    parameters: [],
+    states: ["Running"],
+    disruption: "The guest restarts, and its services are interrupted.",
+  },
 ];
 
 /** Less common actions, which are shown in the More menu. */
 export const MENU_ACTIONS: Action[] = [
-  { label: "Suspend", icon: "suspend", operation: "suspend", method: "VM.suspend", parameters: [], states: ["Running"], disruption: "The memory is saved to storage, and the guest stops until you resume it." },
-  { label: "Pause", icon: "pause", operation: "pause", method: "VM.pause", parameters: [], states: ["Running"], disruption: "The guest stops responding until you unpause it." },
+  {
+    label: "Suspend",
+    icon: "suspend",
+    operation: "suspend",
+    method: "VM.suspend",
+    parameters: [],
+    states: ["Running"],
+    disruption: "The memory is saved to storage, and the guest stops until you resume it.",
+  },
+  {
+    label: "Pause",
+    icon: "pause",
+    operation: "pause",
+    method: "VM.pause",
+    parameters: [],
+    states: ["Running"],
+    disruption: "The guest stops responding until you unpause it.",
+  },
 ];
 
 const DATA_LOSS = "Unsaved data in the guest will be lost.";
 
 export const FORCED_ACTIONS: Action[] = [
-  { label: "Power off", icon: "power", operation: "hard_shutdown", method: "VM.hard_shutdown", parameters: [], states: ["Running", "Paused", "Suspended"], disruption: DATA_LOSS, isDestructive: true },
-  { label: "Reset", icon: "reboot", operation: "hard_reboot", method: "VM.hard_reboot", parameters: [], states: ["Running", "Paused"], disruption: DATA_LOSS, isDestructive: true },
+  {
+    label: "Power off",
+    icon: "power",
+    operation: "hard_shutdown",
+    method: "VM.hard_shutdown",
+    parameters: [],
+    states: ["Running", "Paused", "Suspended"],
+    disruption: DATA_LOSS,
+    isDestructive: true,
+  },
+  {
+    label: "Reset",
+    icon: "reboot",
+    operation: "hard_reboot",
+    method: "VM.hard_reboot",
+    parameters: [],
+    states: ["Running", "Paused"],
+    disruption: DATA_LOSS,
+    isDestructive: true,
+  },
 ];
 
-export const appliesTo = (vm: Vm, action: Action): boolean => action.states.includes(vm.power_state);
+export const appliesTo = (vm: Vm, action: Action): boolean =>
+  action.states.includes(vm.power_state);
 
 /**
  * Return the action that starts, resumes or unpauses a VM, depending on its state. For a running
@@ -61,8 +133,14 @@ export function startActionFor(vm: Vm): Action {
 export async function performAction(vm: Vm, action: Action): Promise<void> {
   const title = `${action.label} ${vm.name_label}`;
   const { disruption: detail, isDestructive } = action;
-  if (detail && !(await showDialog({ title, detail, confirmLabel: action.label, isDestructive }))) return;
-  await runAndReport(`${action.label} ${vm.name_label}`, action.method, vm.ref, ...action.parameters);
+  if (detail && !(await showDialog({ title, detail, confirmLabel: action.label, isDestructive })))
+    return;
+  await runAndReport(
+    `${action.label} ${vm.name_label}`,
+    action.method,
+    vm.ref,
+    ...action.parameters,
+  );
 }
 
 /**
@@ -73,11 +151,34 @@ export async function performAction(vm: Vm, action: Action): Promise<void> {
 export function moveActionFor(vm: Vm, host: HostView): Action | undefined {
   if (pastRecords.value || !host.live || vm.resident_on === host.ref) return undefined;
   const candidates: Action[] = [
-    { label: "Migrate", icon: "replica", operation: "pool_migrate", method: "VM.pool_migrate", parameters: [host.ref, {}], states: ["Running"] },
-    { label: "Start", icon: "start", operation: "start_on", method: "VM.start_on", parameters: [host.ref, false, false], states: ["Halted"] },
-    { label: "Resume", icon: "start", operation: "resume_on", method: "VM.resume_on", parameters: [host.ref, false, false], states: ["Suspended"] },
+    {
+      label: "Migrate",
+      icon: "replica",
+      operation: "pool_migrate",
+      method: "VM.pool_migrate",
+      parameters: [host.ref, {}],
+      states: ["Running"],
+    },
+    {
+      label: "Start",
+      icon: "start",
+      operation: "start_on",
+      method: "VM.start_on",
+      parameters: [host.ref, false, false],
+      states: ["Halted"],
+    },
+    {
+      label: "Resume",
+      icon: "start",
+      operation: "resume_on",
+      method: "VM.resume_on",
+      parameters: [host.ref, false, false],
+      states: ["Suspended"],
+    },
   ];
-  return candidates.find((action) => appliesTo(vm, action) && !whyUnavailable(vm, action.operation));
+  return candidates.find(
+    (action) => appliesTo(vm, action) && !whyUnavailable(vm, action.operation),
+  );
 }
 
 /** Return the action that shuts down a running VM, or undefined if that is not possible. */
@@ -87,7 +188,12 @@ export function shutdownActionFor(vm: Vm): Action | undefined {
 }
 
 /** Return the API method of an operation. Most methods have the operation's name. */
-const methodFor = (operation: string) => ({ changing_static_range: "VM.set_memory", changing_VCPUs_live: "VM.set_VCPUs_number_live", make_into_template: "VM.set_is_a_template" })[operation] ?? `VM.${operation}`;
+const methodFor = (operation: string) =>
+  ({
+    changing_static_range: "VM.set_memory",
+    changing_VCPUs_live: "VM.set_VCPUs_number_live",
+    make_into_template: "VM.set_is_a_template",
+  })[operation] ?? `VM.${operation}`;
 
 /**
  * Return why an operation is not possible now: the history is shown, the user's role forbids it, it
@@ -101,5 +207,7 @@ export function whyUnavailable(vm: Vm, operation: string): string {
   if (!isFullyLoaded(vm) || vm.allowed_operations.includes(operation)) return "";
   if (vm.blocked_operations[operation]) return `Blocked: ${vm.blocked_operations[operation]}`;
   const activity = activityOf(vm);
-  return activity ? `The VM is ${activity}.` : `Not possible while the VM is ${vm.power_state.toLowerCase()}.`;
+  return activity
+    ? `The VM is ${activity}.`
+    : `Not possible while the VM is ${vm.power_state.toLowerCase()}.`;
 }

@@ -11,7 +11,13 @@ import { showDialog } from "../dialog";
 import { ActionList, optionsOf } from "../form";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { formatCount, pluralize, guests, hosts, formatNames } from "../model/view";
-import { COMMON_ACTIONS, FORCED_ACTIONS, MENU_ACTIONS, START_ACTIONS, type Action } from "./actions";
+import {
+  COMMON_ACTIONS,
+  FORCED_ACTIONS,
+  MENU_ACTIONS,
+  START_ACTIONS,
+  type Action,
+} from "./actions";
 import { deleteVm } from "./changes";
 import { IconButton } from "../icon";
 import { Menu } from "../menu";
@@ -38,15 +44,26 @@ const outcome = signal<BulkResult | null>(null);
  * Call `operate` for each VM, at most CONCURRENCY at a time, and record the progress and failures
  * in `outcome`. Until all calls have finished, closing the browser tab requires confirmation.
  */
-async function runBulk(title: string, vms: Vm[], operate: (vm: Vm) => Promise<unknown>): Promise<void> {
+async function runBulk(
+  title: string,
+  vms: Vm[],
+  operate: (vm: Vm) => Promise<unknown>,
+): Promise<void> {
   const queue = [...vms];
   outcome.value = { title, total: vms.length, finished: 0, failures: [] };
   const next = async (): Promise<void> => {
     for (let vm = queue.shift(); vm; vm = queue.shift()) {
       const name = vm.name_label;
-      const failure = await operate(vm).then(() => [], (error) => [{ name, reason: errorMessage(error) }]);
+      const failure = await operate(vm).then(
+        () => [],
+        (error) => [{ name, reason: errorMessage(error) }],
+      );
       const { finished, failures } = outcome.value!;
-      outcome.value = { ...outcome.value!, finished: finished + 1, failures: [...failures, ...failure] };
+      outcome.value = {
+        ...outcome.value!,
+        finished: finished + 1,
+        failures: [...failures, ...failure],
+      };
     }
   };
   await guardUnload(Promise.all(Array.from({ length: CONCURRENCY }, next)));
@@ -61,33 +78,66 @@ async function performBulkAction(action: Action, vms: Vm[]): Promise<void> {
   );
   // Starting VMs is harmless and needs no confirmation.
   const needsConfirmation = !START_ACTIONS.includes(action);
-  if (needsConfirmation && !(await showDialog({ title: `${action.label} ${pluralize(vms.length, "VM")}`, detail, confirmLabel: action.label, isDestructive: action.isDestructive }))) return;
+  if (
+    needsConfirmation &&
+    !(await showDialog({
+      title: `${action.label} ${pluralize(vms.length, "VM")}`,
+      detail,
+      confirmLabel: action.label,
+      isDestructive: action.isDestructive,
+    }))
+  )
+    return;
   await runBulk(action.label, vms, (vm) => runTask(action.method, vm.ref, ...action.parameters));
 }
 
 /** The text that was typed for each bulk action that has failed for some VMs. The next attempt starts with it. */
 const failedInputs = new Map<string, string>();
 
-async function runBulkWithText(title: string, text: string, vms: Vm[], operate: (vm: Vm) => Promise<unknown>): Promise<void> {
+async function runBulkWithText(
+  title: string,
+  text: string,
+  vms: Vm[],
+  operate: (vm: Vm) => Promise<unknown>,
+): Promise<void> {
   await runBulk(title, vms, operate);
   failedInputs.set(title, outcome.value?.failures.length ? text : "");
 }
 
 async function snapshot(vms: Vm[]): Promise<void> {
-  const input = await showDialog({ title: `Snapshot of ${pluralize(vms.length, "VM")}`, confirmLabel: "Take snapshots", text: { label: "Name", value: failedInputs.get("Snapshot") ?? "" } });
-  if (input) await runBulkWithText("Snapshot", input.text, vms, (vm) => runTask("VM.snapshot", vm.ref, input.text));
+  const input = await showDialog({
+    title: `Snapshot of ${pluralize(vms.length, "VM")}`,
+    confirmLabel: "Take snapshots",
+    text: { label: "Name", value: failedInputs.get("Snapshot") ?? "" },
+  });
+  if (input)
+    await runBulkWithText("Snapshot", input.text, vms, (vm) =>
+      runTask("VM.snapshot", vm.ref, input.text),
+    );
 }
 
 async function tag(vms: Vm[]): Promise<void> {
-  const input = await showDialog({ title: `Tag ${pluralize(vms.length, "VM")}`, confirmLabel: "Tag", text: { label: "Tag", value: failedInputs.get("Tag") ?? "" } });
-  if (input) await runBulkWithText("Tag", input.text, vms, (vm) => call("VM.add_tags", vm.ref, input.text));
+  const input = await showDialog({
+    title: `Tag ${pluralize(vms.length, "VM")}`,
+    confirmLabel: "Tag",
+    text: { label: "Tag", value: failedInputs.get("Tag") ?? "" },
+  });
+  if (input)
+    await runBulkWithText("Tag", input.text, vms, (vm) => call("VM.add_tags", vm.ref, input.text));
 }
 
-const protect = (vms: Vm[]): Promise<void> => runBulk("Protect", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));
+const protect = (vms: Vm[]): Promise<void> =>
+  runBulk("Protect", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));
 
 async function remove(vms: Vm[]): Promise<void> {
   const choice = { label: "Also delete their disks", value: true };
-  const input = await showDialog({ title: `Delete ${pluralize(vms.length, "VM")}`, detail: `This cannot be undone. VMs to delete: ${formatNames(vms)}.`, confirmLabel: "Delete", choice, isDestructive: true });
+  const input = await showDialog({
+    title: `Delete ${pluralize(vms.length, "VM")}`,
+    detail: `This cannot be undone. VMs to delete: ${formatNames(vms)}.`,
+    confirmLabel: "Delete",
+    choice,
+    isDestructive: true,
+  });
   if (input) await runBulk("Delete", vms, (vm) => deleteVm(vm.ref, input.choice));
 }
 
@@ -95,23 +145,54 @@ export function BulkActions() {
   const vms = selectedVms.value;
   if (vms.length === 0 && !outcome.value) return null;
   const unprotected = vms.filter((vm) => vm.ha_restart_priority !== "restart");
-  const eligibleVms = (operation: string) => (isPermitted(`VM.${operation}`) ? vms.filter((vm) => vm.allowed_operations.includes(operation)) : []);
+  const eligibleVms = (operation: string) =>
+    isPermitted(`VM.${operation}`)
+      ? vms.filter((vm) => vm.allowed_operations.includes(operation))
+      : [];
   const renderButtons = (actions: Action[]) =>
     actions.map((action) => {
       const eligible = eligibleVms(action.operation);
-      return eligible.length > 0 && (
-        <button key={action.label} class={action.isDestructive ? "danger" : ""} onClick={() => void performBulkAction(action, eligible)}>
-          {action.label} {eligible.length < vms.length && <span class="count">{formatCount(eligible.length)}</span>}
-        </button>
+      return (
+        eligible.length > 0 && (
+          <button
+            key={action.label}
+            class={action.isDestructive ? "danger" : ""}
+            onClick={() => void performBulkAction(action, eligible)}
+          >
+            {action.label}{" "}
+            {eligible.length < vms.length && (
+              <span class="count">{formatCount(eligible.length)}</span>
+            )}
+          </button>
+        )
       );
     });
   const deletable = eligibleVms("destroy");
   const menuItems = [
     ...renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS]),
-    isPermitted("VM.snapshot") && <button key="snapshot" onClick={() => void snapshot(vms)}>Snapshot</button>,
-    isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && <button key="protect" title="Restart these VMs on another host if their host fails" onClick={() => void protect(unprotected)}>Protect</button>,
+    isPermitted("VM.snapshot") && (
+      <button key="snapshot" onClick={() => void snapshot(vms)}>
+        Snapshot
+      </button>
+    ),
+    isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && (
+      <button
+        key="protect"
+        title="Restart these VMs on another host if their host fails"
+        onClick={() => void protect(unprotected)}
+      >
+        Protect
+      </button>
+    ),
     ...renderButtons(FORCED_ACTIONS),
-    deletable.length > 0 && <button key="delete" class="danger" onClick={() => void remove(deletable)}>Delete {deletable.length < vms.length && <span class="count">{formatCount(deletable.length)}</span>}</button>,
+    deletable.length > 0 && (
+      <button key="delete" class="danger" onClick={() => void remove(deletable)}>
+        Delete{" "}
+        {deletable.length < vms.length && (
+          <span class="count">{formatCount(deletable.length)}</span>
+        )}
+      </button>
+    ),
   ];
   return (
     <section class="card selection" aria-label="Selected VMs">
@@ -119,10 +200,16 @@ export function BulkActions() {
         <div class="actions">
           <strong>{formatCount(vms.length)} selected</strong>
           {renderButtons([...START_ACTIONS, COMMON_ACTIONS[0]!])}
-          {eligibleVms("pool_migrate").length > 0 && <Migrate vms={vms.filter((vm) => vm.resident_on !== NULL_REF)} />}
+          {eligibleVms("pool_migrate").length > 0 && (
+            <Migrate vms={vms.filter((vm) => vm.resident_on !== NULL_REF)} />
+          )}
           {isPermitted("VM.add_tags") && <button onClick={() => void tag(vms)}>Tag</button>}
           {menuItems.some(Boolean) && <Menu label="More">{menuItems}</Menu>}
-          <IconButton icon="close" label="Clear selection" onClick={() => (selectedRefs.value = new Set())} />
+          <IconButton
+            icon="close"
+            label="Clear selection"
+            onClick={() => (selectedRefs.value = new Set())}
+          />
         </div>
       )}
       {outcome.value && <Result outcome={outcome.value} />}
@@ -133,8 +220,20 @@ export function BulkActions() {
 function Migrate({ vms }: { vms: Vm[] }) {
   const destinations = hosts.value.filter((host) => host.live && host.enabled);
   if (destinations.length < 2) return null;
-  const migrate = (host: Ref) => runBulk("Migrate", vms.filter((vm) => vm.resident_on !== host), (vm) => runTask("VM.pool_migrate", vm.ref, host, {}));
-  return <ActionList label="Migrate to" aria-label="Migrate the selected VMs to host" options={optionsOf(destinations)} onPick={migrate} />;
+  const migrate = (host: Ref) =>
+    runBulk(
+      "Migrate",
+      vms.filter((vm) => vm.resident_on !== host),
+      (vm) => runTask("VM.pool_migrate", vm.ref, host, {}),
+    );
+  return (
+    <ActionList
+      label="Migrate to"
+      aria-label="Migrate the selected VMs to host"
+      options={optionsOf(destinations)}
+      onPick={migrate}
+    />
+  );
 }
 
 function Result({ outcome: { title, total, finished, failures } }: { outcome: BulkResult }) {
@@ -142,11 +241,18 @@ function Result({ outcome: { title, total, finished, failures } }: { outcome: Bu
   return (
     <>
       <p role="status" class="row">
-        <span class="grow">{title}: {formatCount(finished - failures.length)} of {formatCount(total)} done{failures.length > 0 && `, ${formatCount(failures.length)} failed`}</span>
+        <span class="grow">
+          {title}: {formatCount(finished - failures.length)} of {formatCount(total)} done
+          {failures.length > 0 && `, ${formatCount(failures.length)} failed`}
+        </span>
         {isFinished && <button onClick={() => (outcome.value = null)}>Close</button>}
       </p>
       <ul>
-        {failures.slice(0, FAILURES_SHOWN).map(({ name, reason }) => <li key={name} class="problem">{name}: {reason}</li>)}
+        {failures.slice(0, FAILURES_SHOWN).map(({ name, reason }) => (
+          <li key={name} class="problem">
+            {name}: {reason}
+          </li>
+        ))}
       </ul>
     </>
   );

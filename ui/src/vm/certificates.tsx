@@ -10,15 +10,27 @@ import { Badge } from "../severity";
 
 const METHOD = "VM.update_secureboot_certificates_on_boot";
 
-export const lacksCertificates = (vm: Vm): boolean => ["update_available", "update_on_boot"].includes(vm.secureboot_certificates_state);
+export const lacksCertificates = (vm: Vm): boolean =>
+  ["update_available", "update_on_boot"].includes(vm.secureboot_certificates_state);
 
 export function Certificates({ vm }: { vm: Vm }) {
   const isScheduled = vm.secureboot_certificates_state === "update_on_boot";
   return (
     <>
-      {isScheduled ? "Certificates will be updated at the next start" : <Badge tone="warning">Certificates expired</Badge>}{" "}
+      {isScheduled ? (
+        "Certificates will be updated at the next start"
+      ) : (
+        <Badge tone="warning">Certificates expired</Badge>
+      )}{" "}
       {!pastRecords.value && isPermitted(METHOD) && (
-        <button onClick={() => reportFailure(`Update certificates of ${vm.name_label}`, isScheduled ? call(METHOD, vm.ref, false) : confirmUpdate(vm))}>
+        <button
+          onClick={() =>
+            reportFailure(
+              `Update certificates of ${vm.name_label}`,
+              isScheduled ? call(METHOD, vm.ref, false) : confirmUpdate(vm),
+            )
+          }
+        >
           {isScheduled ? "Cancel update" : "Update certificates…"}
         </button>
       )}

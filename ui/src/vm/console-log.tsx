@@ -13,15 +13,25 @@ export function ConsoleLog({ vm }: { vm: string }) {
   const text = useSignal<string | null>(null);
   const frame = useRef<HTMLPreElement>(null);
   const disabledReason = permissionError("VM.get_console_log");
-  const load = () => void reportFailure("Read the console log", fetchConsoleLog(vm).then((log) => (text.value = log)));
+  const load = () =>
+    void reportFailure(
+      "Read the console log",
+      fetchConsoleLog(vm).then((log) => (text.value = log)),
+    );
   useEffect(() => void (disabledReason || load()), [vm]);
   useEffect(() => frame.current?.scrollTo(0, frame.current.scrollHeight), [text.value]);
   if (disabledReason) return <p>{disabledReason}</p>;
   return (
     <>
-      {text.value && <pre class="console-log" ref={frame} tabIndex={0} role="region" aria-label="Console log">{text.value}</pre>}
+      {text.value && (
+        <pre class="console-log" ref={frame} tabIndex={0} role="region" aria-label="Console log">
+          {text.value}
+        </pre>
+      )}
       {text.value === "" && <p class="detail">No host has stored serial output of this VM.</p>}
-      <div class="actions"><button onClick={load}>Refresh</button></div>
+      <div class="actions">
+        <button onClick={load}>Refresh</button>
+      </div>
     </>
   );
 }

@@ -9,7 +9,16 @@ import { permissionError } from "../api/role";
 import { runAndReport, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { useDialog } from "../dialog";
-import { Checkbox, Field, Form, Options, optionsOf, Select, useFormAction, type FormValues } from "../form";
+import {
+  Checkbox,
+  Field,
+  Form,
+  Options,
+  optionsOf,
+  Select,
+  useFormAction,
+  type FormValues,
+} from "../form";
 import { NumberField } from "../number-field";
 import { navigate, isCreating, linkTo, memoryOf, templates } from "../model/view";
 import { diskSrs, shareHost, srOptions } from "../storage/sr-options";
@@ -23,30 +32,37 @@ export function CreateVm() {
   const source = useSignal("");
   const { runAction, isBusy, errorAlert } = useFormAction();
   // The default template, because most users install from an ISO.
-  const defaultTemplate = templates.value.find((vm) => vm.name_label === "Other install media") ?? templates.value[0];
+  const defaultTemplate =
+    templates.value.find((vm) => vm.name_label === "Other install media") ?? templates.value[0];
   const template = records.vm.value.get(selected.value) ?? defaultTemplate;
 
   useEffect(watchDetails, []);
 
   async function create(form: FormValues) {
     const isImage = images().some((vdi) => vdi.ref === source.value);
-    const vm = await guardUnload(createVm({
-      name: form.text("name"),
-      description: form.text("description"),
-      template: template?.ref ?? "",
-      memoryGib: Number(form.text("memory")),
-      cpus: Number(form.text("cpus")),
-      diskGib: Number(form.text("disk")),
-      sr: form.text("sr"),
-      iso: isImage ? "" : source.value,
-      drivers: form.text("drivers"),
-      image: isImage ? source.value : "",
-      sshKey: form.text("ssh-key"),
-      network: form.text("network"),
-    }));
+    const vm = await guardUnload(
+      createVm({
+        name: form.text("name"),
+        description: form.text("description"),
+        template: template?.ref ?? "",
+        memoryGib: Number(form.text("memory")),
+        cpus: Number(form.text("cpus")),
+        diskGib: Number(form.text("disk")),
+        sr: form.text("sr"),
+        iso: isImage ? "" : source.value,
+        drivers: form.text("drivers"),
+        image: isImage ? source.value : "",
+        sshKey: form.text("ssh-key"),
+        network: form.text("network"),
+      }),
+    );
     isCreating.value = false;
-    navigate({ vm: await call<string>("VM.get_uuid", vm), tab: source.value && !isImage ? "console" : "" });
-    if (form.has("start")) void runAndReport(`Start ${form.text("name")}`, "VM.start", vm, false, false);
+    navigate({
+      vm: await call<string>("VM.get_uuid", vm),
+      tab: source.value && !isImage ? "console" : "",
+    });
+    if (form.has("start"))
+      void runAndReport(`Start ${form.text("name")}`, "VM.start", vm, false, false);
   }
 
   return (
@@ -54,23 +70,61 @@ export function CreateVm() {
       <Form onValues={(values) => runAction(create(values))}>
         <h2 id="create-title">New VM</h2>
         <Field label="Name" name="name" required autofocus maxLength={255} />
-        <Select label="Template" aria-describedby="template-description" value={template?.ref} options={optionsOf(templates.value)} onPick={(vm) => (selected.value = vm)} />
-        <p id="template-description" class="detail">{template?.name_description}</p>
+        <Select
+          label="Template"
+          aria-describedby="template-description"
+          value={template?.ref}
+          options={optionsOf(templates.value)}
+          onPick={(vm) => (selected.value = vm)}
+        />
+        <p id="template-description" class="detail">
+          {template?.name_description}
+        </p>
         <Source selected={source} />
         <div class="fields" key={template?.ref}>
-          <NumberField label="Memory (GiB)" name="memory" value={template ? memoryOf(template) / GIB : 1} min={0.1} disabledReason={permissionError("VM.set_memory")} />
-          <NumberField label="CPUs" name="cpus" value={template?.VCPUs_at_startup ?? 1} min={1} step="1" />
-          {getsNewDisk(template) && <NumberField label="Disk (GiB)" name="disk" value={templateDiskSize(template) / GIB} min={0.1} />}
+          <NumberField
+            label="Memory (GiB)"
+            name="memory"
+            value={template ? memoryOf(template) / GIB : 1}
+            min={0.1}
+            disabledReason={permissionError("VM.set_memory")}
+          />
+          <NumberField
+            label="CPUs"
+            name="cpus"
+            value={template?.VCPUs_at_startup ?? 1}
+            min={1}
+            step="1"
+          />
+          {getsNewDisk(template) && (
+            <NumberField
+              label="Disk (GiB)"
+              name="disk"
+              value={templateDiskSize(template) / GIB}
+              min={0.1}
+            />
+          )}
         </div>
         {getsNewDisk(template) && <StorageSelect source={source.value} />}
         {/* The key recreates the list when the networks have loaded, which selects the first one. */}
-        <Select label="Network" name="network" key={records.network.value.size} options={[...optionsOf(records.network.value.values()), ["", "No network"]]} />
+        <Select
+          label="Network"
+          name="network"
+          key={records.network.value.size}
+          options={[...optionsOf(records.network.value.values()), ["", "No network"]]}
+        />
         <Field label="Description" name="description" />
-        <Checkbox name="start" defaultChecked>Start after creation</Checkbox>
+        <Checkbox name="start" defaultChecked>
+          Start after creation
+        </Checkbox>
         <div class="buttons">
           {errorAlert}
-          <button type="button" onClick={() => (isCreating.value = false)}>Cancel</button>
-          <button class="primary" disabled={isBusy}>{isBusy ? "Creating…" : "Create"}</button>
+          <button type="button" onClick={() => (isCreating.value = false)}>
+            Cancel
+          </button>
+          <button class="primary" disabled={isBusy}>
+            {isBusy ? "Creating…" : "Create"}
+          </button>
         </div>
       </Form>
     </dialog>
@@ -85,7 +139,9 @@ export function CreateVm() {
 function Source({ selected }: { selected: Signal<string> }) {
   const libraries = [...records.sr.value.values()].filter((sr) => sr.content_type === "iso");
   const sourceSr = records.vdi.value.get(selected.value)?.SR ?? "";
-  const otherIsos = isos().filter((vdi) => vdi.ref !== selected.value && shareHost(vdi.SR, sourceSr));
+  const otherIsos = isos().filter(
+    (vdi) => vdi.ref !== selected.value && shareHost(vdi.SR, sourceSr),
+  );
   return (
     <>
       <label>
@@ -93,13 +149,21 @@ function Source({ selected }: { selected: Signal<string> }) {
         <span class="row">
           <select name="source" onChange={(event) => (selected.value = event.currentTarget.value)}>
             <option value="">No media</option>
-            <optgroup label="ISO files"><Options of={optionsOf(isos())} /></optgroup>
-            <optgroup label="Disk images (copied)"><Options of={optionsOf(images())} /></optgroup>
+            <optgroup label="ISO files">
+              <Options of={optionsOf(isos())} />
+            </optgroup>
+            <optgroup label="Disk images (copied)">
+              <Options of={optionsOf(images())} />
+            </optgroup>
           </select>
           <button
             type="button"
             title="Rescan the ISO libraries for new files"
-            onClick={() => libraries.forEach((sr) => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref))}
+            onClick={() =>
+              libraries.forEach(
+                (sr) => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref),
+              )
+            }
           >
             Rescan
           </button>
@@ -108,14 +172,23 @@ function Source({ selected }: { selected: Signal<string> }) {
       {/* Networks are loaded together with disks and every pool has one, so their presence means that loading has finished. */}
       {isos().length + images().length === 0 && records.network.value.size > 0 && (
         <p class="detail">
-          No installation media are available. <a href={linkTo({ view: "storage" })}>Import an ISO file or disk image</a>
+          No installation media are available.{" "}
+          <a href={linkTo({ view: "storage" })}>Import an ISO file or disk image</a>
         </p>
       )}
       {selected.value && otherIsos.length > 0 && (
-        <Select label="Second CD (for example, virtio drivers)" name="drivers" options={[["", "None"], ...optionsOf(otherIsos)]} />
+        <Select
+          label="Second CD (for example, virtio drivers)"
+          name="drivers"
+          options={[["", "None"], ...optionsOf(otherIsos)]}
+        />
       )}
       {images().some((vdi) => vdi.ref === selected.value) && (
-        <Field label="Public SSH key (for cloud images)" name="ssh-key" placeholder="ssh-ed25519 …" />
+        <Field
+          label="Public SSH key (for cloud images)"
+          name="ssh-key"
+          placeholder="ssh-ed25519 …"
+        />
       )}
     </>
   );
@@ -128,16 +201,30 @@ function Source({ selected }: { selected: Signal<string> }) {
  */
 function StorageSelect({ source }: { source: Ref }) {
   const sourceSr = records.vdi.value.get(source)?.SR;
-  const isImageSr = (sr: Sr) => Number(sr.ref === sourceSr && images().some((vdi) => vdi.ref === source));
-  const candidates = diskSrs().filter((sr) => !sourceSr || shareHost(sr.ref, sourceSr)).sort((a, b) => isImageSr(b) - isImageSr(a));
-  return <Select label="Storage" name="sr" key={candidates.map((sr) => sr.ref).join()} options={srOptions(candidates)} />;
+  const isImageSr = (sr: Sr) =>
+    Number(sr.ref === sourceSr && images().some((vdi) => vdi.ref === source));
+  const candidates = diskSrs()
+    .filter((sr) => !sourceSr || shareHost(sr.ref, sourceSr))
+    .sort((a, b) => isImageSr(b) - isImageSr(a));
+  return (
+    <Select
+      label="Storage"
+      name="sr"
+      key={candidates.map((sr) => sr.ref).join()}
+      options={srOptions(candidates)}
+    />
+  );
 }
 
 /** Return the VDIs that users provide. Snapshots, base images, missing disks and the pool's own data, such as suspend images, are excluded. */
 const media = () =>
-  [...records.vdi.value.values()].filter((vdi) => ["user", "system"].includes(vdi.type) && vdi.managed && !vdi.missing && !vdi.is_a_snapshot);
+  [...records.vdi.value.values()].filter(
+    (vdi) =>
+      ["user", "system"].includes(vdi.type) && vdi.managed && !vdi.missing && !vdi.is_a_snapshot,
+  );
 
-const isIso = (vdi: Vdi) => records.sr.value.get(vdi.SR)?.content_type === "iso" || /\.iso$/i.test(vdi.name_label);
+const isIso = (vdi: Vdi) =>
+  records.sr.value.get(vdi.SR)?.content_type === "iso" || /\.iso$/i.test(vdi.name_label);
 
 /**
  * Return the ISO files in ISO libraries and those imported into other storage. The latter are

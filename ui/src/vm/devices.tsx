@@ -26,20 +26,38 @@ export function Devices({ vm }: { vm: Vm }) {
     <RequirePermission method="VBD.create">
       <div class="section-heading">
         <h3>Disks</h3>
-        {!pastRecords.value && <AttachActions vm={vm} hasDrive={vbds.some((vbd) => vbd.type === "CD")} />}
-        <FormDialog label="Add disk" icon="add" method="VBD.create">{(close, cancel) => <NewDisk vm={vm} close={close} cancel={cancel} />}</FormDialog>
+        {!pastRecords.value && (
+          <AttachActions vm={vm} hasDrive={vbds.some((vbd) => vbd.type === "CD")} />
+        )}
+        <FormDialog label="Add disk" icon="add" method="VBD.create">
+          {(close, cancel) => <NewDisk vm={vm} close={close} cancel={cancel} />}
+        </FormDialog>
       </div>
       <ul class="devices boxed">
-        {vbds.map((vbd) => (vbd.type === "CD" ? <Drive key={vbd.ref} vbd={vbd} /> : <Disk key={vbd.ref} vbd={vbd} />))}
-        {vm.VBDs.length === 0 && <li><span class="detail">No disks</span></li>}
+        {vbds.map((vbd) =>
+          vbd.type === "CD" ? <Drive key={vbd.ref} vbd={vbd} /> : <Disk key={vbd.ref} vbd={vbd} />,
+        )}
+        {vm.VBDs.length === 0 && (
+          <li>
+            <span class="detail">No disks</span>
+          </li>
+        )}
       </ul>
       <div class="section-heading">
         <h3>Network interfaces</h3>
-        <FormDialog label="Add interface" icon="add" method="VIF.create">{(close, cancel) => <NewInterface vm={vm} close={close} cancel={cancel} />}</FormDialog>
+        <FormDialog label="Add interface" icon="add" method="VIF.create">
+          {(close, cancel) => <NewInterface vm={vm} close={close} cancel={cancel} />}
+        </FormDialog>
       </div>
       <ul class="devices boxed">
-        {vifs.map((vif) => <Interface key={vif.ref} vm={vm} vif={vif} />)}
-        {vm.VIFs.length === 0 && <li><span class="detail">No interfaces</span></li>}
+        {vifs.map((vif) => (
+          <Interface key={vif.ref} vm={vm} vif={vif} />
+        ))}
+        {vm.VIFs.length === 0 && (
+          <li>
+            <span class="detail">No interfaces</span>
+          </li>
+        )}
       </ul>
     </RequirePermission>
   );
@@ -75,11 +93,20 @@ function Disk({ vbd }: { vbd: Vbd }) {
       <div>
         <strong>{name}</strong> {fault && <Badge tone="warning">{fault}</Badge>}
         {fault && <ExplainLink of={vbd.VDI} about={name} />}
-        <div class="detail">{[vbd.device, vdi && `${formatBytes(vdi.virtual_size)} in ${nameOf(vdi.SR)}`].filter(Boolean).join(" · ")}</div>
+        <div class="detail">
+          {[vbd.device, vdi && `${formatBytes(vdi.virtual_size)} in ${nameOf(vdi.SR)}`]
+            .filter(Boolean)
+            .join(" · ")}
+        </div>
       </div>
       <div class="actions">
         {vdi && <DiskActions vdi={vdi} />}
-        <button disabled={!!disabledReason} title={disabledReason} aria-label={`Remove ${name}`} onClick={() => reportFailure(`Remove ${name}`, remove())}>
+        <button
+          disabled={!!disabledReason}
+          title={disabledReason}
+          aria-label={`Remove ${name}`}
+          onClick={() => reportFailure(`Remove ${name}`, remove())}
+        >
           Remove
         </button>
       </div>
@@ -90,13 +117,20 @@ function Disk({ vbd }: { vbd: Vbd }) {
 function NewDisk({ vm, close, cancel }: { vm: Vm } & FormControls) {
   const { runAction, isBusy, errorAlert } = useFormAction();
   return (
-    <Form aria-label="Add disk" onValues={(values) => runAction(addDisk(vm, Number(values.get("size")), values.text("sr")).then(close))}>
+    <Form
+      aria-label="Add disk"
+      onValues={(values) =>
+        runAction(addDisk(vm, Number(values.get("size")), values.text("sr")).then(close))
+      }
+    >
       <NumberField label="Size (GiB)" name="size" value={DEFAULT_DISK_GIB} min={0.1} />
       <Select label="Storage" name="sr" options={srOptions(diskSrs())} />
       <div class="buttons">
         {errorAlert}
         {cancel}
-        <button class="primary" disabled={isBusy}>Add</button>
+        <button class="primary" disabled={isBusy}>
+          Add
+        </button>
       </div>
     </Form>
   );
@@ -106,9 +140,24 @@ function NewDisk({ vm, close, cancel }: { vm: Vm } & FormControls) {
 function AttachActions({ vm, hasDrive }: { vm: Vm; hasDrive: boolean }) {
   return (
     <>
-      {images().length > 0 && <ActionList label="Attach" aria-label="Attach disk" options={optionsOf(images())} onPick={(vdi) => reportFailure(`Attach ${nameOf(vdi)}`, attachDisk(vm, vdi))} />}
+      {images().length > 0 && (
+        <ActionList
+          label="Attach"
+          aria-label="Attach disk"
+          options={optionsOf(images())}
+          onPick={(vdi) => reportFailure(`Attach ${nameOf(vdi)}`, attachDisk(vm, vdi))}
+        />
+      )}
       {!hasDrive && isos()[0] && vm.power_state === "Halted" && (
-        <button type="button" onClick={() => reportFailure("Add CD drive", runTask("VBD.create", cdDriveRecord(vm.ref, isos()[0]!.ref)))}>
+        <button
+          type="button"
+          onClick={() =>
+            reportFailure(
+              "Add CD drive",
+              runTask("VBD.create", cdDriveRecord(vm.ref, isos()[0]!.ref)),
+            )
+          }
+        >
           Add CD drive
         </button>
       )}
@@ -118,7 +167,9 @@ function AttachActions({ vm, hasDrive }: { vm: Vm; hasDrive: boolean }) {
 
 function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   const guest = records.vm_guest_metrics.value.get(vm.guest_metrics);
-  const addresses = Object.entries(guest?.networks ?? {}).flatMap(([key, value]) => (key.startsWith(`${vif.device}/`) ? [value] : []));
+  const addresses = Object.entries(guest?.networks ?? {}).flatMap(([key, value]) =>
+    key.startsWith(`${vif.device}/`) ? [value] : [],
+  );
   const disabledReason = whyNotRemovable(vif);
   const toggle = vif.disconnected ? "Connect" : "Disconnect";
 
@@ -130,14 +181,20 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   return (
     <li>
       <div>
-        <strong>{nameOf(vif.network)}</strong> {vif.disconnected && <Badge tone="warning">disconnected</Badge>}
+        <strong>{nameOf(vif.network)}</strong>{" "}
+        {vif.disconnected && <Badge tone="warning">disconnected</Badge>}
         <div class="detail">{[vif.MAC, ...new Set(addresses)].join(" · ")}</div>
       </div>
       <div class="actions">
         <button
           disabled={!!pastRecords.value}
           aria-label={`${toggle} interface ${vif.device}`}
-          onClick={() => reportFailure(`${toggle} interface`, runTask("VIF.set_disconnected", vif.ref, !vif.disconnected))}
+          onClick={() =>
+            reportFailure(
+              `${toggle} interface`,
+              runTask("VIF.set_disconnected", vif.ref, !vif.disconnected),
+            )
+          }
         >
           {toggle}
         </button>
@@ -157,12 +214,21 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
 function NewInterface({ vm, close, cancel }: { vm: Vm } & FormControls) {
   const { runAction, isBusy, errorAlert } = useFormAction();
   return (
-    <Form aria-label="Add interface" onValues={(values) => runAction(addNetwork(vm.ref, values.text("network"), vm.power_state === "Running").then(close))}>
+    <Form
+      aria-label="Add interface"
+      onValues={(values) =>
+        runAction(
+          addNetwork(vm.ref, values.text("network"), vm.power_state === "Running").then(close),
+        )
+      }
+    >
       <Select label="Network" name="network" options={optionsOf(records.network.value.values())} />
       <div class="buttons">
         {errorAlert}
         {cancel}
-        <button class="primary" disabled={isBusy}>Add</button>
+        <button class="primary" disabled={isBusy}>
+          Add
+        </button>
       </div>
     </Form>
   );

@@ -30,7 +30,11 @@ export function VmFormDialog({ vm }: { vm: Vm }) {
   useEffect(() => close, []);
   if (!openForm.value || pastRecords.value) return null;
   const { title, Content, isWide } = FORMS[openForm.value];
-  return <Modal title={`${title} ${vm.name_label}`} isWide={isWide} onClose={close}><Content vm={vm} onDone={close} /></Modal>;
+  return (
+    <Modal title={`${title} ${vm.name_label}`} isWide={isWide} onClose={close}>
+      <Content vm={vm} onDone={close} />
+    </Modal>
+  );
 }
 
 function Groups({ groups }: { groups: Ref[] }) {
@@ -64,7 +68,14 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
       description: form.text("description"),
       memoryGib: isSameMemory ? original.memoryGib : memory,
       cpus: Number(form.text("cpus")),
-      tags: form.text("tags") === original.tags.join(", ") ? original.tags : form.text("tags").split(",").map((tag) => tag.trim()).filter(Boolean),
+      tags:
+        form.text("tags") === original.tags.join(", ")
+          ? original.tags
+          : form
+              .text("tags")
+              .split(",")
+              .map((tag) => tag.trim())
+              .filter(Boolean),
       autostart: form.has("autostart"),
       isProtected: form.has("protected"),
       preferredHost: form.has("home") ? form.text("home") : original.preferredHost,
@@ -87,12 +98,28 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
       <div class="field-grid">
         <NumberField label="Memory (GiB)" name="memory" value={original.memoryGib} min={0.01} />
         <NumberField label="CPUs" name="cpus" value={original.cpus} min={1} step="1" />
-        {hosts.value.length > 1 && <Select label="Preferred host" name="home" initial={original.preferredHost} options={[["", "none"], ...optionsOf(hosts.value)]} />}
+        {hosts.value.length > 1 && (
+          <Select
+            label="Preferred host"
+            name="home"
+            initial={original.preferredHost}
+            options={[["", "none"], ...optionsOf(hosts.value)]}
+          />
+        )}
       </div>
-      {!isHalted && <p class="detail">Memory and CPUs are added immediately if possible. Other hardware changes apply at the next start.</p>}
+      {!isHalted && (
+        <p class="detail">
+          Memory and CPUs are added immediately if possible. Other hardware changes apply at the
+          next start.
+        </p>
+      )}
       <Groups groups={original.groups} />
-      <Checkbox name="autostart" defaultChecked={original.autostart}>Start automatically after a host power failure</Checkbox>
-      <Checkbox name="protected" defaultChecked={original.isProtected}>Protect with high availability (restart on another host after a failure)</Checkbox>
+      <Checkbox name="autostart" defaultChecked={original.autostart}>
+        Start automatically after a host power failure
+      </Checkbox>
+      <Checkbox name="protected" defaultChecked={original.isProtected}>
+        Protect with high availability (restart on another host after a failure)
+      </Checkbox>
       {options.current && <OptionFields record={options.current} />}
     </EditForm>
   );

@@ -13,25 +13,38 @@ const SIZE_PREFIX = "fs_size_";
 
 /** Return the VM's latest metrics by name. The map is empty if its host does not respond. */
 async function fetchLatest(vm: Vm): Promise<Map<string, number>> {
-  const sources = await call<{ name_label: string; value: number }[]>("VM.get_data_sources", vm.ref).catch(() => []);
+  const sources = await call<{ name_label: string; value: number }[]>(
+    "VM.get_data_sources",
+    vm.ref,
+  ).catch(() => []);
   return new Map(sources.map(({ name_label, value }) => [name_label, value]));
 }
 
 export function GuestUsage({ vm }: { vm: Vm }) {
   const latest = useQuery(() => fetchLatest(vm), [vm.ref], POLL_INTERVAL_MS);
   if (!latest) return null;
-  const mountPoints = [...latest.keys()].filter((name) => name.startsWith(USED_PREFIX)).map((name) => name.slice(USED_PREFIX.length)).sort();
+  const mountPoints = [...latest.keys()]
+    .filter((name) => name.startsWith(USED_PREFIX))
+    .map((name) => name.slice(USED_PREFIX.length))
+    .sort();
   const memory = latest.get("memory_used");
   return (
     <section aria-label="Guest usage">
       <h3>Guest usage</h3>
       <dl class="meters guest-usage">
         <dt>Memory</dt>
-        {memory === undefined ? <dd class="unknown">unknown (no data from the balloon driver)</dd> : <Meter used={memory} size={latest.get("memory") ?? vm.memory_static_max} />}
+        {memory === undefined ? (
+          <dd class="unknown">unknown (no data from the balloon driver)</dd>
+        ) : (
+          <Meter used={memory} size={latest.get("memory") ?? vm.memory_static_max} />
+        )}
         {mountPoints.map((name) => (
           <Fragment key={name}>
             <dt>{name}</dt>
-            <Meter used={latest.get(USED_PREFIX + name)!} size={latest.get(SIZE_PREFIX + name) ?? 0} />
+            <Meter
+              used={latest.get(USED_PREFIX + name)!}
+              size={latest.get(SIZE_PREFIX + name) ?? 0}
+            />
           </Fragment>
         ))}
         {mountPoints.length === 0 && (
@@ -50,8 +63,12 @@ function Meter({ used, size }: { used: number; size: number }) {
   const percent = Math.min(100, Math.ceil((100 * used) / (size || 1)));
   return (
     <>
-      <dd class="bar"><span style={{ width: `${percent}%` }} /></dd>
-      <dd>{formatBytes(used)} of {formatBytes(size)} ({percent} %)</dd>
+      <dd class="bar">
+        <span style={{ width: `${percent}%` }} />
+      </dd>
+      <dd>
+        {formatBytes(used)} of {formatBytes(size)} ({percent} %)
+      </dd>
     </>
   );
 }

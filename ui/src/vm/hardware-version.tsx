@@ -14,10 +14,22 @@ const CURRENT = "2";
 
 export function HardwareVersion({ vm }: { vm: Vm }) {
   const version = vm.platform[KEY] || "1";
-  const isUpgradable = version !== CURRENT && vm.power_state === "Halted" && !isRemoteReplica(vm) && !pastRecords.value && isPermitted("VM.add_to_platform");
+  const isUpgradable =
+    version !== CURRENT &&
+    vm.power_state === "Halted" &&
+    !isRemoteReplica(vm) &&
+    !pastRecords.value &&
+    isPermitted("VM.add_to_platform");
   return (
     <>
-      {version} {isUpgradable && <button onClick={() => reportFailure(`Upgrade the hardware of ${vm.name_label}`, upgrade(vm))}>Upgrade hardware</button>}
+      {version}{" "}
+      {isUpgradable && (
+        <button
+          onClick={() => reportFailure(`Upgrade the hardware of ${vm.name_label}`, upgrade(vm))}
+        >
+          Upgrade hardware
+        </button>
+      )}
     </>
   );
 }

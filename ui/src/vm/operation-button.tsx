@@ -25,13 +25,21 @@ export function OperationButton({ vm, operation, onClick, class: style, label, c
 
   async function fetchReason() {
     if (!disabledReason || pastRecords.value) return;
-    poolReason.value = await call("VM.assert_operation_valid", vm.ref, operation).then(() => "", errorMessage);
+    poolReason.value = await call("VM.assert_operation_valid", vm.ref, operation).then(
+      () => "",
+      errorMessage,
+    );
   }
 
   /** Show the reason in a dialog when the button is clicked anyway, because phones have no tooltips. */
   async function showReason() {
     await fetchReason();
-    await showDialog({ title: "Operation unavailable", detail: poolReason.value || disabledReason, confirmLabel: "Close", isNotice: true });
+    await showDialog({
+      title: "Operation unavailable",
+      detail: poolReason.value || disabledReason,
+      confirmLabel: "Close",
+      isNotice: true,
+    });
   }
 
   // Use aria-disabled instead of `disabled`, so that keyboard users can reach the reason.

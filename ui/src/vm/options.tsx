@@ -28,20 +28,60 @@ interface VmOption {
 }
 
 const OFF_BY_DEFAULT = { false: "Off", true: "On" };
-const BOOT_ORDERS = { cd: "Disk, CD", dc: "CD, disk", c: "Disk", d: "CD", n: "Network", nc: "Network, disk", cn: "Disk, network", ncd: "Network, disk, CD" };
-const CRASH_ACTIONS = { destroy: "Power off", restart: "Restart", coredump_and_destroy: "Dump, power off", coredump_and_restart: "Dump, restart", preserve: "Preserve" };
+const BOOT_ORDERS = {
+  cd: "Disk, CD",
+  dc: "CD, disk",
+  c: "Disk",
+  d: "CD",
+  n: "Network",
+  nc: "Network, disk",
+  cn: "Disk, network",
+  ncd: "Network, disk, CD",
+};
+const CRASH_ACTIONS = {
+  destroy: "Power off",
+  restart: "Restart",
+  coredump_and_destroy: "Dump, power off",
+  coredump_and_restart: "Dump, restart",
+  preserve: "Preserve",
+};
 
 const SECTIONS: Record<string, VmOption[]> = {
   Boot: [
     { name: "HVM_boot_params:order", label: "Boot order", choices: BOOT_ORDERS, isProminent: true },
-    { name: "HVM_boot_params:firmware", label: "Firmware", choices: { bios: "BIOS", uefi: "UEFI" }, isProminent: true },
-    { name: "platform:secureboot", label: "Secure Boot (UEFI)", choices: { ...OFF_BY_DEFAULT, auto: "If supported" } },
+    {
+      name: "HVM_boot_params:firmware",
+      label: "Firmware",
+      choices: { bios: "BIOS", uefi: "UEFI" },
+      isProminent: true,
+    },
+    {
+      name: "platform:secureboot",
+      label: "Secure Boot (UEFI)",
+      choices: { ...OFF_BY_DEFAULT, auto: "If supported" },
+    },
   ],
   Hardware: [
-    { name: "platform:device-model", label: "Chipset", choices: { "": "Automatic", q35: "Q35", pc: "i440FX" } },
-    { name: "platform:disk_type", label: "Disk controller", choices: { virtio: "VirtIO", sata: "SATA" } },
-    { name: "platform:nic_type", label: "NIC model", choices: { virtio: "VirtIO", e1000: "Intel E1000", rtl8139: "Realtek RTL8139" } },
-    { name: "platform:vga", label: "Graphics", choices: { "": "Automatic", std: "Standard VGA", cirrus: "Cirrus" } },
+    {
+      name: "platform:device-model",
+      label: "Chipset",
+      choices: { "": "Automatic", q35: "Q35", pc: "i440FX" },
+    },
+    {
+      name: "platform:disk_type",
+      label: "Disk controller",
+      choices: { virtio: "VirtIO", sata: "SATA" },
+    },
+    {
+      name: "platform:nic_type",
+      label: "NIC model",
+      choices: { virtio: "VirtIO", e1000: "Intel E1000", rtl8139: "Realtek RTL8139" },
+    },
+    {
+      name: "platform:vga",
+      label: "Graphics",
+      choices: { "": "Automatic", std: "Standard VGA", cirrus: "Cirrus" },
+    },
     { name: "platform:nested-virt", label: "Nested virtualization", choices: OFF_BY_DEFAULT },
     { name: "platform:viridian", label: "Hyper-V enlightenments", choices: OFF_BY_DEFAULT },
     { name: "platform:cores-per-socket", label: "Cores per socket", placeholder: "all" },
@@ -49,10 +89,24 @@ const SECTIONS: Record<string, VmOption[]> = {
     { name: "VCPUs_params:cap", label: "CPU limit (%)", placeholder: "none" },
   ],
   Lifecycle: [
-    { name: "actions_after_shutdown", label: "After a guest shutdown", choices: { destroy: "Power off", restart: "Restart" }, isImmediate: true },
-    { name: "actions_after_reboot", label: "After a guest reboot", choices: { restart: "Restart", destroy: "Power off" } },
+    {
+      name: "actions_after_shutdown",
+      label: "After a guest shutdown",
+      choices: { destroy: "Power off", restart: "Restart" },
+      isImmediate: true,
+    },
+    {
+      name: "actions_after_reboot",
+      label: "After a guest reboot",
+      choices: { restart: "Restart", destroy: "Power off" },
+    },
     { name: "actions_after_crash", label: "After a crash", choices: CRASH_ACTIONS },
-    { name: "quiesce", label: "Quiesce file systems", choices: { true: "On", false: "Off" }, isImmediate: true },
+    {
+      name: "quiesce",
+      label: "Quiesce file systems",
+      choices: { true: "On", false: "Off" },
+      isImmediate: true,
+    },
     { name: "order", label: "Start order", isImmediate: true },
     { name: "start_delay", label: "Start delay (seconds)", isImmediate: true },
     { name: "shutdown_delay", label: "Shutdown delay (seconds)", isImmediate: true },
@@ -77,34 +131,77 @@ export function useVmRecords(vm: Vm): { current: VmRecord; booted?: VmRecord } |
   const moment = route.value.moment ?? "";
   const fetchRecords = async () => {
     const hasBooted = vm.power_state !== "Halted" && !pastRecords.peek();
-    const booted = hasBooted ? call<VmRecord>("VM.get_boot_record", vm.ref).catch(() => undefined) : undefined;
-    return { current: await callAt<VmRecord>(moment, "VM.get_record", vm.ref), booted: await booted };
+    const booted = hasBooted
+      ? call<VmRecord>("VM.get_boot_record", vm.ref).catch(() => undefined)
+      : undefined;
+    return {
+      current: await callAt<VmRecord>(moment, "VM.get_record", vm.ref),
+      booted: await booted,
+    };
   };
   return useQuery(fetchRecords, [vm, moment, connection.value]);
 }
 
-export const Pending = ({ children }: { children: ComponentChildren }) => <Badge tone="info" icon="clock">{children} at the next start</Badge>;
+export const Pending = ({ children }: { children: ComponentChildren }) => (
+  <Badge tone="info" icon="clock">
+    {children} at the next start
+  </Badge>
+);
 
-const isPending = (option: VmOption, current: VmRecord, booted = current) => !option.isImmediate && valueOf(option, booted) !== valueOf(option, current);
+const isPending = (option: VmOption, current: VmRecord, booted = current) =>
+  !option.isImmediate && valueOf(option, booted) !== valueOf(option, current);
 
-export const hasPendingOptions = (current: VmRecord, booted?: VmRecord): boolean => OPTIONS.some((option) => isPending(option, current, booted));
+export const hasPendingOptions = (current: VmRecord, booted?: VmRecord): boolean =>
+  OPTIONS.some((option) => isPending(option, current, booted));
 
 /** Return the options that are prominent, pending or not at their default, for a property list. */
-export function optionProperties(current: VmRecord, booted = current): Record<string, ComponentChildren> {
-  const isDefault = (option: VmOption) => ["", "0", Object.keys(option.choices ?? {})[0]].includes(valueOf(option, current));
-  return Object.fromEntries(OPTIONS.map((option) => {
-    if (isPending(option, current, booted)) return [option.label, <>{textOf(option, booted)} <Pending>{textOf(option, current)}</Pending></>];
-    return [option.label, (option.isProminent || !isDefault(option)) && textOf(option, current)];
-  }));
+export function optionProperties(
+  current: VmRecord,
+  booted = current,
+): Record<string, ComponentChildren> {
+  const isDefault = (option: VmOption) =>
+    ["", "0", Object.keys(option.choices ?? {})[0]].includes(valueOf(option, current));
+  return Object.fromEntries(
+    OPTIONS.map((option) => {
+      if (isPending(option, current, booted))
+        return [
+          option.label,
+          <>
+            {textOf(option, booted)} <Pending>{textOf(option, current)}</Pending>
+          </>,
+        ];
+      return [option.label, (option.isProminent || !isDefault(option)) && textOf(option, current)];
+    }),
+  );
 }
 
 export function OptionFields({ record }: { record: VmRecord }) {
   const renderField = (option: VmOption) => {
     const { name, label, choices, placeholder } = option;
     const value = valueOf(option, record);
-    if (!choices) return <Field key={name} label={label} name={name} type="number" min="0" required={!placeholder} placeholder={placeholder} defaultValue={value} />;
+    if (!choices)
+      return (
+        <Field
+          key={name}
+          label={label}
+          name={name}
+          type="number"
+          min="0"
+          required={!placeholder}
+          placeholder={placeholder}
+          defaultValue={value}
+        />
+      );
     // A value that was set with another client remains available.
-    return <Select key={name} label={label} name={name} initial={value} options={Object.entries({ ...choices, [value]: choices[value] ?? value })} />;
+    return (
+      <Select
+        key={name}
+        label={label}
+        name={name}
+        initial={value}
+        options={Object.entries({ ...choices, [value]: choices[value] ?? value })}
+      />
+    );
   };
   return (
     <>
@@ -114,17 +211,26 @@ export function OptionFields({ record }: { record: VmRecord }) {
           <div class="field-grid">{options.map(renderField)}</div>
         </details>
       ))}
-      <p class="detail">An installed guest may no longer boot after a change of its firmware, chipset or disk controller.</p>
+      <p class="detail">
+        An installed guest may no longer boot after a change of its firmware, chipset or disk
+        controller.
+      </p>
     </>
   );
 }
 
 /** Save the options whose form values differ from `original`. Each map is read again and replaced in one call. */
 export async function saveOptions(vm: Ref, original: VmRecord, form: FormValues): Promise<void> {
-  const changed = OPTIONS.map((option) => option.name).filter((name, index) => form.has(name) && form.text(name) !== valueOf(OPTIONS[index]!, original));
+  const changed = OPTIONS.map((option) => option.name).filter(
+    (name, index) => form.has(name) && form.text(name) !== valueOf(OPTIONS[index]!, original),
+  );
   for (const [field, names] of Map.groupBy(changed, (name) => name.split(":")[0]!)) {
     if (names[0] === field) {
-      await call(`VM.set_${field}`, vm, typeof original[field] === "boolean" ? form.text(field) === "true" : form.text(field));
+      await call(
+        `VM.set_${field}`,
+        vm,
+        typeof original[field] === "boolean" ? form.text(field) === "true" : form.text(field),
+      );
       continue;
     }
     const entries = await call<Record<string, string>>(`VM.get_${field}`, vm);

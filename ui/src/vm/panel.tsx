@@ -12,11 +12,29 @@ import { Modal } from "../form-dialog";
 import { AuditLog } from "../history/audit-log";
 import { Menu } from "../menu";
 import { Panel, PropertyList, type Tab } from "../panel";
-import { activityOf, navigate, hostProblemOf, formatBytes, formatNames, hosts, nameOf, type HostView } from "../model/view";
+import {
+  activityOf,
+  navigate,
+  hostProblemOf,
+  formatBytes,
+  formatNames,
+  hosts,
+  nameOf,
+  type HostView,
+} from "../model/view";
 import { lastBackupTime } from "../backups/restore-points";
 import { Badge } from "../severity";
 import { formatMoment } from "../time";
-import { performAction, COMMON_ACTIONS, appliesTo, FORCED_ACTIONS, MENU_ACTIONS, START_ACTIONS, moveActionFor, type Action } from "./actions";
+import {
+  performAction,
+  COMMON_ACTIONS,
+  appliesTo,
+  FORCED_ACTIONS,
+  MENU_ACTIONS,
+  START_ACTIONS,
+  moveActionFor,
+  type Action,
+} from "./actions";
 import { deleteVm } from "./changes";
 import { Console, ConsoleLogTab } from "./console";
 import { Devices } from "./devices";
@@ -71,56 +89,132 @@ function Actions({ vm }: { vm: Vm }) {
   const isChoosingHost = useSignal(false);
   const move = MOVES[vm.power_state];
   const renderButtons = (actions: Action[], style?: string) =>
-    actions.filter((action) => appliesTo(vm, action)).map((action) => (
-      <OperationButton key={action.label} vm={vm} operation={action.operation} class={style} onClick={() => void performAction(vm, action)}>
-        <Icon name={action.icon} />{action.label}
-      </OperationButton>
-    ));
+    actions
+      .filter((action) => appliesTo(vm, action))
+      .map((action) => (
+        <OperationButton
+          key={action.label}
+          vm={vm}
+          operation={action.operation}
+          class={style}
+          onClick={() => void performAction(vm, action)}
+        >
+          <Icon name={action.icon} />
+          {action.label}
+        </OperationButton>
+      ));
   return (
     <>
       {renderButtons(START_ACTIONS, "primary")}
       {renderButtons(COMMON_ACTIONS.slice(0, 1))}
       <Menu label="More">
-        <button disabled={!isFullyLoaded(vm) || !isPermitted("VM.set_name_label")} onClick={() => (openForm.value = "settings")}><Icon name="edit" />Edit settings</button>
-        {move && hosts.value.length > 1 && <OperationButton vm={vm} operation={move.operation} onClick={() => (isChoosingHost.value = true)}><Icon name="host" />{move.label}</OperationButton>}
+        <button
+          disabled={!isFullyLoaded(vm) || !isPermitted("VM.set_name_label")}
+          onClick={() => (openForm.value = "settings")}
+        >
+          <Icon name="edit" />
+          Edit settings
+        </button>
+        {move && hosts.value.length > 1 && (
+          <OperationButton
+            vm={vm}
+            operation={move.operation}
+            onClick={() => (isChoosingHost.value = true)}
+          >
+            <Icon name="host" />
+            {move.label}
+          </OperationButton>
+        )}
         {renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS])}
-        <OperationButton vm={vm} operation="snapshot" onClick={() => void takeSnapshot(vm)}><Icon name="snapshot" />Snapshot</OperationButton>
-        <OperationButton vm={vm} operation="clone" onClick={() => void clone(vm)}><Icon name="clone" />Clone</OperationButton>
-        <OperationButton vm={vm} operation="make_into_template" onClick={() => void convertToTemplate(vm)}><Icon name="template" />Convert to template</OperationButton>
+        <OperationButton vm={vm} operation="snapshot" onClick={() => void takeSnapshot(vm)}>
+          <Icon name="snapshot" />
+          Snapshot
+        </OperationButton>
+        <OperationButton vm={vm} operation="clone" onClick={() => void clone(vm)}>
+          <Icon name="clone" />
+          Clone
+        </OperationButton>
+        <OperationButton
+          vm={vm}
+          operation="make_into_template"
+          onClick={() => void convertToTemplate(vm)}
+        >
+          <Icon name="template" />
+          Convert to template
+        </OperationButton>
         <hr />
         {renderButtons(FORCED_ACTIONS, "danger")}
-        <OperationButton vm={vm} operation="destroy" class="danger" onClick={() => void remove(vm)}><Icon name="delete" />Delete</OperationButton>
+        <OperationButton vm={vm} operation="destroy" class="danger" onClick={() => void remove(vm)}>
+          <Icon name="delete" />
+          Delete
+        </OperationButton>
       </Menu>
-      {isChoosingHost.value && move && <HostDialog vm={vm} verb={move.verb} onClose={() => (isChoosingHost.value = false)} />}
+      {isChoosingHost.value && move && (
+        <HostDialog vm={vm} verb={move.verb} onClose={() => (isChoosingHost.value = false)} />
+      )}
     </>
   );
 }
 
 async function clone(vm: Vm): Promise<void> {
   const text = { label: "Name of the clone", value: `${vm.name_label} clone` };
-  await showDialog({ title: `Clone ${vm.name_label}`, confirmLabel: "Clone", text, run: (input) => runTask("VM.clone", vm.ref, input.text) });
+  await showDialog({
+    title: `Clone ${vm.name_label}`,
+    confirmLabel: "Clone",
+    text,
+    run: (input) => runTask("VM.clone", vm.ref, input.text),
+  });
 }
 
 async function convertToTemplate(vm: Vm): Promise<void> {
-  const detail = "A template cannot be started; “New VM” creates VMs from it. Templates are listed in the VMs view, where you can convert them back.";
-  if (!(await showDialog({ title: `Convert ${vm.name_label} to template`, detail, confirmLabel: "Convert to template" }))) return;
+  const detail =
+    "A template cannot be started; “New VM” creates VMs from it. Templates are listed in the VMs view, where you can convert them back.";
+  if (
+    !(await showDialog({
+      title: `Convert ${vm.name_label} to template`,
+      detail,
+      confirmLabel: "Convert to template",
+    }))
+  )
+    return;
   navigate({});
   await runAndReport(`Convert ${vm.name_label} to template`, "VM.set_is_a_template", vm.ref, true);
 }
 
 async function remove(vm: Vm): Promise<void> {
   const choice = { label: "Also delete its disks", value: true };
-  const disks = vm.VBDs.map((ref) => records.vbd.value.get(ref)).flatMap((vbd) => (vbd?.type === "Disk" && records.vdi.value.get(vbd.VDI)) || []);
+  const disks = vm.VBDs.map((ref) => records.vbd.value.get(ref)).flatMap(
+    (vbd) => (vbd?.type === "Disk" && records.vdi.value.get(vbd.VDI)) || [],
+  );
   const lastBackup = lastBackupTime(vm.uuid);
   const properties = {
-    Disks: formatNames(disks.map((disk) => ({ name_label: `${disk.name_label} (${formatBytes(disk.virtual_size)})` }))),
-    "Last backup": hasDetails.value && (lastBackup ? formatMoment(lastBackup) : <Badge tone="warning">no backup</Badge>),
+    Disks: formatNames(
+      disks.map((disk) => ({
+        name_label: `${disk.name_label} (${formatBytes(disk.virtual_size)})`,
+      })),
+    ),
+    "Last backup":
+      hasDetails.value &&
+      (lastBackup ? formatMoment(lastBackup) : <Badge tone="warning">no backup</Badge>),
   };
-  const detail = <><p>This cannot be undone.</p><PropertyList properties={properties} /></>;
-  const input = await showDialog({ title: `Delete ${vm.name_label}`, detail, confirmLabel: "Delete", choice, isDestructive: true });
+  const detail = (
+    <>
+      <p>This cannot be undone.</p>
+      <PropertyList properties={properties} />
+    </>
+  );
+  const input = await showDialog({
+    title: `Delete ${vm.name_label}`,
+    detail,
+    confirmLabel: "Delete",
+    choice,
+    isDestructive: true,
+  });
   if (!input) return;
   navigate({});
-  await deleteVm(vm.ref, input.choice).catch((error) => reportError(`Delete ${vm.name_label}`, error));
+  await deleteVm(vm.ref, input.choice).catch((error) =>
+    reportError(`Delete ${vm.name_label}`, error),
+  );
 }
 
 /**
@@ -130,8 +224,19 @@ async function remove(vm: Vm): Promise<void> {
 function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () => void }) {
   const freeMemory = (host: HostView) => Math.max(0, host.memoryTotal - host.memoryUsed);
   const isPossible = (host: HostView) => !!moveActionFor(vm, host);
-  const { value: proposed } = useSignal(hosts.value.filter((host) => host.enabled && isPossible(host)).sort((a, b) => freeMemory(b) - freeMemory(a))[0]?.ref);
-  const describe = (host: HostView) => (host.ref === vm.resident_on ? "current host" : !host.live ? "not available" : host.enabled ? `${formatBytes(freeMemory(host))} free` : "disabled");
+  const { value: proposed } = useSignal(
+    hosts.value
+      .filter((host) => host.enabled && isPossible(host))
+      .sort((a, b) => freeMemory(b) - freeMemory(a))[0]?.ref,
+  );
+  const describe = (host: HostView) =>
+    host.ref === vm.resident_on
+      ? "current host"
+      : !host.live
+        ? "not available"
+        : host.enabled
+          ? `${formatBytes(freeMemory(host))} free`
+          : "disabled";
 
   async function start(values: FormValues) {
     const host = hosts.value.find(({ ref }) => ref === values.text("host"));
@@ -144,7 +249,19 @@ function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () =
   return (
     <Modal title={`${verb} ${vm.name_label}`} onClose={onClose}>
       <EditForm label="Choose a host" saveLabel={verb} save={start} onDone={onClose}>
-        <Select label="Destination host" name="host" required initial={proposed} options={hosts.value.map((host): Option => [host.ref, `${host.name_label} (${describe(host)})`, !isPossible(host)])} />
+        <Select
+          label="Destination host"
+          name="host"
+          required
+          initial={proposed}
+          options={hosts.value.map(
+            (host): Option => [
+              host.ref,
+              `${host.name_label} (${describe(host)})`,
+              !isPossible(host),
+            ],
+          )}
+        />
       </EditForm>
     </Modal>
   );

@@ -6,5 +6,12 @@ import { hostProblemOf } from "../model/view";
 export function PowerState({ vm }: { vm: Vm }) {
   const problem = hostProblemOf(vm);
   const label = problem ? `${vm.power_state}? ${problem}` : vm.power_state;
-  return <span class={`state ${problem ? "unknown" : vm.power_state.toLowerCase()}`} role="img" aria-label={label} title={label} />;
+  return (
+    <span
+      class={`state ${problem ? "unknown" : vm.power_state.toLowerCase()}`}
+      role="img"
+      aria-label={label}
+      title={label}
+    />
+  );
 }

@@ -43,14 +43,39 @@ const dateOf = (text?: string) => (text ? new Date(text) : undefined);
  * replications have an entry, and a replica of another pool's VM has none for that pool.
  */
 export const replicaStatuses = (vm: Vm): ReplicaStatus[] =>
-  [isReplicatedToHost(vm) && vm.replication, !isRemoteReplica(vm) && vm.site_replication.state && vm.site_replication].flatMap((policy) => (policy ? [parseStatus(policy)] : []));
+  [
+    isReplicatedToHost(vm) && vm.replication,
+    !isRemoteReplica(vm) && vm.site_replication.state && vm.site_replication,
+  ].flatMap((policy) => (policy ? [parseStatus(policy)] : []));
 
-function parseStatus({ pool, host, state, full_copy_side, progress, error = "", ...policy }: Record<string, string>): ReplicaStatus {
+function parseStatus({
+  pool,
+  host,
+  state,
+  full_copy_side,
+  progress,
+  error = "",
+  ...policy
+}: Record<string, string>): ReplicaStatus {
   const task = records.task.value.get(policy.task ?? "");
-  const percentage = task && task.progress > 0 && task.progress < 1 ? `${Math.round(100 * task.progress)} %` : "";
-  const size = Number(policy.size) ? `${formatBytes(Number(policy.size))}${pool ? " sent" : ""}` : "";
+  const percentage =
+    task && task.progress > 0 && task.progress < 1 ? `${Math.round(100 * task.progress)} %` : "";
+  const size = Number(policy.size)
+    ? `${formatBytes(Number(policy.size))}${pool ? " sent" : ""}`
+    : "";
   const location = pool ? `in pool ${pool}` : `on ${host}`;
-  return { location, isRemote: !!pool, moment: dateOf(policy.snapshot_time), next: dateOf(policy.next), size, bytes: Number(policy.size), progress: progress ?? percentage, error, isLate: state === "overdue", fullCopySide: full_copy_side };
+  return {
+    location,
+    isRemote: !!pool,
+    moment: dateOf(policy.snapshot_time),
+    next: dateOf(policy.next),
+    size,
+    bytes: Number(policy.size),
+    progress: progress ?? percentage,
+    error,
+    isLate: state === "overdue",
+    fullCopySide: full_copy_side,
+  };
 }
 
 /**
@@ -60,7 +85,14 @@ function parseStatus({ pool, host, state, full_copy_side, progress, error = "", 
 export async function confirmFailover(vm: Vm): Promise<void> {
   const name = vm.name_label;
   const detail = `The VM starts on ${vm.replication.host}. Data written since the last replication is kept as a snapshot.`;
-  if (await showDialog({ title: `Fail over ${name} to its replica`, detail, confirmLabel: "Fail over" })) reportFailure(`Fail over ${name}`, failOver(vm));
+  if (
+    await showDialog({
+      title: `Fail over ${name} to its replica`,
+      detail,
+      confirmLabel: "Fail over",
+    })
+  )
+    reportFailure(`Fail over ${name}`, failOver(vm));
 }
 
 /**
@@ -80,11 +112,22 @@ function isReplica({ uuid, other_config: { replicates }, VBDs }: Vm): boolean {
  */
 async function failOver(vm: Vm): Promise<void> {
   const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []);
-  const replicas = snapshots.filter(isReplica).sort((a, b) => b.snapshot_time.localeCompare(a.snapshot_time));
+  const replicas = snapshots
+    .filter(isReplica)
+    .sort((a, b) => b.snapshot_time.localeCompare(a.snapshot_time));
   let lastError: unknown = new ApiError("NO_HOSTS_AVAILABLE", []);
   for (const { ref, name_label } of replicas) {
     const detail = `No host can access the newest replica. The failover would use the older replica ${name_label}.`;
-    if (ref !== replicas[0]!.ref && !(await showDialog({ title: "Use older replica", detail, confirmLabel: "Fail over", isDestructive: true }))) return;
+    if (
+      ref !== replicas[0]!.ref &&
+      !(await showDialog({
+        title: "Use older replica",
+        detail,
+        confirmLabel: "Fail over",
+        isDestructive: true,
+      }))
+    )
+      return;
     try {
       await runTask("VM.fail_over", ref);
     } catch (error) {
@@ -108,9 +151,18 @@ async function start(vm: Vm): Promise<void> {
 }
 
 function describeStatus({ location, moment, next, size, progress }: ReplicaStatus): string {
-  if (!moment) return `${location}: none yet${progress ? `, initial sync in progress, ${progress}` : ""}`;
-  const age = pastRecords.value ? `as of ${formatInstant(moment)}` : `${formatDuration(Math.max(1_000, now.value - moment.getTime()))} old`;
-  const nextSync = progress ? `sync in progress, ${progress}` : next && !pastRecords.value ? (next.getTime() > now.value ? `next sync at ${formatClock(next)}` : "next sync due") : "";
+  if (!moment)
+    return `${location}: none yet${progress ? `, initial sync in progress, ${progress}` : ""}`;
+  const age = pastRecords.value
+    ? `as of ${formatInstant(moment)}`
+    : `${formatDuration(Math.max(1_000, now.value - moment.getTime()))} old`;
+  const nextSync = progress
+    ? `sync in progress, ${progress}`
+    : next && !pastRecords.value
+      ? next.getTime() > now.value
+        ? `next sync at ${formatClock(next)}`
+        : "next sync due"
+      : "";
   return `${location}: ${[age, size, nextSync].filter(Boolean).join(", ")}`;
 }
 
@@ -119,9 +171,19 @@ export const ReplicaSummary = ({ vm }: { vm: Vm }) => <StatusList replicas={repl
 const StatusList = ({ replicas }: { replicas: ReplicaStatus[] }) => (
   <>
     {replicas.map((status) => (
-      <span key={status.location} class={status.isLate || status.error || !(status.moment || status.progress) ? "replica attention" : "replica"}>
-        {describeStatus(status)}{status.isLate && ", overdue"}{status.error && `. ${status.error}`}
-        {status.fullCopySide && `. Each sync starts with a full copy within ${status.fullCopySide === "own" ? "the VM's" : "the replica's"} SR, because its disks are raw`}
+      <span
+        key={status.location}
+        class={
+          status.isLate || status.error || !(status.moment || status.progress)
+            ? "replica attention"
+            : "replica"
+        }
+      >
+        {describeStatus(status)}
+        {status.isLate && ", overdue"}
+        {status.error && `. ${status.error}`}
+        {status.fullCopySide &&
+          `. Each sync starts with a full copy within ${status.fullCopySide === "own" ? "the VM's" : "the replica's"} SR, because its disks are raw`}
       </span>
     ))}
   </>
@@ -133,9 +195,11 @@ const POLL_INTERVAL_MS = 30_000;
 /**
  * One entry of VM.get_all_protection_statuses: a location that holds replicas or backups of a VM. Without `location`, the VM has none.
  */
-type ProtectionEntry = Record<"name_label" | "uuid", string> & Partial<Record<"location" | "snapshot_time" | "next" | "is_overdue" | "size" | "error", string>>;
+type ProtectionEntry = Record<"name_label" | "uuid", string> &
+  Partial<Record<"location" | "snapshot_time" | "next" | "is_overdue" | "size" | "error", string>>;
 
-const needsAttention = ({ snapshot_time, is_overdue, error }: ProtectionEntry) => !snapshot_time || is_overdue === "true" || !!error;
+const needsAttention = ({ snapshot_time, is_overdue, error }: ProtectionEntry) =>
+  !snapshot_time || is_overdue === "true" || !!error;
 
 const toStatus = ({ location = "", error = "", ...entries }: ProtectionEntry): ReplicaStatus => ({
   location,
@@ -156,16 +220,30 @@ export function DataProtectionSummary() {
   const moment = route.value.moment ?? "";
   const pollCount = Math.floor(now.value / POLL_INTERVAL_MS);
   useEffect(() => {
-    void callAt<ProtectionEntry[]>(moment, "VM.get_all_protection_statuses").then((result) => (all.value = result), () => undefined); // the header reports a lost connection
+    void callAt<ProtectionEntry[]>(moment, "VM.get_all_protection_statuses").then(
+      (result) => (all.value = result),
+      () => undefined,
+    ); // the header reports a lost connection
   }, [moment, pollCount]);
 
-  const entries = [...Map.groupBy(all.value.filter((status) => status.location), (status) => status.uuid).values()];
-  const [unhealthy, healthy] = [true, false].map((isUnhealthy) => entries.filter((replicas) => replicas.some(needsAttention) === isUnhealthy)) as [ProtectionEntry[][], ProtectionEntry[][]];
+  const entries = [
+    ...Map.groupBy(
+      all.value.filter((status) => status.location),
+      (status) => status.uuid,
+    ).values(),
+  ];
+  const [unhealthy, healthy] = [true, false].map((isUnhealthy) =>
+    entries.filter((replicas) => replicas.some(needsAttention) === isUnhealthy),
+  ) as [ProtectionEntry[][], ProtectionEntry[][]];
   const unprotectedCount = all.value.filter((status) => !status.location).length;
   if (entries.length === 0) return null;
   return (
     <Card title="Replicas and backups" icon="backup">
-      {unhealthy.length > 0 && <Notice tone="warning">{pluralize(unhealthy.length, "VM")} without an up-to-date replica or backup</Notice>}
+      {unhealthy.length > 0 && (
+        <Notice tone="warning">
+          {pluralize(unhealthy.length, "VM")} without an up-to-date replica or backup
+        </Notice>
+      )}
       <VmList of={unhealthy} />
       {healthy.length > 0 && (
         <details>
@@ -173,7 +251,12 @@ export function DataProtectionSummary() {
           <VmList of={healthy} />
         </details>
       )}
-      {unprotectedCount > 0 && <p class="detail">{pluralize(unprotectedCount, "VM")} {unprotectedCount === 1 ? "has" : "have"} no replica or backup.</p>}
+      {unprotectedCount > 0 && (
+        <p class="detail">
+          {pluralize(unprotectedCount, "VM")} {unprotectedCount === 1 ? "has" : "have"} no replica
+          or backup.
+        </p>
+      )}
     </Card>
   );
 }
@@ -185,11 +268,19 @@ const VmList = ({ of }: { of: ProtectionEntry[][] }) => (
         <li key={replicas[0]!.uuid}>
           <div>
             <a href={linkTo({ vm: replicas[0]!.uuid })}>{replicas[0]!.name_label}</a>
-            <div class="detail"><StatusList replicas={replicas.map(toStatus)} /></div>
+            <div class="detail">
+              <StatusList replicas={replicas.map(toStatus)} />
+            </div>
           </div>
         </li>
       ))}
     </ul>
-    {of.length > ROWS_MAX && <p class="detail">{formatCount(of.length - ROWS_MAX)} more are listed in <a href={linkTo({ view: "backups" })}>Backups</a> and <a href={linkTo({ view: "replicas" })}>Replicas</a>.</p>}
+    {of.length > ROWS_MAX && (
+      <p class="detail">
+        {formatCount(of.length - ROWS_MAX)} more are listed in{" "}
+        <a href={linkTo({ view: "backups" })}>Backups</a> and{" "}
+        <a href={linkTo({ view: "replicas" })}>Replicas</a>.
+      </p>
+    )}
   </>
 );

@@ -51,13 +51,27 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
 
   async function save(form: FormValues) {
     const text = (name: string) => form.text(name).trim();
-    const entered = Object.fromEntries([...TIME_FIELDS, ...READINESS_FIELDS].map(([key]) => [key, text(key)]));
+    const entered = Object.fromEntries(
+      [...TIME_FIELDS, ...READINESS_FIELDS].map(([key]) => [key, text(key)]),
+    );
     if (canSetDependencies) entered.needs = form.getAll("needs").filter(Boolean).join();
-    const changes = Object.fromEntries(Object.entries(entered).filter(([key, value]) => value !== (original.other_config[key] ?? "")));
+    const changes = Object.fromEntries(
+      Object.entries(entered).filter(
+        ([key, value]) => value !== (original.other_config[key] ?? ""),
+      ),
+    );
     // Use a single call, so that nothing changes if one value is rejected.
-    const all = Object.entries({ ...(await call<Record<string, string>>("VM.get_other_config", vm.ref)), ...changes });
-    await call("VM.set_other_config", vm.ref, Object.fromEntries(all.filter(([key, value]) => value || !(key in changes))));
-    if (form.has("vmss") && text("vmss") !== original.snapshot_schedule) await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
+    const all = Object.entries({
+      ...(await call<Record<string, string>>("VM.get_other_config", vm.ref)),
+      ...changes,
+    });
+    await call(
+      "VM.set_other_config",
+      vm.ref,
+      Object.fromEntries(all.filter(([key, value]) => value || !(key in changes))),
+    );
+    if (form.has("vmss") && text("vmss") !== original.snapshot_schedule)
+      await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
   }
 
   // The zone of a time that is entered without one, as in shared/settings/schedule_settings.py.
@@ -66,22 +80,63 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
     return stored ? zoneOf(stored) : poolZone();
   };
   const field = ([key, label, example]: readonly [string, string, string]) => (
-    <Field key={key} label={label} name={key} defaultValue={original.other_config[key]} placeholder={example} />
+    <Field
+      key={key}
+      label={label}
+      name={key}
+      defaultValue={original.other_config[key]}
+      placeholder={example}
+    />
   );
-  const schedules = [...records.vmss.value.values()].sort(byName).map((vmss): Option => [vmss.ref, `${vmss.name_label}: ${describeSchedule(vmss)}`]);
-  const others = guests.value.filter((other) => other.ref !== vm.ref && !dependencies.includes(other)).map(({ uuid, name_label }): Option => [uuid, name_label]);
+  const schedules = [...records.vmss.value.values()]
+    .sort(byName)
+    .map((vmss): Option => [vmss.ref, `${vmss.name_label}: ${describeSchedule(vmss)}`]);
+  const others = guests.value
+    .filter((other) => other.ref !== vm.ref && !dependencies.includes(other))
+    .map(({ uuid, name_label }): Option => [uuid, name_label]);
 
   return (
     <EditForm label={`Schedule of ${vm.name_label}`} save={save} onDone={onDone}>
-      <div class="fields long-placeholders">{TIME_FIELDS.map(([key, label, example]) => field([key, `${label} (${zoneFor(key)})`, example]))}</div>
-      <p class="detail">Enter a time such as 19:00 or Mon-Fri 07:00. For another time zone, add its name: 07:00 {poolZone() === "UTC" ? "Europe/Berlin" : poolZone()}.</p>
-      <Select label="Snapshot schedule" name="vmss" disabled={!isPermitted("VM.set_snapshot_schedule")} initial={original.snapshot_schedule} options={[[NULL_REF, "none"], ...schedules]} />
+      <div class="fields long-placeholders">
+        {TIME_FIELDS.map(([key, label, example]) =>
+          field([key, `${label} (${zoneFor(key)})`, example]),
+        )}
+      </div>
+      <p class="detail">
+        Enter a time such as 19:00 or Mon-Fri 07:00. For another time zone, add its name: 07:00{" "}
+        {poolZone() === "UTC" ? "Europe/Berlin" : poolZone()}.
+      </p>
+      <Select
+        label="Snapshot schedule"
+        name="vmss"
+        disabled={!isPermitted("VM.set_snapshot_schedule")}
+        initial={original.snapshot_schedule}
+        options={[[NULL_REF, "none"], ...schedules]}
+      />
       {dependencies.map(({ uuid, name_label }) => (
-        <Checkbox key={uuid} name="needs" value={uuid} defaultChecked disabled={!canSetDependencies}>Depends on {name_label}</Checkbox>
+        <Checkbox
+          key={uuid}
+          name="needs"
+          value={uuid}
+          defaultChecked
+          disabled={!canSetDependencies}
+        >
+          Depends on {name_label}
+        </Checkbox>
       ))}
-      <Select label={dependencies.length > 0 ? "Also depends on" : "Depends on"} name="needs" disabled={!canSetDependencies} options={[["", "no other VM"], ...others]} />
-      <p class="detail">When the pool starts VMs, each VM waits until its dependencies are ready. VMs are shut down in reverse order.</p>
-      <p class="form-section"><strong>Readiness check for VMs that depend on {vm.name_label}</strong></p>
+      <Select
+        label={dependencies.length > 0 ? "Also depends on" : "Depends on"}
+        name="needs"
+        disabled={!canSetDependencies}
+        options={[["", "no other VM"], ...others]}
+      />
+      <p class="detail">
+        When the pool starts VMs, each VM waits until its dependencies are ready. VMs are shut down
+        in reverse order.
+      </p>
+      <p class="form-section">
+        <strong>Readiness check for VMs that depend on {vm.name_label}</strong>
+      </p>
       <div class="fields long-placeholders">{READINESS_FIELDS.map(field)}</div>
     </EditForm>
   );

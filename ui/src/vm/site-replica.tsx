@@ -24,25 +24,42 @@ async function failOver(vms: Vm[], last: string, replicaTime = ""): Promise<void
   const name = vms.length === 1 ? vms[0]!.name_label : pluralize(vms.length, "VM");
   const detail = replicaTime ? (
     <>
-      <p>The replica of {formatReplicaTime(replicaTime)} is used. Pool {source} shuts down the VM first. Later changes are kept as a replica.</p>
+      <p>
+        The replica of {formatReplicaTime(replicaTime)} is used. Pool {source} shuts down the VM
+        first. Later changes are kept as a replica.
+      </p>
       <p>If {source} is down, make sure that the VM is no longer in use there.</p>
     </>
   ) : (
     <>
-      <p>Pool {source} shuts down {vms.length === 1 ? "the VM" : "each VM"} and sends the remaining changes, so no data is lost.</p>
-      <p>If {source} is down, the failover uses the latest replica{last && `, as of ${formatReplicaTime(last)}`}. Make sure that {vms.length === 1 ? "the VM is" : "the VMs are"} no longer in use there.</p>
+      <p>
+        Pool {source} shuts down {vms.length === 1 ? "the VM" : "each VM"} and sends the remaining
+        changes, so no data is lost.
+      </p>
+      <p>
+        If {source} is down, the failover uses the latest replica
+        {last && `, as of ${formatReplicaTime(last)}`}. Make sure that{" "}
+        {vms.length === 1 ? "the VM is" : "the VMs are"} no longer in use there.
+      </p>
     </>
   );
   const choice = { label: `Unplanned failover (${source} is down)`, value: false };
-  const input = await showDialog({ title: `Fail over ${name} to this pool`, detail, confirmLabel: "Fail over", choice });
+  const input = await showDialog({
+    title: `Fail over ${name} to this pool`,
+    detail,
+    confirmLabel: "Fail over",
+    choice,
+  });
   if (!input) return;
-  const request = `${input.choice ? "unplanned-failover" : "planned-failover"} ${replicaTime}`.trim();
+  const request =
+    `${input.choice ? "unplanned-failover" : "planned-failover"} ${replicaTime}`.trim();
   await tryEach("VMs not failed over", vms, (vm) => requestFailover(vm, request));
 }
 
 function describeRequest(request: string, source: string): string {
   if (request.startsWith("test-failover")) return "A test failover is in progress.";
-  if (request.startsWith("unplanned-failover")) return "The VM will start in this pool within seconds.";
+  if (request.startsWith("unplanned-failover"))
+    return "The VM will start in this pool within seconds.";
   return `The VM will start in this pool after ${source} has shut it down and sent the remaining changes. If it does not shut down, power it off there.`;
 }
 
@@ -54,14 +71,26 @@ export function SiteReplica({ vm }: { vm: Vm }) {
   const request = vm.other_config[FAILOVER_REQUEST];
   const name = vm.name_label;
   if (request) {
-    return <p role="status" class="detail">{describeRequest(request, vm.other_config[REPLICA_OF]!)}</p>;
+    return (
+      <p role="status" class="detail">
+        {describeRequest(request, vm.other_config[REPLICA_OF]!)}
+      </p>
+    );
   }
   if (replicas.length === 0) return <p class="detail">The initial sync is in progress.</p>;
   return (
     <RequirePermission method="VM.request_failover">
       <div class="actions">
-        <select aria-label={`Replica of ${name}`} value={replicaTime} onChange={(event) => (selected.value = event.currentTarget.value)}>
-          {replicas.map((moment) => <option key={moment} value={moment}>{formatReplicaTime(moment)}</option>)}
+        <select
+          aria-label={`Replica of ${name}`}
+          value={replicaTime}
+          onChange={(event) => (selected.value = event.currentTarget.value)}
+        >
+          {replicas.map((moment) => (
+            <option key={moment} value={moment}>
+              {formatReplicaTime(moment)}
+            </option>
+          ))}
         </select>
         <button
           disabled={!!pastRecords.value}
@@ -74,7 +103,12 @@ export function SiteReplica({ vm }: { vm: Vm }) {
           disabled={!!pastRecords.value}
           aria-label={`Test failover of ${name}`}
           title="Boot a clone of this replica in an isolated network."
-          onClick={() => reportFailure(`Test failover of ${name}`, requestFailover(vm, `test-failover ${older}`.trim()))}
+          onClick={() =>
+            reportFailure(
+              `Test failover of ${name}`,
+              requestFailover(vm, `test-failover ${older}`.trim()),
+            )
+          }
         >
           Test failover
         </button>
@@ -87,7 +121,12 @@ export function SiteReplica({ vm }: { vm: Vm }) {
 export function FailoverAllButton({ vms }: { vms: Vm[] }) {
   return (
     <RequirePermission method="VM.request_failover">
-      <button disabled={!!pastRecords.value} onClick={() => reportFailure("Fail over all", failOver(vms, ""))}>Fail over all {vms.length}…</button>
+      <button
+        disabled={!!pastRecords.value}
+        onClick={() => reportFailure("Fail over all", failOver(vms, ""))}
+      >
+        Fail over all {vms.length}…
+      </button>
     </RequirePermission>
   );
 }

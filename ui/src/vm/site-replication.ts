@@ -12,7 +12,8 @@ export const FAILOVER_REQUEST = `${SITE}-wanted`;
 export const isRemoteReplica = (vm: Vm): boolean => REPLICA_OF in vm.other_config;
 
 /** Return the names of the remote pools in which this pool has an account. */
-export const remotePools = (): string[] => (pool.value?.other_config["site-accounts"] ?? "").split(" ").filter(Boolean);
+export const remotePools = (): string[] =>
+  (pool.value?.other_config["site-accounts"] ?? "").split(" ").filter(Boolean);
 
 /**
  * Call VM.request_failover. The pool starts the failover within seconds. `request` is "planned-failover",
@@ -29,5 +30,7 @@ export function replicaTimes(vm: Vm, vms: ReadonlyMap<Ref, Vm>): string[] {
   const snapshots = vm.snapshots.flatMap((ref) => vms.get(ref) ?? []);
   const replicas = snapshots.filter(({ other_config: config }) => config[`${SITE}-snapshot`]);
   const number = ({ other_config: config }: Vm) => Number(config[`${SITE}-number`] ?? 0);
-  return replicas.sort((a, b) => number(b) - number(a)).map(({ other_config: config }) => config[`${SITE}-moment`] ?? "");
+  return replicas
+    .sort((a, b) => number(b) - number(a))
+    .map(({ other_config: config }) => config[`${SITE}-moment`] ?? "");
 }

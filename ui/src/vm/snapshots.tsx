@@ -13,7 +13,8 @@ import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
 
 /** Take a snapshot that is named after the current time. Errors are shown in a banner. */
-export const takeSnapshot = (vm: Vm) => runAndReport(`Snapshot of ${vm.name_label}`, "VM.snapshot", vm.ref, formatInstant(new Date()));
+export const takeSnapshot = (vm: Vm) =>
+  runAndReport(`Snapshot of ${vm.name_label}`, "VM.snapshot", vm.ref, formatInstant(new Date()));
 
 /**
  * Return the formatted date and time of a snapshot, or "" if its name already contains the date.
@@ -24,29 +25,47 @@ function formatSnapshotTime({ name_label, snapshot_time }: Vm): string {
 }
 
 /** Return a snapshot's name, or a description if it is the working snapshot on which incremental backups are based. */
-const displayName = ({ name_label, snapshot_purpose }: Vm): string => (snapshot_purpose === "backup" ? "Base for the next incremental backup" : name_label);
+const displayName = ({ name_label, snapshot_purpose }: Vm): string =>
+  snapshot_purpose === "backup" ? "Base for the next incremental backup" : name_label;
 
 export function Snapshots({ vm }: { vm: Vm }) {
   const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).reverse();
 
   function take() {
     const text = { label: "Name of the new snapshot", value: formatInstant(new Date()) };
-    void showDialog({ title: `Snapshot of ${vm.name_label}`, confirmLabel: "Take snapshot", text, run: (input) => runTask("VM.snapshot", vm.ref, input.text) });
+    void showDialog({
+      title: `Snapshot of ${vm.name_label}`,
+      confirmLabel: "Take snapshot",
+      text,
+      run: (input) => runTask("VM.snapshot", vm.ref, input.text),
+    });
   }
 
   return (
     <>
       <div class="section-heading">
         <h3>Snapshots</h3>
-        <OperationButton vm={vm} operation="snapshot" onClick={take}><Icon name="snapshot" />Take snapshot…</OperationButton>
+        <OperationButton vm={vm} operation="snapshot" onClick={take}>
+          <Icon name="snapshot" />
+          Take snapshot…
+        </OperationButton>
       </div>
-      {snapshots.length === 0 && <EmptyState icon="snapshot" title="No snapshots">A snapshot preserves the current state of the VM's disks, so that you can revert to it later.</EmptyState>}
+      {snapshots.length === 0 && (
+        <EmptyState icon="snapshot" title="No snapshots">
+          A snapshot preserves the current state of the VM's disks, so that you can revert to it
+          later.
+        </EmptyState>
+      )}
       <ul class="devices boxed">
         {snapshots.map((snapshot) => (
           <li key={snapshot.ref}>
             <div>
               <strong>{displayName(snapshot)}</strong>
-              <div class="detail">{[formatSnapshotTime(snapshot), quiescenceLabel(snapshot.snapshot_quiescence)].filter(Boolean).join(" · ")}</div>
+              <div class="detail">
+                {[formatSnapshotTime(snapshot), quiescenceLabel(snapshot.snapshot_quiescence)]
+                  .filter(Boolean)
+                  .join(" · ")}
+              </div>
             </div>
             <div class="actions">
               <OperationButton
@@ -78,17 +97,40 @@ async function revert(vm: Vm, snapshot: Vm): Promise<void> {
   const isOff = vm.power_state === "Halted";
   const detail = `${isOff ? "" : "The VM will be powered off. "}All changes since the snapshot will be lost.`;
   const choice = isOff ? undefined : { label: "Start the VM afterwards", value: true };
-  const input = await showDialog({ title, detail, confirmLabel: "Revert", isDestructive: true, choice });
-  if (input) await reportFailure(`Revert ${vm.name_label}`, revertAndStart(vm.ref, snapshot, !!input.choice));
+  const input = await showDialog({
+    title,
+    detail,
+    confirmLabel: "Revert",
+    isDestructive: true,
+    choice,
+  });
+  if (input)
+    await reportFailure(
+      `Revert ${vm.name_label}`,
+      revertAndStart(vm.ref, snapshot, !!input.choice),
+    );
 }
 
 async function revertAndStart(vm: Ref, snapshot: Vm, shouldStart: boolean): Promise<void> {
   await runTask("VM.revert", snapshot.ref);
   // Reverting to a snapshot with memory leaves the VM suspended.
-  if (shouldStart) await runTask(snapshot.power_state === "Suspended" ? "VM.resume" : "VM.start", vm, false, false);
+  if (shouldStart)
+    await runTask(
+      snapshot.power_state === "Suspended" ? "VM.resume" : "VM.start",
+      vm,
+      false,
+      false,
+    );
 }
 
 async function remove(snapshot: Vm): Promise<void> {
-  const input = await showDialog({ title: `Delete snapshot ${snapshot.name_label}`, confirmLabel: "Delete", isDestructive: true });
-  if (input) await deleteVm(snapshot.ref, true).catch((error) => reportError(`Delete ${snapshot.name_label}`, error));
+  const input = await showDialog({
+    title: `Delete snapshot ${snapshot.name_label}`,
+    confirmLabel: "Delete",
+    isDestructive: true,
+  });
+  if (input)
+    await deleteVm(snapshot.ref, true).catch((error) =>
+      reportError(`Delete ${snapshot.name_label}`, error),
+    );
 }

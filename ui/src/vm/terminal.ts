@@ -9,7 +9,11 @@ const SCROLLBACK_LINES = 5_000;
 patchXtermStyles();
 
 export const open: OpenViewer = (frame, url, onState) => {
-  const terminal = new Terminal({ scrollback: SCROLLBACK_LINES, fontSize: 13, theme: { background: "#0b0e14" } });
+  const terminal = new Terminal({
+    scrollback: SCROLLBACK_LINES,
+    fontSize: 13,
+    theme: { background: "#0b0e14" },
+  });
   const fit = new FitAddon();
   terminal.loadAddon(fit);
   terminal.open(frame);
@@ -22,7 +26,9 @@ export const open: OpenViewer = (frame, url, onState) => {
   socket.onopen = () => onState("open");
   socket.onclose = () => onState("ended");
   const encoder = new TextEncoder();
-  terminal.onData((text) => socket.readyState === WebSocket.OPEN && socket.send(encoder.encode(text)));
+  terminal.onData(
+    (text) => socket.readyState === WebSocket.OPEN && socket.send(encoder.encode(text)),
+  );
   return {
     close() {
       socket.onclose = null;
@@ -46,7 +52,9 @@ function patchXtermStyles(): void {
     if (name !== "style") return create(name, options);
     const sheet = new CSSStyleSheet();
     document.adoptedStyleSheets.push(sheet);
-    const placeholder = Object.defineProperty(create("span"), "textContent", { set: (text: string) => sheet.replaceSync(text) });
+    const placeholder = Object.defineProperty(create("span"), "textContent", {
+      set: (text: string) => sheet.replaceSync(text),
+    });
     placeholder.remove = () => {
       document.adoptedStyleSheets = document.adoptedStyleSheets.filter((other) => other !== sheet);
     };

@@ -36,7 +36,8 @@ export function createTouchKeyboard(frame: HTMLElement, screen: RFB): HTMLElemen
     const [old, now] = [[...typed], [...field.value]];
     const firstDifference = old.findIndex((character, index) => character !== now[index]);
     const commonLength = firstDifference < 0 ? old.length : firstDifference;
-    for (let remaining = old.length; remaining > commonLength; remaining -= 1) screen.sendKey(BACKSPACE, "");
+    for (let remaining = old.length; remaining > commonLength; remaining -= 1)
+      screen.sendKey(BACKSPACE, "");
     for (const character of now.slice(commonLength)) press(character);
     typed = field.value;
     if (!typed) typed = field.value = PADDING;

@@ -11,4 +11,8 @@ export interface Viewer {
 }
 
 /** Opens a viewer in `frame`. `onState` is called when the connection opens and when it closes. */
-export type OpenViewer = (frame: HTMLElement, url: string, onState: (state: "open" | "ended") => void) => Viewer;
+export type OpenViewer = (
+  frame: HTMLElement,
+  url: string,
+  onState: (state: "open" | "ended") => void,
+) => Viewer;

@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-MMDUB7ON.js";import"./chunk-E5MI6NMG.js";import"./chunk-KQHYKFP5.js";import"./chunk-Y3KQBA36.js";import"./chunk-UJQVCAIU.js";import"./chunk-5G2MQRZ3.js";export{a as CreateVm,c as images,b as isos};

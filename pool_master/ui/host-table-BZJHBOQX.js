@@ -1,1 +1,0 @@
-import{a}from"./chunk-WN7ECDBS.js";import"./chunk-XK77HZJG.js";import"./chunk-5G2MQRZ3.js";export{a as HostTable};

@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-62V4N5II.js";import"./chunk-4HYGDOA7.js";import"./chunk-DAD4DHXP.js";import"./chunk-LDEFCRE5.js";import"./chunk-XK77HZJG.js";import"./chunk-5G2MQRZ3.js";export{a as UsersView,b as issueToken};
