@@ -110,6 +110,8 @@ REPLICATION_INTERVAL_RANGE: Final = Range(
 )
 RETAINED_COUNT_RANGE: Final = Range(0, 100_000, enforcement=Enforcement.LAST)
 RETENTION_DAYS_RANGE: Final = Range(0, 36_500, "days")
+RETENTION_EXTENSION_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds")
+DISK_OFFSET_RANGE: Final = Range(0, 1 << 46, "bytes")
 PROGRESS_RANGE: Final = Range(0, 1, enforcement=Enforcement.CLAMP)
 EVENT_TIMEOUT_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds", enforcement=Enforcement.CLAMP)
 EVENT_SEQUENCE_RANGE: Final = Range(1, 2**53)

@@ -34,7 +34,7 @@ from shared.settings.values import (
     one_of,
     text_matching,
 )
-from shared.xenapi.vm_keys import BACKUP_CHECK, BACKUP_RESTORE, REPLICATES, STANDS_FOR
+from shared.xenapi.vm_keys import STANDS_FOR
 
 NEEDS_MAX: Final = 16
 SHARED_ADDRESSES_MAX: Final = 32
@@ -405,25 +405,10 @@ RESTARTS_UNTIL: Final = Setting(
 EVACUATED_FOR_UPDATE: Final = _internal_key(
     "moved-for-update", "host", doc="the host's VMs were migrated away while its machine is updated"
 )
-RESTORES: Final = _internal_key(
-    BACKUP_RESTORE,
-    "VM",
-    "VDI",
-    doc="the task of an unfinished restore; the object is deleted if that task no longer exists",
-)
 DISK_SCOPE: Final = _internal_key(
     "scope",
     "VDI",
     doc="the tag, folder or group whose users have access to the disk while it belongs to no VM",
-)
-_OTHER_INTERNAL_KEYS: Final = (
-    DISK_SCOPE,
-    _internal_key(
-        REPLICATES, "VM", doc="the snapshot of which this VM is the replica on another host"
-    ),
-    _internal_key(
-        BACKUP_CHECK, "VM", "VDI", "network", doc="the object exists only for a backup check"
-    ),
 )
 
 SETTINGS: Final[tuple[Setting[object], ...]] = (
@@ -470,8 +455,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     BACKUPS_WITH_SECRETS,
     RESTARTS_UNTIL,
     EVACUATED_FOR_UPDATE,
-    RESTORES,
-    *_OTHER_INTERNAL_KEYS,
+    DISK_SCOPE,
 )
 
 

@@ -183,6 +183,35 @@ class PlacementPolicy(StrEnum):
     STRICT_AFFINITY = "strict_affinity"
 
 
+class JobPurpose(StrEnum):
+    """The kind of job that creates temporary VMs, disks and networks (vmpool extension).
+
+    BOOT_TEST includes test failovers.
+    """
+
+    BOOT_TEST = "boot_test"
+    RESTORE = "restore"
+
+
+class SnapshotPurpose(StrEnum):
+    """The kind of job that uses a working snapshot (vmpool extension)."""
+
+    BACKUP = "backup"
+    SITE_REPLICATION = "site_replication"
+
+
+class SnapshotState(StrEnum):
+    """The state of a working snapshot (vmpool extension).
+
+    INCOMPLETE means that a resumable transfer of the snapshot has not finished. DELETING is final:
+    the pool is deleting the snapshot, so some of its disks may be missing.
+    """
+
+    INCOMPLETE = "incomplete"
+    COMPLETE = "complete"
+    DELETING = "deleting"
+
+
 class ImportMode(StrEnum):
     """Whether a VM created from another VM's records keeps that VM's identity (vmpool extension).
 

@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 
 import pytest
 
+from shared.backup.resume_point import ResumePoint
 from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.errors import OtherOperationInProgress
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
@@ -29,7 +30,6 @@ from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.parallel import MonitorFactory
 from vmpool.backup.transfer.rate_limit import RateLimit
-from vmpool.backup.transfer.resume_point import ResumePoint
 from vmpool.backup.transfer.run import Mode, Writer, copy_vm
 from vmpool.backup.transfer.snapshots import SnapshotDisk, disks_by_device
 from vmpool.client.disks import destroy_with_disks

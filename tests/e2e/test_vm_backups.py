@@ -13,8 +13,8 @@ from urllib.parse import urlencode
 
 import pytest
 
+from shared.backup.managed_state import SnapshotPurpose, WorkingSnapshot
 from shared.backup.restore_points import restore_points_of
-from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.settings.definitions import RESTORES
 from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH

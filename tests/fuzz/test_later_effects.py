@@ -10,7 +10,7 @@ import orjson
 import pytest
 
 from pool_master.shell.http.calls import Success
-from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.backup.managed_state import SnapshotPurpose, WorkingSnapshot
 from shared.xenapi import vm_keys as keys
 from shared.xenapi.jobs import TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverJob
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE

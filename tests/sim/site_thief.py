@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from pool_master.core.rules.state_keys import state_keys
+from pool_master.core.rules.managed_state import state_keys
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us

@@ -6,11 +6,14 @@ Disk contents are transferred by `transfers.py`, which is slow to import.
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from pool_master.core.schema.default_records import OWNER, disk_record
 from vmpool.client.errors import ApiError, ignore_deleted, undo_on_error
 from vmpool.client.pool_client import NULL, PoolClient
+
+if TYPE_CHECKING:
+    from shared.backup.managed_state import OwningJob
 
 # How long a deletion waits for another deletion of the same object.
 DELETION_TIMEOUT_S: Final = 600.0
@@ -98,28 +101,38 @@ def create_disk(
     sr: str = "",
     use: str = "user",
     other_config: Mapping[str, str] | None = None,
+    job: "OwningJob | None" = None,
 ) -> str:
     """Create an empty disk of `size` bytes, and return its reference.
 
     Args:
         sr: The SR's reference, or "" for the pool's default SR.
         use: The XenAPI type of the VDI.
+        job: The job that owns the disk.
     """
     record = disk_record(
         name, sr or default_sr(client), size, type=use, other_config=dict(other_config or {})
     )
+    if job is not None:
+        return str(client.call("VDI.create_for_job", record, job.purpose.value, job.id))
     return str(client.call("VDI.create", record))
 
 
 @contextmanager
 def provisional_disk(
-    client: PoolClient, name: str, size: int, *, sr: str, other_config: Mapping[str, str] | None
+    client: PoolClient,
+    name: str,
+    size: int,
+    *,
+    sr: str,
+    other_config: Mapping[str, str] | None = None,
+    job: "OwningJob | None" = None,
 ) -> Iterator[str]:
     """Create an empty disk, yield its reference, and destroy it only if the block fails.
 
     `size` is in bytes. `sr` is the SR's reference, or "" for the pool's default SR.
     """
-    vdi = create_disk(client, name, size, sr=sr, other_config=other_config)
+    vdi = create_disk(client, name, size, sr=sr, other_config=other_config, job=job)
     with undo_on_error(client.call, "VDI.destroy", vdi):
         yield vdi
 

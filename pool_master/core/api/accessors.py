@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from pool_master.core.api.boot_settings import with_plan_check
 from pool_master.core.api.field_roles import with_roles
-from pool_master.core.api.state_keys import with_state_key_guard, with_state_keys
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.hardware.hardware_version import with_preserved_keys
@@ -80,7 +79,6 @@ def class_model(
     An explicit method replaces the accessor of the same name. Range checks and the failover plan
     check are added where they apply. `options` holds further arguments for `ClassModel`.
     """
-    fields = tuple(with_state_keys(name, field) for field in fields)
     model = ClassModel(name=name, doc=doc, fields=fields, **options)
     names = {method.name for method in methods}
     implied = (method for method in _accessors(model) if method.name not in names)
@@ -97,8 +95,7 @@ def _accessors(model: ClassModel) -> list[ApiMethod]:
     for field in model.fields:
         methods.append(_getter(model, field))
         if field.qualifier is Qualifier.RW:
-            setters = (with_roles(model, field, each) for each in _setters(model, field))
-            methods += [with_state_key_guard(model.name, each) for each in setters]
+            methods += [with_roles(model, field, each) for each in _setters(model, field)]
     return methods
 
 

@@ -16,6 +16,7 @@ from pool_master.core.rules.allowed.vbd_operations import (
     current_vbd_operations,
 )
 from pool_master.core.rules.calls import calls_in
+from pool_master.core.rules.managed_state import JOB_FIELD
 from pool_master.core.rules.storage.disks import virtual_allocation
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import (
@@ -141,6 +142,7 @@ def _is_read_only(_pool: Pool, vdi: Vdi) -> bool:
 
 VDI_FIELDS: Final[tuple[Field, ...]] = (
     *fields_of(Vdi),
+    JOB_FIELD,
     *(
         replace(field, path=(), derive=_is_read_only) if field.name == "read_only" else field
         for field in fields_of(VdiConfig, under="config")

@@ -61,14 +61,12 @@ from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageT
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import VTPM_STATE
 from shared.schedules.time_zones import format_time
-from shared.xenapi.enums import MessageClass, PowerState
+from shared.xenapi.enums import MessageClass, PowerState, SnapshotPurpose
 from shared.xenapi.errors import PifConfigurationError, SrBackendFailure, UnsafeImage
 from shared.xenapi.refs import REF_PREFIX, HostRef, MessageRef, PifRef, VmRef
-from shared.xenapi.vm_keys import REPLICATES
 
 # The priority of alerts that need no action.
 INFORMATION_PRIORITY: Final = 5
@@ -370,10 +368,8 @@ def _snapshot_alert(pool: Pool, event: ev.VmCreated) -> MaybeAlert:
     source = pool.vms.get(event.snapshot_of)
     if source is None or _is_replication_snapshot(source, event):
         return None
-    name = event.config.name_label
-    # The snapshot has no `job` before the event is applied. Only the wording depends on this.
-    requested = WorkingSnapshot.decode(name)
-    is_for_backup = requested is not None and requested.purpose is SnapshotPurpose.BACKUP
+    name, working = event.config.name_label, event.working_snapshot
+    is_for_backup = working is not None and working.purpose is SnapshotPurpose.BACKUP
     text = "was snapshotted for its backup" if is_for_backup else f"was snapshotted as {name}"
     return _vm_alert(pool, event.snapshot_of, "VM_SNAPSHOTTED", INFORMATION_PRIORITY, text)
 
@@ -384,7 +380,7 @@ def _is_replication_snapshot(vm: Vm, event: ev.VmCreated) -> bool:
     Replication can take a snapshot every minute. Alerts about them would bury all other alerts.
     """
     is_source = vm.replication is not None and vm.replication.snapshot == event.vm
-    return is_source or REPLICATES in event.config.other_config
+    return is_source or bool(event.replicates)
 
 
 def _restart_failed_alert(pool: Pool, event: ev.VmRestartAbandoned) -> MaybeAlert:

@@ -11,7 +11,6 @@ from pool_master.core.apply.control_domain import (
 from pool_master.core.apply.operation_task import move_task
 from pool_master.core.apply.pool import update_master_host
 from pool_master.core.apply.sr_access import forget_host_access
-from pool_master.core.apply.state_keys import update_state_after_edit, update_state_after_rename
 from pool_master.core.apply.storage_operation import schedule_scans_for_dead_host
 from pool_master.core.apply.usb import forget_usb_devices, sync_usb_devices
 from pool_master.core.log import events as ev
@@ -26,7 +25,6 @@ from pool_master.core.log.ha_events import (
 )
 from pool_master.core.rules.capacity.placement import invalidate_committed
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
-from pool_master.core.rules.state_keys import Stateful
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
 from pool_master.core.state.host import Host, HostCpu, HostMetrics
@@ -36,6 +34,7 @@ from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import matching_fields
 from shared.settings.definitions import VM_BALANCE
+from shared.xenapi.enums import SnapshotState
 from shared.xenapi.refs import (
     NULL_HOST,
     HostCpuRef,
@@ -355,16 +354,25 @@ def _(
     record_now = with_changes(record, config=new) if is_config else new
     if isinstance(record, Vm) and _is_new_preference(pool, record, record_now, event.field):
         record_now = with_changes(record_now, chosen_host=NULL_HOST)
-    if event.field == "other_config" and isinstance(record, Stateful):
-        record_now = update_state_after_edit(record, record_now, event, recorded)
-    elif event.field == "name_label" and isinstance(record, Vm):
-        record_now = update_state_after_rename(record_now, recorded)
+    if isinstance(record, Vm) and _is_taken_over(record, record_now):
+        record_now = with_changes(record_now, working_snapshot=None)
     touched = pool.put(record_now)
     if isinstance(record, Vm):
         invalidate_committed(pool, record)
         if event.field == "is_a_template" and not value:
             touched += _record_install_time(pool, record, recorded)
     return touched
+
+
+def _is_taken_over(before: Vm, after: Vm) -> bool:
+    """Return whether an edit renames a working snapshot, which no job then uses or deletes.
+
+    A deletion that has begun is neither stopped nor hidden.
+    """
+    working = before.working_snapshot
+    if working is None or working.state is SnapshotState.DELETING:
+        return False
+    return after.config.name_label != before.config.name_label
 
 
 def _is_new_preference(pool: Pool, before: Vm, after: Vm, field: str) -> bool:

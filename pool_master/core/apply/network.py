@@ -2,7 +2,6 @@
 
 from pool_master.core.apply.alerts import NO_NETWORK, clear_host_alerts
 from pool_master.core.apply.applies import applies
-from pool_master.core.apply.state_keys import new_object_state
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
@@ -14,9 +13,9 @@ from shared.xenapi.refs import PifMetricsRef, VifRef, VmRef, derive, derive_ref
 
 
 @applies
-def _(pool: Pool, event: nev.NetworkCreated, recorded: RecordedEvent) -> Touched:
-    network = Network(ref=event.network, uuid=event.uuid, config=event.config)
-    return pool.put(new_object_state(pool, network, recorded))
+def _(pool: Pool, event: nev.NetworkCreated, _recorded: RecordedEvent) -> Touched:
+    network = Network(ref=event.network, uuid=event.uuid, config=event.config, job=event.job)
+    return pool.put(network)
 
 
 @applies

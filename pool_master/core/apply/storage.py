@@ -12,7 +12,6 @@ from pool_master.core.apply.plugging import (
     transfer_snapshots,
 )
 from pool_master.core.apply.sr_access import forget_sr_access
-from pool_master.core.apply.state_keys import method_of, new_object_state
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.rules.alerts import alerts_of
@@ -154,7 +153,6 @@ def _(pool: Pool, event: ev.VdiCreated, recorded: RecordedEvent) -> Touched:
     )
     # The pull that lacked space is replaced by a commit of the snapshot's base.
     base = pool.vdis.get(event.parent) if event.is_temporary else None
-    vdi = new_object_state(pool, vdi, recorded)
     return pool.put(vdi) + ([] if base is None else _forget_retry(pool, base.parent))
 
 
@@ -285,7 +283,7 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
 
 
 @applies
-def _(pool: Pool, event: ev.VbdCreated, recorded: RecordedEvent) -> Touched:
+def _(pool: Pool, event: ev.VbdCreated, _recorded: RecordedEvent) -> Touched:
     """Store a VBD, and clear its disk's own scope.
 
     The disk now follows the VM's scope. Its former owner must not regain access to data that the
@@ -297,7 +295,7 @@ def _(pool: Pool, event: ev.VbdCreated, recorded: RecordedEvent) -> Touched:
         pool.put(with_changes(vdi, config=with_changes(vdi.config, other_config=rest)))
     vm = pool.vms.get(event.config.VM)
     is_added = (vm is not None and is_subject_to_cleanup(vm)) and (
-        event.config.type is not VbdType.DISK or method_of(recorded.cause) == "VBD.create"
+        event.config.type is not VbdType.DISK or event.is_added
     )
     return pool.put(Vbd(ref=event.vbd, uuid=event.uuid, config=event.config, is_added=is_added))
 

@@ -36,9 +36,10 @@ from pool_master.core.rules.copying.derivation import (
     import_alert,
     part_policy,
 )
+from pool_master.core.rules.managed_state import assert_pool_operator, owning_job, set_state
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.network_mapping import counterpart
-from pool_master.core.rules.state_keys import is_trusted, set_state
+from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import (
     NO_ENTRIES,
@@ -51,7 +52,6 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.storage import VbdConfig
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
@@ -64,16 +64,20 @@ from pool_master.core.vm.creation import (
     new_vm,
 )
 from pool_master.core.vm.hardware_identity import record_existing_vm
+from shared.backup.managed_state import OwningJob
 from shared.limits.names import is_uuid
-from shared.xenapi.enums import ImportMode, PowerState, Role
+from shared.xenapi.enums import ImportMode, JobPurpose, PowerState, Role
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, InvalidValue
 from shared.xenapi.refs import NULL_VMSS, VmGroupRef, VmssRef, derive
-from shared.xenapi.vm_keys import BACKUP_CHECK, BACKUP_RESTORE, job_id
 
 _DERIVATION_BY_MODE: Final = {
     ImportMode.IMPORT: Derivation.IMPORT_AS_COPY,
     ImportMode.PRESERVE: Derivation.IMPORT_AS_ORIGINAL,
     ImportMode.CHECK: Derivation.BACKUP_CHECK,
+}
+_JOB_BY_MODE: Final = {
+    ImportMode.CHECK: JobPurpose.BOOT_TEST,
+    ImportMode.RESTORE: JobPurpose.RESTORE,
 }
 _Networks = dict[str, dict[str, str]]
 
@@ -97,13 +101,15 @@ def import_record(
     networks: Annotated[_Networks, map_of(STRING, map_of(STRING, STRING))],
     pool_uuid: str = "",
     mode: ImportMode = ImportMode.IMPORT,
+    job_id: str = "",
 ) -> list[ev.Event]:
     """vmpool extension: create and return a halted VM from another VM's records.
 
     `mode` decides whether the new VM keeps the original's identity. With "restore", it does if
     `pool_uuid` (the original's pool) is this pool and the original no longer exists. With
     "preserve" it always does, and with "import" it never does. "check" creates a temporary VM for a
-    boot test.
+    boot test. With "check" and "restore", a pool-operator can name the job that owns the VM by the
+    UUID `job_id`.
 
     Each VIF names its network by reference, or by a key of `networks`, which describes the original
     networks. If this pool has no matching network, a restore fails, and the other modes create an
@@ -114,7 +120,7 @@ def import_record(
     derivation = _DERIVATION_BY_MODE.get(mode) or _restore_derivation(pool, args, pool_uuid)
     created, notes, adjustments = _build_vm(pool, context, args, derivation)
     draft = Draft(pool, context)
-    draft.add(created, *_job_events(pool, context, args, mode))
+    draft.add(with_changes(created, job=_job_of_import(context, mode, job_id)))
     if part_policy("groups", derivation) is PartPolicy.HERE:
         groups = tuple(group for group in args.groups if group in pool.vm_groups)
         draft.add(VmGroupsSet(vm=created.vm, groups=groups))
@@ -128,7 +134,7 @@ def import_record(
         vbd, changes = adjust_record(draft.pool, context, "VBD", vbd)
         adjustments += label_with_device(f"VBD {vbd.userdevice}", changes)
         device_context = replace(context, command_id=f"{context.command_id}/VBD/{number}")
-        draft.add(*create_vbd(draft.pool, device_context, vbd))
+        draft.add(*_attach_own_disk(draft.pool, device_context, vbd))
     for old_vif in VIFs:
         vif = with_changes(old_vif, VM=created.vm)
         vif, changes = adjust_record(draft.pool, context, "VIF", vif)
@@ -149,20 +155,36 @@ def import_record(
     return draft.events
 
 
-def _job_events(pool: Pool, context: Context, old: ImportedVm, mode: ImportMode) -> list[ev.Event]:
-    """Return the event that marks the new VM with the backup check or restore that imports it.
+def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob | None:
+    """Return the boot test or restore that owns an imported VM, or None if `job_id` is empty."""
+    if not job_id:
+        return None
+    assert_pool_operator(context.actor, "VM.import_record/job_id")
+    if mode not in _JOB_BY_MODE:
+        raise InvalidValue("mode", mode)
+    return owning_job(_JOB_BY_MODE[mode], job_id)
 
-    The job is read from the original's other_config. An exported record can contain forged keys, so
-    the list is empty unless the key matches the import mode and the caller is trusted.
+
+def _attach_own_disk(pool: Pool, context: Context, vbd: VbdConfig) -> list[ev.Event]:
+    """Return the events that create a VBD as a part of a new VM, not as a later addition."""
+    return [with_changes(created, is_added=False) for created in create_vbd(pool, context, vbd)]
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def release_from_job(pool: Pool, self: Vm) -> list[ev.Event]:
+    """vmpool extension: detach a VM and its disks from their job, whose cleanup then spares them.
+
+    A restore calls this when the VM is complete. XenAPI reference 6.10.
     """
-    check, task = (old.other_config.get(key, "") for key in (BACKUP_CHECK, BACKUP_RESTORE))
-    if mode is ImportMode.CHECK and check:
-        job = job_id(BACKUP_CHECK, check)
-    elif mode is ImportMode.RESTORE and task in pool.in_flight(BackupJobRecord):
-        job = job_id(BACKUP_RESTORE, task)
-    else:
+    if self.job is None:
         return []
-    return [set_state(created_vm(context), "job", job)] if is_trusted(context.actor) else []
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, self)]
+    released = [
+        ev.FieldSet(object_class="VDI", ref=disk.ref, field="job", value=None)
+        for disk in disks
+        if disk.job == self.job
+    ]
+    return [*released, set_state(self.ref, "job", None)]
 
 
 def _build_vm(

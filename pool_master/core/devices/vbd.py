@@ -83,7 +83,7 @@ def create(
     else:
         validate_disk(pool, config, vdi_of(pool, config.VDI))
     uuid = derive(context.command_id, "VBD")
-    return [sev.VbdCreated(vbd=ref, uuid=uuid, config=config)]
+    return [sev.VbdCreated(vbd=ref, uuid=uuid, config=config, is_added=True)]
 
 
 def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:

@@ -2,6 +2,7 @@
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.network import MTU_DEFAULT, NetworkConfig, Uplink, VifConfig
+from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import BondMode
 from shared.xenapi.refs import BondRef, HostRef, NetworkRef, PifRef, VifRef, VlanRef
 
@@ -12,6 +13,7 @@ class NetworkCreated(Event, frozen=True, kw_only=True):
     network: NetworkRef
     uuid: str
     config: NetworkConfig
+    job: OwningJob | None = None
 
 
 class NetworkDestroyed(Event, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
 from pool_master.core.state.arguments import StorageArguments
 from pool_master.core.state.storage import NewDisk, StorageTask, VbdConfig, VdiConfig
+from shared.backup.managed_state import OwningJob
 from shared.xenapi.refs import (
     NULL_HOST,
     NULL_VDI,
@@ -121,6 +122,7 @@ class VdiCreated(Event, frozen=True, kw_only=True):
             `image_of` to it, or the disk is not `managed`: a lost host may have created it for a
             failed snapshot, or a client will upload an ISO to it.
         is_temporary: the disk is a snapshot that the pool will delete.
+        job: the job that has created the disk and will delete it.
     """
 
     vdi: VdiRef
@@ -136,6 +138,7 @@ class VdiCreated(Event, frozen=True, kw_only=True):
     is_found: bool = False
     is_incomplete: bool = False
     is_temporary: bool = False
+    job: OwningJob | None = None
 
 
 class VdiRebased(Event, frozen=True, kw_only=True):
@@ -230,11 +233,15 @@ class CrashdumpFailed(Event, frozen=True, kw_only=True):
 
 
 class VbdCreated(Event, frozen=True, kw_only=True):
-    """A disk or drive was added to a VM, effective from its next start."""
+    """A disk or drive was added to a VM, effective from its next start.
+
+    `is_added` means that a client attached it, instead of the pool creating it with the VM's disks.
+    """
 
     vbd: VbdRef
     uuid: str
     config: VbdConfig
+    is_added: bool = False
 
 
 class VbdDestroyed(Event, frozen=True, kw_only=True):

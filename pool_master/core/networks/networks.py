@@ -8,6 +8,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.mtu import decide_mtu
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.managed_state import owning_job
 from pool_master.core.rules.networks.network_mapping import counterpart
 from pool_master.core.rules.networks.pifs import pif_ids, pifs_of
 from pool_master.core.schema.datamodel import command, query, record_of
@@ -16,7 +17,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.names import is_interface_name, validate
 from shared.protocol.messages import HostNetwork
-from shared.xenapi.enums import NetworkPurpose, Role
+from shared.xenapi.enums import JobPurpose, NetworkPurpose, Role
 from shared.xenapi.errors import (
     BridgeNameExists,
     NetworkContainsPif,
@@ -65,6 +66,23 @@ def create(
             config=with_changes(config, bridge=bridge, MTU=mtu),
         )
     ]
+
+
+@call(command, role=Role.POOL_OPERATOR, result=created_network)
+def create_for_job(
+    pool: Pool,
+    context: Context,
+    args: Annotated[NetworkConfig, record_of("network")],
+    purpose: JobPurpose,
+    job_id: str,
+) -> list[ev.Event]:
+    """vmpool extension: create a network that belongs to a job, and return its reference.
+
+    `job_id` is a UUID. The job's cleanup finds the network by its `job` field. XenAPI reference
+    6.10.
+    """
+    job = owning_job(purpose, job_id)
+    return [with_changes(created, job=job) for created in create(pool, context, args)]
 
 
 @call(query)

@@ -20,7 +20,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.protection.site_replication.recovery_site import minimum_retention
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.clock import CLOCK_TOLERANCE_S, retention_suspension_reason
-from pool_master.core.rules.state_keys import change_replica
+from pool_master.core.rules.managed_state import change_replica
 from pool_master.core.schema.datamodel import shell_call
 from pool_master.core.schema.units import describe_offset
 from pool_master.core.state.alert import new_alert_event

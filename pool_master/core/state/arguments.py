@@ -8,6 +8,8 @@ from msgspec import Struct, field
 
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.size import VmSize
+from shared.backup.managed_state import HeldReplica, OwningJob, WorkingSnapshot
+from shared.backup.resume_point import ResumePoint
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
@@ -314,25 +316,30 @@ class Transfer(Arguments, frozen=True):
 class Clone(Arguments, frozen=True):
     """Arguments of a VM clone or copy, which creates `new_vm`.
 
-    `scope` is the caller's scope, if the caller has a scoped role.
+    `scope` is the caller's scope, if the caller has a scoped role. `job` owns the new VM.
     """
 
     vm_operation: VmOperation
     new_vm: VmRef
     new_name: str
     scope: tuple[str, ...] = ()
+    job: OwningJob | None = None
 
 
 class Snapshot(Clone, frozen=True):
     """Arguments of a VM snapshot.
 
     `device_names` maps each disk to which the running domain of `incarnation` writes to its device
-    name. `quiescence` applies unless the host reports the result of a freeze.
+    name. `quiescence` applies unless the host reports the result of a freeze. `working_snapshot`,
+    `held_replica` and `resume_points` become those fields of the snapshot.
     """
 
     incarnation: int = 0
     device_names: dict[VdiRef, str] = field(default_factory=dict)
     quiescence: Quiescence = Quiescence.UNAVAILABLE
+    working_snapshot: WorkingSnapshot | None = None
+    held_replica: HeldReplica | None = None
+    resume_points: dict[str, ResumePoint] = field(default_factory=dict)
 
 
 class Checkpoint(Snapshot, frozen=True):

@@ -22,6 +22,7 @@ from pool_master.core.schema.datamodel import (
     runtime,
     rw,
 )
+from shared.backup.managed_state import OwningJob
 from shared.hardware.key_rules import VIF_QOS_PARAMETERS
 from shared.limits.ranges import MTU_RANGE, VLAN_RANGE
 from shared.protocol.codec import EPOCH
@@ -107,10 +108,7 @@ class Network(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     config: NetworkConfig
     uplink: Uplink | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
-    job: Annotated[
-        str,
-        runtime("vmpool extension: the job that created this network and will delete it, if any"),
-    ] = ""
+    job: OwningJob | None = None
 
 
 class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

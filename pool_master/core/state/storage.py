@@ -19,6 +19,7 @@ from pool_master.core.schema.datamodel import (
     rw,
 )
 from pool_master.core.state import arguments as args
+from shared.backup.managed_state import OwningJob
 from shared.limits.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VbdType, VdiOperation, VdiType
@@ -220,9 +221,7 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     on_boot: Annotated[
         OnBoot, runtime("reset: the guest's writes are discarded at the next boot")
     ] = OnBoot.PERSIST
-    job: Annotated[
-        str, runtime("vmpool extension: the job that created this disk and will delete it, if any")
-    ] = ""
+    job: OwningJob | None = None
 
 
 class VbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -314,6 +313,7 @@ class NewDisk(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     base: str = ""
     is_a_snapshot: bool = False
     is_temporary: bool = False
+    job: OwningJob | None = None
 
 
 class StorageOperationRecord(

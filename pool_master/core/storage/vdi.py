@@ -9,6 +9,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.managed_state import owning_job
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     is_suspended_and_idle,
@@ -41,11 +42,12 @@ from pool_master.core.storage.operations import (
     task_succeeded,
 )
 from pool_master.core.storage.sr import guard_sr
+from shared.backup.managed_state import OwningJob
 from shared.limits.ranges import DISK_SIZE_RANGE
 from shared.protocol.messages import HostAction
 from shared.protocol.storage import ResizeDisk, StorageObservation
 from shared.storage.sr_types import QCOW2
-from shared.xenapi.enums import OnBoot, PowerState, Role, StorageOperation, VdiOperation
+from shared.xenapi.enums import JobPurpose, OnBoot, PowerState, Role, StorageOperation, VdiOperation
 from shared.xenapi.errors import (
     HostOffline,
     InvalidValue,
@@ -151,12 +153,32 @@ def create(
     has the VDI's name with the suffix .iso. XenAPI reference 5.3; the disk exists when the task has
     ended.
     """
-    config = args
+    return _decide_create(pool, context, args, None)
+
+
+@call(operation, role=Role.POOL_OPERATOR, result=created_vdi)
+def create_for_job(
+    pool: Pool,
+    context: Context,
+    args: Annotated[VdiConfig, record_of("VDI")],
+    purpose: JobPurpose,
+    job_id: str,
+) -> list[ev.Event]:
+    """vmpool extension: create an empty disk that belongs to a job, and return its reference.
+
+    `job_id` is a UUID. The job's cleanup finds the disk by its `job` field. XenAPI reference 6.10.
+    """
+    return _decide_create(pool, context, args, owning_job(purpose, job_id))
+
+
+def _decide_create(
+    pool: Pool, context: Context, config: VdiConfig, job: OwningJob | None
+) -> list[ev.Event]:
     sr = sr_of(pool, config.SR)
     check_format(sr, config)
     guard_sr(pool, sr, StorageOperation.VDI_CREATE)
     config = with_changes(config, virtual_size=validate_disk_size(sr, config.virtual_size))
-    planned = new_disk(context, config)
+    planned = with_changes(new_disk(context, config), job=job)
     if type_of(sr).has_isos:
         check_new_iso(pool, planned)
         planned = with_changes(planned, config=with_changes(config, read_only=True))

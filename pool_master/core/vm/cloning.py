@@ -26,7 +26,6 @@ from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.copying.inheritance import cloned_settings, current_vm, inherited_vifs
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.networks.vifs import copies_of_vifs
-from pool_master.core.rules.state_keys import job_of_clone, set_state
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.datamodel import operation
@@ -52,6 +51,7 @@ from pool_master.core.storage.vdi import (
     validate_disk_size,
 )
 from pool_master.core.vm.creation import created_vm, new_vm
+from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import (
     Role,
     VbdMode,
@@ -100,6 +100,13 @@ def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]
     whose name starts with the original's name gets the new name instead, also in VM.copy.
     XenAPI reference 1.2.
     """
+    return decide_clone(pool, context, vm, new_name=new_name)
+
+
+def decide_clone(
+    pool: Pool, context: Context, vm: Vm, *, new_name: str, job: OwningJob | None = None
+) -> list[ev.Event]:
+    """Return the events that begin a clone of the VM. The new VM belongs to `job`, if given."""
     assert_vm_operation_allowed(vm, VmOperation.CLONE)
     new_disks = tuple(
         cloned_disk(
@@ -107,7 +114,9 @@ def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]
         )
         for number, vbd in enumerate(disks_of(pool, vm))
     )
-    return _accept_clone(pool, vm, VmOperation.CLONE, new_disks, context, new_name=new_name)
+    return _accept_clone(
+        pool, vm, VmOperation.CLONE, new_disks, context, new_name=new_name, job=job
+    )
 
 
 @call(
@@ -144,6 +153,7 @@ def _accept_clone(
     context: Context,
     *,
     new_name: str,
+    job: OwningJob | None = None,
 ) -> list[ev.Event]:
     """Return the event that accepts a clone or copy. A VM without disks is created immediately.
 
@@ -158,10 +168,8 @@ def _accept_clone(
     if not new_disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new}</value>")
         role = role_of_actor(context.actor)
-        events = _clone_events(pool, vm, context.command_id, new_name, {}, role=role)
-        if kind is VmOperation.CLONE and (job := job_of_clone(pool, vm, new_name, context.actor)):
-            events.append(set_state(new, "job", job))
-        return [*events, done]
+        created, *devices = _clone_events(pool, vm, context.command_id, new_name, {}, role=role)
+        return [with_changes(created, job=job), *devices, done]
     srs = [new_disk.config.SR for new_disk in new_disks] + [
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks
     ]
@@ -176,7 +184,7 @@ def _accept_clone(
             sr=new_disks[0].config.SR,
             vm=vm.ref,
             new_disks=tuple(_named_after_clone(pool, vm, disk, new_name) for disk in new_disks),
-            arguments=args.Clone(vm_operation=kind, new_vm=new, new_name=new_name),
+            arguments=args.Clone(vm_operation=kind, new_vm=new, new_name=new_name, job=job),
         )
     ]
 
@@ -198,6 +206,7 @@ def complete_clone(
     created, *devices = _clone_events(pool, vm, operation.identity, new_name, disks, role=role)
     assert isinstance(created, ev.VmCreated)
     assert isinstance(operation.arguments, args.Clone)
+    created = with_changes(created, job=operation.arguments.job)
     return [*create_in_scope(pool, created, operation.arguments.scope), *devices]
 
 

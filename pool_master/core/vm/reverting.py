@@ -18,7 +18,6 @@ from pool_master.core.rules.access.protected_settings import (
     role_of_actor,
     role_of_task,
 )
-from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.access.scopes import preserve_scopes
 from pool_master.core.rules.allowed.storage_operations import vdi_operation_error
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
@@ -57,7 +56,6 @@ from pool_master.core.vm.snapshots import host_for_disks
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, XenApiError
 from shared.xenapi.refs import NULL_SR, VdiRef, VmRef
-from shared.xenapi.vm_keys import REPLICA_OF
 
 _NO_MEMORY: Final = Adjustment(
     "The checkpoint's memory state",
@@ -226,9 +224,6 @@ def _revert_records(
     config, dropped = drop_forbidden(role, config, current)
     config, clamped = clamp_record("VM", config)
     adjustments = [*dropped, *clamped]
-    if source := source_of(vm):
-        # Applying a revert without this key would end the VM's status as a replica.
-        config = with_changes(config, other_config={**config.other_config, REPLICA_OF: source})
     if snapshot.suspend_VDI in disks:
         # As after VM.suspend, only a user may resume the VM.
         config = with_changes(config, ha_always_run=False)

@@ -13,8 +13,8 @@ from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_all
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.lookup import vdi_of
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.networks.vifs import new_vif, vifs_of
-from pool_master.core.rules.state_keys import is_trusted
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state import arguments as args
@@ -27,30 +27,13 @@ from pool_master.core.storage.operations import accept_storage, host_for_srs
 from pool_master.core.storage.vdi import cloned_disk, guard_unused_vdi
 from pool_master.core.vm.cloning import copy_vbds
 from pool_master.core.vm.creation import created_vm, new_vm
-from pool_master.core.vm.working_snapshots import is_replicated_to
-from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.backup.managed_state import HeldReplica, WorkingSnapshot
 from shared.xenapi.enums import PowerState, Quiescence, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     NoHostsAvailable,
-    OperationNotAllowed,
     VmSnapshotWithQuiesceNotSupported,
 )
 from shared.xenapi.refs import HostRef, VdiRef, VmRef
-
-
-def _assert_name_is_usable(vm: Vm, name: str, context: Context) -> None:
-    """Refuse a name that would make the snapshot a working snapshot that no replication needs.
-
-    Garbage collection would delete such a snapshot immediately, although a user may have taken it.
-    """
-    working = WorkingSnapshot.decode(name)
-    if working is None or working.purpose is not SnapshotPurpose.SITE_REPLICATION:
-        return
-    if is_trusted(context.actor) and not is_replicated_to(vm, working.target):
-        raise OperationNotAllowed(
-            f"the snapshot name '{name}' is reserved for replication, and {vm.config.name_label} "
-            f"is not replicated to pool {working.target}. Choose another name"
-        )
 
 
 @call(
@@ -72,14 +55,7 @@ def snapshot(
     All disks of a running guest are captured at the same instant. The disks in `ignore_vdis` are
     omitted. XenAPI reference 1.4.
     """
-    return decide_snapshot(
-        pool,
-        context,
-        vm,
-        new_name=new_name,
-        ignore_vdis=ignore_vdis,
-        quiescence=_initial_quiescence(vm),
-    )
+    return decide_snapshot(pool, context, vm, new_name=new_name, ignore_vdis=ignore_vdis)
 
 
 def decide_snapshot(
@@ -88,10 +64,18 @@ def decide_snapshot(
     vm: Vm,
     *,
     new_name: str,
-    quiescence: Quiescence,
+    quiescence: Quiescence | None = None,
     ignore_vdis: tuple[VdiRef, ...] = (),
+    working_snapshot: WorkingSnapshot | None = None,
+    held_replica: HeldReplica | None = None,
 ) -> list[ev.Event]:
-    """Return the events that begin a snapshot, with `quiescence` unless its host reports a freeze."""
+    """Return the events that begin a snapshot.
+
+    Args:
+        quiescence: applies unless the host reports a freeze. By default, it follows from the VM.
+        working_snapshot: makes the snapshot a working snapshot.
+        held_replica: makes the snapshot a complete replica, which also gets the VM's resume points.
+    """
     assert_vm_operation_allowed(vm, VmOperation.SNAPSHOT)
     for ref in ignore_vdis:
         vdi_of(pool, ref)
@@ -99,9 +83,14 @@ def decide_snapshot(
     new_ref = created_vm(context)
     if new_ref in pool.vms:
         return []
-    _assert_name_is_usable(vm, new_name, context)
     arguments = args.Snapshot(
-        vm_operation=VmOperation.SNAPSHOT, new_vm=new_ref, new_name=new_name, quiescence=quiescence
+        vm_operation=VmOperation.SNAPSHOT,
+        new_vm=new_ref,
+        new_name=new_name,
+        quiescence=quiescence or _initial_quiescence(vm),
+        working_snapshot=working_snapshot,
+        held_replica=held_replica,
+        resume_points=vm.resume_points if held_replica else {},
     )
     if not disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new_ref}</value>")
@@ -200,10 +189,15 @@ def _new_snapshot(
         is_a_template=True,
     )
     created = with_changes(
-        new_vm(identity, config, vm=ref, snapshot_of=vm.ref), quiescence=arguments.quiescence
+        new_vm(identity, config, vm=ref, snapshot_of=vm.ref),
+        quiescence=arguments.quiescence,
+        working_snapshot=arguments.working_snapshot,
+        held_replica=arguments.held_replica,
     )
+    points = arguments.resume_points
+    content = [set_state(ref, "resume_points", points)] if points else []
     vifs = copy_vifs_with_macs(pool, vm.ref, ref, identity)
-    return [created, *vifs, *copy_vbds(pool, vm.ref, ref, disks, identity)]
+    return [created, *content, *vifs, *copy_vbds(pool, vm.ref, ref, disks, identity)]
 
 
 def copy_vifs_with_macs(

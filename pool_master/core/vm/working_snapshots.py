@@ -1,11 +1,12 @@
-"""Garbage collection of the working snapshots of backups and replication to other pools.
+"""The working snapshots of backups and replication to other pools, and their garbage collection.
 
 An incremental backup or replica is computed against a snapshot that stays in the pool, its working
 snapshot. The next run replaces that snapshot. Without a next run, it would occupy storage forever.
 
-A working snapshot is recognized by its `job` field (I36). Deletion first renames it, so that no
-later run uses a snapshot that has lost some of its disks. The cleanup in
-host_replication/controller.py, which any leader can continue, then deletes it.
+A working snapshot is recognized by its `working_snapshot` field (I36), which it loses when a user
+renames it. Deletion first sets its state, so that no later run uses a snapshot that has lost some
+of its disks. The cleanup in host_replication/controller.py, which any leader can continue, then
+deletes it.
 
 Backups and replicas are never deleted here. Neither are the working snapshots of
 `vmpool backup run --to`, whose stores no schedule has reported.
@@ -15,17 +16,77 @@ from collections.abc import Iterator
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.managed_state import assert_pool_operator, set_state
 from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
+from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord, BackupSchedule
 from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
-from shared.xenapi.enums import VmOperation
+from pool_master.core.vm.creation import created_vm
+from pool_master.core.vm.snapshots import decide_snapshot
+from shared.backup.managed_state import WorkingSnapshot
+from shared.limits.names import is_uuid
+from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose, SnapshotState, VmOperation
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NULL_SR
-from shared.xenapi.vm_keys import BACKUP_CHECK, job_kind
+from shared.xenapi.vm_keys import SITE_NAME
+
+
+@call(
+    operation,
+    operation=VmOperation.SNAPSHOT,
+    role=Role.VM_POWER_ADMIN,
+    result=created_vm,
+    errors=("SR_FULL",),
+)
+def create_working_snapshot(
+    pool: Pool,
+    context: Context,
+    vm: Vm,
+    purpose: SnapshotPurpose,
+    target: str,
+    *,
+    resumable: bool = False,
+) -> list[ev.Event]:
+    """vmpool extension: take and return the snapshot from which a backup or a replica is copied.
+
+    `target` is the UUID of the backup store, or the name of the pool to which the VM is replicated.
+    With `resumable`, the snapshot is incomplete until VM.complete_working_snapshot is called. Roles
+    below pool-operator can take working snapshots only for a backup store that no schedule uses.
+    XenAPI reference 6.9.
+    """
+    if created_vm(context) in pool.vms:
+        return []
+    is_for_site = purpose is SnapshotPurpose.SITE_REPLICATION
+    stores = (each.store for record in pool.pools.values() for each in record.schedules.values())
+    if is_for_site or resumable or target in stores:
+        assert_pool_operator(context.actor, "VM.create_working_snapshot/target")
+    if not (SITE_NAME.fullmatch(target) if is_for_site else is_uuid(target)):
+        raise InvalidValue("target", target)
+    if is_for_site and not is_replicated_to(vm, target):
+        # Garbage collection would delete the snapshot immediately.
+        raise OperationNotAllowed(f"{vm.config.name_label} is not replicated to pool {target}")
+    state = SnapshotState.INCOMPLETE if resumable else SnapshotState.COMPLETE
+    name = f"for the replica in pool {target}" if is_for_site else f"backup for store {target}"
+    working = WorkingSnapshot(purpose, target, state)
+    return decide_snapshot(pool, context, vm, new_name=name, working_snapshot=working)
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def complete_working_snapshot(self: Vm) -> list[ev.Event]:
+    """vmpool extension: record that the resumable transfer of a working snapshot has finished.
+
+    The call has no effect on any other VM, such as a snapshot that a user has taken over or that
+    the pool is deleting. XenAPI reference 6.9.
+    """
+    working = self.working_snapshot
+    if working is None or working.state is not SnapshotState.INCOMPLETE:
+        return []
+    return [set_state(self.ref, "working_snapshot", working.in_state(SnapshotState.COMPLETE))]
 
 
 def decide_working_snapshots(pool: Pool, _context: Context) -> list[ev.Event]:
@@ -94,13 +155,15 @@ def snapshots_released_by_edit(pool: Pool, name: str, new: BackupSchedule | None
 def delete_working_snapshot(pool: Pool, snapshot: Vm) -> list[ev.Event]:
     """Return the events that begin the deletion of a working snapshot and its disks.
 
-    The snapshot is renamed first, so that no later run uses it.
+    The snapshot is marked first, so that no later run uses it.
     """
     working = snapshot.working_snapshot
     assert working is not None
-    name = working.as_deleting().encode()
-    renamed = ev.FieldSet(object_class="VM", ref=snapshot.ref, field="name_label", value=name)
-    return [renamed, delete_with_disks(pool, snapshot)]
+    deleting = working.in_state(SnapshotState.DELETING)
+    return [
+        set_state(snapshot.ref, "working_snapshot", deleting),
+        delete_with_disks(pool, snapshot),
+    ]
 
 
 def delete_with_disks(pool: Pool, snapshot: Vm) -> ev.Event:
@@ -140,7 +203,8 @@ def is_in_backup_schedule(schedule: BackupSchedule, vm: Vm) -> bool:
     """
     if vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain:
         return False
-    return job_kind(vm.job) != BACKUP_CHECK and _selects(schedule, vm)
+    is_boot_test = vm.job is not None and vm.job.purpose is JobPurpose.BOOT_TEST
+    return not is_boot_test and _selects(schedule, vm)
 
 
 def _selects(schedule: BackupSchedule, vm: Vm) -> bool:

@@ -27,7 +27,6 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.hardware.vtpms import vtpms_of
 from pool_master.core.rules.lookup import vdi_of, vm_of
-from pool_master.core.rules.state_keys import without_state_keys
 from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -389,8 +388,6 @@ class _XvaImporter:
         await self.task.begin(created_vm(vm_context), *map(created_vdi, disk_contexts.values()))
         for name, context in disk_contexts.items():
             record = {**vm_import.vdis[name], "SR": sr, "read_only": False, "sm_config": {}}
-            if isinstance(other_config := record.get("other_config"), dict):
-                record["other_config"] = without_state_keys(other_config)
             disks[name] = await self.caller.call(
                 "VDI.create", record, command_id=context.command_id
             )

@@ -8,6 +8,7 @@ from typing import Final
 
 import pytest
 
+from shared.backup.resume_point import ResumePoint
 from shared.settings.definitions import SITE_REPLICATION_RATE
 from shared.xenapi.vm_keys import SITE_DISK_CONTENT_PREFIX, SITE_TIMESTAMP
 from tests.e2e.lab.test_joining import client_of
@@ -18,7 +19,6 @@ from tests.support.lab.sites import Sites, state_of, two_sites, vm_map_field
 from tests.support.pool import until
 from vmpool.backup.site.clocks import pool_time
 from vmpool.backup.site.replication import replicas_of
-from vmpool.backup.transfer.resume_point import ResumePoint
 from vmpool.client.errors import ClientError
 
 pytestmark = BOOTED

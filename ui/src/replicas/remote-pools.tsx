@@ -11,7 +11,7 @@ import { showDialog } from "../dialog";
 import { tryEach } from "../try-each";
 import { FormDialog } from "../form-dialog";
 import { FailoverAllButton, SiteReplica } from "../vm/site-replica";
-import { REPLICA_OF, isRemoteReplica, remotePools } from "../vm/site-replication";
+import { isRemoteReplica, remotePools } from "../vm/site-replication";
 import { NumberField } from "../number-field";
 import { issueToken } from "../users/users";
 import { pluralize, guests, linkTo } from "../model/view";
@@ -133,7 +133,7 @@ export function RemotePools() {
           </EmptyState>
         }
       />
-      {[...Map.groupBy(replicas, (vm) => vm.other_config[REPLICA_OF]!)].map(([source, vms]) => (
+      {[...Map.groupBy(replicas, (vm) => vm.held_replica.source!)].map(([source, vms]) => (
         <Card key={source} title={`Replicas from ${source}`} icon="replica">
           <ul class="devices">
             {vms.slice(0, ROWS_MAX).map((vm) => (

@@ -96,11 +96,10 @@ export async function confirmFailover(vm: Vm): Promise<void> {
 }
 
 /**
- * Return whether a snapshot is a replica on another host. After a VM is reverted to a replica, its
- * ordinary snapshots inherit the other_config key `replicates`; they are recognized by their disks,
- * which are snapshots. A snapshot whose key holds its own UUID is always a replica.
+ * Return whether a snapshot is a replica on another host. Its disks are not snapshots, unless it
+ * stayed on the former host when the VM moved to its replica. It then has its own UUID in `replicates`.
  */
-function isReplica({ uuid, other_config: { replicates }, VBDs }: Vm): boolean {
+function isReplica({ uuid, replicates, VBDs }: Vm): boolean {
   const disks = VBDs.map((ref) => records.vdi.value.get(records.vbd.value.get(ref)?.VDI ?? ""));
   return !!replicates && (replicates === uuid || !disks.some((vdi) => vdi?.is_a_snapshot));
 }

@@ -2,14 +2,14 @@
 
 import { useSignal } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
-import type { Vm } from "../api/records";
+import type { FailoverAction, Vm } from "../api/records";
 import { reportFailure } from "../api/tasks";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import { tryEach } from "../try-each";
 import { pluralize } from "../model/view";
 import { formatMoment } from "../time";
-import { replicaTimes, REPLICA_OF, requestFailover, FAILOVER_REQUEST } from "./site-replication";
+import { replicaTimes, requestFailover } from "./site-replication";
 
 const formatReplicaTime = (moment: string) => formatMoment(new Date(moment));
 
@@ -20,7 +20,7 @@ const formatReplicaTime = (moment: string) => formatMoment(new Date(moment));
  * uses the newest.
  */
 async function failOver(vms: Vm[], last: string, replicaTime = ""): Promise<void> {
-  const source = vms[0]!.other_config[REPLICA_OF]!;
+  const source = vms[0]!.held_replica.source!;
   const name = vms.length === 1 ? vms[0]!.name_label : pluralize(vms.length, "VM");
   const detail = replicaTime ? (
     <>
@@ -51,15 +51,13 @@ async function failOver(vms: Vm[], last: string, replicaTime = ""): Promise<void
     choice,
   });
   if (!input) return;
-  const request =
-    `${input.choice ? "unplanned-failover" : "planned-failover"} ${replicaTime}`.trim();
-  await tryEach("VMs not failed over", vms, (vm) => requestFailover(vm, request));
+  const action = input.choice ? "unplanned-failover" : "planned-failover";
+  await tryEach("VMs not failed over", vms, (vm) => requestFailover(vm, action, replicaTime));
 }
 
-function describeRequest(request: string, source: string): string {
-  if (request.startsWith("test-failover")) return "A test failover is in progress.";
-  if (request.startsWith("unplanned-failover"))
-    return "The VM will start in this pool within seconds.";
+function describeRequest(action: FailoverAction, source: string): string {
+  if (action === "test-failover") return "A test failover is in progress.";
+  if (action === "unplanned-failover") return "The VM will start in this pool within seconds.";
   return `The VM will start in this pool after ${source} has shut it down and sent the remaining changes. If it does not shut down, power it off there.`;
 }
 
@@ -68,12 +66,12 @@ export function SiteReplica({ vm }: { vm: Vm }) {
   const replicas = replicaTimes(vm, records.vm.value);
   const replicaTime = replicas.includes(selected.value) ? selected.value : (replicas[0] ?? "");
   const older = replicaTime === replicas[0] ? "" : replicaTime;
-  const request = vm.other_config[FAILOVER_REQUEST];
+  const request = vm.failover_request.action;
   const name = vm.name_label;
   if (request) {
     return (
       <p role="status" class="detail">
-        {describeRequest(request, vm.other_config[REPLICA_OF]!)}
+        {describeRequest(request, vm.held_replica.source!)}
       </p>
     );
   }
@@ -104,10 +102,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
           aria-label={`Test failover of ${name}`}
           title="Boot a clone of this replica in an isolated network."
           onClick={() =>
-            reportFailure(
-              `Test failover of ${name}`,
-              requestFailover(vm, `test-failover ${older}`.trim()),
-            )
+            reportFailure(`Test failover of ${name}`, requestFailover(vm, "test-failover", older))
           }
         >
           Test failover

@@ -25,8 +25,8 @@ function formatSnapshotTime({ name_label, snapshot_time }: Vm): string {
 }
 
 /** Return a snapshot's name, or a description if it is the working snapshot on which incremental backups are based. */
-const displayName = ({ name_label, snapshot_purpose }: Vm): string =>
-  snapshot_purpose === "backup" ? "Base for the next incremental backup" : name_label;
+const displayName = ({ name_label, working_snapshot }: Vm): string =>
+  working_snapshot.purpose === "backup" ? "Base for the next incremental backup" : name_label;
 
 export function Snapshots({ vm }: { vm: Vm }) {
   const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).reverse();

@@ -13,10 +13,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from shared.backup.managed_state import OwningJob
 from shared.backup.restore_points import restore_points_of
 from shared.backup.retention import Retention
-from shared.settings.definitions import RESTORES, SCRUB_RATE
+from shared.settings.definitions import SCRUB_RATE
+from shared.xenapi.enums import JobPurpose
 from shared.xenapi.jobs import SCAN, BackupTargetJob
+from shared.xenapi.refs import REF_PREFIX
 from shared.xenapi.vm_keys import BACKUP_FAILED, backup_schedule_label
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.operations import back_up_each, boot_test_each, select_backup, select_item
@@ -290,36 +293,26 @@ class BackupWorker:
         else first destroys the leftovers of the interrupted attempt.
         """
         client, task = self.client, job.task
+        owner = OwningJob(JobPurpose.RESTORE, task.removeprefix(REF_PREFIX))
         result = str(client.call("task.get_result", task))
         if not result:
-            remove_job_objects(client, RESTORES.key, task)
+            remove_job_objects(client, owner)
             try:
-                result = f"<value>{self._restore_vm(job)}</value>"
+                result = f"<value>{self._restore_vm(job, owner)}</value>"
             except PartialRestore as partial_restore:
                 # The task fails, but the VM remains.
-                self._clear_restore_markers(partial_restore.vm)
+                client.call("VM.release_from_job", partial_restore.vm)
                 raise
             # The VM is complete. Storing the result prevents a restarted job from creating a second
             # VM.
             client.call("task.set_result", task, result)
-        self._clear_restore_markers(result.removeprefix("<value>").removesuffix("</value>"))
+        client.call("VM.release_from_job", result.removeprefix("<value>").removesuffix("</value>"))
         return result
 
-    def _clear_restore_markers(self, vm: str) -> None:
-        """Remove the restore job's marker from a VM and its disks, to exempt them from cleanup."""
-        client = self.client
-        vbds = [client.call("VBD.get_record", vbd) for vbd in client.call("VM.get_VBDs", vm)]
-        # The VM comes last. While it has the marker, a cleanup would remove the VM together with
-        # its disks, and never the disks alone.
-        for vbd in vbds:
-            if vbd["type"] == "Disk" and vbd["VDI"] != NULL:
-                client.set_other_config_key("VDI", vbd["VDI"], RESTORES.key, "")
-        client.set_other_config_key("VM", vm, RESTORES.key, "")
-
-    def _restore_vm(self, job: BackupTargetJob) -> str:
+    def _restore_vm(self, job: BackupTargetJob, owner: OwningJob) -> str:
         """Restore the job's backup, and return the reference of the new VM.
 
-        The VM and its disks get the job's marker, which the caller must clear.
+        The VM and its disks belong to `owner`, from which the caller must release them.
         """
 
         def restore_from(store: Store, backup: Backup) -> str:
@@ -331,7 +324,7 @@ class BackupWorker:
                 name=job.new_name,
                 sr="" if job.sr == NULL else job.sr,
                 network="" if job.network == NULL else job.network,
-                other_config={RESTORES.key: job.task},
+                job=owner,
                 force=job.force,
                 is_disconnected=job.is_disconnected,
             )

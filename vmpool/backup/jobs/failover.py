@@ -13,7 +13,6 @@ from shared.xenapi.jobs import (
     UNPLANNED_FAILOVER,
     FailoverJob,
 )
-from shared.xenapi.vm_keys import REPLICA_OF, SITE_FAILOVER_REQUEST
 from vmpool.backup.errors import SiteError
 from vmpool.backup.jobs.task_progress import TaskProgress
 from vmpool.backup.restore.verify import BootCriteria
@@ -58,9 +57,7 @@ def run_failover_job(client: PoolClient, job: FailoverJob) -> None:
                 is_lost=job.action == UNPLANNED_FAILOVER,
             )
         else:
-            raise SiteError(
-                f"{SITE_FAILOVER_REQUEST} is {job.action}, which this version does not support"
-            )
+            raise SiteError(f"this version does not support the action {job.action}")
     except Interrupted:
         raise
     except ClientError as error:
@@ -88,7 +85,7 @@ def _fail_over(
     over, and only the start remains. `time_prefix` selects the restore point by timestamp; ""
     selects the latest. With `is_lost`, the primary pool is not contacted.
     """
-    source = record["other_config"].get(REPLICA_OF)
+    source = record["held_replica"].get("source")
     if source:  # Otherwise an interrupted run has already completed this step.
         with open_failover(client, progress, source, is_lost=is_lost) as failover:
             failover.run(vm, time_prefix)

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from shared.backup.working_snapshots import SnapshotPurpose
 from shared.schedules.time_zones import UTC_NAME
-from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK, job_kind
+from shared.xenapi.enums import JobPurpose, SnapshotPurpose
+from shared.xenapi.vm_keys import BACKED_UP
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test
 from vmpool.backup.store.description import Backup, PassedBootTest
@@ -180,7 +180,7 @@ def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, Any]:
         ref: vm
         for ref, vm in client.call("VM.get_all_records").items()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
-        and job_kind(vm.get("job", "")) != BACKUP_CHECK
+        and vm["job"].get("purpose") != JobPurpose.BOOT_TEST
         and (not tags or not set(tags).isdisjoint(vm["tags"]))
     }
     if not found:

@@ -17,8 +17,9 @@ from typing import Any, Final
 
 import msgspec
 
+from shared.backup.managed_state import OwningJob, encode_state
 from shared.settings.definitions import BACKUP_EXPECT, READY_PORT
-from shared.xenapi.vm_keys import BACKUP_CHECK, CHECK_SUFFIX, job_id
+from shared.xenapi.enums import JobPurpose
 from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.restore.vm import restore
 from vmpool.backup.store.description import Backup, PassedBootTest
@@ -76,18 +77,18 @@ def run_boot_test(
     pattern, ports = resolve_boot_criteria(
         backup.record["other_config"], criteria.expected, criteria.port
     )
-    remove_job_objects(client, BACKUP_CHECK, store.identity)
+    job = OwningJob(JobPurpose.BOOT_TEST, store.identity)
+    remove_job_objects(client, job)
     try:
-        network = create_isolated_network(client, store.identity) if backup.vifs else ""
+        network = create_isolated_network(client, job) if backup.vifs else ""
         vm = restore(
             client,
             progress,
             store,
             backup,
-            name=backup.name + CHECK_SUFFIX,
+            name=f"{backup.name} (backup check)",
             network=network,
-            other_config={BACKUP_CHECK: store.identity},
-            is_boot_test=True,
+            job=job,
         )
         progress_label = f"Starting a copy of {backup.name}"
         run_task(client, progress, "VM.start", vm, False, False, label=progress_label)
@@ -101,7 +102,7 @@ def run_boot_test(
         raise
     finally:
         client.disconnect()
-        remove_job_objects(client, BACKUP_CHECK, store.identity)
+        remove_job_objects(client, job)
     result = PassedBootTest(at=datetime.now(UTC), sign=evidence)
     store.write_description(msgspec.structs.replace(backup, proof=result, failed=None))
     return result
@@ -137,33 +138,31 @@ def resolve_boot_criteria(
     return pattern, ports
 
 
-def create_isolated_network(client: PoolClient, marker: str) -> str:
+def create_isolated_network(client: PoolClient, job: OwningJob) -> str:
     """Create a network without a physical NIC for a boot test, and return its reference.
 
-    `marker` identifies the job that owns the network, for `remove_job_objects`.
+    The network belongs to `job`, for `remove_job_objects`.
     """
     record = {
         "name_label": "backup check",
         "name_description": "Temporary isolated network for a boot test",
         "MTU": 1500,
-        "other_config": {BACKUP_CHECK: marker},
+        "other_config": {},
         "tags": [],
     }
-    return str(client.call("network.create", record))
+    return str(client.call("network.create_for_job", record, job.purpose.value, job.id))
 
 
-def remove_job_objects(client: PoolClient, key: str, value: str) -> None:
+def remove_job_objects(client: PoolClient, job: OwningJob) -> None:
     """Destroy the VMs, disks and networks that the pool has recorded as created by a job.
 
-    `key` is the kind of job (BACKUP_CHECK or BACKUP_RESTORE), and `value` identifies it, for
-    example by its task. The VMs' `blocked_operations` are cleared, and running VMs are powered off
-    first. An object that is in use is left for the job's next run, so that no user can make the
-    cleanup fail.
+    The VMs' `blocked_operations` are cleared, and running VMs are powered off first. An object that
+    is in use is left for the job's next run, so that no user can make the cleanup fail.
     """
 
     def owned_records(class_name: str) -> dict[str, Any]:
         records: dict[str, Any] = client.call(f"{class_name}.get_all_records")
-        return {ref: x for ref, x in records.items() if x.get("job") == job_id(key, value)}
+        return {ref: x for ref, x in records.items() if x["job"] == encode_state(job)}
 
     for vm, record in owned_records("VM").items():
         with _ignore_in_use_or_gone():

@@ -1,13 +1,15 @@
 """Restores a backup as a new VM, and destroys the new objects if the restore fails."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from shared.backup.managed_state import OwningJob
 from shared.storage.disk_images import RAW
 from shared.xenapi.chunks import CHUNKED
-from shared.xenapi.vm_keys import is_state_key, network_identity, renamed_disk
+from shared.xenapi.enums import JobPurpose
+from shared.xenapi.vm_keys import network_identity, renamed_disk
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import DamagedFile, verify_description
 from vmpool.backup.store.damage import (
@@ -61,8 +63,7 @@ def restore(
     name: str = "",
     sr: str = "",
     network: str = "",
-    other_config: Mapping[str, str] | None = None,
-    is_boot_test: bool = False,
+    job: OwningJob | None = None,
     force: bool = False,
     is_disconnected: bool = False,
 ) -> str:
@@ -77,8 +78,7 @@ def restore(
         sr: The SR for the disks, or "" for the default.
         network: The network for all VIFs, or "" for the networks that correspond to the original
             ones.
-        other_config: Keys to add to the VM and its disks.
-        is_boot_test: Whether the VM is only a temporary copy for a boot test.
+        job: The job that owns the VM and its disks. A boot test gets only a temporary copy.
         force: Whether to restore the readable data of a damaged backup.
         is_disconnected: Whether to disconnect the VIFs.
 
@@ -87,7 +87,7 @@ def restore(
         PartialRestore: The backup is damaged, and was restored with `force`.
         BackupError: The pool has no network that corresponds to a network of the original VM.
     """
-    markers, mode = dict(other_config or {}), "check" if is_boot_test else "restore"
+    mode = "check" if job and job.purpose is JobPurpose.BOOT_TEST else "restore"
     name = name or (
         f"{backup.name} restored" if find_by_uuid(client, "VM", backup.vm) else backup.name
     )
@@ -98,7 +98,7 @@ def restore(
         checked = store.checked_disk(backup, disk)
         label = renamed_disk(disk.name, backup.name, name)
         disks[disk.vdi], size = _import_disk(
-            client, checked, new_monitor, name=label, sr=sr, markers=markers, force=force
+            client, checked, new_monitor, name=label, sr=sr, job=job, force=force
         )
         rollback.append(("VDI.destroy", disks[disk.vdi]))
         if checked.error:
@@ -111,8 +111,10 @@ def restore(
         jobs = [(disk.size, partial(restore_disk, disk)) for disk in backup.disks]
         transfer_disks(client, progress, f"Restoring {backup.name}", jobs)
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
-        records = _build_import_records(backup, name, markers, network=network, disks=disks)
-        vm = _import_record(client, *records, backup.pool or pool_uuid(client), mode)
+        records = _build_import_records(backup, name, network=network, disks=disks)
+        vm = _import_record(
+            client, *records, backup.pool or pool_uuid(client), mode, job.id if job else ""
+        )
         rollback.append(("VM.destroy", vm))
         if is_disconnected:
             disconnect_vifs(client, vm)
@@ -165,26 +167,18 @@ def _description_damage(store: Store, backup: Backup) -> list[Damage]:
 
 
 def _build_import_records(
-    backup: Backup, name: str, markers: dict[str, str], *, network: str, disks: dict[str, str]
+    backup: Backup, name: str, *, network: str, disks: dict[str, str]
 ) -> tuple[Any, ...]:
     """Return the records of the VM, its VBDs, VIFs and networks for `VM.import_record`.
 
-    The state keys of the original VM are removed from `other_config`. A VBD whose disk is not in
-    `disks` gets a null VDI.
+    A VBD whose disk is not in `disks` gets a null VDI.
 
     Args:
         name: The name of the new VM.
-        markers: Keys to add to the VM's `other_config`.
         network: The network for all VIFs, or "" to retain the original networks.
         disks: The reference of the new VDI for each backed-up disk, by the disk's UUID.
     """
-    saved = backup.record.get("other_config", {})
-    record = {
-        **backup.record,
-        "uuid": backup.vm,
-        "name_label": name,
-        "other_config": {**{k: v for k, v in saved.items() if not is_state_key(k)}, **markers},
-    }
+    record = {**backup.record, "uuid": backup.vm, "name_label": name}
     vbds = [{**vbd, "VDI": disks.get(vbd["VDI"], NULL)} for vbd in backup.vbds]
     vifs = [{**vif, "network": network or vif["network"]} for vif in backup.vifs]
     return record, vbds, vifs, {ref: network_identity(old) for ref, old in backup.networks.items()}
@@ -234,17 +228,17 @@ def _import_disk(
     *,
     name: str,
     sr: str,
-    markers: dict[str, str],
+    job: OwningJob | None,
     force: bool,
 ) -> tuple[str, int]:
     """Create a VDI from a backed-up disk, and return its reference and its size in bytes.
 
-    `markers` becomes the VDI's `other_config`. With `force`, bad blocks are recorded in `disk`
-    instead of aborting the import.
+    The VDI belongs to `job`, if given. With `force`, bad blocks are recorded in `disk` instead of
+    aborting the import.
     """
     with disk.salvage() if force else disk.content() as content:
         size = content.disk_size or disk.disk.size
-        with provisional_disk(client, name, size, sr=sr, other_config=markers) as vdi:
+        with provisional_disk(client, name, size, sr=sr, job=job) as vdi:
             query = {"vdi": vdi, "format": RAW, CHUNKED: "true"}
             upload(client, IMPORT_PATH, content.file, new_monitor(), size=content.size, **query)
     return vdi, size

@@ -23,15 +23,11 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, Final
 
-from shared.xenapi.vm_keys import REPLICA_OF, SITE_RETAINED_UNTIL, SITE_TIMESTAMP
 from vmpool.backup.errors import SiteError
 from vmpool.backup.site.accounts import lookup_site
-from vmpool.backup.site.clocks import format_iso, pool_time
-from vmpool.backup.site.markers import set_other_config_keys
-from vmpool.backup.site.replication import last_replica
+from vmpool.backup.site.replication import held_replica, last_replica, replica_timestamp
 from vmpool.backup.transfer.snapshots import disks_by_device
 from vmpool.client.alerts import PRIORITY_INFO, PRIORITY_WARNING, create_alert
 from vmpool.client.errors import Unreachable
@@ -50,7 +46,7 @@ HANDOVER_POLL_INTERVAL_S: Final = 1.0
 # worker there is executing the request.
 HANDOVER_STALL_TIMEOUT_S: Final = 1_800.0
 # The minimum time for which a replica is retained after a user has selected it.
-CHOSEN_REPLICA_RETENTION: Final = timedelta(days=1)
+CHOSEN_REPLICA_RETENTION_S: Final = 24 * 3600
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +71,7 @@ class Failover:
         If `remote` is set, the primary pool first shuts down the VM and hands it over. The local VM
         is reverted to the replica and unblocked, replication is reversed, and a VM_FAILED_OVER
         alert is raised. A replica that `time_prefix` selects is retained for at least
-        CHOSEN_REPLICA_RETENTION.
+        CHOSEN_REPLICA_RETENTION_S.
 
         Args:
             vm: The reference of the replica VM in the local pool.
@@ -102,11 +98,7 @@ class Failover:
         # displace it.
         chosen = last_replica(self.local, vm, time_prefix) if time_prefix else None
         if chosen:
-            until = format_iso(pool_time(self.local) + CHOSEN_REPLICA_RETENTION)
-            retained_until = chosen["other_config"].get(SITE_RETAINED_UNTIL, "")
-            set_other_config_keys(
-                self.local, chosen["ref"], {SITE_RETAINED_UNTIL: max(until, retained_until)}
-            )
+            self.local.call("VM.retain_replica", chosen["ref"], CHOSEN_REPLICA_RETENTION_S)
         if self.remote is not None:
             yield from self._request_handover(self.remote, record)
         replica = chosen or last_replica(self.local, vm)
@@ -117,7 +109,7 @@ class Failover:
         every_s, keep = int(policy.get("every", "0")), policy.get("keep", "1").split(",")
         self.local.call("VM.replicate_to_pool", vm, self.source, every_s, keep)
         self._wait_for_merges(vm)
-        timestamp = str(replica["other_config"][SITE_TIMESTAMP])
+        timestamp = replica_timestamp(replica)
         loss_note = "" if self.remote else f"; later changes remain in pool {self.source}"
         text = (
             f"{record['name_label']} has failed over to this pool, using the replica from "
@@ -160,7 +152,7 @@ class Failover:
         last_status: dict[str, str] = {}
         changed_at = time.monotonic()
         # The loop is skipped if an interrupted failover completed the hand-over, or the VM is gone.
-        while vm and REPLICA_OF not in remote.call("VM.get_other_config", vm):
+        while vm and not held_replica(remote, vm).source:
             policy = remote.call("VM.get_site_replication", vm)
             if last_status and "error" in policy:
                 raise SiteError(f"{self.source}: {policy['error']}")

@@ -23,6 +23,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from shared.schedules.time_zones import format_time
+from shared.xenapi.enums import SnapshotState
 from shared.xenapi.start_blocks import (
     StartBlock,
     decode_start_block,
@@ -133,5 +134,5 @@ def _snapshot_diverged_vm(replicator: SiteReplicator, name: str) -> None:
     )
     for snapshot in snapshots_of(local, vm):
         working = working_snapshot_of(snapshot)
-        if working is not None and working.is_incomplete and not working.is_deleting:
+        if working is not None and working.state is SnapshotState.INCOMPLETE:
             destroy_with_disks(local, [snapshot["ref"]])

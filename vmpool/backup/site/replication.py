@@ -6,8 +6,8 @@ replication interval and the transfer time determine the achievable RPO.
 
 `SiteReplicator` is a resumable writer for the transfer engine (vmpool/backup/transfer/run.py). The
 remote pool has a VM with the same UUID, which cannot be started. The changes are written to that
-VM's disks, and a resume point is stored in its `other_config` after each disk or part. Any later
-job can therefore continue an interrupted transfer. Finally, the remote pool takes a snapshot of its
+VM's disks, and a resume point is stored with it after each disk or part. Any later job
+can therefore continue an interrupted transfer. Finally, the remote pool takes a snapshot of its
 VM, and this snapshot is the replica.
 
 Failback uses the same mechanism in the opposite direction. It starts from the last state that both
@@ -15,7 +15,7 @@ pools have, so only the differences are sent.
 
 Safety:
 - A failover uses only snapshots, so an interrupted transfer never affects a complete replica.
-- A wrong resume point causes a full transfer, but no corruption (see resume_point.py).
+- A wrong resume point causes a full transfer, but no corruption (shared/backup/resume_point.py).
 - The account in the remote pool has only the permissions that replication needs
   (pool_master/core/rules/access/replicator.py). It cannot change or delete complete replicas (I31).
 - A remote VM that is not a replica is never overwritten. The remote pool is asked to convert it,
@@ -25,27 +25,22 @@ Safety:
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import Final
 
-from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from msgspec.structs import replace
+
+from shared.backup.managed_state import HeldReplica, WorkingSnapshot, decode_state
+from shared.backup.resume_point import NO_RESUME_POINT, PART_BYTES_MIN, ResumePoint
 from shared.settings.definitions import SITE_REPLICATION_RATE
 from shared.storage.disk_images import VHD
-from shared.xenapi.vm_keys import (
-    REPLICA_OF,
-    SITE_DISK_CONTENT_PREFIX,
-    SITE_SEQUENCE_NUMBER,
-    SITE_SOURCE_SNAPSHOT,
-    SITE_TIMESTAMP,
-)
+from shared.xenapi.enums import SnapshotPurpose
 from vmpool.backup.errors import SiteError, SiteObjectNotFound
-from vmpool.backup.site.clocks import ClockSkew
-from vmpool.backup.site.markers import set_other_config_keys
+from vmpool.backup.site.clocks import ClockSkew, format_iso
 from vmpool.backup.transfer.parallel import MonitorFactory
 from vmpool.backup.transfer.rate_limit import RateLimit
-from vmpool.backup.transfer.resume_point import NO_RESUME_POINT, PART_BYTES_MIN, ResumePoint
 from vmpool.backup.transfer.run import CONTENT_MISMATCH, Mode, copy_vm, resumable_snapshots
 from vmpool.backup.transfer.snapshots import (
     Record,
@@ -59,7 +54,6 @@ from vmpool.client.disks import restore_tpm, snapshots_of
 from vmpool.client.errors import ApiError
 from vmpool.client.interfaces import matching_network
 from vmpool.client.lookup import find_by_uuid
-from vmpool.client.output.dates import to_iso_date
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress, TransferCallback
@@ -72,12 +66,25 @@ FIRST_REPORT_DELAY_S: Final = 10.0
 REPORT_INTERVAL_S: Final = 60.0
 
 
-def stored_resume_points(other_config: dict[str, str]) -> dict[str, str]:
-    """Return the entries of a replica's `other_config` that store the disks' resume points."""
+def held_replica(client: PoolClient, vm: str) -> HeldReplica:
+    """Return a VM's state as a replica. Its `source` is empty unless the VM is a replica."""
+    return decode_state(client.call("VM.get_held_replica", vm), HeldReplica) or HeldReplica()
+
+
+def _replica_state(record: Record) -> HeldReplica:
+    return decode_state(record["held_replica"], HeldReplica) or HeldReplica()
+
+
+def replica_timestamp(record: Record) -> str:
+    """Return the time that a complete replica represents, in ISO 8601 format."""
+    return format_iso(_replica_state(record).snapshot_time)
+
+
+def stored_resume_points(client: PoolClient, vm: str) -> dict[str, ResumePoint]:
+    """Return the resume points of the disks of a replica or a complete replica, by `userdevice`."""
     return {
-        key: value
-        for key, value in other_config.items()
-        if key.startswith(SITE_DISK_CONTENT_PREFIX)
+        device: decode_state(fields, ResumePoint) or NO_RESUME_POINT
+        for device, fields in client.call("VM.get_resume_points", vm).items()
     }
 
 
@@ -87,15 +94,9 @@ def _reported_content(api_error: ApiError) -> str:
 
 
 def replicas_of(client: PoolClient, vm: str) -> list[Record]:
-    """Return the snapshot records of a VM's complete replicas, the newest first.
-
-    The order is by sequence number. A missing number counts as 0.
-
-    Raises:
-        SiteError: A replica has a malformed sequence number, or no timestamp.
-    """
-    found = [x for x in snapshots_of(client, vm) if x["other_config"].get(SITE_SOURCE_SNAPSHOT)]
-    return sorted(found, key=_sequence_number, reverse=True)
+    """Return the snapshot records of a VM's complete replicas, the newest first."""
+    found = [x for x in snapshots_of(client, vm) if _replica_state(x).copied]
+    return sorted(found, key=lambda record: _replica_state(record).number, reverse=True)
 
 
 def last_replica(client: PoolClient, vm: str, time_prefix: str = "") -> Record:
@@ -105,33 +106,10 @@ def last_replica(client: PoolClient, vm: str, time_prefix: str = "") -> Record:
         SiteObjectNotFound: There is no such replica.
     """
     for replica in replicas_of(client, vm):
-        if replica["other_config"][SITE_TIMESTAMP].startswith(time_prefix):
+        if replica_timestamp(replica).startswith(time_prefix):
             return replica
     name = client.call("VM.get_name_label", vm)
     raise SiteObjectNotFound(f"there is no complete replica of {name} {time_prefix}".rstrip())
-
-
-def _sequence_number(replica: Record) -> int:
-    """Return a replica's sequence number, which orders the replicas of its VM.
-
-    The result is 0 if the replica has no such number.
-
-    Raises:
-        SiteError: The replica's record is damaged, so the newest replica cannot be determined.
-    """
-    config = replica["other_config"]
-    number = config.get(SITE_SEQUENCE_NUMBER, "0")
-    if not (number.isascii() and number.isdecimal() and SITE_TIMESTAMP in config):
-        raise SiteError(
-            f"the replica {replica['name_label']} has no valid {SITE_SEQUENCE_NUMBER} or {SITE_TIMESTAMP} in other_config,"
-            " so the newest replica is unknown. Correct these keys, or delete that snapshot"
-        )
-    return int(number)
-
-
-def next_sequence_number(client: PoolClient, vm: str) -> str:
-    """Return the sequence number for the next replica of a VM in the client's pool."""
-    return str(1 + max(map(_sequence_number, replicas_of(client, vm)), default=0))
 
 
 def ensure_replica_vm(
@@ -192,12 +170,12 @@ class SiteReplicator:
     skew: ClockSkew = field(default_factory=lambda: ClockSkew(timedelta(0)))
     _report_at: float = 0.0
     mode: Mode = field(default=Mode.RESUMABLE, init=False)
-    # The state of the current transfer: the local snapshot, the remote VM's reference, its VBDs by
-    # `userdevice`, and its stored resume points by `other_config` key.
+    # The state of the current transfer: the local snapshot, the remote VM's reference, and its VBDs
+    # and stored resume points by `userdevice`.
     _snapshot: Snapshot = field(init=False)
     _replica: str = ""
     _disks: dict[str, Record] = field(default_factory=dict)
-    _resume_points: dict[str, str] = field(default_factory=dict)
+    _resume_points: dict[str, ResumePoint] = field(default_factory=dict)
 
     def run(self) -> str:
         """Create one replica, or complete an interrupted one, and return its timestamp.
@@ -216,7 +194,7 @@ class SiteReplicator:
         self._report_at = time.monotonic() + (0.0 if self.in_parts else FIRST_REPORT_DELAY_S)
         record = self.local.call("VM.get_record", self.vm)
         replica = find_by_uuid(self.remote, "VM", record["uuid"])
-        if replica and REPLICA_OF not in self.remote.call("VM.get_other_config", replica):
+        if replica and not held_replica(self.remote, replica).source:
             self._request_role_reversal(replica, record)
         return copy_vm(self.local, self.progress, self.vm, self)
 
@@ -254,10 +232,9 @@ class SiteReplicator:
             for disk in snapshot.disks
         }
         self.remote.call("VM.set_replica_disks", replica, disk_settings)
-        remote_config = self.remote.call("VM.get_other_config", replica)
-        self._resume_points = stored_resume_points(remote_config) or self._failback_resume_points(
-            remote_config.get(SITE_SOURCE_SNAPSHOT, "")
-        )
+        self._resume_points = stored_resume_points(
+            self.remote, replica
+        ) or self._failback_resume_points(held_replica(self.remote, replica).copied)
         self._disks = disks_by_device(self.remote, replica)
         for disk in snapshot.disks:
             vbd = self._disks[disk.device]
@@ -267,9 +244,7 @@ class SiteReplicator:
 
     def resume_point(self, disk: SnapshotDisk) -> ResumePoint:
         """Return the resume point that the remote VM has for a disk, or NO_RESUME_POINT."""
-        return ResumePoint.parse(
-            self._resume_points.get(f"{SITE_DISK_CONTENT_PREFIX}{disk.device}", "")
-        )
+        return self._resume_points.get(disk.device, NO_RESUME_POINT)
 
     def write(self, disk: SnapshotDisk, point: ResumePoint, new_monitor: MonitorFactory) -> None:
         """Send the data that the remote disk lacks, and store the new resume point.
@@ -304,37 +279,32 @@ class SiteReplicator:
 
     # --- disks
 
-    def _failback_resume_points(self, common_snapshot: str) -> dict[str, str]:
+    def _failback_resume_points(self, common_snapshot: str) -> dict[str, ResumePoint]:
         """Return the resume points of a remote VM that has run and was reverted for a failback.
 
         `common_snapshot` is the UUID of the snapshot to which it was reverted: either a local
         snapshot, or a remote snapshot of which the local pool has a replica. The result is keyed
-        like `other_config`, and is empty if the local pool has no such state.
+        by `userdevice`, and is empty if the local pool has no such state.
         """
         for snapshot in snapshots_of(self.local, self.vm):
-            points = stored_resume_points(snapshot["other_config"])
             is_local = snapshot["uuid"] == common_snapshot
-            if common_snapshot and (
-                is_local or snapshot["other_config"].get(SITE_SOURCE_SNAPSHOT) == common_snapshot
-            ):
+            if common_snapshot and (is_local or _replica_state(snapshot).copied == common_snapshot):
+                points = stored_resume_points(self.local, snapshot["ref"])
                 return {
-                    f"{SITE_DISK_CONTENT_PREFIX}{device}": uuid
-                    if is_local
-                    else f"{uuid} {points[f'{SITE_DISK_CONTENT_PREFIX}{device}']}"
+                    device: ResumePoint(
+                        base=self.local.call("VDI.get_uuid", vbd["VDI"]),
+                        base_name="" if is_local else points[device].base,
+                    )
                     for device, vbd in disks_by_device(self.local, snapshot["ref"]).items()
-                    if (uuid := self.local.call("VDI.get_uuid", vbd["VDI"]))
-                    if is_local or f"{SITE_DISK_CONTENT_PREFIX}{device}" in points
+                    if is_local or device in points
                 }
         return {}
 
     def _save_resume_point(self, disk: SnapshotDisk, point: ResumePoint) -> None:
-        """Store a disk's resume point in the remote VM's `other_config`.
-
-        `saved_resume_points` is incremented.
-        """
-        entry = {f"{SITE_DISK_CONTENT_PREFIX}{disk.device}": str(point)}
-        set_other_config_keys(self.remote, self._replica, entry)
-        self._resume_points |= entry
+        """Store a disk's resume point with the remote VM, and increment `saved_resume_points`."""
+        members = point.base, point.base_name, point.partial_disk, point.offset
+        self.remote.call("VM.set_resume_point", self._replica, disk.device, *members)
+        self._resume_points[disk.device] = point
         self.saved_resume_points += 1
 
     def _send_parts(
@@ -494,15 +464,4 @@ class SiteReplicator:
         """
         for snapshot in snapshots_of(self.local, self.vm):
             if working_snapshot_of(snapshot) == self.working_snapshot:
-                number, timestamp = (
-                    next_sequence_number(self.local, self.vm),
-                    to_iso_date(snapshot["snapshot_time"]),
-                )
-                keys = {
-                    SITE_SOURCE_SNAPSHOT: snapshot["uuid"],
-                    SITE_TIMESTAMP: timestamp,
-                    SITE_SEQUENCE_NUMBER: number,
-                }
-                set_other_config_keys(self.local, snapshot["ref"], keys)
-                name = f"{self.local.call('VM.get_name_label', self.vm)} {timestamp}"
-                self.local.call("VM.set_name_label", snapshot["ref"], name)
+                self.local.call("VM.convert_to_replica", snapshot["ref"])

@@ -19,7 +19,7 @@ from shared.xenapi.jobs import (
     FAILOVER_WAIT_S_MAX,
     SAME_ORDER_WAIT_S_MAX,
 )
-from shared.xenapi.vm_keys import FOLDER, IN_FOLDER, IN_GROUP, REPLICA_OF, WITH_TAG
+from shared.xenapi.vm_keys import FOLDER, IN_FOLDER, IN_GROUP, WITH_TAG
 from vmpool.backup.site.failover import HANDOVER_POLL_INTERVAL_S
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
@@ -120,7 +120,7 @@ def _build_entries(client: PoolClient, vms: list[tuple[str, Record]]) -> list[_E
             int(record["order"]),
             granted_scopes.intersection(_scope_selectors(client, record)),
         )
-        lane = record["other_config"].get(REPLICA_OF, ""), scope
+        lane = record["held_replica"].get("source", ""), scope
         by_uuid[record["uuid"]] = _Entry(ref, record, lane, rank=(order < 0, order))
     needs = {
         uuid: [by_uuid[x] for x in NEEDS.value_in(entry.record["other_config"]) if x in by_uuid]

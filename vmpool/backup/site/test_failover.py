@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from shared.xenapi.vm_keys import BACKUP_CHECK, SITE_TIMESTAMP, TEST_FAILOVER_SUFFIX
+from shared.backup.managed_state import OwningJob
+from shared.xenapi.enums import JobPurpose
 from vmpool.backup.restore.verify import (
     BootCriteria,
     create_isolated_network,
@@ -17,7 +18,7 @@ from vmpool.backup.restore.verify import (
     resolve_boot_criteria,
     wait_for_boot,
 )
-from vmpool.backup.site.replication import last_replica
+from vmpool.backup.site.replication import last_replica, replica_timestamp
 from vmpool.backup.transfer.snapshots import json_fields
 from vmpool.client.alerts import create_alert
 from vmpool.client.disks import restore_tpm
@@ -54,10 +55,9 @@ def boot_replica(
     name = record["name_label"]
     pattern, ports = resolve_boot_criteria(record["other_config"], criteria.expected, criteria.port)
     replica, started_at = last_replica(client, vm, time_prefix), time.monotonic()
-    timestamp = replica["other_config"][SITE_TIMESTAMP]
-    with _temporary_clone(
-        client, progress, replica, name + TEST_FAILOVER_SUFFIX, record["uuid"]
-    ) as clone:
+    timestamp = replica_timestamp(replica)
+    job = OwningJob(JobPurpose.BOOT_TEST, record["uuid"])
+    with _temporary_clone(client, progress, replica, f"{name} (test failover)", job) as clone:
         for vtpm in client.call("VM.get_VTPMs", vm):
             restore_tpm(client, clone, client.call("VTPM.get_contents", vtpm))
         run_task(
@@ -85,20 +85,19 @@ def boot_replica(
 
 @contextmanager
 def _temporary_clone(
-    client: PoolClient, progress: Progress, replica: dict[str, Any], name: str, marker: str
+    client: PoolClient, progress: Progress, replica: dict[str, Any], name: str, job: OwningJob
 ) -> Iterator[str]:
     """Clone a replica into an isolated network, yield its reference, and then destroy it.
 
-    `replica` is the snapshot's record, and `name` the clone's name. The suffix of that name makes
-    the pool record the clone as belonging to this job. `marker` identifies the job, whose leftovers
-    from earlier runs are destroyed first.
+    `replica` is the snapshot's record, and `name` the clone's name. The pool records the clone as
+    belonging to `job`, whose leftovers from earlier runs are destroyed first.
     """
-    remove_job_objects(client, BACKUP_CHECK, marker)
+    remove_job_objects(client, job)
     try:
         task = run_task(
             client,
             progress,
-            "VM.clone",
+            "VM.clone_replica",
             replica["ref"],
             name,
             label=f"Cloning {replica['name_label']}",
@@ -106,7 +105,7 @@ def _temporary_clone(
         clone = task.value
         client.call("VM.set_is_a_template", clone, False)
         vifs = client.call("VM.get_VIFs", clone)
-        network = create_isolated_network(client, marker) if vifs else ""
+        network = create_isolated_network(client, job) if vifs else ""
         for ref in vifs:
             vif = json_fields(client.call("VIF.get_record", ref))
             client.call("VIF.destroy", ref)
@@ -114,4 +113,4 @@ def _temporary_clone(
         yield clone
     finally:
         client.disconnect()
-        remove_job_objects(client, BACKUP_CHECK, marker)
+        remove_job_objects(client, job)

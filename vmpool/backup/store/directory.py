@@ -54,13 +54,15 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
+from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.restore_points import SEQUENCE_MAX, restore_points_of
-from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
+from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
 from shared.limits.names import is_uuid
 from shared.schedules.time_zones import UTC_NAME, utc_offset_s
 from shared.settings.definitions import BACKUP_RATE
 from shared.storage.disk_images import QCOW2
 from shared.storage.sr_types import type_or_default
+from shared.xenapi.enums import SnapshotPurpose
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.store.checksums import DiskChecksums, write_manifest
@@ -93,7 +95,6 @@ from vmpool.backup.store.recording import Base, find_bases, record_checksums
 from vmpool.backup.store.space import guard_download
 from vmpool.backup.transfer.parallel import MonitorFactory
 from vmpool.backup.transfer.rate_limit import RateLimit
-from vmpool.backup.transfer.resume_point import NO_RESUME_POINT, ResumePoint
 from vmpool.backup.transfer.run import Mode
 from vmpool.backup.transfer.snapshots import Snapshot, SnapshotDisk
 from vmpool.client.errors import OperationError, wrap_os_error
@@ -618,7 +619,7 @@ class DirectoryWriter:
     """Writes one backup of one VM to a store, incrementally where a valid base exists.
 
     Args:
-        identity: The target's UUID, which becomes part of the name of the working snapshots.
+        identity: The target's UUID, which becomes the target of the working snapshots.
         store_context: Yields the store to write to. `begin` enters it.
     """
 

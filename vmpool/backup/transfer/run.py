@@ -14,7 +14,7 @@ Safety:
   previous one intact.
 - The previous base is deleted only after the new restore point is complete.
 - If the pool cannot compare a disk with the target's base, the whole disk is sent.
-- Working snapshots are found by their label, so a later transfer also deletes the snapshots of a
+- Working snapshots are found by their target, so a later transfer also deletes the snapshots of a
   killed process.
 """
 
@@ -24,11 +24,11 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from shared.backup.working_snapshots import WorkingSnapshot
-from shared.xenapi.enums import Quiescence
+from shared.backup.managed_state import WorkingSnapshot
+from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
+from shared.xenapi.enums import Quiescence, SnapshotState
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.backup.transfer.rate_limit import RateLimit
-from vmpool.backup.transfer.resume_point import NO_RESUME_POINT, ResumePoint
 from vmpool.backup.transfer.snapshots import (
     Snapshot,
     SnapshotDisk,
@@ -128,7 +128,7 @@ def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co
         transfer_disks(client, progress, progress_label, jobs, rate_limit=writer.rate_limit)
         result = writer.complete()
     if writer.mode is Mode.RESUMABLE:
-        client.call("VM.set_name_label", ref, writer.working_snapshot.encode())
+        client.call("VM.complete_working_snapshot", ref)
     try:
         _delete_working_snapshots(
             client, vm, writer.working_snapshot, keep=[] if writer.mode is Mode.FULL else [ref]
@@ -150,8 +150,12 @@ def resumable_snapshots(client: PoolClient, vm: str, working: WorkingSnapshot) -
 
     A snapshot is omitted if it uses an SR on which the VM no longer has a disk.
     """
-    interrupted = find_working_snapshots(client, vm, working.as_incomplete())
+    interrupted = find_working_snapshots(client, vm, _incomplete(working))
     return [ref for ref in interrupted if srs_of(client, ref) <= srs_of(client, vm)]
+
+
+def _incomplete(working: WorkingSnapshot) -> WorkingSnapshot:
+    return working.in_state(SnapshotState.INCOMPLETE)
 
 
 @contextmanager
@@ -167,14 +171,12 @@ def _working_snapshot(
         yield (
             interrupted[0]
             if interrupted
-            else take_snapshot(
-                client, progress, vm, writer.working_snapshot.as_incomplete().encode()
-            )
+            else take_snapshot(client, progress, vm, _incomplete(writer.working_snapshot))
         )
         return
     before = client.call("VM.get_snapshots", vm)
     try:
-        yield take_snapshot(client, progress, vm, writer.working_snapshot.encode())
+        yield take_snapshot(client, progress, vm, writer.working_snapshot)
     except BaseException:
         # An interrupted call may have left a partial response on the connection.
         client.disconnect()
@@ -210,7 +212,7 @@ def _delete_working_snapshots(
     """
     old = [
         ref
-        for ref in find_working_snapshots(client, vm, working, working.as_incomplete())
+        for ref in find_working_snapshots(client, vm, working, _incomplete(working))
         if ref not in keep
     ]
     try:

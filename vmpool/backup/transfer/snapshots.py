@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from shared.backup.working_snapshots import WorkingSnapshot
-from shared.xenapi.enums import Quiescence
+from shared.backup.managed_state import WorkingSnapshot, decode_state
+from shared.xenapi.enums import Quiescence, SnapshotState
 from vmpool.backup.errors import BackupError
 from vmpool.client.disks import snapshots_of
 from vmpool.client.errors import ApiError
@@ -66,8 +66,8 @@ class Snapshot:
     quiescence: Quiescence
 
 
-def take_snapshot(client: PoolClient, progress: Progress, vm: str, label: str) -> str:
-    """Take a snapshot named `label`, and return its reference.
+def take_snapshot(client: PoolClient, progress: Progress, vm: str, working: WorkingSnapshot) -> str:
+    """Take a working snapshot with this owner and state, and return its reference.
 
     While the VM is busy, for example with a snapshot for another target, the call is retried for up
     to SNAPSHOT_TIMEOUT_S. If the host goes offline, the call is retried once.
@@ -76,10 +76,13 @@ def take_snapshot(client: PoolClient, progress: Progress, vm: str, label: str) -
         ApiError: The VM is still busy, or the pool rejected the snapshot for another reason.
     """
     progress_label = f"Snapshotting {client.call('VM.get_name_label', vm)}"
+    arguments = working.purpose.value, working.target, working.state is SnapshotState.INCOMPLETE
     deadline, was_offline = time.monotonic() + SNAPSHOT_TIMEOUT_S, False
     while True:
         try:
-            task = run_task(client, progress, "VM.snapshot", vm, label, [], label=progress_label)
+            task = run_task(
+                client, progress, "VM.create_working_snapshot", vm, *arguments, label=progress_label
+            )
         except ApiError as api_error:
             if api_error.code == HOST_OFFLINE and not was_offline:
                 was_offline = True
@@ -120,9 +123,8 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         )
     # This check must follow the reading of the disks. The pool marks a working snapshot before it
     # deletes the snapshot's first disk.
-    latest = client.call("VM.get_record", snapshot)
-    working = WorkingSnapshot.decode(latest["job"])
-    if working is not None and working.is_deleting:
+    working = working_snapshot_of(client.call("VM.get_record", snapshot))
+    if working is not None and working.state is SnapshotState.DELETING:
         raise BackupError(
             f"{record['name_label']} was not transferred, because its backups or replication were "
             "turned off"
@@ -142,11 +144,8 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
 
 
 def working_snapshot_of(record: Record) -> WorkingSnapshot | None:
-    """Return the owner and state of a working snapshot, or None for any other VM record.
-
-    They are read from the `job` field, which the pool sets, and never from the name.
-    """
-    return WorkingSnapshot.decode(record.get("job", ""))
+    """Return the owner and state of a working snapshot, or None for any other VM record."""
+    return decode_state(record["working_snapshot"], WorkingSnapshot)
 
 
 def find_working_snapshots(client: PoolClient, vm: str, *wanted: WorkingSnapshot) -> list[str]:

@@ -11,7 +11,6 @@ import typer
 from shared.schedules.recurrence import split_zone
 from shared.schedules.time_zones import UTC_NAME
 from shared.settings.schedule_settings import SCHEDULE_KEYS, zone_of
-from shared.xenapi.vm_keys import REPLICA_OF
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, OperationError
 from vmpool.client.object_settings import change_settings
@@ -95,7 +94,7 @@ def _other_zone_schedules(client: PoolClient) -> tuple[str, list[OtherZoneSchedu
     found += _schedules_in_settings(client, "pool", ref, record=pool, zone=zone)
     for vm, record in client.call("VM.get_all_records").items():
         # The settings of a replica belong to the pool that runs its VM.
-        if not (record["is_a_template"] or REPLICA_OF in record["other_config"]):
+        if not (record["is_a_template"] or "source" in record["held_replica"]):
             found += _schedules_in_settings(client, "VM", vm, record=record, zone=zone)
     return zone, [each for each in found if each.time_zone != zone]
 

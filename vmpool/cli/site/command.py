@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import typer
 
 from shared.xenapi.jobs import SITE_FAILOVER_FAILED, TEST_FAILOVER_FAILED
-from shared.xenapi.vm_keys import REPLICA_OF
 from vmpool.backup.jobs.site import POLL_INTERVAL_S, run_due_site_jobs
 from vmpool.backup.restore.verify import BOOT_TIMEOUT_S, BootCriteria
 from vmpool.backup.site.failover import RESPONSE_TIMEOUT_S, Failover, open_failover
@@ -79,7 +78,7 @@ def failover(
         sources: dict[str, Failover | ClientError] = {}
 
         def steps(ref: str, record: dict[str, Any]) -> Iterator[None]:
-            name, source = record["name_label"], record["other_config"][REPLICA_OF]
+            name, source = record["name_label"], record["held_replica"]["source"]
             if source not in sources:
                 # An unreachable pool is tried only once, and only its own VMs fail.
                 try:
@@ -272,7 +271,7 @@ def select_replicas(
             names_by_ref[find(client, "VM", name)] = name
     found = []
     for ref, record in client.call("VM.get_all_records").items():
-        is_replica = REPLICA_OF in record["other_config"] and not record["is_a_snapshot"]
+        is_replica = "source" in record["held_replica"] and not record["is_a_snapshot"]
         if ref in names_by_ref and not is_replica:
             with batch.item(names_by_ref[ref]):
                 raise NotFound(f"{record['name_label']} is not a replica of another pool's VM")

@@ -11,7 +11,6 @@ import typer
 from rich.text import Text
 
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
-from vmpool.backup.site.markers import describe_replica_source
 from vmpool.cli.vm.actions import (
     disks_outside,
     fetch_hosts,
@@ -81,7 +80,7 @@ def list_vms(
     with pool_session(context) as client:
         host_ref = find(client, "host", host) if host else ""
         tables = read_tables(
-            client, {**TABLES, "vm": (*TABLES["vm"], "replication", "other_config")}
+            client, {**TABLES, "vm": (*TABLES["vm"], "replication", "held_replica")}
         )
         vms = tables["vm"]
         if host_ref:
@@ -116,6 +115,13 @@ def _with_notes(row: ListedVm, storage_error: str, copy: str) -> ListedVm:
     return replace(row, storage_error=storage_error, copy=copy) if storage_error or copy else row
 
 
+def _describe_replica_source(replica: dict[str, str]) -> str:
+    """Return one line with the source pool and the time in a VM's `held_replica`, or ""."""
+    if "source" not in replica:
+        return ""
+    return f"a replica from pool {replica['source']}, as of {replica.get('snapshot_time', 'never')}"
+
+
 def _replica_note(vm: dict[str, Any]) -> str:
     """Return a note on a replica from another pool or of a destroyed VM, or "" for others.
 
@@ -123,7 +129,7 @@ def _replica_note(vm: dict[str, Any]) -> str:
     """
     if expires_at := vm["replication"].get("ends"):
         return f"will be deleted after {expires_at}"
-    return "" if vm["is_a_snapshot"] else describe_replica_source(vm["other_config"])
+    return "" if vm["is_a_snapshot"] else _describe_replica_source(vm["held_replica"])
 
 
 def _vm_table(rows: tuple[ListedVm, ...], terminal: Terminal) -> Any:
@@ -184,7 +190,7 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
                 *(("replica", f"{x['name_label']}, as of {replica_time(x)}") for x in replicas),
                 ("replication", describe_replication(record["replication"])),
                 ("replication", describe_replication(record["site_replication"])),
-                ("origin", describe_replica_source(record["other_config"])),
+                ("origin", _describe_replica_source(record["held_replica"])),
                 *load,
             ]
         )

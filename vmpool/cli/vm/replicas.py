@@ -11,7 +11,6 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from shared.xenapi.vm_keys import REPLICATES
 from vmpool.cli.vm.actions import show_state
 from vmpool.cli.vm.replication_edits import (
     ANYWHERE,
@@ -46,12 +45,12 @@ _UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3_600}
 def replicas_of(client: PoolClient, vm: str) -> list[dict[str, Any]]:
     """Return the records of a VM's replicas in this pool, newest first, with a `ref` key.
 
-    A replica is a snapshot with the `REPLICATES` key in `other_config`. If that key has another
-    snapshot's UUID, the snapshot counts only if none of its disks is a snapshot VDI.
+    A replica is a snapshot whose `replicates` is set. If that field has another snapshot's UUID,
+    the snapshot counts only if none of its disks is a snapshot VDI.
     """
     found = []
     for record in snapshots_of(client, vm):
-        replicated = record["other_config"].get(REPLICATES, "")
+        replicated = record["replicates"]
         if replicated and (replicated == record["uuid"] or not _has_snapshots(client, record)):
             found.append(record)
     return sorted(found, key=lambda record: str(record["snapshot_time"]), reverse=True)

@@ -2,7 +2,6 @@
 
 from typing import Final, NamedTuple
 
-from shared.xenapi.vm_keys import REPLICA_OF
 from vmpool.client.confirmation import confirm, confirm_edit
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
@@ -125,7 +124,7 @@ def edit_site_replication(
     parameters = (vm, site, _option_or_current(edit.every_s, old.get("every")), keep)
     confirm_edit(client, "VM.replicate_to_pool", *parameters, is_confirmed=is_confirmed)
     client.call("VM.replicate_to_pool", *parameters)
-    if REPLICA_OF in client.call("VM.get_other_config", vm) or not old:
+    if "source" in client.call("VM.get_held_replica", vm) or not old:
         return
     if old["pool"] != site:
         terminal.print_note(_remaining_replicas_note(old["pool"]))

@@ -33,6 +33,7 @@ from pool_master.core.protection.host_replication.replica_builder import (
 )
 from pool_master.core.rules.clock import may_expire
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.replica_queries import (
     choose_replica_sr,
     disks_to_preclone,
@@ -40,7 +41,6 @@ from pool_master.core.rules.replica_queries import (
     replica_error,
     replica_space_error,
 )
-from pool_master.core.rules.state_keys import set_state
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vdi, vdi_in
 from pool_master.core.rules.storage.merges import cancel_blocking_merges
 from pool_master.core.rules.storage.own_disks import own_disks

@@ -30,6 +30,7 @@ from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import renew_generation_id
 from pool_master.core.rules.lookup import vdi_of
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.replica_queries import (
     hosts_for_replica,
     is_replica,
@@ -38,7 +39,6 @@ from pool_master.core.rules.replica_queries import (
     replicas_of,
     vtpm_failover_error,
 )
-from pool_master.core.rules.state_keys import set_state
 from pool_master.core.rules.storage.disks import (
     disks_of,
     hosts_with_access,
@@ -79,7 +79,6 @@ from shared.xenapi.refs import (
     SrRef,
     VdiRef,
 )
-from shared.xenapi.vm_keys import REPLICATES
 
 # The alert that a VM needs a manual failover, because its replica is too old or its replication is
 # stopped.
@@ -132,12 +131,12 @@ def create_replica(
         if vbd.config.VDI not in disks:
             raise OperationNotAllowed(f"disk {vbd.config.VDI} has no replica")
         copied.append(_record_content(pool, vdi_in(pool, vbd), vdi_of(pool, disks[vbd.config.VDI])))
-    other_config = {**snapshot.config.other_config, REPLICATES: snapshot.uuid}
-    config = with_changes(snapshot.config, name_label=new_name, other_config=other_config)
+    config = with_changes(snapshot.config, name_label=new_name)
     created = with_changes(
         new_vm(context.command_id, config, snapshot_of=snapshot.snapshot_of),
         snapshot_time_us=datetime_to_us(snapshot_time),
         quiescence=snapshot.snapshot_quiescence,
+        replicates=snapshot.uuid,
     )
     vifs = copy_vifs_with_macs(pool, snapshot.ref, new, context.command_id)
     vbds = copy_vbds(pool, snapshot.ref, new, disks, context.command_id)

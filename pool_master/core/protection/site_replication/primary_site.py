@@ -29,8 +29,8 @@ from pool_master.core.protection.host_replication.configuration import (
 from pool_master.core.protection.status import active_replications
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.replica_queries import is_unchanged
-from pool_master.core.rules.state_keys import set_state
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool

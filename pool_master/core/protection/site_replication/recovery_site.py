@@ -14,9 +14,8 @@ Safety:
 - Retention uses this pool's clock, so the primary site cannot make a replica expire early.
 """
 
-import re
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Annotated, Final
 
@@ -33,21 +32,20 @@ from pool_master.core.rules.clock import may_expire
 from pool_master.core.rules.copying.adjustments import adjust_vm, report_adjustments
 from pool_master.core.rules.copying.derivation import Derivation, renew_generation_id
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
+from pool_master.core.rules.managed_state import NO_REPLICA, change_replica, set_state
 from pool_master.core.rules.replica_queries import replica_reserve_error
-from pool_master.core.rules.state_keys import NO_REPLICA, change_replica, set_state
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.rules.storage.own_disks import has_own_disk
-from pool_master.core.schema.datamodel import command, operation, record_of
+from pool_master.core.schema.datamodel import StringMap, command, operation, query, record_of
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import HeldReplica
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import StorageTask, Vbd
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.operations import begin_storage, choose_storage_host
 from pool_master.core.storage.vdi import guard_vdi
-from pool_master.core.vm.cloning import accept_provision
+from pool_master.core.vm.cloning import accept_provision, decide_clone
 from pool_master.core.vm.creation import (
     CONSTRUCTOR_MEMBERS,
     NewVm,
@@ -57,13 +55,20 @@ from pool_master.core.vm.creation import (
 )
 from pool_master.core.vm.snapshots import decide_snapshot
 from pool_master.core.vm.working_snapshots import delete_with_disks
+from shared.backup.managed_state import HeldReplica, OwningJob, encode_state
+from shared.backup.resume_point import ResumePoint
 from shared.backup.retention import Retention
+from shared.limits.names import is_uuid, validate
+from shared.limits.ranges import DISK_OFFSET_RANGE, RETENTION_EXTENSION_RANGE
 from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.enums import (
+    JobPurpose,
     MessageClass,
     PowerState,
     Quiescence,
     Role,
+    SnapshotPurpose,
+    SnapshotState,
     VdiOperation,
     VmOperation,
 )
@@ -75,8 +80,6 @@ from shared.xenapi.start_blocks import (
     replica_block_reason,
 )
 
-# The UUID format that libvirt requires for a domain.
-UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 BLOCKED_OPERATIONS: Final = (VmOperation.START, VmOperation.START_ON)
 REPLICAS_REFUSED_ALERT: Final = "SITE_REPLICAS_REFUSED"
 ALERT_INTERVAL: Final = timedelta(days=1)
@@ -100,7 +103,7 @@ def prepare_replica(
     """
     if not source:
         raise InvalidValue("source", source)
-    _check_uuid(uuid)
+    validate(uuid, is_uuid, "uuid")
     config = VmConfig(**{name: getattr(args, name) for name in CONSTRUCTOR_MEMBERS})
     existing = pool.vms.get(VmRef(pool.uuids.get(("VM", uuid), "")))
     old = None if existing is None else existing.config
@@ -112,12 +115,8 @@ def prepare_replica(
     if existing is None:
         # A VM with this UUID may have run here before it was destroyed.
         created = new_vm(context.command_id, config, vm=created_vm(context), uuid=uuid)
-        mark = set_state(created.vm, "held_replica", HeldReplica(source=source))
-        return [
-            with_changes(created, last_incarnation=incarnation_upper_bound(pool)),
-            mark,
-            *report,
-        ]
+        replica, incarnation = HeldReplica(source=source), incarnation_upper_bound(pool)
+        return [with_changes(created, held_replica=replica, last_incarnation=incarnation), *report]
     if existing.power_state is not PowerState.HALTED:
         raise VmBadPowerState(
             existing.ref, expected=(PowerState.HALTED,), actual=existing.power_state
@@ -135,11 +134,6 @@ def prepare_replica(
         changes.append(change_replica(existing, source=source))
     # The other pool repeats this call for every replica, so only a change is reported.
     return [*changes, *report] if changes else []
-
-
-def _check_uuid(uuid: str) -> None:
-    if not UUID.fullmatch(uuid):
-        raise InvalidValue("uuid", uuid)
 
 
 def _check_replica(vm: Vm) -> None:
@@ -191,8 +185,9 @@ def _remove_disk(pool: Pool, context: Context, vbd: Vbd) -> Iterator[ev.Event]:
         XenApiError: the disk cannot be destroyed now.
     """
     vm, device = pool.vms[vbd.config.VM], vbd.config.userdevice
-    if vm.held_replica and device in (holds := vm.held_replica.holds):
-        yield change_replica(vm, holds={key: x for key, x in holds.items() if key != device})
+    if device in vm.resume_points:
+        rest = {key: point for key, point in vm.resume_points.items() if key != device}
+        yield set_state(vm.ref, "resume_points", rest)
     yield sev.VbdDestroyed(vbd=vbd.ref)
     if not has_own_disk(pool, vbd):
         return
@@ -200,6 +195,47 @@ def _remove_disk(pool: Pool, context: Context, vbd: Vbd) -> Iterator[ev.Event]:
     sr = vdi.config.SR
     identity, host = f"{context.command_id}/old/{vdi.ref}", choose_storage_host(pool, sr, context)
     yield begin_storage(identity, "VDI.destroy", StorageTask.DESTROY, host=host, sr=sr, vdi=vdi.ref)
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def set_resume_point(
+    pool: Pool,
+    self: Vm,
+    userdevice: str,
+    *,
+    base: str,
+    base_name: str = "",
+    partial_disk: str = "",
+    offset: Annotated[int, DISK_OFFSET_RANGE] = 0,
+) -> list[ev.Event]:
+    """vmpool extension: record the content that a disk of a replica has received.
+
+    `base` is the UUID of the source disk that was last received completely, and `base_name` is this
+    pool's UUID for that content, if it differs. The first `offset` bytes of the source disk
+    `partial_disk` have been received since. Each UUID may be empty. XenAPI reference 6.9.
+    """
+    _check_replica(self)
+    vbd = next((x for x in disks_of(pool, self) if x.config.userdevice == userdevice), None)
+    if vbd is None:
+        raise InvalidValue("userdevice", userdevice)
+    for name, uuid in (("base", base), ("base_name", base_name), ("partial_disk", partial_disk)):
+        if uuid:
+            validate(uuid, is_uuid, name)
+    if offset > (vdi_in(pool, vbd).config.virtual_size if partial_disk else 0):
+        raise InvalidValue("offset", offset)
+    point = ResumePoint(base=base, base_name=base_name, partial_disk=partial_disk, offset=offset)
+    if self.resume_points.get(userdevice) == point:
+        return []
+    return [set_state(self.ref, "resume_points", {**self.resume_points, userdevice: point})]
+
+
+@call(query)
+def get_resume_points(self: Vm) -> dict[str, StringMap]:
+    """vmpool extension: return the content that each disk of a replica has, by userdevice.
+
+    The members are the parameters of VM.set_resume_point. XenAPI reference 6.9.
+    """
+    return {device: encode_state(point) for device, point in self.resume_points.items()}
 
 
 # --- Complete replicas and retention
@@ -228,7 +264,7 @@ def complete_replica(
     least this pool's minimum retention period. XenAPI reference 6.9.
     """
     _check_replica(self)
-    _check_uuid(copied)
+    validate(copied, is_uuid, "uuid")
     replicas = complete_replicas(pool, self)
     if any(_replica_state(replica).copied == copied for replica in replicas):
         return []
@@ -242,7 +278,7 @@ def complete_replica(
         for each in replicas
         if _replica_state(each).snapshot_time <= now
     ]
-    as_of = min(max([snapshot_time.replace(microsecond=0), *earlier_times]), now)
+    as_of = min(max([snapshot_time.replace(microsecond=0), *earlier_times]), now).astimezone(UTC)
     number = 1 + max(map(_sequence_number, replicas), default=0)
     until = now + minimum_retention(pool, source_of(self))
     draft = Draft(pool, context)
@@ -251,8 +287,64 @@ def complete_replica(
     )
     name = f"{self.config.name_label} {format_timestamp(as_of)}"
     vm = draft.pool.vms[self.ref]
-    draft.add(*decide_snapshot(draft.pool, context, vm, new_name=name, quiescence=quiescence))
+    draft.add(
+        *decide_snapshot(
+            draft.pool,
+            context,
+            vm,
+            new_name=name,
+            quiescence=quiescence,
+            held_replica=vm.held_replica,
+        )
+    )
     return draft.events
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def convert_to_replica(pool: Pool, self: Vm) -> list[ev.Event]:
+    """vmpool extension: turn the working snapshot of a site replication into a complete replica.
+
+    This prepares a hand-over, after which this pool holds the VM's replicas. The other pool must
+    have received the whole snapshot. XenAPI reference 6.9.
+    """
+    if _replica_state(self).copied == self.uuid:
+        return []
+    working, vm = self.working_snapshot, pool.vms.get(self.snapshot_of)
+    usable = (SnapshotPurpose.SITE_REPLICATION, SnapshotState.COMPLETE)
+    if vm is None or working is None or (working.purpose, working.state) != usable:
+        raise OperationNotAllowed(
+            f"{self.config.name_label} is not a complete working snapshot of a site replication"
+        )
+    as_of = self.snapshot_time.replace(microsecond=0)
+    number = 1 + max(map(_sequence_number, complete_replicas(pool, vm)), default=0)
+    name = f"{vm.config.name_label} {format_timestamp(as_of)}"
+    return [
+        set_state(self.ref, "working_snapshot", None),
+        change_replica(self, copied=self.uuid, snapshot_time=as_of, number=number),
+        ev.FieldSet(object_class="VM", ref=self.ref, field="name_label", value=name),
+    ]
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def retain_replica(
+    context: Context, self: Vm, seconds: Annotated[int, RETENTION_EXTENSION_RANGE]
+) -> list[ev.Event]:
+    """vmpool extension: keep a complete replica for at least `seconds` from now.
+
+    The call never shortens the replica's retention. XenAPI reference 6.9.
+    """
+    _check_complete_replica(self)
+    until = context.now.replace(microsecond=0) + timedelta(seconds=seconds)
+    is_longer = until > _replica_state(self).kept_until
+    return [change_replica(self, kept_until=until)] if is_longer else []
+
+
+def _check_complete_replica(vm: Vm) -> None:
+    """Raise OperationNotAllowed unless the VM is a complete replica that is not being deleted."""
+    if not (vm.is_a_snapshot and _replica_state(vm).copied):
+        raise OperationNotAllowed(
+            f"{vm.config.name_label} is not a complete replica of another pool's VM"
+        )
 
 
 def minimum_retention(pool: Pool, source: str) -> timedelta:
@@ -377,6 +469,26 @@ def _refusal_alert(
 # --- Failover
 
 
+@call(
+    operation,
+    operation=VmOperation.CLONE,
+    role=Role.POOL_OPERATOR,
+    result=created_vm,
+    errors=("SR_FULL",),
+)
+def clone_replica(pool: Pool, context: Context, self: Vm, new_name: str) -> list[ev.Event]:
+    """vmpool extension: clone a complete replica for a test failover, and return the clone.
+
+    The clone belongs to the boot test whose ID is the UUID of the replicated VM. XenAPI reference
+    6.9.
+    """
+    _check_complete_replica(self)
+    if (vm := pool.vms.get(self.snapshot_of)) is None:
+        raise OperationNotAllowed(f"the VM of the replica {self.config.name_label} was deleted")
+    job = OwningJob(JobPurpose.BOOT_TEST, vm.uuid)
+    return decide_clone(pool, context, self, new_name=new_name, job=job)
+
+
 @call(command, role=Role.VM_ADMIN)
 def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
     """vmpool extension: turn the replica of another pool's VM into a VM that can be started.
@@ -391,10 +503,10 @@ def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
     unblock = ev.FieldSet(
         object_class="VM", ref=self.ref, field="blocked_operations", value=blocked
     )
-    unmark = set_state(self.ref, "held_replica", None)
+    unmark = [set_state(self.ref, "held_replica", None), set_state(self.ref, "resume_points", {})]
     return [
         # A VM that was reverted to a state from when this pool ran it is still blocked, but is no
         # longer marked as a replica.
         *([unblock] if blocked != self.config.blocked_operations else []),
-        *([unmark, *renew_generation_id(self, context.command_id)] if source_of(self) else []),
+        *([*unmark, *renew_generation_id(self, context.command_id)] if source_of(self) else []),
     ]

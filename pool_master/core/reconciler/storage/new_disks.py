@@ -283,6 +283,7 @@ def _record_disk(
         parent=new_disk.base_ref,
         snapshot_of=new_disk.source if new_disk.is_a_snapshot else NULL_VDI,
         is_temporary=new_disk.is_temporary,
+        job=new_disk.job,
         image_of=memory_image_owner(operation, new_disk),
         is_incomplete=sr_type.has_isos,
     )

@@ -17,7 +17,6 @@ from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import Role, VbdType
 from shared.xenapi.errors import PermissionDenied
 from shared.xenapi.refs import TaskRef, VbdRef, VdiRef, VifRef, VmRef, VtpmRef
-from shared.xenapi.vm_keys import SITE_DISK_CONTENT_PREFIX
 
 IMPORT_DISK: Final = "http/put_import_raw_vdi"
 
@@ -75,12 +74,6 @@ def _check_failback(pool: Pool, request: Any, account: str) -> bool:
     return request.site == account and _check_replica(pool, request, account)
 
 
-def _check_resume_point_key(pool: Pool, request: Any, account: str) -> bool:
-    return request.key.startswith(SITE_DISK_CONTENT_PREFIX) and _check_replica(
-        pool, request, account
-    )
-
-
 def _check_new_device(pool: Pool, request: Any, account: str) -> bool:
     return _is_own_replica(pool, request.args.VM, account)
 
@@ -123,7 +116,7 @@ ACCESS_CHECKS: Final[Mapping[str, AccessCheck]] = {
     "host.get_servertime": _allow_all,
     # The account's replicas, their progress, and which pool runs a VM.
     "VM.get_by_uuid": _check_vm_uuid,
-    "VM.get_other_config": _check_vm,
+    "VM.get_held_replica": _check_vm,
     "VM.get_power_state": _check_vm,
     "VM.get_site_replication": _check_vm,
     "VM.switch_over": _check_vm,
@@ -132,8 +125,8 @@ ACCESS_CHECKS: Final[Mapping[str, AccessCheck]] = {
     "VM.set_replica_disks": _check_replica,
     "VM.complete_replica": _check_replica,
     "VM.replicate_to_pool": _check_failback,
-    "VM.add_to_other_config": _check_resume_point_key,
-    "VM.remove_from_other_config": _check_resume_point_key,
+    "VM.get_resume_points": _check_replica,
+    "VM.set_resume_point": _check_replica,
     "VM.get_VBDs": _check_replica,
     "VBD.get_record": _check_device,
     "VBD.set_mode": _check_device,

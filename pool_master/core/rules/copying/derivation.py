@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from pool_master.core.log.events import FieldSet
 from pool_master.core.rules.hardware.cloud_init import cloud_identity
-from pool_master.core.rules.state_keys import without_state_keys
 from pool_master.core.schema.ranges import clamp_record
 from pool_master.core.state.alert import AlertRaised, new_alert_event
 from pool_master.core.state.pool import Pool
@@ -142,9 +141,8 @@ def derive_config(
 ) -> VmConfig:
     """Return the settings of a VM that is derived from a VM with the settings `old`.
 
-    `TABLE` determines which settings are preserved, regenerated, filtered or cleared, and the
-    pool's state keys are removed from `other_config`. Numbers are clamped, because a backup or
-    another pool can hold values outside their ranges.
+    `TABLE` determines which settings are preserved, regenerated, filtered or cleared. Numbers are
+    clamped, because a backup or another pool can hold values outside their ranges.
 
     Args:
         identity: the command's ID, from which regenerated values are derived.
@@ -166,17 +164,15 @@ def apply_part_policies(
 ) -> VmConfig:
     """Return the settings `old` with the derivation's policy applied to each part.
 
-    `TABLE` determines which parts are preserved, regenerated, filtered or cleared. The pool's state
-    keys are removed from `other_config`. Unlike in `derive_config`, numbers are not clamped.
+    `TABLE` determines which parts are preserved, regenerated, filtered or cleared. Unlike in
+    `derive_config`, numbers are not clamped.
 
     Args:
         identity: the command's ID, from which regenerated values are derived.
         name: the new VM's name; "" keeps the old name.
         own: the current settings of the VM, for a revert only.
     """
-    # The pool's own state is never copied (I36).
-    other_config = without_state_keys(old.other_config)
-    new = with_changes(old, name_label=name or old.name_label, other_config=other_config)
+    new = with_changes(old, name_label=name or old.name_label)
     for part in TABLE:
         field, _, key = part.partition(":")
         policy = part_policy(part, derivation)

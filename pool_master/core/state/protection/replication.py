@@ -139,28 +139,6 @@ class SiteReplication(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
 AnyReplication = Replication | SiteReplication
 
 
-class HeldReplica(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The recovery site's state for a replica of another pool's VM, or for one of its snapshots.
-
-    Each complete replica is such a snapshot.
-
-    Attributes:
-        source: the pool that runs the VM.
-        copied: the UUID of the source snapshot that was copied last.
-        snapshot_time: the time of that snapshot, by this pool's clock.
-        number: orders the replicas of a VM.
-        kept_until: a complete replica is not deleted before this time.
-        holds: the resume point of each disk, by userdevice.
-    """
-
-    source: str = ""
-    copied: str = ""
-    snapshot_time: datetime = EPOCH
-    number: int = 0
-    kept_until: datetime = EPOCH
-    holds: dict[str, str] = field(default_factory=dict)
-
-
 class FailoverRequest(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A pool-operator's request for a failover or test failover of a replica.
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from pool_master.core.log.subject_events import SubjectCreated
-from pool_master.core.rules.state_keys import set_state
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.replication import HeldReplica
 from pool_master.core.state.subject import SubjectConfig
 from shared.xenapi.jobs import (

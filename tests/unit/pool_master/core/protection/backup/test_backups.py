@@ -10,7 +10,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.protection.backup.backups import decide_scheduled_backup
 from pool_master.core.protection.backup.schedules import backup_that_resolves_alert, overdue_backups
-from pool_master.core.rules.state_keys import set_state
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import BackupState, TaskStatus

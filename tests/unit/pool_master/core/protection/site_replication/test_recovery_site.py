@@ -21,7 +21,7 @@ from pool_master.core.protection.site_replication.recovery_site import (
     complete_replicas,
     decide_replica_retention,
 )
-from pool_master.core.rules.state_keys import state_keys
+from pool_master.core.rules.managed_state import state_keys
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.subject import SubjectConfig

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from shared.backup.resume_point import PART_BYTES_MIN, ResumePoint
 from shared.protocol.requests.transfer import partial_content_id
-from vmpool.backup.transfer.resume_point import PART_BYTES_MIN, ResumePoint
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.state_keys import set_state, state_keys
+from pool_master.core.rules.managed_state import set_state, state_keys
 from pool_master.core.state.protection.replication import HeldReplica
 from shared.xenapi import vm_keys as keys
 from shared.xenapi.jobs import FailoverJob

@@ -1,10 +1,7 @@
 """Resume points: the content that a target has of a disk, from which a transfer continues.
 
 A link can fail in the middle of a disk that takes hours to send. A resumable target therefore
-receives such a disk in consecutive parts, and stores a resume point as text after each part:
-
-    BASE [BASE_NAME]                               the disk is complete
-    DISK until OFFSET [since BASE [BASE_NAME]]     DISK was received up to OFFSET
+receives such a disk in consecutive parts, and stores a resume point after each part.
 
 Safety:
 - A resume point is only a hint. The importing host verifies the content ID of its disk, so a wrong
@@ -13,22 +10,18 @@ Safety:
   two, so the sender can deduce the actual offset from the content ID that the target reports.
 """
 
-from dataclasses import dataclass, replace
 from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from shared.protocol.requests.transfer import partial_content_id
 
 # The size of a part is this number of bytes times a power of two, except at the end of the disk.
 PART_BYTES_MIN: Final = 4 << 20
-# The separators in the stored form, which only `ResumePoint.parse` reads.
-# Stored format: do not reword.
-_UNTIL: Final = " until "
-# Stored format: do not reword.
-_SINCE: Final = " since "
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResumePoint:
+class ResumePoint(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The content of a disk at the target, in terms of snapshot disks in the source pool.
 
     Attributes:
@@ -42,23 +35,6 @@ class ResumePoint:
     base_name: str = ""
     partial_disk: str = ""
     offset: int = 0
-
-    @classmethod
-    def parse(cls, text: str) -> "ResumePoint":
-        """Parse the stored text form of a resume point. "" means that the target has no data."""
-        partial_disk, _, rest = (
-            text.partition(_UNTIL) if _UNTIL in text else ("", "", f"0{_SINCE}{text}")
-        )
-        offset, _, before = rest.partition(_SINCE)
-        base, _, base_name = before.partition(" ")
-        return cls(base=base, base_name=base_name, partial_disk=partial_disk, offset=int(offset))
-
-    def __str__(self) -> str:
-        """Return the text form in which the resume point is stored."""
-        before = f"{self.base} {self.base_name}".rstrip()
-        if not self.partial_disk:
-            return before
-        return f"{self.partial_disk}{_UNTIL}{self.offset}{_SINCE if before else ''}{before}"
 
     def reconcile(self, disk: str, size: int, content: str) -> "ResumePoint":
         """Return the actual resume point after the target has reported a content ID mismatch.

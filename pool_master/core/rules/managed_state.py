@@ -1,0 +1,62 @@
+"""Rules for the state that the pool keeps for backups and replicas (I36, ADR 103).
+
+Jobs act on this state with a pool-admin's privileges. It is therefore in fields that no setter and
+no `create` can write, and that are not among the settings which copies inherit: `job` on VMs, disks
+and networks, and `working_snapshot`, `held_replica`, `resume_points`, `failover_request` and
+`replicates` on VMs.
+"""
+
+from typing import Final
+
+from msgspec import to_builtins
+
+from pool_master.core.log.events import FieldSet
+from pool_master.core.rules.access.roles import assert_role
+from pool_master.core.schema.datamodel import Field, StringMap, derived
+from pool_master.core.state.subject import Actor, ActorKind
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from shared.backup.managed_state import HeldReplica, OwningJob, encode_state
+from shared.limits.names import is_uuid, validate
+from shared.xenapi.enums import JobPurpose, Role
+
+NO_REPLICA: Final = HeldReplica()
+
+
+def state_field(name: str, doc: str) -> Field:
+    """Declare the API field that shows a record's attribute `name` as a map of strings."""
+    return derived(
+        name,
+        StringMap,
+        f"vmpool extension: {doc}; otherwise empty",
+        lambda _pool, record: encode_state(getattr(record, name)),
+    )
+
+
+JOB_FIELD: Final = state_field(
+    "job", "the `purpose` and `id` of the job that created this object and will delete it"
+)
+
+
+def assert_pool_operator(actor: Actor, permission: str) -> None:
+    """Raise PermissionDenied for a user below pool-operator, the lowest role without a scope."""
+    if actor.kind is ActorKind.USER:
+        assert_role(Role(actor.role), Role.POOL_OPERATOR, permission)
+
+
+def owning_job(purpose: JobPurpose, job_id: str) -> OwningJob:
+    """Return the job that a caller has named. Raise InvalidValue unless `job_id` is a UUID."""
+    return OwningJob(purpose, validate(job_id, is_uuid, "job_id"))
+
+
+def set_state(vm: str, field: str, value: object) -> FieldSet:
+    """Return the event that sets a state field, such as `held_replica`, of a VM.
+
+    `vm` is the VM's reference. `value` is converted to built-in types for the event log.
+    """
+    return FieldSet(object_class="VM", ref=vm, field=field, value=to_builtins(value))
+
+
+def change_replica(vm: Vm, **changes: object) -> FieldSet:
+    """Return the event that changes members of a VM's `held_replica`."""
+    return set_state(vm.ref, "held_replica", with_changes(vm.held_replica or NO_REPLICA, **changes))

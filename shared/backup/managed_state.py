@@ -1,0 +1,82 @@
+"""The state that the pool keeps for backups and site replication (I36, ADR 103).
+
+The master stores these values in fields of VMs, disks and networks that no setter can write, and
+the jobs read them from the API. XenAPI has no nested records, so each value is sent as a map of
+strings, which is empty for an object without that state.
+"""
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from shared.protocol.codec import EPOCH
+from shared.xenapi.enums import JobPurpose, SnapshotPurpose, SnapshotState
+
+State = TypeVar("State", bound=Struct)
+
+
+class OwningJob(Struct, frozen=True, gc=False):
+    """The job that has created a VM, disk or network, and whose cleanup deletes it.
+
+    Attributes:
+        purpose: The kind of job.
+        id: The UUID of the backup store or the replica under test, or of the restore's task.
+    """
+
+    purpose: JobPurpose
+    id: str
+
+
+class WorkingSnapshot(Struct, frozen=True, gc=False):
+    """The owner and the state of a snapshot from which a backup or a replica is copied.
+
+    Attributes:
+        purpose: The kind of job that uses the snapshot.
+        target: The UUID of the backup store, or the name of the other pool.
+    """
+
+    purpose: SnapshotPurpose
+    target: str
+    state: SnapshotState = SnapshotState.COMPLETE
+
+    def in_state(self, state: SnapshotState) -> "WorkingSnapshot":
+        """Return the value for a snapshot of the same target in another state."""
+        return WorkingSnapshot(self.purpose, self.target, state)
+
+
+class HeldReplica(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The recovery site's state for a replica of another pool's VM, or for one of its snapshots.
+
+    Each complete replica is such a snapshot.
+
+    Attributes:
+        source: The pool that runs the VM.
+        copied: The UUID of the source snapshot that was copied last. A snapshot that was taken in
+            this pool before a hand-over has its own UUID here.
+        snapshot_time: The time of that snapshot, by this pool's clock (UTC, whole seconds).
+        number: Orders the replicas of a VM, because the clocks of the pools differ.
+        kept_until: A complete replica is not deleted before this time.
+    """
+
+    source: str = ""
+    copied: str = ""
+    snapshot_time: datetime = EPOCH
+    number: int = 0
+    kept_until: datetime = EPOCH
+
+
+def encode_state(state: Struct | None) -> dict[str, str]:
+    """Return a value as the map of strings that the API sends; an empty map for None."""
+    return {} if state is None else {k: str(x) for k, x in msgspec.to_builtins(state).items()}
+
+
+def decode_state(fields: Mapping[str, str], state_type: type[State]) -> State | None:
+    """Return the value that the API has sent as a map of strings; None for an empty map.
+
+    Raises:
+        msgspec.ValidationError: A member is missing or invalid.
+    """
+    return msgspec.convert(fields, state_type, strict=False) if fields else None
