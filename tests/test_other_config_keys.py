@@ -1,7 +1,7 @@
 """Every key of `other_config` that the product reads is classified by who may write it (I36).
 
 Before you read a new key, decide which group it belongs to. State that the pool or a job writes
-and later acts on belongs in a typed field instead (ADR 69).
+and later acts on belongs in a typed field instead (ADR 103).
 """
 
 from typing import Final
@@ -10,7 +10,6 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.rules.access.protected_settings import KEY_ROLES
 from shared.settings.definitions import SETTINGS
 from shared.xenapi.enums import SCOPED_ROLES
-from shared.xenapi.vm_keys import is_state_key
 from tests.support.other_config_keys import keys_in, keys_read
 
 # Any user who has the object can write these keys. Each value says why that is harmless.
@@ -44,7 +43,7 @@ OPERATOR_KEYS: Final = {
 def test_every_key_that_is_read_is_classified() -> None:
     read = keys_read()
     classified = {*USER_KEYS, *SCOPE_KEYS, *OPERATOR_KEYS, *KEY_ROLES}
-    assert {k: at for k, at in read.items() if k not in classified and not is_state_key(k)} == {}
+    assert {k: at for k, at in read.items() if k not in classified} == {}
     assert classified - read.keys() == set(), "remove keys that are no longer read"
 
 

@@ -13,11 +13,12 @@ from urllib.parse import urlencode
 
 import pytest
 
-from shared.backup.managed_state import SnapshotPurpose, WorkingSnapshot
+from shared.backup.managed_state import OwningJob
 from shared.backup.restore_points import restore_points_of
-from shared.settings.definitions import RESTORES
+from shared.xenapi.enums import JobPurpose
 from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH
+from shared.xenapi.refs import derive
 from shared.xenapi.vm_keys import BACKUP_FAILED
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
@@ -180,7 +181,7 @@ def test_a_damaged_backup_is_restored_only_by_force_and_the_next_backup_is_full(
         (copy,) = xenapi.VM.get_by_name_label(name)
         _, content = get(pool, vdi=disk_of(xenapi, copy))
         assert content[6:] == CONTENT.ljust(SIZE, b"\0")[6:]
-        assert RESTORES.key not in xenapi.VM.get_other_config(copy)
+        assert xenapi.VM.get_job(copy) == {}
         vmpool(pool, "vm", "destroy", copy, "--yes")
 
     made = json_output(pool, "backup", "run", "--vm", "kept", "--to", str(tmp_path))["backups"][0]
@@ -362,7 +363,7 @@ def test_a_snapshot_that_an_interrupted_backup_asked_for_may_still_appear(
     store.initialize()
 
     def after_a_late_one(client: PoolClient, *asked: Any, **how: Any) -> TaskResult:
-        xenapi.VM.snapshot(vm, WorkingSnapshot(SnapshotPurpose.BACKUP, store.identity).encode(), [])
+        xenapi.VM.create_working_snapshot(vm, "backup", store.identity)
         return run_task(client, *asked, **how)
 
     monkeypatch.setattr(snapshots, "run_task", after_a_late_one)
@@ -498,23 +499,20 @@ def test_a_vm_that_a_dead_machine_has_restored_is_not_restored_again(
 
     (restored,) = xenapi.VM.get_by_name_label("once")
     assert made == [f"<value>{restored}</value>"] * 2
-    assert RESTORES.key not in xenapi.VM.get_other_config(restored)
+    assert xenapi.VM.get_job(restored) == {}
     client_disks.destroy_with_disks(client, [restored])
 
 
 def test_a_partial_restore_of_a_dead_machine_is_removed(
     client: PoolClient, xenapi: Any, vm: str
 ) -> None:
-    disk = client_disks.create_disk(
-        client, "half restored", MIB, other_config={RESTORES.key: "its task"}
-    )
-    other = client_disks.create_disk(
-        client, "another's", MIB, other_config={RESTORES.key: "another task"}
-    )
-    forged = {**xenapi.VM.get_record(vm), "other_config": {RESTORES.key: "its task"}}
+    job, other_job = (OwningJob(JobPurpose.RESTORE, derive(x, "task")) for x in ("its", "another"))
+    disk = client_disks.create_disk(client, "half restored", MIB, job=job)
+    other = client_disks.create_disk(client, "another's", MIB, job=other_job)
+    forged = {**xenapi.VM.get_record(vm), "job": xenapi.VDI.get_job(disk)}
     other_vm = xenapi.VM.create(forged)
 
-    remove_job_objects(client, RESTORES.key, "its task")
+    remove_job_objects(client, job)
 
     assert disk not in xenapi.VDI.get_all()
     xenapi.VM.destroy(other_vm)

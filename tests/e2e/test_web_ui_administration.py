@@ -17,7 +17,6 @@ from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import MessageRef
-from shared.xenapi.vm_keys import REPLICATES
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import attach, new_disk
 from tests.support.browser import logged_in, needs_browser, open_form, open_view, region, table_row
@@ -158,9 +157,6 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
     page: Any, pool: RunningPool, xenapi: Any, make_vm: MakeVm, homes: dict[str, str]
 ) -> None:
     vm = make_vm("spare")
-    # Simulate a revert to an earlier replica, after which all snapshots of the VM are marked as
-    # replicas.
-    xenapi.VM.add_to_other_config(vm, REPLICATES, "earlier")
     host = replicate(xenapi, vm, homes)
     page.get_by_role("link", name="spare").click()
     page.get_by_role("button", name="Fail over to replica").click()
@@ -211,8 +207,10 @@ def test_a_failed_start_after_a_failover_does_not_offer_an_older_replica(
 ) -> None:
     vm = make_vm("no memory")
     replicate(xenapi, vm, homes)
-    second = xenapi.VM.snapshot(vm, "second replica")
-    xenapi.VM.add_to_other_config(second, REPLICATES, xenapi.VM.get_uuid(second))
+    second = xenapi.VM.snapshot(vm, "second")
+    (disk,) = xenapi.VM.get_own_disks(second)
+    _, there = homes.values()
+    xenapi.VM.add_replica(second, "second replica", {disk: xenapi.VDI.copy(disk, there)})
     succeeded = xenapi.Async.VM.get_possible_hosts(vm)
     respond_to(page, {"Async.VM.fail_over": {"result": succeeded}, "Async.VM.start": NO_HOSTS})
     page.get_by_role("link", name="no memory").click()

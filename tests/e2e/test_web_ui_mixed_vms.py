@@ -6,7 +6,6 @@ import pytest
 
 from shared.xenapi.jobs import PLANNED_FAILOVER
 from shared.xenapi.refs import VmRef
-from shared.xenapi.vm_keys import REPLICA_OF, SITE_FAILOVER_REQUEST
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, open_view, region, table_row
 from tests.support.storage import vbd_record
@@ -49,19 +48,25 @@ def test_a_bulk_action_names_the_selected_vm_that_it_left_out(
     assert [xenapi.VM.get_resident_on(vm) for vm in vms] == [source, destination]
 
 
+def make_replica(xenapi: Any, vm: str, source: str) -> None:
+    """Turn a halted VM into the replica of a VM in the pool `source`."""
+    record = xenapi.VM.get_record(vm)
+    xenapi.VM.prepare_replica(record["uuid"], record, source, True)
+
+
 def test_a_refused_failover_does_not_prevent_the_others(
     page: Any, xenapi: Any, make_vm: MakeVm
 ) -> None:
     gone, kept = make_vm("replica a"), make_vm("replica b")
     for vm in (gone, kept):
-        xenapi.VM.add_to_other_config(vm, REPLICA_OF, "home")
+        make_replica(xenapi, vm, "home")
     open_view(page, "Replicas").get_by_role("button", name="Fail over all 2").click()
     xenapi.VM.destroy(gone)
 
     page.get_by_role("dialog").get_by_role("button", name="Fail over").click()
 
     page.get_by_role("dialog").get_by_text("replica a:").wait_for()
-    assert xenapi.VM.get_other_config(kept)[SITE_FAILOVER_REQUEST] == PLANNED_FAILOVER
+    assert xenapi.VM.get_failover_request(kept)["action"] == PLANNED_FAILOVER
 
 
 def test_a_bulk_snapshot_names_the_selected_vm_that_it_left_out(
@@ -129,7 +134,7 @@ def test_a_pool_stays_connected_if_one_of_its_replications_cannot_be_stopped(
     page.get_by_role("button", name="Disconnect annex").click()
     page.get_by_role("dialog").get_by_text("2 VMs will no longer be replicated").wait_for()
     # Only the source pool may stop the replication of a replica.
-    xenapi.VM.add_to_other_config(refused, REPLICA_OF, "annex")
+    make_replica(xenapi, refused, "annex")
 
     page.get_by_role("dialog").get_by_role("button", name="Disconnect").click()
 
@@ -138,7 +143,7 @@ def test_a_pool_stays_connected_if_one_of_its_replications_cannot_be_stopped(
     assert "annex" in xenapi.pool.get_other_config(pool)["site-accounts"].split()
     page.get_by_role("dialog").get_by_role("button", name="Close").click()
     # A second attempt is possible only because the pool is still connected.
-    xenapi.VM.remove_from_other_config(refused, REPLICA_OF)
+    xenapi.VM.promote_replica(refused)
     table_row(page, "annex").get_by_text("1 VM").wait_for()
     page.get_by_role("button", name="Disconnect annex").click()
     page.get_by_role("dialog").get_by_role("button", name="Disconnect").click()

@@ -9,9 +9,8 @@ from typing import Any, Final
 import orjson
 import pytest
 
-from pool_master.shell.http.calls import Success
-from shared.backup.managed_state import SnapshotPurpose, WorkingSnapshot
-from shared.xenapi import vm_keys as keys
+from shared.backup.managed_state import OwningJob, WorkingSnapshot
+from shared.xenapi.enums import JobPurpose, SnapshotPurpose
 from shared.xenapi.jobs import TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverJob
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.fuzz.test_scoped_roles import Attack
@@ -32,15 +31,17 @@ from vmpool.simulator.clients.client import NEW_VM
 
 UUID: Final = "11111111-2222-3333-4444-555555555555"
 FOR_SITE: Final = WorkingSnapshot(SnapshotPurpose.SITE_REPLICATION, "attic")
+# The pool's state as a user might forge it, in the members of a record or in `other_config`.
+STATE: Final = {
+    "job": {"purpose": "restore", "id": UUID},
+    "working_snapshot": {"purpose": "site_replication", "target": "attic", "state": "incomplete"},
+    "held_replica": {"source": "attic", "copied": UUID},
+    "failover_request": {"action": TEST_FAILOVER},
+    "replicates": UUID,
+}
 ORDERS: Final = {
-    keys.SITE_FAILOVER_REQUEST: TEST_FAILOVER,
-    keys.REPLICA_OF: "attic",
-    keys.SITE_SOURCE_SNAPSHOT: UUID,
-    keys.SITE_TIMESTAMP: "2026-01-01T00:00:00Z",
-    keys.BACKUP_CHECK: UUID,
-    keys.BACKUP_RESTORE: UUID,
-    keys.REPLICATES: UUID,
-    f"{keys.SITE_DISK_CONTENT_PREFIX}0": UUID,
+    **{"site-replica-wanted": TEST_FAILOVER, "replica-of-pool": "attic"},
+    **dict.fromkeys(("site-replica-snapshot", "backup-check", "backup-restore", *STATE), UUID),
 }
 
 
@@ -106,36 +107,52 @@ def attack(monkeypatch: pytest.MonkeyPatch) -> Iterator[SharingAttack]:
 def test_no_key_or_name_gives_the_pool_an_order(attack: SharingAttack) -> None:
     anna, pool = attack.anna, attack.teams.pool
     own = attack.own()
-    made = anna.call("VM.create", {**NEW_VM, "other_config": ORDERS})
-    disk = anna.call("VDI.create", {**NEW_DISK, "SR": pool.sr, "other_config": ORDERS})
+    made = anna.call("VM.create", {**NEW_VM, **STATE, "other_config": ORDERS})
+    disk = anna.call("VDI.create", {**NEW_DISK, **STATE, "SR": pool.sr, "other_config": ORDERS})
     for key, value in {**dict.fromkeys(keys_read(), UUID), **ORDERS}.items():
         for name, ref in own.items():
-            for answer in (
-                anna.try_call(f"{name}.add_to_other_config", ref, key, value),
-                anna.try_call(f"{name}.set_other_config", ref, {key: value}),
-            ):
-                is_guarded = keys.is_state_key(key) and name in {"VM", "VDI"}
-                assert not (is_guarded and isinstance(answer, Success)), (name, key)
-    snapshots = [anna.call("VM.snapshot", vm, FOR_SITE.encode()) for vm in (own["VM"], made)]
+            anna.try_call(f"{name}.add_to_other_config", ref, key, value)
+            anna.try_call(f"{name}.set_other_config", ref, {key: value})
+    label = "for the replica in pool attic"
+    snapshots = [anna.call("VM.snapshot", vm, label) for vm in (own["VM"], made)]
     snapshots.append(anna.call("VM.snapshot", own["VM"], "mine"))
-    anna.call("VM.set_name_label", snapshots[-1], FOR_SITE.as_incomplete().encode())
+    anna.call("VM.set_name_label", snapshots[-1], f"{label}, which is being made")
     # An administrator who clones or edits her objects does not confirm her keys.
-    clone = pool.call("VM.clone", made, "web" + keys.TEST_FAILOVER_SUFFIX)
+    clone = pool.call("VM.clone", made, "web (test failover)")
     pool.call("VM.set_other_config", made, pool.call("VM.get_other_config", made))
     for vm in (made, *snapshots):
         attack.attach_borrowed(vm)
 
     assert list_jobs(attack.runner) == []
-    for key in keys.JOB_KEYS:
-        remove_job_objects(attack.runner, key, UUID)
+    for purpose in JobPurpose:
+        remove_job_objects(attack.runner, OwningJob(purpose, UUID))
     assert run.resumable_snapshots(attack.runner, own["VM"], FOR_SITE) == []
 
     attack.assert_others_unharmed()
     records = pool.records("VM") | pool.records("VDI")
     assert {made, disk, clone, *snapshots} <= records.keys()
-    assert not any(
-        x["job"] or any(map(keys.is_state_key, x["other_config"])) for x in records.values()
-    )
+    assert not any(record.get(field) for record in records.values() for field in STATE)
+
+
+def test_no_method_lets_a_user_write_the_state_of_a_job(attack: SharingAttack) -> None:
+    anna, pool, vm = attack.anna, attack.teams.pool, attack.own()["VM"]
+    replica = a_replica(attack.teams)
+    (complete,) = pool.call("VM.get_snapshots", replica)
+    pool.call("VM.replicate_to_pool", vm, "attic", 0, [1])
+    working = pool.call("VM.create_working_snapshot", vm, "site_replication", "attic", True)
+    for request in (
+        ("VM.create_working_snapshot", vm, "site_replication", "attic"),
+        ("VM.complete_working_snapshot", working),
+        ("VM.convert_to_replica", working),
+        ("VM.set_resume_point", replica, "0", UUID),
+        ("VM.retain_replica", complete, 60),
+        ("VM.clone_replica", complete, "mine"),
+        ("VM.release_from_job", vm),
+        ("VM.import_record", NEW_VM, [], [], {}, "", "check", UUID),
+        ("VDI.create_for_job", {**NEW_DISK, "SR": pool.sr}, "restore", UUID),
+        ("network.create_for_job", {"other_config": {}}, "boot_test", UUID),
+    ):
+        assert anna.refusal(*request)[0].endswith("DENIED"), request
 
 
 @pytest.mark.parametrize("by", ["pool", "job"])
@@ -145,7 +162,7 @@ def test_a_working_snapshot_is_deleted_without_the_disks_that_a_user_has_attache
     pool, vm = attack.teams.pool, attack.own()["VM"]
     pool.call("VM.replicate_to_pool", vm, "attic", 0, [1])
     before = {*pool.records("VDI")}
-    snapshot = pool.call("VM.snapshot", vm, FOR_SITE.encode())
+    snapshot = pool.call("VM.create_working_snapshot", vm, "site_replication", "attic")
     own_disk, spare = (
         attack.teams.disk_of(snapshot),
         attack.anna.call("VDI.create", {**NEW_DISK, "SR": pool.sr}),
@@ -184,7 +201,7 @@ def test_a_test_failover_deletes_only_its_own_clone(
     attack: SharingAttack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     anna, pool, vm = attack.anna, attack.teams.pool, a_replica(attack.teams)
-    namesake = anna.call("VM.create", {**NEW_VM, "name_label": "shop" + keys.TEST_FAILOVER_SUFFIX})
+    namesake = anna.call("VM.create", {**NEW_VM, "name_label": "shop (test failover)"})
     attack.attach_borrowed(namesake)
     before = {*pool.records("VM")}, {x for x, vdi in pool.records("VDI").items() if vdi["managed"]}
 
@@ -213,9 +230,7 @@ def test_a_replica_loses_no_disk_of_others_and_no_user_takes_over_its_failover(
     pool.call("VM.request_failover", vm, UNPLANNED_FAILOVER, "")
     # A client that replaces the whole map removes neither the replica nor the request.
     anna.call("VM.set_other_config", vm, {"mine": "kept"})
-    assert anna.refusal("VM.remove_from_other_config", vm, keys.SITE_FAILOVER_REQUEST)[0].endswith(
-        "DENIED"
-    )
+    assert anna.refusal("VM.request_failover", vm, "", "")[0].endswith("DENIED")
 
     (work,) = list_jobs(attack.runner)
     assert isinstance(work, FailoverJob)

@@ -30,7 +30,6 @@ from pool_master.shell.transfers.incoming import IncomingVms
 from shared.protocol.certificate import HostCa
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import role_ref
-from shared.xenapi.vm_keys import REPLICA_OF
 from tests.fuzz.pools import LEFT_OUT, NEW_DISK, NEW_DRIVE, FuzzedPool, fuzzed_pool, typed
 from vmpool.simulator.clients.client import NEW_VM
 
@@ -112,7 +111,7 @@ class Site(FuzzedPool):
         own = {
             ref
             for ref, vm in found["VM"].items()
-            if vm["other_config"].get(REPLICA_OF) == ACCOUNT and not vm["is_a_snapshot"]
+            if vm["held_replica"].get("source") == ACCOUNT and not vm["is_a_snapshot"]
         }
         disks = {vbd["VDI"] for vbd in found["VBD"].values() if vbd["VM"] in own}
         return {
@@ -148,6 +147,14 @@ def changed(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
 def test_the_account_has_a_session_and_made_these_replicas(site: Site) -> None:
     assert site.session
     assert site.ask_as(UUID, method="VM.get_by_uuid") == site.replica
+
+
+def test_the_account_records_resume_points_only_for_its_own_replica(site: Site) -> None:
+    for vm in (site.replica, site.complete, site.sent):
+        site.ask_as(vm, "0", COPIED, method="VM.set_resume_point")
+    points = [site.pool.call("VM.get_resume_points", x) for x in (site.complete, site.sent)]
+    assert points == [{}, {}]
+    assert site.ask_as(site.replica, method="VM.get_resume_points") == {"0": {"base": COPIED}}
 
 
 @pytest.mark.parametrize("prefix", ["", "Async."])

@@ -21,16 +21,10 @@ from tests.test_house_rules import PRODUCT, ROOT, python_files
 
 MARKER: Final = "# Stored format: do not reword."
 FROZEN: Final = (
-    # Names of working snapshots and of test VMs. The master infers `VM.job` from them.
-    *("backup for store ", "for the replica in pool "),
-    *(", which is being made", ", which is being deleted"),
-    " (test failover)",
     # The name of a base image, as in XenAPI.
     "base copy",
     # Prefixes of entries in `blocked_operations`.
     *("a replica: ", "it moves to pool "),
-    # Separators in the resume point that the recovery site stores for each disk.
-    *(" until ", " since "),
     # Parts of `VmRestartScheduled.reason`.
     "it crashed soon after its boot, so its restarts are delayed",
     *("it crashed", "its guest stops so often that its restarts are rate-limited"),
@@ -71,7 +65,6 @@ IN_WEB_UI: Final = (
 # Public constants of sentences that have a decoder, with the files that define, write or decode
 # them. The constants of the other decoders are private to their modules.
 ONLY_IN: Final = {
-    "TEST_FAILOVER_SUFFIX": {"vm_keys.py", "test_failover.py", "state_keys.py"},
     "RATE_LIMITED": {"guest_limits.py", "crashes.py", "restart.py"},
     "HELD_BACK": {"restart.py", "restarts.py", "reasons.py"},
     "WRONG_PASSWORD": {"totp.py", "accounts.py"},

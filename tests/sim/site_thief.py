@@ -10,11 +10,10 @@ from datetime import timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from pool_master.core.rules.managed_state import state_keys
+from pool_master.core.rules.managed_state import NO_REPLICA
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
-from shared.protocol.codec import datetime_from_us
-from shared.xenapi.vm_keys import SITE_RETAINED_UNTIL, SITE_SOURCE_SNAPSHOT
+from shared.protocol.codec import EPOCH, datetime_from_us
 from tests.sim.sites_client import SitesClient
 from vmpool.client.errors import ClientError
 
@@ -38,8 +37,10 @@ def harm(thief: SitesClient, pool: Pool, uuid: str, *, account: str, seed: int) 
         ("VM.hard_shutdown", chance.choice(vms)),
         ("VM.start", copy, False, False),
         ("VM.promote_replica", copy),
-        ("VM.add_to_other_config", copy, "site-replica-wanted", "unplanned-failover"),
-        ("VM.remove_from_other_config", chance.choice(vms), SITE_RETAINED_UNTIL),
+        ("VM.request_failover", copy, "unplanned-failover"),
+        ("VM.retain_replica", chance.choice(vms), 0),
+        ("VM.promote_replica", chance.choice(vms)),
+        ("VM.set_resume_point", chance.choice(vms), "0", some_uuid()),
         ("VM.replicate_to_pool", copy, account, 0, [1]),
         ("VM.complete_replica", copy, some_uuid(), "2001-01-01T00:00:00Z"),
         ("VM.complete_replica", copy, some_uuid(), "2999-01-01T00:00:00Z"),
@@ -67,12 +68,12 @@ class Replicas:
             found = pool.vms.get(copy.ref)
             if copy.snapshot_time + self.kept_for <= now:
                 del self._known[ref]
-            elif found is None or SITE_SOURCE_SNAPSHOT not in state_keys(found):
+            elif found is None or not (found.held_replica or NO_REPLICA).copied:
                 lost.append(f"the replica {copy.config.name_label} was deleted too early")
             elif held(found) != content:
                 lost.append(f"the replica {copy.config.name_label} has changed")
         for vm in list(pool.vms.values()):
-            marks = state_keys(vm)
-            if vm.is_a_snapshot and SITE_SOURCE_SNAPSHOT in marks and SITE_RETAINED_UNTIL in marks:
+            replica = vm.held_replica or NO_REPLICA
+            if vm.is_a_snapshot and replica.copied and replica.kept_until != EPOCH:
                 self._known.setdefault(vm.ref, (vm, held(vm)))
         return lost

@@ -74,6 +74,7 @@ class Example:
     """An event log and the pool state that it produces."""
 
     def __init__(self, events: Sequence[ev.Event]) -> None:
+        self.actor = ALICE
         self.pool = Pool()
         self.log: list[ev.RecordedEvent] = []
         self._commands = 0
@@ -136,12 +137,12 @@ class Example:
     # --- when
 
     def next_context(self, label: str) -> Context:
-        """Return the context of the next command: a new command ID, the time, and ALICE."""
+        """Return the context of the next command: a new command ID, the time, and `actor`."""
         self._commands += 1
         return Context(
             command_id=f"c{self._commands}",
             now=datetime_from_us(self.now_us),
-            actor=ALICE,
+            actor=self.actor,
             label=label,
         )
 

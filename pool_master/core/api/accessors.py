@@ -89,7 +89,7 @@ def class_model(
 def _accessors(model: ClassModel) -> list[ApiMethod]:
     """Generate all lookups, listings, getters and setters of a class.
 
-    Only read-write fields get setters, which are wrapped with role and state key checks.
+    Only read-write fields get setters, which are wrapped with role checks.
     """
     methods = [*_lookups(model), *_listings(model)]
     for field in model.fields:

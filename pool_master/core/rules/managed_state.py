@@ -13,7 +13,7 @@ from msgspec import to_builtins
 from pool_master.core.log.events import FieldSet
 from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.schema.datamodel import Field, StringMap, derived
-from pool_master.core.state.subject import Actor, ActorKind
+from pool_master.core.state.subject import Actor
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.backup.managed_state import HeldReplica, OwningJob, encode_state
@@ -40,8 +40,7 @@ JOB_FIELD: Final = state_field(
 
 def assert_pool_operator(actor: Actor, permission: str) -> None:
     """Raise PermissionDenied for a user below pool-operator, the lowest role without a scope."""
-    if actor.kind is ActorKind.USER:
-        assert_role(Role(actor.role), Role.POOL_OPERATOR, permission)
+    assert_role(Role(actor.role or Role.POOL_ADMIN), Role.POOL_OPERATOR, permission)
 
 
 def owning_job(purpose: JobPurpose, job_id: str) -> OwningJob:

@@ -8,17 +8,16 @@ from typing import Final
 
 import pytest
 
-from shared.backup.resume_point import ResumePoint
+from shared.backup.resume_point import NO_RESUME_POINT
 from shared.settings.definitions import SITE_REPLICATION_RATE
-from shared.xenapi.vm_keys import SITE_DISK_CONTENT_PREFIX, SITE_TIMESTAMP
 from tests.e2e.lab.test_joining import client_of
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.clocks import MachineWithClock
 from tests.support.lab.recorder import FILLED
-from tests.support.lab.sites import Sites, state_of, two_sites, vm_map_field
+from tests.support.lab.sites import Sites, state_of, two_sites
 from tests.support.pool import until
 from vmpool.backup.site.clocks import pool_time
-from vmpool.backup.site.replication import replicas_of
+from vmpool.backup.site.replication import replica_timestamp, replicas_of, stored_resume_points
 from vmpool.client.errors import ClientError
 
 pytestmark = BOOTED
@@ -91,7 +90,7 @@ def copies(machine: BootedMachine) -> list[str]:
     """Return of when the complete replicas are that a pool has, the newest first."""
     with client_of([machine]) as client:
         (vm,) = client.call("VM.get_by_name_label", "web")
-        return [copy["other_config"][SITE_TIMESTAMP] for copy in replicas_of(client, vm)]
+        return [replica_timestamp(copy) for copy in replicas_of(client, vm)]
 
 
 def gets_copies(machine: BootedMachine, count: int) -> None:
@@ -124,10 +123,11 @@ def gets_more(machine: BootedMachine, held: int) -> int:
 def parts(machine: BootedMachine) -> int:
     """Return how much of the disk it has (bytes)."""
     try:
-        held = vm_map_field(machine).get(f"{SITE_DISK_CONTENT_PREFIX}0", "")
+        with client_of([machine]) as client:
+            (vm,) = client.call("VM.get_by_name_label", "web")
+            return stored_resume_points(client, vm).get("0", NO_RESUME_POINT).offset
     except (ClientError, ValueError):  # There is no master or no replica yet.
         return 0
-    return ResumePoint.parse(held).offset
 
 
 def limit_copies(machines: Sequence[BootedMachine], *, mbit: int) -> None:

@@ -1,26 +1,19 @@
 """The recorded progress of a transfer's disks, from which the transfer resumes."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
+from shared.backup.managed_state import decode_state, encode_state
 from shared.backup.resume_point import PART_BYTES_MIN, ResumePoint
 from shared.protocol.requests.transfer import partial_content_id
 
 
 @pytest.mark.parametrize(
-    ("mark", "held"),
-    [
-        ("", ResumePoint()),
-        ("a", ResumePoint(base="a")),
-        ("a b", ResumePoint(base="a", base_name="b")),
-        ("c until 7", ResumePoint(partial_disk="c", offset=7)),
-        ("c until 7 since a b", ResumePoint(base="a", base_name="b", partial_disk="c", offset=7)),
-    ],
+    "held",
+    [ResumePoint(base="a"), ResumePoint(base="a", base_name="b", partial_disk="c", offset=7)],
 )
-def test_a_resume_point_round_trips_through_its_text_form(mark: str, held: ResumePoint) -> None:
-    assert ResumePoint.parse(mark) == held
-    assert str(held) == mark
+def test_a_resume_point_round_trips_through_the_api(held: ResumePoint) -> None:
+    assert decode_state(encode_state(held), ResumePoint) == held
 
 
 @pytest.mark.parametrize(

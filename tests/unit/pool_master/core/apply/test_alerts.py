@@ -11,6 +11,7 @@ from pool_master.core.apply import alerts as alerting
 from pool_master.core.log import events as ev
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord
+from shared.backup.managed_state import WorkingSnapshot
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import (
     VTPM_STATE,
@@ -19,7 +20,13 @@ from shared.protocol.messages import (
     DomainChange,
     DomainState,
 )
-from shared.xenapi.enums import EventOperation, MessageClass, OnCrashBehaviour, VmOperation
+from shared.xenapi.enums import (
+    EventOperation,
+    MessageClass,
+    OnCrashBehaviour,
+    SnapshotPurpose,
+    VmOperation,
+)
 from shared.xenapi.errors import UnsafeImage
 from tests.support.facts import (
     HOST,
@@ -238,7 +245,8 @@ def test_the_snapshot_alert_refers_to_the_original_vm() -> None:
 
 def test_alert_about_a_backup_snapshot_omits_its_internal_name() -> None:
     snapshot = vm_created(OTHER_VM, OTHER_VM_UUID, name_label=f"backup for store {OTHER_VM_UUID}")
-    taken = structs.replace(snapshot, snapshot_of=VM)
+    working = WorkingSnapshot(SnapshotPurpose.BACKUP, OTHER_VM_UUID)
+    taken = structs.replace(snapshot, snapshot_of=VM, working_snapshot=working)
     (alert,) = given(*a_pool(1), vm_created(), taken).pool.alerts.values()
     assert "for its backup" in alert.body
     assert OTHER_VM_UUID not in alert.body

@@ -11,12 +11,14 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.ha_events import HaPaused, HostBecameUnreachable
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.networks.pifs import pif_ids
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.network import NetworkConfig
 from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.protection.replication import Replication, SiteReplication
 from pool_master.core.state.with_changes import with_changes
+from shared.backup.managed_state import HeldReplica
 from shared.xenapi.enums import BackupState, HostOperation, MessageClass, VmOperation
 from shared.xenapi.errors import HandleInvalid
 from shared.xenapi.refs import NULL_VM, MessageRef, NetworkRef, derive, derive_ref
@@ -176,7 +178,7 @@ def test_failing_replication_to_another_pool_is_explained() -> None:
 
 
 def test_a_vm_that_another_pool_runs_says_so() -> None:
-    copy = key_of_vm("replica-of-pool", "home")
+    copy = set_state(VM, "held_replica", HeldReplica(source="home"))
     ((_, advice),) = told(VM, *a_pool(), vm_created(), copy)
     assert advice.startswith("This is a replica of a VM in pool home")
 

@@ -10,9 +10,10 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.power_schedules import FAILURE_ALERT, decide_power_schedules
 from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.replication import SiteReplication
+from shared.backup.managed_state import HeldReplica
 from shared.xenapi.enums import PowerState
-from shared.xenapi.vm_keys import REPLICA_OF
 from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import HOST, a_pool
 from tests.support.spec import Example, given
@@ -159,7 +160,7 @@ def test_a_blocked_operation_is_skipped_with_an_alert() -> None:
 def test_no_template_is_started_and_no_replica_of_another_pools_vm(*, is_template: bool) -> None:
     example = scheduled(halted("app", keys=TIMES, is_a_template=is_template))
     if not is_template:
-        example.when_called("VM.add_to_other_config", APP, REPLICA_OF, "rome").then_apply()
+        example.and_given(set_state(APP, "held_replica", HeldReplica(source="rome")))
     assert (acting(example.after(HOUR_S)), len(example.pool.restarts)) == ([], 0)
 
 

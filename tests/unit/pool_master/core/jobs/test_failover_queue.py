@@ -4,8 +4,8 @@ from typing import Any
 
 from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.rules.managed_state import set_state
-from pool_master.core.state.protection.replication import HeldReplica
 from pool_master.core.state.subject import SubjectConfig
+from shared.backup.managed_state import HeldReplica
 from shared.xenapi.jobs import (
     FAILOVER_WAIT_S_MAX,
     PLANNED_FAILOVER,

@@ -3,7 +3,9 @@
 import pytest
 
 from pool_master.core.protection.host_replication.configuration import RETRY_DELAY_S_MIN
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.with_changes import with_changes
+from shared.backup.managed_state import HeldReplica
 from shared.settings.definitions import PARALLEL_COPIES
 from shared.xenapi.jobs import (
     SITE_FAILOVER_FAILED,
@@ -15,7 +17,6 @@ from shared.xenapi.jobs import (
     UpdateJob,
 )
 from shared.xenapi.refs import TaskRef, VmRef, derive, derive_ref
-from shared.xenapi.vm_keys import SITE_FAILOVER_REQUEST
 from tests.support.facts import HOST, POOL, VM_UUID, a_pool, host_uuid, master_elected, vm_created
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
@@ -126,9 +127,8 @@ def test_vms_fail_over_one_after_another_in_their_order_of_start_and_each_once()
     ]
     example = given(*a_pool(1), *made)
     for vm in VMS.values():
-        example.when_called(
-            "VM.add_to_other_config", vm, SITE_FAILOVER_REQUEST, "planned-failover"
-        ).then_apply()
+        example.and_given(set_state(vm, "held_replica", HeldReplica(source="home")))
+        example.when_called("VM.request_failover", vm, "planned-failover").then_apply()
     assert [(x.vm, x.status, x.delay_s) for x in queued_jobs(example, FailoverJob)] == [
         (VMS["b"], "running", 0),
         (VMS["c"], "waiting", 30),

@@ -18,7 +18,6 @@ from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL, VmRef
 from shared.xenapi.vm_keys import (
     RESTORE_POINT_FORMAT,
-    SITE_SOURCE_SNAPSHOT,
 )
 from tests.support.controllers import context_of, run_until_stable
 from tests.support.facts import HOST, HOST_2, POOL, VM, VM_UUID, vm_started
@@ -35,9 +34,10 @@ from tests.unit.pool_master.core.protection.snapshot_schedules import (
 )
 
 STORE: Final = "0f6b1c52-7d0e-4a39-9c41-52e8a7b3d6f0"
+OTHER_STORE: Final = "aaaaaaaa-7d0e-4a39-9c41-52e8a7b3d6f0"
 OURS: Final = f"backup for store {STORE}"
-FOREIGN: Final = "backup for store aaaaaaaa-7d0e-4a39-9c41-52e8a7b3d6f0"
-INCOMPLETE_SUFFIX: Final = ", which is being made"
+FOREIGN: Final = f"backup for store {OTHER_STORE}"
+FOR_ATTIC: Final = ("site_replication", "attic")
 SCHEDULE: Final = {"target": "/srv/backups", "time": "02:00", "tags": "books", "keep_daily": "30"}
 
 
@@ -45,9 +45,9 @@ def call(example: Example, *request: Any) -> Example:
     return example.when_called(*request).then_apply()
 
 
-def take_snapshots(example: Example, *names: str) -> None:
-    for name in names:
-        call(example, "VM.snapshot", VM, name)
+def take_snapshots(example: Example, *requests: tuple[object, ...]) -> None:
+    for request in requests:
+        call(example, "VM.create_working_snapshot", VM, *request)
         go_on(example)
 
 
@@ -65,7 +65,7 @@ def backed_up(tag: str = "books") -> Example:
     example = call(a_disk(hosts=1), "VM.add_tags", VM, tag)
     call(example, "pool.set_backup_schedule", POOL, SCHEDULE)
     call(example, "VM_backup.set_store", "", STORE)
-    take_snapshots(example, OURS, FOREIGN)
+    take_snapshots(example, ("backup", STORE), ("backup", OTHER_STORE))
     return example
 
 
@@ -160,11 +160,10 @@ def test_the_replicas_of_another_pool_are_not_lost_by_an_edit() -> None:
 @pytest.mark.parametrize("site", ["", "cellar"])
 def test_the_working_snapshots_for_a_former_site_are_deleted(site: str) -> None:
     example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic", 900, [24, 7])
-    label = "for the replica in pool attic"
-    take_snapshots(example, label, label + INCOMPLETE_SUFFIX)
-    take_snapshots(example, label)
+    take_snapshots(example, FOR_ATTIC, (*FOR_ATTIC, True))
+    take_snapshots(example, FOR_ATTIC)
     last = example.pool.linked_refs("VM.snapshots", VM)[-1]
-    call(example, "VM.add_to_other_config", last, SITE_SOURCE_SNAPSHOT, VM_UUID)
+    label = call(example, "VM.convert_to_replica", last).vm(VmRef(last)).config.name_label
     assert len(remaining(example)) == 3
     call(example, "VM.replicate_to_pool", VM, site)
     assert remaining(example) == [label], "the snapshot that is a replica"
@@ -175,18 +174,19 @@ def test_the_working_snapshots_for_a_former_site_are_deleted(site: str) -> None:
 
 def test_a_snapshot_that_garbage_collection_would_delete_immediately_is_refused() -> None:
     example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic")
-    refusal = example.when_called("VM.snapshot", VM, "for the replica in pool cellar").refusal
+    refusal = example.when_called(
+        "VM.create_working_snapshot", VM, "site_replication", "cellar"
+    ).refusal
     assert isinstance(refusal, OperationNotAllowed)
-    take_snapshots(example, "for the replica in pool cellar, by hand")
-    assert remaining(example) == ["for the replica in pool cellar, by hand"]
+    go_on(call(example, "VM.snapshot", VM, "for the replica in pool cellar"))
+    assert remaining(example) == ["for the replica in pool cellar"]
 
 
 def test_a_single_replication_to_a_site_keeps_its_working_snapshots() -> None:
     example = call(a_disk(hosts=1), "VM.replicate_to_pool", VM, "attic")
-    label = "for the replica in pool attic"
-    take_snapshots(example, label, label + INCOMPLETE_SUFFIX)
+    take_snapshots(example, FOR_ATTIC, (*FOR_ATTIC, True))
     call(example, "VM.report_site_replica", VM, "", "", "20200101T00:00:00Z")
-    assert sorted(remaining(example.after(7 * 24 * 3_600))) == [label, label + INCOMPLETE_SUFFIX]
+    assert len(remaining(example.after(7 * 24 * 3_600))) == 2
 
 
 def test_an_edit_of_a_replication_keeps_the_other_settings() -> None:

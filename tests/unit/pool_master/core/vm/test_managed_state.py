@@ -1,17 +1,20 @@
-"""The pool's own state comes from trusted values only, and copies never carry it (I36)."""
+"""Only typed methods write the state of jobs and replicas, and copies never carry it (I36)."""
 
+from datetime import timedelta
 from typing import Any, Final
 
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.managed_state import set_state, state_keys
-from pool_master.core.state.protection.replication import HeldReplica
-from shared.xenapi import vm_keys as keys
-from shared.xenapi.jobs import FailoverJob
+from pool_master.core.rules.managed_state import set_state
+from pool_master.core.state.protection.replication import FailoverRequest
+from pool_master.core.state.vm import Vm
+from pool_master.core.vm.working_snapshots import decide_working_snapshots
+from shared.backup.managed_state import HeldReplica, OwningJob, WorkingSnapshot
+from shared.backup.resume_point import ResumePoint
+from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose
 from shared.xenapi.refs import SrRef, VdiRef, VmRef
-from tests.support.facts import OTHER_VM, VM, a_pool, vm_created
-from tests.support.jobs import queued_jobs
+from tests.support.facts import GIB, OTHER_VM, POOL, VM, VM_UUID, a_pool, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import (
     OTHER_VBD,
@@ -25,134 +28,229 @@ from tests.support.storage import (
 )
 
 UUID: Final = "11111111-2222-3333-4444-555555555555"
-REPLICA: Final = {keys.REPLICA_OF: "home"}
-WANTED: Final = {keys.SITE_FAILOVER_REQUEST: "test-failover 2026"}
-COMPLETE: Final = {
-    keys.SITE_SOURCE_SNAPSHOT: UUID,
-    keys.SITE_TIMESTAMP: "2026-01-01T00:00:00Z",
-    keys.SITE_SEQUENCE_NUMBER: "7",
-    keys.SITE_RETAINED_UNTIL: "2026-01-02T00:00:00Z",
+JOB: Final = OwningJob(JobPurpose.RESTORE, UUID)
+FOR_SITE: Final = ("site_replication", "attic")
+REPLICA: Final = set_state(VM, "held_replica", HeldReplica(source="home"))
+STATE: Final = {
+    "job": JOB,
+    "working_snapshot": WorkingSnapshot(SnapshotPurpose.BACKUP, UUID),
+    "held_replica": HeldReplica(source="home", copied=UUID, number=7),
+    "resume_points": {"0": ResumePoint(base=UUID)},
+    "failover_request": FailoverRequest(id=UUID, action="test-failover"),
+    "replicates": UUID,
 }
-FOR_SITE: Final = "for the replica in pool attic"
-INCOMPLETE: Final = f"{FOR_SITE}, which is being made"
-DELETING: Final = f"{INCOMPLETE}, which is being deleted"
+# The keys by which the backups and exports of builds before 0.2.0 show that state.
+OLD_KEYS: Final = dict.fromkeys(
+    (
+        *("backup-check", "backup-restore", "replicates", "replica-of-pool"),
+        *("site-replica-wanted", "site-replica-snapshot", "site-replica-holds-0"),
+    ),
+    UUID,
+)
 
 
-def logged(example: Example, role: str, cause: str, *events: ev.Event) -> Example:
-    example.record(events, ev.Actor(ev.ActorKind.USER, "user", role=role), cause=cause)
-    return example
+def call(example: Example, *request: Any) -> Example:
+    return example.when_called(*request).then_apply()
 
 
-def whole_map(value: dict[str, str]) -> ev.FieldSet:
-    return ev.FieldSet(object_class="VM", ref=VM, field="other_config", value=value)
+def refusal(example: Example, *request: Any, role: Role = Role.POOL_ADMIN) -> str:
+    example.actor = ev.Actor(ev.ActorKind.USER, "user", role=role)
+    error = example.when_called(*request).refusal
+    return error.code if error else ""
 
 
-def one_key(key: str, value: str) -> ev.MapKeySet:
-    return ev.MapKeySet(object_class="VM", ref=VM, field="other_config", key=key, value=value)
+def newest(example: Example) -> Vm:
+    return [*example.guests.values()][-1]
 
 
-def a_replica() -> Example:
-    mark = set_state(VM, "held_replica", HeldReplica(source="home"))
-    return logged(given(*a_pool(1)), "replicator", "VM.ha_replica", vm_created(), mark)
+def state_of(vm: Vm) -> dict[str, object]:
+    return {field: value for field in STATE if (value := getattr(vm, field))}
 
 
-def a_snapshot(name: str, **config: Any) -> ev.VmCreated:
-    made = vm_created(VmRef("snapshot"), UUID, name_label=name, **config)
-    return ev.VmCreated(
-        vm=made.vm, uuid=UUID, config=made.config, metrics="m", metrics_uuid="m", snapshot_of=VM
-    )
+def replicated() -> Example:
+    return call(given(*a_pool(1), vm_created()), "VM.replicate_to_pool", VM, "attic")
 
 
-@pytest.mark.parametrize(("role", "count"), [("pool-operator", 1), ("vm-power-admin", 0)])
-def test_a_request_counts_only_if_an_operator_made_it(role: str, count: int) -> None:
-    example = logged(a_replica(), role, "VM.add_to_other_config", one_key(*WANTED.copy().popitem()))
-    # An administrator and the other pool later wrote the whole map back.
-    logged(example, "pool-admin", "VM.set_other_config", whole_map(REPLICA | WANTED | {"a": "b"}))
-    logged(example, "replicator", "VM.ha_replica", whole_map(REPLICA | WANTED))
-    assert [(x.action, x.restore_point) for x in queued_jobs(example, FailoverJob)] == count * [
-        ("test-failover", "2026")
-    ]
-    assert example.vm().held_replica == HeldReplica(source="home")
+def a_working_snapshot(*, is_resumable: bool = True) -> tuple[Example, VmRef]:
+    example = call(replicated(), "VM.create_working_snapshot", VM, *FOR_SITE, is_resumable)
+    return example, newest(example).ref
 
 
-def test_a_vm_that_a_user_stopped_being_a_replica_is_not_overwritten_as_one() -> None:
-    example = logged(a_replica(), "vm-admin", "VM.set_other_config", whole_map({}))
-    assert example.vm().held_replica is None
+def shown(example: Example, snapshot: VmRef) -> dict[str, str]:
+    return dict(record(example, "VM", snapshot)["working_snapshot"])
 
 
-@pytest.mark.parametrize("role", ["pool-admin", "vm-admin"])
-@pytest.mark.parametrize("cause", ["VM.import_record", "VM.create"])
-def test_a_stored_key_does_not_make_a_new_vm_a_boot_check(role: str, cause: str) -> None:
-    name = "db (backup check)"
-    made = vm_created(name_label=name, other_config={keys.BACKUP_CHECK: "store"})
-    assert logged(given(*a_pool(1)), role, cause, made).vm().job == ""
+def a_complete_replica() -> tuple[Example, VmRef]:
+    example = given(*a_pool(1), vm_created(), REPLICA)
+    call(example, "VM.complete_replica", VM, UUID, example.next_context("").now)
+    return example, newest(example).ref
+
+
+def test_a_working_snapshot_is_incomplete_until_its_transfer_has_finished() -> None:
+    example, snapshot = a_working_snapshot()
+    owner = {"purpose": "site_replication", "target": "attic"}
+    assert shown(example, snapshot) == owner | {"state": "incomplete"}
+    assert refusal(example, "VM.convert_to_replica", snapshot) == "OPERATION_NOT_ALLOWED"
+    call(example, "VM.complete_working_snapshot", snapshot)
+    assert shown(example, snapshot) == owner | {"state": "complete"}
+    example.when_called("VM.complete_working_snapshot", snapshot).then_nothing_new()
 
 
 def test_a_working_snapshot_that_a_user_has_renamed_is_not_the_jobs_any_more() -> None:
-    label = FOR_SITE
-    example = logged(
-        given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", a_snapshot(label)
-    )
-    assert example.vm(VmRef("snapshot")).job == label
-    for name in ("keep this", label):
-        renamed = ev.FieldSet(object_class="VM", ref="snapshot", field="name_label", value=name)
-        logged(example, "vm-admin", "VM.set_name_label", renamed)
-        assert example.vm(VmRef("snapshot")).job == ""
+    example, snapshot = a_working_snapshot()
+    for name in ("keep this", example.vm(snapshot).config.name_label):
+        call(example, "VM.set_name_label", snapshot, name)
+        call(example, "VM.complete_working_snapshot", snapshot)
+        assert shown(example, snapshot) == {}
+
+
+def test_neither_a_rename_nor_a_finished_transfer_hides_a_deletion() -> None:
+    example, snapshot = a_working_snapshot()
+    call(example, "VM.replicate_to_pool", VM, "")
+    example.and_given(*decide_working_snapshots(example.pool, example.next_context("clean up")))
+    call(example, "VM.complete_working_snapshot", snapshot)
+    call(example, "VM.set_name_label", snapshot, "keep this")
+    assert shown(example, snapshot)["state"] == "deleting"
+
+
+@pytest.mark.parametrize("name", [f"backup for store {UUID}", "for the replica in pool attic"])
+def test_no_name_makes_a_working_snapshot(name: str) -> None:
+    assert state_of(newest(call(replicated(), "VM.snapshot", VM, name))) == {}
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "job"),
+    ("role", "arguments", "code"),
     [
-        (INCOMPLETE, FOR_SITE, FOR_SITE),
-        (INCOMPLETE, DELETING, DELETING),
-        (INCOMPLETE, "for the replica in pool cellar", ""),
-        (INCOMPLETE, f"backup for store {UUID}", ""),
-        (FOR_SITE, INCOMPLETE, ""),
-        # A transfer may finish just after the pool has begun to delete its snapshot.
-        (DELETING, FOR_SITE, DELETING),
-        (DELETING, "keep this", DELETING),
+        (Role.VM_POWER_ADMIN, ("backup", VM_UUID), ""),
+        (Role.VM_POWER_ADMIN, ("backup", VM_UUID, True), "RBAC_PERMISSION_DENIED"),
+        (Role.VM_POWER_ADMIN, ("backup", UUID), "RBAC_PERMISSION_DENIED"),
+        (Role.VM_POWER_ADMIN, FOR_SITE, "RBAC_PERMISSION_DENIED"),
+        (Role.POOL_OPERATOR, ("backup", UUID), ""),
+        (Role.POOL_OPERATOR, ("backup", "x"), "INVALID_VALUE"),
+        (Role.POOL_OPERATOR, ("site_replication", "x" * 64), "INVALID_VALUE"),
     ],
 )
-def test_a_rename_neither_changes_the_target_nor_hides_a_deletion(
-    old: str, new: str, job: str
+def test_only_an_operator_takes_the_working_snapshots_that_the_pools_jobs_use(
+    role: Role, arguments: tuple[object, ...], code: str
 ) -> None:
-    example = logged(given(*a_pool(1), vm_created()), "pool-admin", "VM.snapshot", a_snapshot(old))
-    renamed = ev.FieldSet(object_class="VM", ref="snapshot", field="name_label", value=new)
-    assert (
-        logged(example, "pool-admin", "VM.set_name_label", renamed).vm(VmRef("snapshot")).job == job
-    )
+    example = replicated()
+    call(example, "pool.set_backup_schedule", POOL, {"target": "/srv/backups", "time": "02:00"})
+    call(example, "VM_backup.set_store", "", UUID)
+    assert refusal(example, "VM.create_working_snapshot", VM, *arguments, role=role) == code
+
+
+def test_a_working_snapshot_becomes_a_replica_once() -> None:
+    example, snapshot = a_working_snapshot(is_resumable=False)
+    replica = call(example, "VM.convert_to_replica", snapshot).vm(snapshot)
+    as_of = replica.snapshot_time.replace(microsecond=0)
+    held = HeldReplica(copied=replica.uuid, snapshot_time=as_of, number=1)
+    assert state_of(replica) == {"held_replica": held}
+    example.when_called("VM.convert_to_replica", snapshot).then_nothing_new()
+
+
+def test_the_retention_of_a_replica_is_only_extended() -> None:
+    example, replica = a_complete_replica()
+    until = example.next_context("").now + timedelta(days=300)
+    held = call(example, "VM.retain_replica", replica, 300 * 86_400).vm(replica).held_replica
+    assert held is not None
+    assert abs(held.kept_until - until) < timedelta(minutes=1)
+    example.when_called("VM.retain_replica", replica, 60).then_nothing_new()
+    assert refusal(example, "VM.retain_replica", replica, 2**62) == "INVALID_VALUE"
+    assert refusal(example, "VM.retain_replica", VM, 60) == "OPERATION_NOT_ALLOWED"
+
+
+def test_only_a_test_failovers_clone_of_a_replica_belongs_to_a_job() -> None:
+    example, replica = a_complete_replica()
+    assert state_of(newest(call(example, "VM.clone", replica, "web (test failover)"))) == {}
+    clone = newest(call(example, "VM.clone_replica", replica, "test"))
+    assert state_of(clone) == {"job": OwningJob(JobPurpose.BOOT_TEST, VM_UUID)}
+    assert refusal(example, "VM.clone_replica", VM, "test") == "OPERATION_NOT_ALLOWED"
 
 
 @pytest.mark.parametrize(
-    ("role", "name", "purpose"),
+    "arguments",
     [
-        ("pool-admin", f"backup for store {UUID}", "backup"),
-        ("pool-admin", INCOMPLETE, "site_replication"),
-        ("pool-admin", "backup for store x", ""),
-        ("vm-power-admin", FOR_SITE, ""),
+        ("9", UUID),
+        ("0", "x"),
+        ("0", UUID, "x"),
+        ("0", UUID, "", "x"),
+        ("0", UUID, "", "", 1),
+        ("0", UUID, "", UUID, -1),
+        ("0", UUID, "", UUID, 1_024 * GIB),
     ],
 )
-def test_clients_see_the_purpose_of_working_snapshots_only(
-    role: str, name: str, purpose: str
+def test_a_resume_point_must_fit_a_disk_of_a_replica(arguments: tuple[object, ...]) -> None:
+    example = a_disk()
+    assert refusal(example, "VM.set_resume_point", VM, "0", UUID) == "OPERATION_NOT_ALLOWED"
+    call(example.and_given(REPLICA), "VM.set_resume_point", VM, "0", "", "", UUID, 1)
+    assert refusal(example, "VM.set_resume_point", VM, *arguments) == "INVALID_VALUE"
+
+
+def test_a_revert_restores_a_replicas_data_but_neither_makes_nor_unmakes_a_replica() -> None:
+    example = call(given(*a_pool(1), vm_created()), "VM.snapshot", VM, "local")
+    local = newest(example).ref
+    example.and_given(REPLICA, set_state(VM, "resume_points", STATE["resume_points"]))
+    complete = newest(call(example, "VM.complete_replica", VM, UUID, example.next_context("").now))
+    reverted = call(example, "VM.revert", local).vm()
+    assert state_of(reverted) == {"held_replica": HeldReplica(source="home")}
+    call(example, "VM.promote_replica", VM)
+    reverted = call(example, "VM.revert", complete.ref).vm()
+    assert reverted.held_replica is not None
+    assert (reverted.held_replica.source, reverted.held_replica.copied) == ("", UUID)
+    assert reverted.resume_points == STATE["resume_points"]
+
+
+@pytest.mark.parametrize(
+    ("role", "mode", "job_id", "code"),
+    [
+        (Role.POOL_OPERATOR, "restore", UUID, ""),
+        (Role.VM_POWER_ADMIN, "restore", UUID, "RBAC_PERMISSION_DENIED"),
+        (Role.POOL_OPERATOR, "import", UUID, "INVALID_VALUE"),
+        (Role.POOL_OPERATOR, "check", "x", "INVALID_VALUE"),
+    ],
+)
+def test_only_an_operator_imports_a_vm_for_a_job(
+    role: Role, mode: str, job_id: str, code: str
 ) -> None:
-    example = logged(given(*a_pool(1), vm_created()), role, "VM.snapshot", a_snapshot(name))
-    assert record(example, "VM", "snapshot")["snapshot_purpose"] == purpose
+    example = given(*a_pool(1), vm_created())
+    request = ("VM.import_record", record(example, "VM", VM), [], [], {}, "", mode, job_id)
+    assert refusal(example, *request, role=role) == code
+    if not code:
+        assert newest(call(example, *request)).job == JOB
 
 
-@pytest.mark.parametrize("method", ["VM.clone", "VM.snapshot", "import", "restore", "preserve"])
+def test_a_finished_restore_releases_its_vm_and_disks_together() -> None:
+    owned = {"object_class": "VDI", "ref": VDI, "field": "job"}
+    mark = set_state(VM, "job", JOB)
+    example = call(a_disk(mark, ev.FieldSet(**owned, value=mark.value)), "VM.release_from_job", VM)
+    assert (example.vm().job, example.pool.vdis[VDI].job) == (None, None)
+    example.when_called("VM.release_from_job", VM).then_nothing_new()
+
+
+@pytest.mark.parametrize(
+    "method", ["VM.clone", "VM.snapshot", "VM.create", "import", "restore", "preserve", "check"]
+)
 def test_no_copy_of_a_vm_has_the_pools_state(method: str) -> None:
-    state = REPLICA | COMPLETE | WANTED | {keys.REPLICATES: UUID}
-    example = logged(a_replica(), "pool-admin", "VM.set_other_config", whole_map(state))
-    assert state_keys(example.vm()) == state
-    if method.startswith("VM."):
-        example.when_called(method, VM, "copy").then_apply()
+    marks = (set_state(VM, field, value) for field, value in STATE.items())
+    example = given(*a_pool(1), vm_created(other_config=OLD_KEYS), *marks)
+    assert state_of(example.vm()) == STATE
+    exported = record(example, "VM", VM)
+    if method == "VM.create":
+        call(example, method, exported)
+    elif method.startswith("VM."):
+        call(example, method, VM, "copy")
     else:
-        forged = state | dict.fromkeys(keys.JOB_KEYS, UUID)
-        exported = {**record(example, "VM", VM), "other_config": forged}
-        example.when_called("VM.import_record", exported, [], [], {}, "", method).then_apply()
+        call(example, "VM.import_record", exported, [], [], {}, "", method)
     (copy,) = (vm for vm in example.guests.values() if vm.ref != VM)
-    assert state_keys(copy) == {}
-    assert not any(map(keys.is_state_key, copy.config.other_config))
+    assert state_of(copy) == {}
+
+
+def test_a_backup_of_an_earlier_build_is_restored_without_its_state() -> None:
+    example = given(*a_pool(1), vm_created(other_config=OLD_KEYS))
+    saved = {key: x for key, x in record(example, "VM", VM).items() if key not in STATE}
+    saved |= {"job": f"backup-restore {UUID}", "snapshot_purpose": ""}
+    call(example, "VM.import_record", saved, [], [], {}, "", "restore")
+    assert state_of(newest(example)) == {}
 
 
 def test_an_iso_or_a_shared_disk_is_never_a_vms_own() -> None:

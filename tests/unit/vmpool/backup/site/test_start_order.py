@@ -7,7 +7,6 @@ import pytest
 
 from shared.xenapi.jobs import FAILOVER_WAIT_S_MAX, SAME_ORDER_WAIT_S_MAX
 from shared.xenapi.refs import derive
-from shared.xenapi.vm_keys import REPLICA_OF
 from vmpool.backup.site import start_order
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress
@@ -39,7 +38,14 @@ class Site:
                 yield
             started[name] = self.now
 
-        plain = {"name_label": "", "order": "0", "start_delay": "0", "tags": [], "other_config": {}}
+        plain = {
+            "name_label": "",
+            "order": "0",
+            "start_delay": "0",
+            "tags": [],
+            "other_config": {},
+            "held_replica": {},
+        }
         records = [(name, {**plain, "uuid": derive(name, "VM"), **x}) for name, x in vms.items()]
         client = cast("PoolClient", self)
         start_order.run_in_start_order(client, BackgroundProgress(), records, fail_over)
@@ -62,7 +68,7 @@ def test_a_hanging_guest_delays_only_its_own_scope_for_a_limited_time(site: Site
         peer={"tags": ["web"]},
         later={"tags": ["web"], "order": "1"},
         other={"order": "1"},
-        foreign={"tags": ["web"], "other_config": {REPLICA_OF: "rome"}},
+        foreign={"tags": ["web"], "held_replica": {"source": "rome"}},
         needy=needing("hanging") | {"order": "1"},
     ) == {
         "other": 0,

@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from shared.backup.managed_state import WorkingSnapshot
+from shared.xenapi.enums import SnapshotPurpose
 from vmpool.backup.transfer import snapshots
 from vmpool.client.errors import ApiError
 from vmpool.client.progress import BackgroundProgress
@@ -21,7 +23,8 @@ def taken_after(codes: list[str], monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setattr(snapshots, "run_task", run_task)
     monkeypatch.setattr(snapshots, "POLL_INTERVAL_S", 0.0)
     client: Any = SimpleNamespace(call=lambda *_: "web")
-    return snapshots.take_snapshot(client, BackgroundProgress(), "vm", "label")
+    working = WorkingSnapshot(SnapshotPurpose.BACKUP, "store")
+    return snapshots.take_snapshot(client, BackgroundProgress(), "vm", working)
 
 
 def test_a_snapshot_is_retried_after_its_host_goes_offline(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,9 @@ from pool_master.core.protection.backup.backups import decide_scheduled_backup
 from pool_master.core.protection.backup.schedules import backup_that_resolves_alert, overdue_backups
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
+from shared.backup.managed_state import OwningJob
 from shared.protocol.codec import datetime_from_us
-from shared.xenapi.enums import BackupState, TaskStatus
+from shared.xenapi.enums import BackupState, JobPurpose, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.jobs import BackupTargetJob, JobStatus
 from shared.xenapi.refs import TaskRef
@@ -155,7 +156,9 @@ def test_a_schedule_is_for_vms_by_tag_by_uuid_or_for_all(
 
 
 def test_a_boot_test_vm_is_not_backed_up() -> None:
-    example = scheduled(TARGET).and_given(set_state(VM, "job", "backup-check store"))
+    example = scheduled(TARGET).and_given(
+        set_state(VM, "job", OwningJob(JobPurpose.BOOT_TEST, "store"))
+    )
     assert example.answer("VM_backup.get_scheduled_VMs") == ()
 
 

@@ -14,6 +14,7 @@ from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.shell.log.changes import ChangeNotifier
@@ -86,7 +87,7 @@ def test_a_replica_is_a_snapshot_of_the_same_moment_with_disks_elsewhere() -> No
     (source,) = [x for x in example.pool.vms.values() if x.config.name_label == "now"]
     assert (made["snapshot_of"], made["is_a_snapshot"]) == (VM, True)
     assert made["snapshot_time"] == source.snapshot_time
-    assert made["other_config"]["replicates"] == source.uuid
+    assert made["replicates"] == source.uuid
     (vbd,) = made["VBDs"]
     assert record(example, "VBD", vbd)["VDI"] == COPY
 
@@ -123,8 +124,7 @@ def test_a_vm_fails_over_only_when_it_has_certainly_stopped() -> None:
 
 def test_snapshots_of_a_vm_reverted_to_a_replica_are_not_replicas() -> None:
     example, snapshot, _ = a_snapshot()
-    marked = {"ref": snapshot, "field": "other_config", "key": "replicates", "value": "x"}
-    example = example.and_given(ev.MapKeySet(object_class="VM", **marked))
+    example = example.and_given(set_state(snapshot, "replicates", "x"))
     example.when_called("VM.fail_over", snapshot).then_refused(
         "OPERATION_NOT_ALLOWED", "the object is not a replica of a VM"
     )
@@ -151,7 +151,7 @@ def test_a_failover_keeps_the_vms_identity_and_previous_data() -> None:
     )
     assert example.pool.vbds[VBD].config.VDI == VDI
     assert example.pool.vbds[VbdRef(kept)].config.VDI == COPY
-    assert "replicates" not in record(example, "VM", replica)["other_config"]
+    assert record(example, "VM", replica)["replicates"] == ""
     assert example.when_called("VM.start", VM, False, False).refusal is None
     example.when_called("VM.fail_over", replica).then_refused(
         "OPERATION_NOT_ALLOWED", "the object is not a replica of a VM"

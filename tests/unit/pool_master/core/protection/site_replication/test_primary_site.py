@@ -4,13 +4,14 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.protection.status import decide_overdue_replicas
 from pool_master.core.reconciler.commands import plan_commands
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord
+from shared.backup.managed_state import HeldReplica
 from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DeleteDisk, MergeImages
 from shared.xenapi.jobs import FailoverJob, SiteReplicationJob
@@ -46,7 +47,7 @@ def a_copy(**changes: object) -> Example:
 def test_a_replica_has_the_vms_uuid_and_is_not_started() -> None:
     example = a_copy(blocked_operations={"destroy": "mine"}, affinity=HOST)
     copy = record(example, "VM", held(example))
-    assert copy["other_config"]["replica-of-pool"] == "home"
+    assert copy["held_replica"]["source"] == "home"
     assert copy["affinity"] == "OpaqueRef:NULL"
     assert copy["blocked_operations"].keys() == {"destroy", "start", "start_on"}
     assert refused(example, "VM.start", held(example), False, False) == "OPERATION_BLOCKED"
@@ -85,16 +86,16 @@ def test_a_halted_vm_is_taken_over() -> None:
     example = example.when_called(
         "VM.prepare_replica", uuid, vm_record("db"), "home", True
     ).then_apply()
-    assert record(example, "VM", VM)["other_config"]["replica-of-pool"] == "home"
+    assert record(example, "VM", VM)["held_replica"]["source"] == "home"
 
 
 def test_a_request_for_a_replica_survives_its_next_update() -> None:
     example = a_copy()
     copy = held(example)
     assert queued_jobs(example, FailoverJob) == []
-    asked = ("VM.add_to_other_config", copy, "site-replica-wanted", "planned-failover")
+    asked = ("VM.request_failover", copy, "planned-failover")
     example = example.when_called(*asked).then_apply()
-    theirs = vm_record("db", other_config={"site-replica-wanted": "test-failover"})
+    theirs = vm_record("db", failover_request={"action": "test-failover"})
     example = example.when_called("VM.prepare_replica", UUID, theirs, "home", False).then_apply()
     assert [work.action for work in queued_jobs(example, FailoverJob)] == ["planned-failover"]
 
@@ -104,7 +105,7 @@ def test_a_released_replica_is_a_vm_like_any_other() -> None:
     copy = held(example)
     example = example.when_called("VM.promote_replica", copy).then_apply()
     assert record(example, "VM", copy)["blocked_operations"] == {"destroy": "mine"}
-    assert "replica-of-pool" not in record(example, "VM", copy)["other_config"]
+    assert record(example, "VM", copy)["held_replica"] == {}
     assert "start" in record(example, "VM", copy)["allowed_operations"]
     example.when_called("VM.promote_replica", copy).then_nothing_new()
 
@@ -112,8 +113,7 @@ def test_a_released_replica_is_a_vm_like_any_other() -> None:
 def test_a_replica_reverted_to_a_local_snapshot_is_released_too() -> None:
     example = a_copy()
     copy = held(example)
-    mark = {"object_class": "VM", "field": "other_config", "key": "replica-of-pool"}
-    example.and_given(ev.MapKeyRemoved(ref=copy, **mark))
+    example.and_given(set_state(copy, "held_replica", None))
     example.when_called("VM.promote_replica", copy).then_apply()
     assert "start" in record(example, "VM", copy)["allowed_operations"]
 
@@ -130,9 +130,7 @@ def test_images_of_old_replicas_are_merged_though_newer_ones_are_built_on_them(
     *, is_copy: bool
 ) -> None:
     """Else each replica would make the next start slower."""
-    mark = ev.MapKeySet(
-        object_class="VM", ref=VM, field="other_config", key="replica-of-pool", value="home"
-    )
+    mark = set_state(VM, "held_replica", HeldReplica(source="home"))
     example = a_disk(*([mark] if is_copy else []), hosts=1).and_given(
         an_image("first"),
         an_image("second", "first"),

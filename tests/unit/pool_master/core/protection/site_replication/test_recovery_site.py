@@ -21,7 +21,6 @@ from pool_master.core.protection.site_replication.recovery_site import (
     complete_replicas,
     decide_replica_retention,
 )
-from pool_master.core.rules.managed_state import state_keys
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.subject import SubjectConfig
@@ -29,7 +28,6 @@ from shared.settings.definitions import SITE_HANDOVER, SITE_REPLICA_RETENTION
 from shared.xenapi.enums import Role
 from shared.xenapi.jobs import JobStatus, SiteReplicationJob
 from shared.xenapi.refs import SubjectRef, VmRef, derive
-from shared.xenapi.vm_keys import SITE_SOURCE_SNAPSHOT, SITE_TIMESTAMP
 from tests.support.facts import GIB, POOL, VM, a_pool, vm_created, vm_started
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
@@ -83,7 +81,7 @@ def completed(example: Example, number: int, **asked: Any) -> Example:
 def kept(example: Example) -> list[str]:
     """The originals of the complete replicas, the newest first."""
     found = complete_replicas(example.pool, example.pool.vms[replica_of(example)])
-    return [state_keys(each)[SITE_SOURCE_SNAPSHOT] for each in found]
+    return [record(example, "VM", each.ref)["held_replica"]["copied"] for each in found]
 
 
 def pruned(example: Example) -> Example:
@@ -149,7 +147,7 @@ def test_a_replica_completes_once_and_cannot_be_backdated() -> None:
     for number, moment in ((2, now - timedelta(days=9)), (3, now + timedelta(days=9))):
         example = completed(example, number, snapshot_time=moment)
     found = complete_replicas(example.pool, example.pool.vms[replica_of(example)])
-    moments = [state_keys(each)[SITE_TIMESTAMP] for each in found]
+    moments = [record(example, "VM", each.ref)["held_replica"]["snapshot_time"] for each in found]
     assert moments == [f"{now:%Y-%m-%dT%H:%M:%SZ}"] * 3
 
 
@@ -167,16 +165,11 @@ def test_a_replica_gets_the_disks_of_its_original() -> None:
         ("data", 2 * GIB),
     ]
     example.when_called("VM.set_replica_disks", vm, DISKS).then_nothing_new()
-    mark = ev.MapKeySet(
-        object_class="VM", ref=vm, field="other_config", key="site-replica-holds-1", value="x"
-    )
-    example = (
-        example.and_given(mark)
-        .when_called("VM.set_replica_disks", vm, {"0": DISKS["0"]})
-        .then_apply()
-    )
+    for device in DISKS:
+        example.when_called("VM.set_resume_point", vm, device, UUID).then_apply()
+    example.when_called("VM.set_replica_disks", vm, {"0": DISKS["0"]}).then_apply()
     assert len(record(example, "VM", vm)["VBDs"]) == 1
-    assert "site-replica-holds-1" not in record(example, "VM", vm)["other_config"]
+    assert example.answer("VM.get_resume_points", vm) == {"0": {"base": UUID}}
 
 
 def test_only_replicas_get_disks_and_become_complete() -> None:

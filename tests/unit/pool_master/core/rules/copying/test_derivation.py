@@ -35,7 +35,6 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
-from shared.xenapi.vm_keys import REPLICA_OF
 from tests.support.facts import HOST, VM, VM_UUID, a_pool, host_uuid, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import SR, an_sr, record
@@ -171,8 +170,8 @@ WAYS: Final[dict[Derivation, Callable[[Example], tuple[Example, VmRef]]]] = {
     Derivation.BACKUP_CHECK: lambda example: imported(example, "check"),
     Derivation.SITE_REPLICA: held,
 }
-# A copy for another pool is blocked, and says whose it is.
-OTHERWISE: Final = {Derivation.SITE_REPLICA: ("blocked_operations", f"other_config:{REPLICA_OF}")}
+# A copy for another pool is blocked.
+OTHERWISE: Final = {Derivation.SITE_REPLICA: ("blocked_operations",)}
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.name)
