@@ -108,8 +108,7 @@ def import_record(
     `mode` decides whether the new VM keeps the original's identity. With "restore", it does if
     `pool_uuid` (the original's pool) is this pool and the original no longer exists. With
     "preserve" it always does, and with "import" it never does. "check" creates a temporary VM for a
-    boot test. With "check" and "restore", a pool-operator can name the job that owns the VM by the
-    UUID `job_id`.
+    boot test. With "check" and "restore", a pool-operator can name the VM's job as `job_id`.
 
     Each VIF names its network by reference, or by a key of `networks`, which describes the original
     networks. If this pool has no matching network, a restore fails, and the other modes create an

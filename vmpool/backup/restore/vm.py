@@ -87,7 +87,6 @@ def restore(
         PartialRestore: The backup is damaged, and was restored with `force`.
         BackupError: The pool has no network that corresponds to a network of the original VM.
     """
-    mode = "check" if job and job.purpose is JobPurpose.BOOT_TEST else "restore"
     name = name or (
         f"{backup.name} restored" if find_by_uuid(client, "VM", backup.vm) else backup.name
     )
@@ -112,9 +111,7 @@ def restore(
         transfer_disks(client, progress, f"Restoring {backup.name}", jobs)
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
         records = _build_import_records(backup, name, network=network, disks=disks)
-        vm = _import_record(
-            client, *records, backup.pool or pool_uuid(client), mode, job.id if job else ""
-        )
+        vm = _import_record(client, *records, backup.pool or pool_uuid(client), job=job)
         rollback.append(("VM.destroy", vm))
         if is_disconnected:
             disconnect_vifs(client, vm)
@@ -203,14 +200,15 @@ def _partial_restore_error(
     return PartialRestore(" ".join([*lines, "Check the VM before you use it."]), vm, bad)
 
 
-def _import_record(client: PoolClient, *records: Any) -> str:
+def _import_record(client: PoolClient, *records: Any, job: OwningJob | None) -> str:
     """Call `VM.import_record`, and return the new VM's reference.
 
     Raises:
         BackupError: The pool has no network for one of the VIFs.
     """
+    mode = "check" if job and job.purpose is JobPurpose.BOOT_TEST else "restore"
     try:
-        return str(client.call("VM.import_record", *records))
+        return str(client.call("VM.import_record", *records, mode, job.id if job else ""))
     except ApiError as api_error:
         if api_error.description[:2] != ["INVALID_VALUE", "network"]:
             raise
