@@ -3,18 +3,39 @@
 Like events, each kind is stored in the event log and must remain readable forever.
 """
 
-from typing import Final
+from datetime import UTC, datetime
+from typing import Any, Final
 
 from pool_master.core.state import arguments as args
 from pool_master.core.state.size import VmSize
+from shared.backup.managed_state import HeldReplica, OwningJob, WorkingSnapshot
+from shared.backup.resume_point import ResumePoint
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
-from shared.xenapi.enums import OnCrashBehaviour, Quiescence, VmOperation, VmTrigger
+from shared.xenapi.enums import (
+    JobPurpose,
+    OnCrashBehaviour,
+    Quiescence,
+    SnapshotPurpose,
+    SnapshotState,
+    VmOperation,
+    VmTrigger,
+)
 from shared.xenapi.refs import NetworkRef, SrRef, SubjectRef, VdiRef, VifRef
 from tests.support.facts import HOST, OTHER_VM, task
 
 _VDI: Final = VdiRef("OpaqueRef:vdi")
+_TIME: Final = datetime(2024, 1, 2, tzinfo=UTC)
+JOB: Final = OwningJob(JobPurpose.RESTORE, "task")
+VM_STATE: Final[dict[str, Any]] = {
+    "job": JOB,
+    "working_snapshot": WorkingSnapshot(SnapshotPurpose.BACKUP, "store", SnapshotState.INCOMPLETE),
+    "held_replica": HeldReplica(
+        source="home", copied="a", snapshot_time=_TIME, number=2, kept_until=_TIME
+    ),
+}
+_POINTS: Final = {"0": ResumePoint(base="a", base_name="b", partial_disk="c", offset=7)}
 _NEW: Final = VdiRef("OpaqueRef:new")
 
 VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
@@ -95,13 +116,17 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         end=2,
         is_compact=True,
     ),
-    args.Clone(vm_operation=VmOperation.COPY, new_vm=OTHER_VM, new_name="copy", scope=("tag:web",)),
+    args.Clone(
+        vm_operation=VmOperation.COPY, new_vm=OTHER_VM, new_name="copy", scope=("tag:web",), job=JOB
+    ),
     args.Snapshot(
         vm_operation=VmOperation.SNAPSHOT,
         quiescence=Quiescence.DISABLED,
         new_vm=OTHER_VM,
         new_name="copy",
         scope=("tag:web",),
+        **VM_STATE,
+        resume_points=_POINTS,
         incarnation=3,
         device_names={_VDI: "vdb"},
     ),
@@ -111,6 +136,8 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         new_vm=OTHER_VM,
         new_name="copy",
         scope=("tag:web",),
+        **VM_STATE,
+        resume_points=_POINTS,
         incarnation=3,
         device_names={_VDI: "vdb"},
         memory=_NEW,

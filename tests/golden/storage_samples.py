@@ -8,6 +8,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.storage import NewDisk, StorageTask, VbdConfig, VdiConfig
 from shared.xenapi.enums import VbdMode, VbdType, VdiType
 from shared.xenapi.refs import CrashdumpRef, PbdRef, SrRef, VbdRef, VdiRef
+from tests.golden.arguments import JOB
 from tests.support.facts import HOST, HOST_2, VM, task, task_uuid
 
 SR: Final = SrRef("OpaqueRef:sr")
@@ -71,6 +72,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
         is_found=True,
         is_incomplete=True,
         is_temporary=True,
+        job=JOB,
     ),
     sev.VdiRebased(
         vdi=VDI,
@@ -99,6 +101,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     ),
     sev.VbdCreated(
         vbd=VBD,
+        is_added=True,
         uuid="6a1e5f0c-0000-4000-8000-000000000005",
         config=VbdConfig(
             VM=VM,
@@ -138,6 +141,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
                 base_ref=BASE,
                 base="6a1e5f0c-0000-4000-8000-000000000007",
                 is_a_snapshot=True,
+                job=JOB,
             ),
         ),
         arguments=args.Resize(size=1),
