@@ -132,8 +132,7 @@ def import_record(
         vbd = with_changes(old_vbd, VM=created.vm)
         vbd, changes = adjust_record(draft.pool, context, "VBD", vbd)
         adjustments += label_with_device(f"VBD {vbd.userdevice}", changes)
-        device_context = replace(context, command_id=f"{context.command_id}/VBD/{number}")
-        draft.add(*_attach_own_disk(draft.pool, device_context, vbd))
+        draft.add(*_attach_own_disk(draft.pool, context, vbd, number))
     for old_vif in VIFs:
         vif = with_changes(old_vif, VM=created.vm)
         vif, changes = adjust_record(draft.pool, context, "VIF", vif)
@@ -164,8 +163,9 @@ def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob
     return owning_job(_JOB_BY_MODE[mode], job_id)
 
 
-def _attach_own_disk(pool: Pool, context: Context, vbd: VbdConfig) -> list[ev.Event]:
+def _attach_own_disk(pool: Pool, context: Context, vbd: VbdConfig, number: int) -> list[ev.Event]:
     """Return the events that create a VBD as a part of a new VM, not as a later addition."""
+    context = replace(context, command_id=f"{context.command_id}/VBD/{number}")
     return [with_changes(created, is_added=False) for created in create_vbd(pool, context, vbd)]
 
 
