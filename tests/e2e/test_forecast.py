@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from pool_master.core.state.protection.host_replication import StepFailure
 from pool_master.core.state.with_changes import with_changes
 from shared.forecast.results import VmForecast
 from tests.support.cli import create_vm, json_output, vmpool
@@ -72,6 +73,6 @@ def test_a_running_pool_is_forecast_with_its_replicas_and_scopes(tmp_path: Path)
 
     # The simulated pool creates the replica that is due, but does not repair a failing replication.
     assert outcome_later(savepoint, HOUR_S).data_loss_s == HOUR_S
-    failing = {"error": "SR_FULL", "is_overdue": True}
+    failing = {"failure": StepFailure(code="SR_FULL", text="SR_FULL"), "is_overdue": True}
     assert (outcome_later(savepoint, 9 * HOUR_S, **failing).data_loss_s or 0) >= 9 * HOUR_S
     assert outcome_later(savepoint, 9 * HOUR_S, loss_s_max=2 * HOUR_S, **failing).stays_down

@@ -57,6 +57,9 @@ from pool_master.core.state.alert import (
 )
 from pool_master.core.state.host import is_emulating
 from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.protection.host_replication import (
+    CopyingReplication,
+)
 from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
@@ -383,7 +386,9 @@ def _is_replication_snapshot(vm: Vm, event: ev.VmCreated) -> bool:
 
     Replication can take a snapshot every minute. Alerts about them would bury all other alerts.
     """
-    is_source = vm.replication is not None and vm.replication.snapshot == event.vm
+    is_source = (
+        isinstance(vm.replication, CopyingReplication) and vm.replication.snapshot == event.vm
+    )
     return is_source or REPLICATES in event.config.other_config
 
 

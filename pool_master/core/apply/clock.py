@@ -13,7 +13,7 @@ Each stored time is of one of four kinds (ADR 65):
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from msgspec import Struct
 
@@ -32,11 +32,12 @@ from pool_master.core.state.host import Host, HostMetrics
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool, Touched
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import BackupScheduleState
-from pool_master.core.state.protection.replication import (
-    FailoverRequest,
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
     Replication,
-    SiteReplication,
+    StoppedReplication,
 )
+from pool_master.core.state.protection.replication import FailoverRequest, SiteReplication
 from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
 from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task
@@ -61,7 +62,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due", "plug_due"),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
-    Replication: ("not_before",),
+    **dict.fromkeys(get_args(Replication), ("not_before",)),
     Restart: ("due_at", "not_before", "tried_at", "waits_until", "locked_since"),
     MigrationFailures: ("failed_at",),
     SiteReplication: ("not_before", "handover_until"),
@@ -71,7 +72,8 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
 }
 AGES: Final[dict[type, tuple[str, ...]]] = {
     HostMetrics: ("last_updated",),
-    Replication: ("ordered_at", "snapshot_time", "started_at"),
+    **dict.fromkeys(get_args(ActiveReplication), ("ordered_at", "snapshot_time", "started_at")),
+    StoppedReplication: ("snapshot_time",),
     SiteReplication: ("ordered_at", "snapshot_time"),
 }
 SCHEDULE_MARKS: Final[dict[type, tuple[str, ...]]] = {
@@ -168,8 +170,6 @@ class _Step:
                 moved["unremoved_domains"] = {
                     x: (n, self.move_timer(at)) for x, (n, at) in kept.items()
                 }
-            case Replication(is_ending=True):
-                del moved["not_before"]  # The end of a retention period: see recovery/clock.py.
             case _:
                 pass
         return moved

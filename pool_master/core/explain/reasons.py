@@ -47,7 +47,9 @@ from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord, VmBackup
-from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+)
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.working_snapshots import is_in_backup_schedule
@@ -172,7 +174,7 @@ def _replication_problems(pool: Pool, vm: Vm) -> Iterator[Reason]:
         if not (replication.is_overdue or replication.error):
             continue
         location = describe_location(pool, replication)
-        is_in_pool = isinstance(replication, Replication)
+        is_in_pool = isinstance(replication, ActiveReplication)
         status = "is overdue" if replication.is_overdue else "has a problem"
         failure_advice = (
             f"The last attempt failed, and will be retried: {replication.error.rstrip('.')}."
@@ -184,7 +186,7 @@ def _replication_problems(pool: Pool, vm: Vm) -> Iterator[Reason]:
             alert_selector(
                 last_alert(pool, REPLICATION_LATE_ALERT, vm.uuid, destination_pool(replication))
             ),
-            related=last_events(vm.ref, f"Vm{'' if is_in_pool else 'Site'}ReplicationOrdered"),
+            related=last_events(vm.ref, f"Vm{'' if is_in_pool else 'Site'}ReplicationConfigured"),
         )
 
 

@@ -28,6 +28,7 @@ from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.placement import eligible_hosts
 from pool_master.core.rules.replica_queries import (
     hosts_for_replica,
+    is_overdue,
     is_stopped_replica,
     replicas_of,
 )
@@ -143,7 +144,7 @@ def _is_tied(pool: Pool, vm: Vm, home: HostRef) -> bool:
     A blocked start and the `max_loss` limit of a replica are ignored.
     """
     hosts = eligible_hosts(pool, vm, srs=srs_needed_for_failover(pool, vm))
-    if vm.replication is None or not vm.replication.is_overdue:
+    if not is_overdue(vm):
         replicas = (x for x in replicas_of(pool, vm) if not is_stopped_replica(vm, x))
         hosts += [x for each in replicas for x in hosts_for_replica(pool, vm, each)]
     return not any(host != home and pool.hosts[host].enabled for host in hosts)

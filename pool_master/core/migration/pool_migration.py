@@ -26,6 +26,7 @@ from pool_master.core.rules.storage.disks import can_access_sr, disks_of, merge_
 from pool_master.core.schema.datamodel import EMPTY_MAP, operation
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.host_replication import ConfiguredReplication
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import Role, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
@@ -93,7 +94,9 @@ def _migrate_to_replica_host(
         for vbd in disks_of(pool, vm)
         if not can_access_sr(pool, host, vdi_in(pool, vbd).config.SR)
     ]
-    if replication is None or not inaccessible or not can_access_sr(pool, host, replication.sr):
+    if not isinstance(replication, ConfiguredReplication):
+        return []
+    if not inaccessible or not can_access_sr(pool, host, replication.sr):
         return []
     if error := merge_error(pool, [vm.ref, replication.replica]):
         raise error

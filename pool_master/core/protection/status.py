@@ -25,7 +25,10 @@ from pool_master.core.rules.replica_queries import is_unchanged
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import AnyReplication, Replication
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+)
+from pool_master.core.state.protection.replication import AnyReplication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -95,9 +98,11 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
     for replication in active_replications(vm):
         place = describe_location(pool, replication)
         replica = (
-            pool.vms.get(replication.replica) if isinstance(replication, Replication) else None
+            pool.vms.get(replication.replica)
+            if isinstance(replication, ActiveReplication)
+            else None
         )
-        is_deleted = isinstance(replication, Replication) and replica is None
+        is_deleted = isinstance(replication, ActiveReplication) and replica is None
         moment = EPOCH if is_deleted else replication.snapshot_time
         yield CopyStatus(
             place,
@@ -143,20 +148,20 @@ def active_replications(vm: Vm) -> list[AnyReplication]:
     """
     if source_of(vm):
         return []
-    local = vm.replication if vm.replication and not vm.replication.is_ending else None
+    local = vm.replication if isinstance(vm.replication, ActiveReplication) else None
     return [replication for replication in (local, vm.site_replication) if replication is not None]
 
 
 def describe_location(pool: Pool, replication: AnyReplication) -> str:
     """Return a phrase for the location of the replicas, such as "on host2" or "in pool b"."""
-    if isinstance(replication, Replication):
+    if isinstance(replication, ActiveReplication):
         return f"on {replica_host_names(pool, replication) or 'another host'}"
     return f"in pool {replication.pool}"
 
 
 def destination_pool(replication: AnyReplication) -> str:
     """Return the name of the pool that holds the replicas, or "" if it is this pool."""
-    return "" if isinstance(replication, Replication) else replication.pool
+    return "" if isinstance(replication, ActiveReplication) else replication.pool
 
 
 def decide_overdue_replicas(pool: Pool, context: Context) -> list[ev.Event]:
@@ -185,10 +190,12 @@ def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     for replication in active_replications(vm):
         if not _is_newly_overdue(replication, context.now) or is_unchanged(pool, vm, replication):
             continue
-        late = with_changes(replication, is_overdue=True)
-        if isinstance(late, Replication):
-            events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=late))
+        if isinstance(replication, ActiveReplication):
+            events.append(
+                ev.VmReplicationAdvanced(vm=vm.ref, replication=replication.marked_overdue())
+            )
         else:
+            late = with_changes(replication, is_overdue=True)
             events.append(ev.VmSiteReplicationAdvanced(vm=vm.ref, replication=late))
         place = describe_location(pool, replication)
         when = (

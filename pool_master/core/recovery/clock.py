@@ -26,6 +26,9 @@ from pool_master.core.schema.units import describe_offset
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.host_replication import (
+    PendingDeletion,
+)
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.settings.definitions import LOST_DISK_RETENTION, REPLICA_RETENTION
@@ -188,17 +191,12 @@ def _adjust_retention_periods(pool: Pool, now: datetime, skipped: timedelta) -> 
 
     for vm in pool.vms.values():
         replication, replica = vm.replication, vm.held_replica
-        is_retained = (
-            replication is not None and replication.is_ending and replication.not_before != EPOCH
-        )
         if (
-            replication
-            and is_retained
-            and (end := adjust(replication.not_before, longest)) != replication.not_before
+            isinstance(replication, PendingDeletion)
+            and replication.retained_until != EPOCH
+            and (end := adjust(replication.retained_until, longest)) != replication.retained_until
         ):
-            yield ev.VmReplicationAdvanced(
-                vm=vm.ref, replication=with_changes(replication, not_before=end)
-            )
+            yield ev.VmReplicationAdvanced(vm=vm.ref, replication=replication.with_retention(end))
         if vm.is_a_snapshot and replica and replica.copied and replica.kept_until != EPOCH:
             period = max(
                 minimum_retention(pool, replica.source), replica.kept_until - vm.snapshot_time

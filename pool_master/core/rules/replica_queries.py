@@ -24,21 +24,25 @@ from pool_master.core.rules.storage.disks import (
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import (
-    AnyReplication,
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+    ConfiguredReplication,
+    CopyingReplication,
+    IdleReplication,
+    PendingDeletion,
     Replication,
-    SiteReplication,
+    StoppedReplication,
 )
+from pool_master.core.state.protection.replication import AnyReplication, SiteReplication
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
-from pool_master.core.state.with_changes import with_changes
 from shared.settings.definitions import REPLICA_RETENTION
 from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, timeout_of
 from shared.storage.space_reserve import reserve_bytes
 from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
-from shared.xenapi.refs import HostRef, SrRef, VdiRef, VmRef, is_null
+from shared.xenapi.refs import NULL_TASK, NULL_VM, HostRef, SrRef, VdiRef, VmRef, is_null
 from shared.xenapi.vm_keys import FREE_FRACTION_MIN
 
 # The maximum size of a VHD, the format in which hosts send disks to each other.
@@ -79,11 +83,16 @@ def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
     stopped replication is excluded.
     """
     replication = vm.replication
-    if replication is not None and (
-        replication.is_overdue or _may_exceed_max_loss(pool, replication)
+    if is_overdue(vm) or (
+        isinstance(replication, ConfiguredReplication) and _may_exceed_max_loss(pool, replication)
     ):
         return []
     return [each for each in replicas_of(pool, vm) if not is_stopped_replica(vm, each)]
+
+
+def is_overdue(vm: Vm) -> bool:
+    """Return whether the VM's last replica on another host is too old for the failover plan."""
+    return isinstance(vm.replication, ActiveReplication) and vm.replication.is_overdue
 
 
 def is_stopped_replica(vm: Vm, replica: Vm) -> bool:
@@ -92,10 +101,10 @@ def is_stopped_replica(vm: Vm, replica: Vm) -> bool:
     Only an operator can fail over to such a replica.
     """
     replication = vm.replication
-    return replication is not None and replication.is_ending and replication.replica == replica.ref
+    return isinstance(replication, StoppedReplication) and replication.replica == replica.ref
 
 
-def _may_exceed_max_loss(pool: Pool, replication: Replication) -> bool:
+def _may_exceed_max_loss(pool: Pool, replication: ConfiguredReplication) -> bool:
     """Return whether a failover may exceed the RPO (`max_loss`), and so need an operator.
 
     The data loss is counted until the host is declared dead.
@@ -225,7 +234,7 @@ def replica_reserve_error(pool: Pool, ref: SrRef) -> OperationNotAllowed | None:
     return OperationNotAllowed(f"{sr.name_label} has less than {limit} left ({amounts})")
 
 
-def disks_to_preclone(pool: Pool, replication: Replication) -> list[Vdi]:
+def disks_to_preclone(pool: Pool, replication: ActiveReplication) -> list[Vdi]:
     """Return the disks of the last replica that still need a clone to start the next replica from.
 
     After the cloning, the disk and its clone share a base image. Only qcow2 disks in the
@@ -247,11 +256,16 @@ def is_replication_busy(pool: Pool, replication: Replication) -> bool:
     """Return whether a replica is in progress or due immediately, or `disks_to_preclone` remain.
 
     Until those disks are cloned, the last replica is not ready for the VM to move to it. The result
-    is false while the replication has a `error`.
+    is false after a step has failed.
     """
-    is_due_now = replication.started_at < replication.ordered_at
-    is_in_progress = replication.is_copying or replication.task in pool.operations or is_due_now
-    return not replication.error and (is_in_progress or bool(disks_to_preclone(pool, replication)))
+    if replication.failure is not None:
+        return False
+    if isinstance(replication, CopyingReplication) or replication.task in pool.operations:
+        return True
+    return isinstance(replication, IdleReplication) and (
+        replication.started_at < replication.ordered_at
+        or bool(disks_to_preclone(pool, replication))
+    )
 
 
 class MatchingBases(NamedTuple):
@@ -268,7 +282,9 @@ def matching_bases(pool: Pool, vm: Vm, disk: Vdi) -> MatchingBases | None:
     The result is None while an operation runs on the replica's disk.
     """
     replication = vm.replication
-    for ref, equal in replication.equal.items() if replication else ():
+    for ref, equal in (
+        replication.equal.items() if isinstance(replication, ActiveReplication) else ()
+    ):
         old, copy = pool.vdis.get(ref), pool.vdis.get(equal)
         if old is None or copy is None or old.parent != disk.parent:
             continue
@@ -287,18 +303,21 @@ def replica_cleanup_events(pool: Pool, vm: Vm, now: datetime) -> list[VmReplicat
     a VM without replication, or if neither the base nor the last replica exists.
     """
     replication = vm.replication
-    if replication is None or vm.is_a_snapshot:
+    if not isinstance(replication, ConfiguredReplication):
         return []
     days = REPLICA_RETENTION.value_in(pool.record.other_config)
     events: list[VmReplicationAdvanced] = []
-    for ref, end in ((replication.base, now), (replication.replica, now + timedelta(days=days))):
+    base = replication.base if isinstance(replication, ActiveReplication) else NULL_VM
+    for ref, end in ((base, now), (replication.replica, now + timedelta(days=days))):
         if ref in pool.vms:
-            ending = Replication(sr=replication.sr, unused=(ref,), not_before=end, is_ending=True)
-            if not events:
-                ending = with_changes(
-                    ending, unused=(*replication.leftover_refs, ref), task=replication.task
-                )
-            events.append(VmReplicationAdvanced(vm=ref, replication=ending))
+            # The first deletion takes over the leftovers and the running step.
+            deletion = PendingDeletion(
+                sr=replication.sr,
+                task=NULL_TASK if events else replication.task,
+                unused=(ref,) if events else (*replication.leftover_refs, ref),
+                retained_until=end,
+            )
+            events.append(VmReplicationAdvanced(vm=ref, replication=deletion))
     return events
 
 

@@ -18,7 +18,9 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord, BackupSchedule
-from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.protection.host_replication import (
+    PendingDeletion,
+)
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -106,13 +108,12 @@ def delete_working_snapshot(pool: Pool, snapshot: Vm) -> list[ev.Event]:
 def delete_with_disks(pool: Pool, snapshot: Vm) -> ev.Event:
     """Return the event that queues a snapshot and its disks for deletion.
 
-    The snapshot gets a stopped replication that lists the snapshot itself as unused, so the
-    replication controller (host_replication/controller.py) deletes it.
+    The replication controller (host_replication/controller.py) deletes them.
     """
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot)]
     sr = disks[0].config.SR if disks else NULL_SR
-    ending = Replication(sr=sr, unused=(snapshot.ref,), is_ending=True)
-    return ev.VmReplicationAdvanced(vm=snapshot.ref, replication=ending)
+    deletion = PendingDeletion(sr=sr, unused=(snapshot.ref,))
+    return ev.VmReplicationAdvanced(vm=snapshot.ref, replication=deletion)
 
 
 def is_in_use(pool: Pool, snapshot: Vm) -> bool:

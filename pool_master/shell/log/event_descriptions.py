@@ -475,13 +475,13 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
         case "HostDeclaredDead":
             words = {"state": "unreachable" if detail.get("survivors") else "not available"}
         case "VmReplicationConfigured" | "VmSiteReplicationConfigured":
-            replication = detail.get("replication") or {"is_ending": True}
+            replication = detail.get("replication") or {"state": "stopped"}
             target = f"pool {replication['pool']}" if "pool" in replication else "another host"
             every = f"every {replication['every_s']} s" if "every_s" in replication else "once"
-            is_ending = "is_ending" in replication
+            is_stopped = replication.get("state") == "stopped"
             words = {
                 "replicated": "no longer replicated"
-                if is_ending
+                if is_stopped
                 else f"replicated to {target} {every}"
             }
         case "VmCreated":

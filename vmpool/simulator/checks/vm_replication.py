@@ -21,7 +21,11 @@ from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+    ConfiguredReplication,
+    CopyingReplication,
+)
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import DomainState
 from shared.xenapi.refs import PbdRef, VbdRef, VdiRef, VmRef
@@ -170,8 +174,9 @@ class ReplicationChecks:
         for vm in self._checks.pool.vms.values():
             if vm.is_a_snapshot:
                 dates[vm.snapshot_of, vm.ref] = vm.snapshot_time
-            elif vm.replication is not None:
-                dates[vm.ref, "begun"] = vm.replication.started_at
+            elif isinstance(vm.replication, ConfiguredReplication):
+                if isinstance(vm.replication, ActiveReplication):
+                    dates[vm.ref, "begun"] = vm.replication.started_at
                 dates[vm.ref, "complete"] = vm.replication.snapshot_time
         return {key: f"{moment:%Y-%m-%d %H:%M:%S}" for key, moment in dates.items()}
 
@@ -182,9 +187,7 @@ class ReplicationChecks:
             self._timestamps() if isinstance(recorded.event, ClockStepped) else None
         )
         match recorded.event:
-            case ev.VmReplicationAdvanced(
-                vm=vm, replication=Replication(is_copying=True) as replication
-            ):
+            case ev.VmReplicationAdvanced(vm=vm, replication=CopyingReplication() as replication):
                 self._record_start(vm, replication.started_at)
             case sev.VdiMoved(vdi=old, to=new) if self._write_number_on(
                 new

@@ -10,7 +10,10 @@ from typing import Any, Final
 
 from pool_master.core.ha.planner import RESTART
 from pool_master.core.rules.replica_queries import replicas_of
-from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+    Replication,
+)
 from shared.xenapi.refs import NULL
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.checks.vm_replication import CLIENT_NAME, ReplicationChecks
@@ -149,9 +152,7 @@ class ReplicationClient(Client):
         """
         for vm in self._replicated_vms:
             await self._call_until_success("VM.replicate", vm, NULL, NULL, *REPLICATION_SETTINGS)
-            await self._wait_for_replication(
-                vm, lambda state: state.snapshot_time >= state.ordered_at
-            )
+            await self._wait_for_replication(vm, _is_up_to_date)
             await self._call_until_success("VM.stop_replication", vm, True)
             await self._wait_for_replication(vm, lambda _: False)
 
@@ -178,3 +179,8 @@ class ReplicationClient(Client):
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
             return
+
+
+def _is_up_to_date(state: Replication) -> bool:
+    """Return whether no replica is outstanding since the last call of VM.replicate."""
+    return not isinstance(state, ActiveReplication) or state.snapshot_time >= state.ordered_at

@@ -10,6 +10,9 @@ from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import NATS_SERVERS_KEY
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+)
 from pool_master.core.state.storage import Pbd
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import LOCK_RELEASE, READY_PORT
@@ -131,7 +134,7 @@ def has_storage_heartbeats(pool: Pool) -> bool:
 def is_replication_stalled(vm: Vm) -> bool:
     """Return whether the VM's replication is failing, is late, or has no replica yet."""
     replication = vm.replication
-    if replication is None or replication.is_ending:
+    if not isinstance(replication, ActiveReplication):
         return False
     return bool(replication.error) or replication.is_overdue or is_null(replication.replica)
 

@@ -20,6 +20,9 @@ from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.host_replication import (
+    ConfiguredReplication,
+)
 from shared.protocol.codec import datetime_from_us, datetime_to_us
 from shared.xenapi.refs import HostRef, VmRef
 from vmpool.simulator.checks.invariants import Checks
@@ -217,7 +220,11 @@ def _data_losses(before: Pool, after: Pool, events: Iterable[RecordedEvent]) -> 
                 replica = old or after.vms.get(VmRef(ref))
                 if replica is not None and (vm := before.vms.get(replica.snapshot_of)):
                     age_s = 0.0 if old is None else (now - old.snapshot_time).total_seconds()
-                    interval_s = vm.replication.every_s if vm.replication else 0
+                    interval_s = (
+                        vm.replication.every_s
+                        if isinstance(vm.replication, ConfiguredReplication)
+                        else 0
+                    )
                     losses[vm.ref] = max(age_s, interval_s, losses.get(vm.ref, 0.0))
             case _:
                 pass

@@ -6,7 +6,7 @@ For replication to another pool, see site_replication/primary_site.py.
 """
 
 from datetime import datetime, timedelta
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -17,11 +17,16 @@ from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import (
-    AnyReplication,
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+    ConfiguredReplication,
+    CopyingReplication,
+    IdleReplication,
+    PendingDeletion,
     Replication,
-    SiteReplication,
+    StoppedReplication,
 )
+from pool_master.core.state.protection.replication import AnyReplication, SiteReplication
 from pool_master.core.state.storage import Sr
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -31,15 +36,13 @@ from shared.protocol.codec import EPOCH
 from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
-from shared.xenapi.refs import NULL_SR, NULL_VM, HostRef, PbdRef, SrRef, is_null
+from shared.xenapi.refs import NULL_SR, HostRef, PbdRef, SrRef, is_null
 
 INTERVAL_S_MIN: Final = int(REPLICATION_INTERVAL_RANGE.minimum)
 INTERVAL_S_MAX: Final = REPLICATION_INTERVAL_RANGE.maximum
 # The backoff after a failed step. It doubles with each failure.
 RETRY_DELAY_S_MIN: Final = 5
 RETRY_DELAY_S_MAX: Final = 300
-
-ReplicationT = TypeVar("ReplicationT", Replication, SiteReplication)
 
 
 @call(command, role=Role.VM_ADMIN)
@@ -62,12 +65,14 @@ def replicate(
     at most `max_loss` seconds old. 0 means no limit. An omitted `every` or `max_loss` keeps its
     value. Both are initially 0. XenAPI reference 6.9.
     """
-    current = self.replication or Replication(sr=NULL_SR)
+    current = self.replication
+    if not isinstance(current, ConfiguredReplication):
+        current = StoppedReplication(sr=NULL_SR)
     every = current.every_s if every == UNCHANGED else every
     max_loss = current.loss_s_max if max_loss == UNCHANGED else max_loss
     validate_interval(every)
     is_anywhere = is_null(host) and is_null(sr)
-    current_sr = pool.srs.get(self.replication.sr) if self.replication and is_anywhere else None
+    current_sr = pool.srs.get(current.sr) if is_anywhere else None
     if current_sr is not None and replica_error(pool, self, current_sr) is None:
         target: Sr | None = current_sr  # Keep the SR, so that only changes are sent.
     else:
@@ -76,23 +81,14 @@ def replicate(
         raise OperationNotAllowed("no suitable host has a local SR and can run the VM")
     if error := replica_error(pool, self, target):
         raise error
-    replication = self.replication or Replication(sr=target.ref)
-    if replication.sr != target.ref or replication.is_ending:
-        replication = replication.with_target_sr(target.ref)
-    configured = with_changes(
-        replication,
+    new = IdleReplication(
+        sr=target.ref,
         every_s=every,
-        is_anywhere=is_anywhere,
         loss_s_max=max_loss,
+        is_anywhere=is_anywhere,
         ordered_at=context.now,
-        started_at=replication.started_at
-        if replication.is_copying
-        else EPOCH,  # EPOCH: start immediately.
-        error="",
-        attempts=0,
-        not_before=EPOCH,
     )
-    return [ev.VmReplicationConfigured(vm=self.ref, replication=configured)]
+    return [ev.VmReplicationConfigured(vm=self.ref, replication=current.reconfigured(new))]
 
 
 def validate_interval(every: int) -> None:
@@ -109,25 +105,12 @@ def stop_replication(pool: Pool, self: Vm, *, delete_replica: bool = False) -> l
     automatically, but VM.fail_over can. XenAPI reference 6.9.
     """
     replication = self.replication
-    if replication is None:
+    if not isinstance(replication, ConfiguredReplication):
         return []
     last = pool.vms.get(replication.replica)
     # After a failover, `replica` is the former base, which is only a working snapshot.
     keeps_replica = not delete_replica and last is not None and is_replica(pool, last)
-    obsolete = (replication.base,) if keeps_replica else (replication.replica, replication.base)
-    unused = (*replication.leftover_refs, *(ref for ref in obsolete if ref != NULL_VM))
-    # Keep `task`, so that objects created by a running step are deleted only after it has ended.
-    stopped = Replication(sr=replication.sr, unused=unused, task=replication.task, is_ending=True)
-    if keeps_replica:
-        last_replica = {
-            "replica": replication.replica,
-            "snapshot_time": replication.snapshot_time,
-            "size": replication.size,
-        }
-        settings = {"every_s": replication.every_s, "loss_s_max": replication.loss_s_max}
-        stopped = with_changes(
-            stopped, **last_replica, **settings, is_anywhere=replication.is_anywhere
-        )
+    stopped = replication.stopped(keeps_replica=keeps_replica)
     is_finished = not (stopped.unused or keeps_replica)
     return [ev.VmReplicationConfigured(vm=self.ref, replication=None if is_finished else stopped)]
 
@@ -149,24 +132,25 @@ def replication_status(pool: Pool, vm: Vm) -> dict[str, str]:
         return {}
     sr = pool.srs.get(replication.sr)
     status = {
-        **_common_status(replication),
         "host": replica_host_names(pool, replication),
         "sr": "" if sr is None else sr.uuid,
-        "is_anywhere": str(replication.is_anywhere).lower(),
-        "max_loss": str(replication.loss_s_max),
-        "is_copying": str(replication.is_copying).lower(),
+        "is_copying": str(isinstance(replication, CopyingReplication)).lower(),
         "task": replication.task,
         "full_copy_side": _full_copy_side(pool, vm, sr),
     }
-    if replication.is_ending:
-        status |= {
-            "state": "ending" if replication.unused else "off",
-            "ends": format_timestamp(replication.not_before),
-            "next": "",
-            "retained_replica": format_timestamp(replication.snapshot_time)
-            if replication.replica in pool.vms
-            else "",
-        }
+    if isinstance(replication, PendingDeletion):
+        status["ends"] = format_timestamp(replication.retained_until)
+        # Clients see a stopped replication without a replica.
+        replication = StoppedReplication(
+            sr=replication.sr, unused=replication.unused, failure=replication.failure
+        )
+    status |= {
+        **_common_status(replication),
+        "is_anywhere": str(replication.is_anywhere).lower(),
+        "max_loss": str(replication.loss_s_max),
+    }
+    if isinstance(replication, StoppedReplication) and replication.replica in pool.vms:
+        status["retained_replica"] = format_timestamp(replication.snapshot_time)
     return {key: value for key, value in status.items() if not is_null(value)}
 
 
@@ -188,21 +172,22 @@ def site_replication_status(_pool: Pool, vm: Vm) -> dict[str, str]:
     return {key: value for key, value in status.items() if value}
 
 
-def with_failure(replication: ReplicationT, context: Context, problem: str) -> ReplicationT:
+def retry_time(attempts: int, now: datetime) -> datetime:
+    """Return when to retry a failed step, after `attempts` earlier failures."""
+    delay_s = backoff_delay_s(attempts, initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX)
+    return now + timedelta(seconds=delay_s)
+
+
+def with_failure(replication: SiteReplication, context: Context, problem: str) -> SiteReplication:
     """Return the replication with the error text `problem`, and its retry delayed by backoff.
 
     The failure count `attempts` is incremented.
     """
-    delay = timedelta(
-        seconds=backoff_delay_s(
-            replication.attempts, initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX
-        )
-    )
     return with_changes(
         replication,
         error=problem,
         attempts=replication.attempts + 1,
-        not_before=context.now + delay,
+        not_before=retry_time(replication.attempts, context.now),
     )
 
 
@@ -219,25 +204,28 @@ def next_replica_due(replication: AnyReplication) -> datetime:
     """
     started_at = (
         replication.started_at
-        if isinstance(replication, Replication)
+        if isinstance(replication, ActiveReplication)
         else replication.snapshot_time
     )
     is_next = replication.every_s and started_at != EPOCH
     return started_at + timedelta(seconds=replication.every_s) if is_next else EPOCH
 
 
-def _common_status(replication: AnyReplication) -> dict[str, str]:
+def _common_status(replication: AnyReplication | StoppedReplication) -> dict[str, str]:
     """Return the status keys that both kinds of replication have."""
-    state = "ok" if replication.snapshot_time != EPOCH else "first"
+    if isinstance(replication, StoppedReplication):
+        state, due, ordered_at = "ending" if replication.unused else "off", EPOCH, EPOCH
+    else:
+        state = "ok" if replication.snapshot_time != EPOCH else "first"
+        state = "overdue" if replication.is_overdue else state
+        due, ordered_at = next_replica_due(replication), replication.ordered_at
     return {
-        "state": "overdue" if replication.is_overdue else state,
+        "state": state,
         "every": str(replication.every_s),
         "snapshot_time": format_timestamp(replication.snapshot_time),
-        "next": format_timestamp(next_replica_due(replication)),
+        "next": format_timestamp(due),
         "size": str(replication.size),
-        "is_config_applied": str(
-            EPOCH < replication.snapshot_time >= replication.ordered_at
-        ).lower(),
+        "is_config_applied": str(EPOCH < replication.snapshot_time >= ordered_at).lower(),
         "error": replication.error,
     }
 

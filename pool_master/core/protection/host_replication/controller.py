@@ -4,7 +4,7 @@ A VM on local storage needs a recent, consistent copy of its disks on another ho
 that copy must survive leader changes. For each replica, the controller takes a snapshot of all
 disks at one instant, sends it (replica_builder.py), and deletes the objects that are no longer
 needed. Each step is an ordinary operation, and the steps run one at a time. The VM's `replication`
-field records the progress, so any leader can continue.
+field records the progress (state/protection/host_replication.py), so any leader can continue.
 
 At most one replica per VM, and CONCURRENT_REPLICAS_MAX replicas in the pool, are in progress at a
 time.
@@ -26,7 +26,7 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.protection.host_replication.configuration import INTERVAL_S_MIN, with_failure
+from pool_master.core.protection.host_replication.configuration import INTERVAL_S_MIN, retry_time
 from pool_master.core.protection.host_replication.replica_builder import (
     next_replica_step,
     replication_advanced,
@@ -45,12 +45,18 @@ from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vb
 from pool_master.core.rules.storage.merges import cancel_blocking_merges
 from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+    CopyingReplication,
+    IdleReplication,
+    PendingDeletion,
+    Replication,
+    StoppedReplication,
+)
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import Sr, StorageTask, Vdi
 from pool_master.core.state.task import Task
 from pool_master.core.state.vm import Vm
-from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.operations import accept_storage, choose_storage_host
 from pool_master.core.storage.vdi import cloned_disk, guard_vdi
 from pool_master.core.storage.vdi import destroy as destroy_vdi
@@ -71,7 +77,6 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import (
     NULL_HOST,
     NULL_TASK,
-    NULL_VM,
     PbdRef,
     VdiRef,
     VmRef,
@@ -86,9 +91,11 @@ HOST_GRACE_PERIOD_S: Final = 600
 
 def replicated_vms(pool: Pool) -> list[Vm]:
     """Return the VMs with a `replication` record, ordered by the start of their last replica."""
-    vms = vms_where(pool, _is_replicated)
-    found = [(vm.replication.started_at, vm) for vm in vms if vm.replication]
-    return [vm for _, vm in sorted(found, key=lambda each: each[0])]
+    return sorted(vms_where(pool, _is_replicated), key=_last_start)
+
+
+def _last_start(vm: Vm) -> datetime:
+    return vm.replication.started_at if isinstance(vm.replication, ActiveReplication) else EPOCH
 
 
 def _is_replicated(vm: Vm) -> bool:
@@ -148,7 +155,7 @@ def _enable_pool_wide_replication(pool: Pool, context: Context) -> list[ev.Event
     vm = unreplicated[int(len(unreplicated) * context.chance)]
     if (target := choose_replica_sr(pool, vm, NULL_HOST)) is None:
         return []
-    replication = Replication(
+    replication = IdleReplication(
         sr=target.ref, every_s=every_s, ordered_at=context.now, is_anywhere=True
     )
     return [ev.VmReplicationConfigured(vm=vm.ref, replication=replication)]
@@ -165,9 +172,9 @@ def _holds_slot(pool: Pool, vm: Vm) -> bool:
     A replica that is waiting after a failure releases its slot.
     """
     replication = vm.replication
-    if replication is None or not replication.is_copying:
+    if not isinstance(replication, CopyingReplication):
         return False
-    return not replication.error or replication.task in pool.operations
+    return replication.failure is None or replication.task in pool.operations
 
 
 def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev.Event]:
@@ -184,12 +191,12 @@ def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev
     vm_context = replace(context, command_id=f"{context.command_id}/{vm.ref}", label=LABEL)
     if replication.task in pool.operations or context.now < replication.not_before:
         return []
-    if replication.is_ending and replication.not_before != EPOCH and not may_expire(pool, context):
+    if isinstance(replication, PendingDeletion) and _is_retained(pool, replication, context):
         return []
     try:
         if replication.task != NULL_TASK:
             _raise_if_task_failed(pool, replication)
-            replication = with_changes(replication, task=NULL_TASK)
+            replication = replication.step_ended()
         return list(_next_step_events(pool, vm, replication, vm_context, has_slot=has_slot))
     except OtherOperationInProgress as error:
         return cancel_blocking_merges(pool, error)  # The step is retried shortly.
@@ -197,15 +204,17 @@ def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev
         # No backoff applies, so the replication continues as soon as the replica's host is back.
         pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", replication.sr)]
         names = ", ".join(pool.hosts[pbd.host].name_label for pbd in pbds) or "its host"
-        waiting = with_changes(replication, task=NULL_TASK, error=f"{names} does not respond")
+        waiting = replication.sr_unreachable(f"{names} does not respond")
         return [replication_advanced(vm, waiting)] if waiting != vm.replication else []
     except XenApiError as error:
-        replication = with_changes(replication, task=NULL_TASK)
-        return [
-            replication_advanced(
-                vm, with_failure(replication, context, " ".join(error.description))
-            )
-        ]
+        failed = replication.step_failed(error, retry_time(replication.attempts, context.now))
+        return [replication_advanced(vm, failed)]
+
+
+def _is_retained(pool: Pool, deletion: PendingDeletion, context: Context) -> bool:
+    """Return whether the snapshot has a retention period that has not certainly ended (I34)."""
+    end = deletion.retained_until
+    return end != EPOCH and (context.now < end or not may_expire(pool, context))
 
 
 def _raise_if_task_failed(pool: Pool, replication: Replication) -> None:
@@ -228,21 +237,24 @@ def _next_step_events(
     """
     if ref := _next_unused(pool, replication):
         yield from _delete_unused(pool, vm, replication, ref, context)
-    elif replication.is_ending:
+    elif not isinstance(replication, ActiveReplication):
         # Inaccessible objects are deleted later. If the pool replicates all VMs, the record stays,
         # to remember that a user has excluded this VM.
-        if not (replication.unused or replication.replica in pool.vms) and (
+        has_replica = (
+            isinstance(replication, StoppedReplication) and replication.replica in pool.vms
+        )
+        if not (replication.unused or has_replica) and (
             not REPLICATION_INTERVAL.value_in(pool.record.other_config) or vm.is_a_snapshot
         ):
             yield replication_advanced(vm, None)
         else:
             yield from _clear_problem(vm, replication)
     elif (target := _replacement_sr(pool, vm, replication, context.now)) is not None:
-        yield replication_advanced(vm, replication.with_target_sr(target.ref))
-    elif not replication.is_copying:
+        yield replication_advanced(vm, replication.redirected(target.ref))
+    elif isinstance(replication, IdleReplication):
         is_due = _is_due(pool, vm, replication, context.now)
         if (uncloned := disks_to_preclone(pool, replication)) and not (
-            is_due and replication.error
+            is_due and replication.failure
         ):
             yield from _preclone_disk(pool, vm, replication, uncloned[0], context)
         elif is_due and has_slot:
@@ -255,11 +267,7 @@ def _next_step_events(
         yield from next_replica_step(pool, vm, replication, snapshot, context)
     else:
         # The snapshot failed, or a user has deleted part of it. Start the replica again.
-        leftovers = replication.leftover_refs
-        restarted = with_changes(
-            replication, snapshot=NULL_VM, copies={}, ahead={}, unused=leftovers, started_at=EPOCH
-        )
-        yield replication_advanced(vm, restarted)
+        yield replication_advanced(vm, replication.copy_abandoned())
 
 
 def _clear_problem(vm: Vm, replication: Replication) -> Iterator[ev.Event]:
@@ -267,11 +275,11 @@ def _clear_problem(vm: Vm, replication: Replication) -> Iterator[ev.Event]:
 
     Nothing is yielded while unused objects remain to be deleted.
     """
-    if replication.error and not replication.unused:
-        yield replication_advanced(vm, with_changes(replication, error="", attempts=0))
+    if replication.failure and not replication.unused:
+        yield replication_advanced(vm, replication.recovered())
 
 
-def _replacement_sr(pool: Pool, vm: Vm, replication: Replication, now: datetime) -> Sr | None:
+def _replacement_sr(pool: Pool, vm: Vm, replication: ActiveReplication, now: datetime) -> Sr | None:
     """Return a new SR for the replicas if the automatically chosen SR is no longer usable.
 
     The result is None if the current SR should be kept, or if no other SR is suitable.
@@ -279,11 +287,11 @@ def _replacement_sr(pool: Pool, vm: Vm, replication: Replication, now: datetime)
     The SR is replaced only after a failure, if it no longer exists, is full, or is unsuitable. An
     inaccessible SR is kept for HOST_GRACE_PERIOD_S.
     """
-    if not (replication.is_anywhere and replication.error):
+    if not replication.is_anywhere or replication.failure is None:
         return None
     sr = pool.srs.get(replication.sr)
     is_full = (
-        replication.error_code == SrFull.code and _intact_snapshot(pool, replication) is not None
+        replication.failure.code == SrFull.code and _intact_snapshot(pool, replication) is not None
     )
     if sr is None or is_full:
         pass
@@ -309,14 +317,16 @@ def _is_in_grace_period(pool: Pool, sr: Sr, now: datetime) -> bool:
     )
 
 
-def _intact_snapshot(pool: Pool, replication: Replication) -> Vm | None:
+def _intact_snapshot(pool: Pool, replication: ActiveReplication) -> Vm | None:
     """Return the snapshot that is being replicated, or None if it is missing or lacks a disk."""
+    if not isinstance(replication, CopyingReplication):
+        return None
     snapshot = pool.vms.get(replication.snapshot)
     is_intact = snapshot is not None and len(disks_of(pool, snapshot)) == replication.disks
     return snapshot if is_intact else None
 
 
-def _is_due(pool: Pool, vm: Vm, replication: Replication, now: datetime) -> bool:
+def _is_due(pool: Pool, vm: Vm, replication: IdleReplication, now: datetime) -> bool:
     """Return whether a new replica is due after a reconfiguration or after the interval.
 
     The interval does not apply to a halted VM whose disks have not changed.
@@ -340,12 +350,7 @@ def _reverse_if_moved(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
     exists.
     """
     replication = vm.replication
-    if (
-        replication is None
-        or replication.is_ending
-        or replication.is_copying
-        or replication.task in pool.operations
-    ):
+    if not isinstance(replication, IdleReplication) or replication.task in pool.operations:
         return []
     last, base = pool.vms.get(replication.replica), pool.vms.get(replication.base)
     vm_srs = [disk.config.SR for disk in _disks_in(pool, vm.ref)]
@@ -355,13 +360,6 @@ def _reverse_if_moved(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
     ]
     if replication.sr not in vm_srs or last is None or base is None or not former_srs:
         return []
-    reverse = with_changes(
-        replication.with_target_sr(former_srs[0]),
-        replica=replication.base,
-        base=replication.replica,
-        equal={copy: disk for disk, copy in replication.equal.items()},
-        ordered_at=now,
-    )
     return [
         set_state(last.ref, "replicates", ""),
         # Until a newer replica exists, the VM fails over to this snapshot if its new host dies.
@@ -369,12 +367,12 @@ def _reverse_if_moved(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
         ev.FieldSet(
             object_class="VM", ref=base.ref, field="snapshot_time", value=replication.snapshot_time
         ),
-        replication_advanced(vm, reverse),
+        replication_advanced(vm, replication.swapped(former_srs[0], now)),
     ]
 
 
 def _preclone_disk(
-    pool: Pool, vm: Vm, replication: Replication, copy: Vdi, context: Context
+    pool: Pool, vm: Vm, replication: IdleReplication, copy: Vdi, context: Context
 ) -> Iterator[ev.Event]:
     """Yield the events that clone a disk of the last replica in advance, for the next replica.
 
@@ -387,15 +385,12 @@ def _preclone_disk(
         context, StorageTask.CLONE, host=host, sr=replication.sr, vdi=copy.ref, new_disks=(clone,)
     )
     yield replication_advanced(
-        vm,
-        with_changes(
-            replication, ahead={**replication.ahead, copy.ref: clone.vdi}, task=context.task
-        ),
+        vm, replication.precloned(copy.ref, clone.vdi).step_started(context.task)
     )
 
 
 def _start_replica(
-    pool: Pool, vm: Vm, replication: Replication, context: Context
+    pool: Pool, vm: Vm, replication: IdleReplication, context: Context
 ) -> Iterator[ev.Event]:
     """Yield the events that take the snapshot for a new replica.
 
@@ -408,21 +403,14 @@ def _start_replica(
     has_moved = any(replication.sr == disk.config.SR for disk in disks)
     if has_moved and (target := choose_replica_sr(pool, vm, NULL_HOST)) is not None:
         # The VM is now in its replicas' SR, so they must go to another host.
-        yield replication_advanced(
-            vm,
-            with_changes(
-                replication.with_target_sr(target.ref), ordered_at=context.now, snapshot_time=EPOCH
-            ),
-        )
+        yield replication_advanced(vm, replication.displaced(target.ref, context.now))
         return
     if error := replica_error(pool, vm, pool.srs.get(replication.sr)):
         raise error
     yield from snapshot_vm(pool, context, vm, f"{vm.config.name_label}, for its replica")
     # The snapshot is taken after this time, so the reported data loss is an upper bound (I26).
-    started = with_changes(
-        replication, snapshot=created_vm(context), disks=len(disks), started_at=context.now
-    )
-    yield replication_advanced(vm, with_changes(started, task=context.task))
+    started = replication.copy_started(created_vm(context), len(disks), context.now)
+    yield replication_advanced(vm, started.step_started(context.task))
 
 
 def _next_unused(pool: Pool, replication: Replication) -> str:
@@ -458,14 +446,13 @@ def _delete_unused(
 
     A disk that is in use is left to its user.
     """
-    without_ref = with_changes(replication, unused=tuple(x for x in replication.unused if x != ref))
     try:
         if disks := _deletable_disks(pool, ref):
             yield from destroy_vdi(pool, context, disks[0])
-            yield replication_advanced(vm, with_changes(replication, task=context.task))
+            yield replication_advanced(vm, replication.step_started(context.task))
             return
         if (snapshot := pool.vms.get(VmRef(ref))) is not None:
             yield from destroy_vm(pool, context, snapshot)
     except VdiInUse:
         pass
-    yield replication_advanced(vm, without_ref)
+    yield replication_advanced(vm, replication.unused_deleted(ref))

@@ -50,7 +50,12 @@ from pool_master.core.rules.storage.disks import (
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import AlertRaised, new_alert_event
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+    ConfiguredReplication,
+    PendingDeletion,
+    StoppedReplication,
+)
 from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -60,7 +65,7 @@ from pool_master.core.vm.creation import created_vm, new_vm
 from pool_master.core.vm.snapshots import copy_vifs_with_macs
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
 from shared.limits.ranges import MAX_LOSS_RANGE
-from shared.protocol.codec import EPOCH, datetime_to_us
+from shared.protocol.codec import datetime_to_us
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import LOST_DISK_RETENTION
 from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation
@@ -74,7 +79,6 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import (
     NULL_VDI,
-    NULL_VM,
     PbdRef,
     SrRef,
     VdiRef,
@@ -230,14 +234,12 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     if days := LOST_DISK_RETENTION.value_in(pool.record.other_config):
         end = context.now + timedelta(days=days)
         former_sr = vdi_in(draft.pool, disks_of(draft.pool, self)[0]).config.SR
-        retention = Replication(sr=former_sr, unused=(self.ref,), not_before=end, is_ending=True)
+        retention = PendingDeletion(sr=former_sr, unused=(self.ref,), retained_until=end)
         draft.add(ev.VmReplicationAdvanced(vm=self.ref, replication=retention))
-    if vm.replication is not None and not vm.replication.is_ending:
+    if isinstance(vm.replication, ActiveReplication):
         draft.add(*_reverse_replication(draft.pool, vm, self, context))
-    elif vm.replication is not None and is_stopped_replica(vm, self):
-        # The snapshot now holds the VM's former disks, which no later replica may replace (I27).
-        without_replica = with_changes(vm.replication, replica=NULL_VM, snapshot_time=EPOCH)
-        draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=without_replica))
+    elif isinstance(vm.replication, StoppedReplication) and is_stopped_replica(vm, self):
+        draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.failed_over()))
     return draft.events
 
 
@@ -254,17 +256,9 @@ def _reverse_replication(pool: Pool, vm: Vm, replica: Vm, context: Context) -> l
         vm.replication,
         replace(context, command_id=f"{context.command_id}/base"),
     )
-    assert replication is not None, "the caller has checked that the VM is replicated"
+    assert isinstance(replication, ActiveReplication), "the caller has checked the state"
     disks, former_disks = disks_of(pool, vm), disks_of(pool, replica)
-    reverse = Replication(
-        sr=vdi_in(pool, former_disks[0]).config.SR,
-        every_s=replication.every_s,
-        loss_s_max=replication.loss_s_max,
-        is_anywhere=replication.is_anywhere,
-        ordered_at=context.now,
-        unused=replication.leftover_refs,
-        task=replication.task,
-    )
+    reverse = replication.failed_over(vdi_in(pool, former_disks[0]).config.SR, context.now)
     snapshotted: list[ev.Event] = []
     with suppress(XenApiError):
         snapshotted = snapshot_vm(
@@ -278,9 +272,7 @@ def _reverse_replication(pool: Pool, vm: Vm, replica: Vm, context: Context) -> l
             for number, vbd in enumerate(disks)
             if copies.get(vbd.config.userdevice) in source_of_copy
         }
-        reverse = with_changes(
-            reverse, base=created_vm(snapshot_context), replica=replication.base, equal=equal
-        )
+        reverse = reverse.with_common_base(created_vm(snapshot_context), replication.base, equal)
     return [*snapshotted, ev.VmReplicationAdvanced(vm=vm.ref, replication=reverse)]
 
 
@@ -350,7 +342,7 @@ def _data_loss(pool: Pool, vm: Vm, replica: Vm, context: Context) -> timedelta:
     """
     replication = vm.replication
     if (
-        replication is not None
+        isinstance(replication, ActiveReplication)
         and replication.replica == replica.ref
         and is_unchanged(pool, vm, replication)
     ):
@@ -376,7 +368,9 @@ def _last_write_time(pool: Pool, vm: Vm, context: Context) -> datetime:
 
 def _max_data_loss(vm: Vm) -> timedelta:
     """Return the VM's `max_loss` for automatic failover, or timedelta.max if it has no limit."""
-    limit_s = MAX_LOSS_RANGE.clamp(vm.replication.loss_s_max) if vm.replication else 0
+    if not isinstance(vm.replication, ConfiguredReplication):
+        return timedelta.max
+    limit_s = MAX_LOSS_RANGE.clamp(vm.replication.loss_s_max)
     return timedelta(seconds=limit_s) if limit_s else timedelta.max
 
 

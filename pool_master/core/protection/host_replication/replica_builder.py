@@ -27,7 +27,10 @@ from pool_master.core.rules.storage.disks import (
     vdi_in,
 )
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.replication import Replication
+from pool_master.core.state.protection.host_replication import (
+    CopyingReplication,
+    Replication,
+)
 from pool_master.core.state.storage import StorageTask, Vdi, VdiConfig
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -37,11 +40,11 @@ from pool_master.core.storage.vdi import cloned_disk, created_vdi, guard_vdi, ne
 from pool_master.core.vm.creation import created_vm
 from shared.xenapi.enums import VdiOperation
 from shared.xenapi.errors import SrHasNoPbds
-from shared.xenapi.refs import NULL_VM, VdiRef
+from shared.xenapi.refs import VdiRef
 
 
 def next_replica_step(
-    pool: Pool, vm: Vm, replication: Replication, snapshot: Vm, context: Context
+    pool: Pool, vm: Vm, replication: CopyingReplication, snapshot: Vm, context: Context
 ) -> Iterator[ev.Event]:
     """Yield the events of the next step for the first incomplete disk of the new replica.
 
@@ -55,10 +58,7 @@ def next_replica_step(
             yield from _create_replica_disk(pool, vm, replication, disk, context)
             return
         if copy.missing:  # The import was interrupted.
-            copies = {key: value for key, value in replication.copies.items() if value != copy.ref}
-            yield replication_advanced(
-                vm, with_changes(replication, copies=copies, unused=(*replication.unused, copy.ref))
-            )
+            yield replication_advanced(vm, replication.disk_discarded(copy.ref))
             return
         if copy.content != disk.uuid:
             yield from _send_disk(pool, vm, replication, (disk, copy), context)
@@ -67,7 +67,7 @@ def next_replica_step(
 
 
 def _create_replica_disk(
-    pool: Pool, vm: Vm, replication: Replication, disk: Vdi, context: Context
+    pool: Pool, vm: Vm, replication: CopyingReplication, disk: Vdi, context: Context
 ) -> Iterator[ev.Event]:
     """Yield the events that provide the destination disk to which `disk` will be sent.
 
@@ -90,15 +90,7 @@ def _create_replica_disk(
         else None
     )
     if precloned is not None and precloned.is_pristine and not vbds_of_vdi(pool, precloned.ref):
-        remaining = {
-            key: value for key, value in replication.ahead.items() if value != precloned.ref
-        }
-        yield replication_advanced(
-            vm,
-            with_changes(
-                replication, copies={**replication.copies, disk.ref: precloned.ref}, ahead=remaining
-            ),
-        )
+        yield replication_advanced(vm, replication.disk_added(disk.ref, precloned.ref))
         return
     name = f"{disk.config.name_label or disk.uuid}, copied"
     if previous_disk is None:
@@ -117,11 +109,13 @@ def _create_replica_disk(
         vdi=planned.source,
         new_disks=(planned,),
     )
-    copies = {**replication.copies, disk.ref: created_vdi(context)}
-    yield replication_advanced(vm, with_changes(replication, copies=copies, task=context.task))
+    added = replication.disk_added(disk.ref, created_vdi(context))
+    yield replication_advanced(vm, added.step_started(context.task))
 
 
-def _incremental_base(pool: Pool, replication: Replication, disk: Vdi) -> tuple[Vdi, Vdi] | None:
+def _incremental_base(
+    pool: Pool, replication: CopyingReplication, disk: Vdi
+) -> tuple[Vdi, Vdi] | None:
     """Return the previous snapshot's disk and its replica, as the base for sending `disk`.
 
     The result is None if an incremental transfer is not possible.
@@ -144,14 +138,14 @@ def _incremental_base(pool: Pool, replication: Replication, disk: Vdi) -> tuple[
     return None
 
 
-def _check_free_space(pool: Pool, replication: Replication, needed: int) -> None:
+def _check_free_space(pool: Pool, replication: CopyingReplication, needed: int) -> None:
     """Raise an error unless the SR can store `needed` bytes and keep a reserve for its VMs."""
     if error := replica_space_error(pool.srs[replication.sr], needed):
         raise error
 
 
 def _send_disk(
-    pool: Pool, vm: Vm, replication: Replication, disks: tuple[Vdi, Vdi], context: Context
+    pool: Pool, vm: Vm, replication: CopyingReplication, disks: tuple[Vdi, Vdi], context: Context
 ) -> Iterator[ev.Event]:
     """Yield the events that send a disk, or its changes, to the replica's host.
 
@@ -165,11 +159,11 @@ def _send_disk(
     )
     base = old if is_unmodified_clone else None
     yield from decide_disk_send(pool, disk, copy, base, context, holds=base.uuid if base else "")
-    yield replication_advanced(vm, with_changes(replication, task=context.task))
+    yield replication_advanced(vm, replication.step_started(context.task))
 
 
 def _complete_replica(
-    pool: Pool, vm: Vm, replication: Replication, snapshot: Vm, context: Context
+    pool: Pool, vm: Vm, replication: CopyingReplication, snapshot: Vm, context: Context
 ) -> Iterator[ev.Event]:
     """Yield the events that create the replica, and mark the previous one as unused.
 
@@ -186,24 +180,8 @@ def _complete_replica(
         new_name=name,
         snapshot_time=replication.started_at,
     )
-    old = tuple(ref for ref in (replication.replica, replication.base) if ref != NULL_VM)
     size = sum(pool.vdis[copy].physical_utilisation for copy in replication.copies.values())
-    completed = with_changes(
-        replication,
-        replica=created_vm(context),
-        base=snapshot.ref,
-        snapshot_time=replication.started_at,
-        size=size,
-        snapshot=NULL_VM,
-        equal=replication.copies,
-        copies={},
-        ahead={},
-        unused=(*replication.unused, *old, *replication.ahead.values()),
-        error="",
-        attempts=0,
-        is_overdue=False,
-    )
-    yield replication_advanced(vm, completed)
+    yield replication_advanced(vm, replication.copy_completed(created_vm(context), size))
 
 
 def replication_advanced(vm: Vm, replication: Replication | None) -> ev.VmReplicationAdvanced:

@@ -15,7 +15,11 @@ from pool_master.core.rules.networks.pifs import pif_ids
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.network import NetworkConfig
 from pool_master.core.state.protection.backup import BackupSchedule
-from pool_master.core.state.protection.replication import Replication, SiteReplication
+from pool_master.core.state.protection.host_replication import (
+    IdleReplication,
+    StepFailure,
+)
+from pool_master.core.state.protection.replication import SiteReplication
 from pool_master.core.state.with_changes import with_changes
 from shared.xenapi.enums import BackupState, HostOperation, MessageClass, VmOperation
 from shared.xenapi.errors import HandleInvalid
@@ -154,7 +158,8 @@ def test_a_restart_is_explained_by_what_ended_the_guest() -> None:
 
 
 def test_an_overdue_replica_is_explained_by_its_error() -> None:
-    late = Replication(sr=SR, every_s=60, is_overdue=True, error="SR_FULL")
+    failure = StepFailure(code="SR_FULL", text="SR_FULL")
+    late = IdleReplication(sr=SR, every_s=60, is_overdue=True, failure=failure)
     ordered = ev.VmReplicationConfigured(vm=VM, replication=late)
     found = told(VM, *a_pool(), *an_sr(1, 2), vm_created(), ordered)[1]
     advice = "The last attempt failed, and will be retried: SR_FULL."

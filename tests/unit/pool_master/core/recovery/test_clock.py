@@ -48,6 +48,7 @@ DATES: Final = {
     "ClockSteps.lowest_us",
     "ForecastState.completed_at",
     "ClockSteps.net_us",
+    "PendingDeletion.retained_until",
     "PifMetrics.last_updated",
     "Subject.valid_until_us",
     "TlsCertificate.not_after",

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from pool_master.core.ha.planner import layout_of, max_failures
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.protection.host_replication import controller
 from pool_master.core.protection.host_replication.configuration import RETRY_DELAY_S_MIN
@@ -20,6 +21,9 @@ from pool_master.core.protection.status import decide_overdue_replicas
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.replica_queries import protecting_replicas, replicas_of
 from pool_master.core.state.alert import AlertRaised
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+)
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
@@ -183,7 +187,7 @@ def test_a_replica_requested_during_another_follows_it() -> None:
     go_on(example.after(1))
     (replica,) = replicas_of(example.pool, example.vm())
     order = example.vm().replication
-    assert order is not None
+    assert isinstance(order, ActiveReplication)
     assert replica.snapshot_time >= order.ordered_at
 
 
@@ -270,6 +274,28 @@ def test_a_failed_deletion_of_a_stopped_replication_is_cleared_by_its_retry() ->
     assert "error" not in record(example, "VM", VM)["replication"]
 
 
+def test_the_retry_delay_of_a_stopped_replication_is_no_retention_period() -> None:
+    example = ordered()
+    go_on(example)
+    _fail_next(
+        example.when_called("VM.stop_replication", VM, True).then_apply(), StorageTask.DESTROY
+    )
+    assert "ends" not in record(example, "VM", VM)["replication"]
+    example.after(-3600).and_given(ClockStepped(by_us=-3600 * 1_000_000))
+    go_on(example.after(RETRY_DELAY_S_MIN))
+    assert example.vm().replication is None
+
+
+def test_stopping_the_replication_of_a_retained_snapshot_does_not_delete_it() -> None:
+    example = ordered()
+    go_on(example)
+    (replica,) = replicas_of(example.pool, example.vm())
+    example = example.and_given(ev.VmHalted(vm=VM, reason="shut down"))
+    go_on(example.when_called("VM.destroy", VM).then_apply())
+    go_on(example.when_called("VM.stop_replication", replica.ref, False).then_apply())
+    assert replica.ref in example.pool.vms
+
+
 def test_a_replica_in_progress_waits_for_its_dead_host() -> None:
     example = ordered()
     step(example)
@@ -285,7 +311,7 @@ def test_a_huge_max_loss_in_an_old_log_does_not_prevent_the_failover() -> None:
     example = ordered()
     go_on(example)
     order = example.vm().replication
-    assert order is not None
+    assert isinstance(order, ActiveReplication)
     huge = ev.VmReplicationConfigured(vm=VM, replication=replace(order, loss_s_max=10**18))
     example.and_given(
         huge,
@@ -492,7 +518,7 @@ def test_nothing_is_left_of_a_destroyed_vm_whose_replicated_data_was_deleted() -
     example = ordered()
     go_on(example)
     order = example.vm().replication
-    assert order is not None
+    assert isinstance(order, ActiveReplication)
     example = example.when_called("VM.destroy", order.base).then_apply()
     example = example.and_given(ev.VmHalted(vm=VM, reason="shut down"))
     example = example.when_called("VM.destroy", VM).then_apply()
@@ -605,5 +631,5 @@ def test_a_vm_that_moved_to_its_replicas_sr_is_replicated_to_another_host() -> N
     )
     go_on(example.after(EVERY))
     order = example.vm().replication
-    assert order is not None
+    assert isinstance(order, ActiveReplication)
     assert order.sr == SR
