@@ -41,6 +41,24 @@ SR_TYPE_TEST: Final = re.compile(
     r"""(?:(?:sr|storage|srs\[[\w.]+\])(?:\.type|\["type"\])|sr_type|kind\.name|get_type".*\))"""
     rf""" (?:[=!]=|in|not in) [(\[{{]?{_SR_TYPE}|startswith\("/dev/"\)"""
 )
+# For each pattern, the only files and packages in which it may occur.
+DRIVER_KNOWLEDGE: Final = {
+    # A decision on a driver.
+    r"(?:is|is not|[=!]=|in|case) [(\[{]?SrDriver\.": ("shared/storage/sr_types.py",),
+    # Ceph's names. A disk that is not a file or device has `network_access`.
+    r"""\.RBD\b|\bRBD_|\.rbd\b|\brbd_|["'](?:rbd:?|ceph)["']|CephConfig""": (
+        "shared/storage/drivers/ceph.py",
+        "shared/storage/drivers/device_config.py",
+        "shared/storage/sr_types.py",
+        "host_agent/core/domains/errors.py",  # It recognizes QEMU's message about an image.
+        "host_agent/core/domains/storage_pool_xml.py",
+        "host_agent/shell/storage/volumes.py",
+    ),
+    r"\b(?:File|Nfs|IsoLibrary|Lvm|Iscsi|Hba)Config\b": (
+        "shared/storage/",
+        "host_agent/shell/storage/lvm/",
+    ),
+}
 UNORDERED_CALLS: Final = ("set", "frozenset")
 KEEPING_ORDER: Final = ("list", "tuple", "enumerate", "iter", "next", "zip", "map", "filter")
 
@@ -113,12 +131,11 @@ def test_each_directory_of_unit_tests_mirrors_a_package() -> None:
 
 def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
     """A new type would silently take the wrong branch. Ask its `SrType` instead."""
-    # The first defines the types' locations, and the second examines the devices of a guest.
-    exempt = ("shared/storage/sr_locations.py", "vmpool/backup/file_restore/file_reader.py")
+    exempt = "vmpool/backup/file_restore/file_reader.py"  # It examines the devices of a guest.
     found = [
         f"{name_of(path)}: {test[0]}"
         for path in python_files("pool_master", "host_agent", "vmpool", "shared")
-        if name_of(path) not in exempt
+        if name_of(path) != exempt
         for test in SR_TYPE_TEST.finditer(path.read_text(encoding="utf-8"))
     ]
     assert found == []
@@ -136,6 +153,34 @@ def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
 )
 def test_a_decision_on_the_name_of_an_sr_type_is_recognized(source: str) -> None:
     assert SR_TYPE_TEST.search(source)
+
+
+def test_only_a_driver_knows_its_sr_type() -> None:
+    """Add a capability to `SrType`, or a property to `DeviceConfig`, instead of a branch."""
+    found = [
+        f"{name_of(path)}: {use[0]}"
+        for path in python_files("pool_master", "host_agent", "vmpool", "shared")
+        for code in [LONG_STRING.sub("", path.read_text(encoding="utf-8"))]
+        for pattern, owners in DRIVER_KNOWLEDGE.items()
+        if not name_of(path).startswith(owners)
+        for use in re.finditer(pattern, code)
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "kind.driver is SrDriver.CEPH",
+        "case SrDriver.LVM:",
+        "access.protocol is NetworkProtocol.RBD",
+        'source.startswith("rbd:")',
+        "isinstance(storage.parsed, CephConfig)",
+        "isinstance(storage.parsed, NfsConfig)",
+    ],
+)
+def test_a_branch_on_a_driver_is_recognized(source: str) -> None:
+    assert any(re.search(pattern, source) for pattern in DRIVER_KNOWLEDGE)
 
 
 def is_unordered(node: ast.expr) -> bool:

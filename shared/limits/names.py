@@ -137,6 +137,18 @@ def is_server(text: str) -> TypeGuard[Server]:
     return _SERVER.fullmatch(text) is not None
 
 
+def host_and_port(host: str) -> tuple[str, str]:
+    """Split a server's address into host and port, which is "" if absent.
+
+    An IPv6 address with a port must be in brackets.
+    """
+    if host.startswith("["):
+        name, _, port = host[1:].partition("]")
+        return name, port.removeprefix(":")
+    name, _, port = host.partition(":") if host.count(":") == 1 else (host, "", "")
+    return name, port
+
+
 def is_guest_address(text: str) -> TypeGuard[GuestAddress]:
     """Return whether `text` is a unicast IP address that means the same on every host.
 

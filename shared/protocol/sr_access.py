@@ -15,8 +15,6 @@ from shared.storage.luns import Reservation
 # The volume of the storage heartbeat. All hosts write to it, each to its own slot.
 HEARTBEAT_VOLUME: Final = "heartbeat"
 HEARTBEAT_VOLUME_SIZE: Final = 4 << 20
-# With this key of `device_config`, a host that attaches an SR preempts the keys of another pool.
-CLEAR_KEYS: Final = "clear_keys"
 # The limits on the volumes and on the keys in one request.
 VOLUMES_MAX: Final = 20_000
 KEYS_MAX: Final = 1_024

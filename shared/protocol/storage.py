@@ -8,8 +8,8 @@ from shared.protocol.action import Action
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.vtpm import CopyVtpm
-from shared.storage.sr_locations import RbdAccess, sr_location
-from shared.storage.sr_types import SrType, type_named
+from shared.storage.drivers.device_config import DeviceConfig, NetworkAccess
+from shared.storage.sr_types import SrType, type_named, type_or_default
 from shared.xenapi.enums import Quiescence
 
 
@@ -35,16 +35,21 @@ class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return type_named(self.type)
 
     @property
+    def parsed(self) -> DeviceConfig:
+        """Return `device_config` as the SR's type understands it."""
+        return type_or_default(self.type).parse(self.device_config, self.sr_uuid)
+
+    @property
     def location(self) -> str:
-        """Return the SR's location on the host (`sr_location`)."""
-        return sr_location(self.type, self.device_config, self.sr_uuid)
+        """Return the SR's location on the host."""
+        return self.parsed.location
 
 
 class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A disk of a domain.
 
     Attributes:
-        source: A file or block device on the host or, with `rbd`, a Ceph image as rbd:POOL/IMAGE.
+        source: A file or block device on the host or, with `network_access`, PROTOCOL:NAME.
         is_shared: The disk is on shared storage.
         is_sharable: Several VMs may attach the disk.
         layers: The names of its backing files, from the top of the chain down.
@@ -59,7 +64,7 @@ class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_cdrom: bool = False
     is_shared: bool = False
     is_sharable: bool = False
-    rbd: RbdAccess | None = None
+    network_access: NetworkAccess | None = None
     layers: tuple[str, ...] = ()
     serial: str = ""
     storage: StorageConfig | None = None

@@ -9,18 +9,16 @@ from typing import Final
 
 from msgspec import Struct
 
-from shared.limits.names import is_server
-from shared.storage.sr_locations import (
-    CHAP_PASSWORD,
-    CHAP_USER,
-    PORT,
-    SCSI_ID,
-    TARGET,
-    TARGET_IQN,
-    host_and_port,
-)
+from shared.limits.names import host_and_port, is_server
 from shared.xenapi.errors import InvalidValue, ReportedError
 
+# XenServer's keys for a shared LUN. An SR on an HBA's LUN has only the SCSI id.
+TARGET, PORT, TARGET_IQN, SCSI_ID = "target", "port", "targetIQN", "SCSIid"
+CHAP_USER, CHAP_PASSWORD, CHAP_SECRET = "chapuser", "chappassword", "chappassword_secret"
+# The volume group on a shared LUN is named with this prefix and the SR's UUID.
+SHARED_GROUP_PREFIX: Final = "vmpool-"
+# With this key of `device_config`, a host that attaches an SR preempts the keys of another pool.
+CLEAR_KEYS: Final = "clear_keys"
 # The key of device_config that permits SR.create to erase a LUN. Its value is the LUN's SCSI id.
 ERASE: Final = "erase"
 # The key that restricts the logins to some of the portals that a target advertises.

@@ -1,34 +1,38 @@
 """The types of SRs, and what the SRs of each type can do.
 
 Masters, hosts and clients decide on the capabilities of an `SrType`, never on its name. A new type
-is therefore an entry in this table and a driver, and no other code needs to know about it.
+is therefore an entry in this table, a `DeviceConfig` in drivers/, and a driver on the hosts. No
+other code needs to know about it.
 """
 
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from shared.storage.sr_locations import (
+from shared.storage.drivers.ceph import CephConfig
+from shared.storage.drivers.device_config import DeviceConfig
+from shared.storage.drivers.directory import (
+    LOCATION,
+    SERVER,
+    SERVER_PATH,
+    FileConfig,
+    IsoLibraryConfig,
+    NfsConfig,
+)
+from shared.storage.drivers.lvm import HbaConfig, IscsiConfig, LvmConfig
+from shared.storage.luns import (
     CHAP_PASSWORD,
     CHAP_SECRET,
     CHAP_USER,
-    FILE,
-    ISO,
-    LOCATION,
-    LVM,
-    LVM_HBA,
-    LVM_ISCSI,
-    NFS,
     PORT,
-    RBD,
     SCSI_ID,
-    SERVER,
-    SERVER_PATH,
     TARGET,
     TARGET_IQN,
 )
 from shared.xenapi.errors import SrUnknownDriver
 
+FILE, NFS, LVM, RBD, ISO = "file", "nfs", "lvm", "rbd", "iso"
+LVM_ISCSI, LVM_HBA = "lvmoiscsi", "lvmohba"
 QCOW2, RAW = "qcow2", "raw"
 # The capabilities of hosts that can use a volume group on a shared LUN: on a LUN that the machine
 # already sees, and on a LUN that needs an iSCSI login.
@@ -57,6 +61,7 @@ class SrType:
     """A type of SR.
 
     Attributes:
+        config_class: The class that validates and interprets the SR's `device_config`.
         device_config: A description of each key of the SR's `device_config`.
         formats: The supported disk formats, the default first.
         is_shared: Whether such SRs are shared; None if the user chooses.
@@ -71,6 +76,7 @@ class SrType:
     name: str
     doc: str
     driver: SrDriver
+    config_class: type[DeviceConfig]
     device_config: dict[str, str]
     formats: tuple[str, ...] = (RAW,)
     is_shared: bool | None = None
@@ -79,6 +85,10 @@ class SrType:
     needs_fencing: bool = False
     transport: LunTransport | None = None
     host_capability: str = ""
+
+    def parse(self, device_config: dict[str, str], sr_uuid: str = "") -> DeviceConfig:
+        """Return a `device_config` as this type understands it. It is not validated."""
+        return self.config_class(device_config, sr_uuid)
 
     @property
     def has_files(self) -> bool:
@@ -107,6 +117,7 @@ _TYPES: Final = (
         name=FILE,
         doc="Disks in a directory",
         driver=SrDriver.DIRECTORY,
+        config_class=FileConfig,
         device_config={LOCATION: "the directory"},
         formats=(QCOW2, RAW),
     ),
@@ -114,6 +125,7 @@ _TYPES: Final = (
         name=NFS,
         doc="Disks on an NFS share, or in a directory that is mounted on every host",
         driver=SrDriver.DIRECTORY,
+        config_class=NfsConfig,
         device_config={
             SERVER: "the server",
             SERVER_PATH: "the path of the share on the server",
@@ -126,6 +138,7 @@ _TYPES: Final = (
         name=LVM,
         doc="Disks in an LVM volume group of a host",
         driver=SrDriver.LVM,
+        config_class=LvmConfig,
         device_config={
             "vg": "the volume group",
             "device": "the block devices from which to create the volume group, separated by commas",
@@ -139,6 +152,7 @@ _TYPES: Final = (
         name=RBD,
         doc="Disks in a pool of a Ceph cluster",
         driver=SrDriver.CEPH,
+        config_class=CephConfig,
         device_config={
             "hosts": "the Ceph monitors, separated by commas",
             "pool": "the pool",
@@ -151,12 +165,14 @@ _TYPES: Final = (
         name=ISO,
         doc="ISO images in a directory or an NFS share",
         driver=SrDriver.ISO_LIBRARY,
+        config_class=IsoLibraryConfig,
         device_config={LOCATION: "the directory, or SERVER:/PATH"},
     ),
     SrType(
         name=LVM_ISCSI,
         doc="Disks in an LVM volume group on an iSCSI LUN that all hosts share",
         driver=SrDriver.LVM,
+        config_class=IscsiConfig,
         device_config={
             TARGET: "the addresses of the target's portals, separated by commas",
             PORT: "the TCP port of the portals (default: 3260)",
@@ -177,6 +193,7 @@ _TYPES: Final = (
         name=LVM_HBA,
         doc="Disks in an LVM volume group on a Fibre Channel or SAS LUN that all hosts share",
         driver=SrDriver.LVM,
+        config_class=HbaConfig,
         device_config={SCSI_ID: _SCSI_ID_DOC},
         formats=(QCOW2, RAW),
         is_shared=True,

@@ -32,7 +32,7 @@ SAMPLES: Final[Mapping[str, str]] = {
     "bootloader_args": "-q",
 }
 # With all that may be left out; without what excludes other members; and with nothing of it.
-LEFT_OUT: Final = ((), ("base", "post_install", "rbd", "network", "kernel"), None)
+LEFT_OUT: Final = ((), ("base", "post_install", "network_access", "network", "kernel"), None)
 DEVICE_CONFIGS: Final = (
     ("file", {"location": "/srv/file"}),
     ("nfs", {"server": "nas", "serverpath": "/srv/nfs"}),

@@ -18,11 +18,12 @@ from host_agent.core.incoming_migration.definitions import (
     vm_of,
     with_local_backing_chains,
 )
-from host_agent.shell.images.qemu_img import file_options, rbd_options
+from host_agent.shell.images.qemu_img import file_options
+from host_agent.shell.storage.volumes import rbd_options
 from pool_master.core.rules.storage.unknown_disks import is_plain_location
 from shared.protocol.messages import DomainConfig, IncomingVmPermit
 from shared.protocol.requests.found_domains import HARDWARE
-from shared.storage.sr_locations import RbdAccess
+from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.errors import XenApiError
 from tests.fuzz.inputs import damaged, text, value_of
 from tests.support.lab.libvirt_calls import migration_call
@@ -148,7 +149,7 @@ def name_anything(chance: random.Random) -> None:
     name, other = text(chance), text(chance)
     for place in (
         file_options(Path(f"/{name}"), "raw"),
-        rbd_options(name, RbdAccess(hosts=(other,)), b""),
+        rbd_options(name, NetworkAccess(protocol=NetworkProtocol.RBD, hosts=(other,)), b""),
     ):
         parts = [part.replace(",,", ",") for part in OPTION.findall(place.arguments)]
         pairs = dict(part.partition("=")[::2] for part in parts if part)

@@ -29,8 +29,7 @@ from shared.protocol.codec import decode
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import ReportBatch
 from shared.protocol.storage import StorageConfig
-from shared.storage.luns import Reservation
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX, Reservation
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 from tests.support import spec
 from tests.support.facts import MASTER, POOL, a_pool, host_ref, host_uuid, master_elected

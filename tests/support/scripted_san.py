@@ -30,6 +30,8 @@ from shared.process.files import write_atomically
 from shared.process.programs import die_with_parent
 from shared.protocol.storage import StorageConfig, StorageObservation
 from shared.storage.luns import (
+    CHAP_PASSWORD,
+    SCSI_ID,
     IscsiTarget,
     Lun,
     LunContent,
@@ -41,7 +43,6 @@ from shared.storage.luns import (
     Reservation,
     check_new_lun,
 )
-from shared.storage.sr_locations import CHAP_PASSWORD, SCSI_ID
 from shared.storage.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from tests.support.luns import TARGET_IQN
 from tests.support.pool import Process, RunningPool

@@ -23,8 +23,7 @@ from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.volumes import LibvirtCalls
 from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.protocol.storage import DiskSpec, StorageConfig
-from shared.storage.luns import Lun, LunContent
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX, Lun, LunContent
 from shared.xenapi.errors import VdiInUse
 from tests.support.lab.lvm import loop_device, needs_lvm
 from tests.support.loop_volumes import LoopLvm, loop_lvm

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Final
 
 from shared.storage.disk_locks import lock_error
-from shared.storage.sr_locations import RBD_PREFIX
+from shared.storage.drivers.device_config import NetworkProtocol
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
     BootloaderFailed,
@@ -102,7 +102,7 @@ def _start_error(code: int, text: str, vm_uuid: str) -> XenApiError:
     if code in _BAD_DEFINITION:
         return ValueNotSupported("domain", vm_uuid, text)
     if IMAGE_MISSING.search(text) and (image := _IMAGE.search(text)):
-        return VdiMissing("", RBD_PREFIX + "/".join(image.groups()))
+        return VdiMissing("", NetworkProtocol.RBD.prefix + "/".join(image.groups()))
     if any(emulator in lower for emulator in _EMULATOR_TEXTS):
         return FailedToStartEmulator(vm_uuid, "qemu", text)
     return DomainBuilderError("start", str(code), text)

@@ -9,10 +9,10 @@ import re
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
-from host_agent.core.domains.xml import add_ceph
+from host_agent.core.domains.xml import add_network_access
 from shared.limits.names import is_store_name, is_uuid, validate
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import rbd_access
+from shared.storage.drivers.ceph import CephConfig
 from shared.xenapi.errors import SrUnknownDriver
 
 NAME: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\.raw")
@@ -29,6 +29,13 @@ def pool_name(storage: StorageConfig) -> str:
     return f"vmpool-{storage.sr_uuid}"
 
 
+def ceph_config(storage: StorageConfig) -> CephConfig:
+    """Return the device_config of a Ceph SR. Raise SrUnknownDriver for an SR of another type."""
+    if not isinstance(config := storage.parsed, CephConfig):
+        raise SrUnknownDriver(storage.type)
+    return config
+
+
 def pool_xml(storage: StorageConfig) -> str:
     """Return the XML of a Ceph SR's storage pool.
 
@@ -36,15 +43,13 @@ def pool_xml(storage: StorageConfig) -> str:
         InvalidValue: a name is invalid.
         SrUnknownDriver: the SR is of another type.
     """
-    config = storage.device_config
-    if (access := rbd_access(storage.type, config)) is None:
-        raise SrUnknownDriver(storage.type)
+    config = ceph_config(storage)
     pool = Element("pool", type="rbd")
     _text(pool, "name", pool_name(storage))
     _text(pool, "uuid", validate(storage.sr_uuid, is_uuid, "uuid"))
     source = SubElement(pool, "source")
-    _text(source, "name", validate(config["pool"], is_store_name, "pool"))
-    add_ceph(source, access)
+    _text(source, "name", validate(config.pool, is_store_name, "pool"))
+    add_network_access(source, config.network_access)
     return tostring(pool, encoding="unicode")
 
 

@@ -47,6 +47,7 @@ from host_agent.core.domains.scheduling import (
 )
 from host_agent.core.guest_agent.responses import CHANNEL
 from shared.limits.names import (
+    host_and_port,
     is_directory_path,
     is_image_format,
     is_server,
@@ -65,7 +66,7 @@ from shared.protocol.requests.found_domains import HARDWARE
 from shared.protocol.requests.metrics import SAMPLE_INTERVAL_S
 from shared.protocol.storage import DiskConfig
 from shared.storage.disk_names import drive_letters
-from shared.storage.sr_locations import RBD_PREFIX, RbdAccess, host_and_port
+from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
 from shared.xenapi.errors import BootloaderFailed, UnknownBootloader
 from shared.xenapi.virtual_hardware import CPU_FEATURES, MACHINE
@@ -278,7 +279,7 @@ def disk_xml(
     """Return the XML of one disk or CD drive, for a change to a running domain.
 
     `present` is the drive's current element, whose bus, address and boot order are preserved. An
-    invalid path, format or Ceph setting raises InvalidValue.
+    invalid path, format or server raises InvalidValue.
     """
     holder = Element("devices")
     is_xen = emulation.driver == "xen" and disk.device.startswith("vd")
@@ -294,7 +295,7 @@ def disk_xml(
 def read_disks(xml: str) -> tuple[AttachedDisk, ...]:
     """Return a domain's disks and CD drives in order, with hypervisor-independent device names.
 
-    The source is a path, a prefixed RBD image name, or "" for an empty drive.
+    The source is a path, PROTOCOL:NAME for a network disk, or "" for an empty drive.
     """
     domain = defusedxml.ElementTree.fromstring(xml)
     found = []
@@ -302,8 +303,8 @@ def read_disks(xml: str) -> tuple[AttachedDisk, ...]:
         target, source = disk.find("target"), disk.find("source")
         device = "" if target is None else target.get("dev", "")
         path = source_path(source)
-        if source is not None and source.get("protocol") == "rbd":
-            path = RBD_PREFIX + source.get("name", "")
+        if source is not None and source.get("protocol") in list(NetworkProtocol):
+            path = NetworkProtocol(source.attrib["protocol"]).prefix + source.get("name", "")
         name = device.removeprefix("x") if device.startswith("xvd") else device
         found.append(AttachedDisk(device=name, source=path))
     return tuple(found)
@@ -479,13 +480,13 @@ def _add_disk(
 ) -> Element:
     """Add a disk or CD drive with the device name `target`, and return its `<target>`.
 
-    The source is a Ceph image, a block device or a file, and the bus follows from the device name.
+    The source is a network disk, a block device or a file. The bus follows from the device name.
     A CD drive is always read-only. With QEMU, the host cache is disabled. A disk then also frees
-    trimmed blocks, and pauses the guest on an I/O error. An invalid path, format or Ceph setting
+    trimmed blocks, and pauses the guest on an I/O error. An invalid path, format or server
     raises InvalidValue.
     """
     kind, attribute = source_kind(disk.source)
-    element = SubElement(devices, "disk", type="network" if disk.rbd else kind)
+    element = SubElement(devices, "disk", type="network" if disk.network_access else kind)
     element.set("device", "cdrom" if disk.is_cdrom else "disk")
     if emulation.driver == "qemu":
         # With no host cache, flushed data is on the disk and visible to the other host of a
@@ -498,8 +499,10 @@ def _add_disk(
             driver.attrib |= {"error_policy": "stop", "rerror_policy": "stop"}
             # Trimmed blocks are freed for other disks, and are left out of backups.
             driver.set("discard", "unmap")
-    if disk.rbd:
-        _add_rbd_source(element, disk.source, disk.rbd)
+    if access := disk.network_access:
+        name = disk.source.removeprefix(access.protocol.prefix)
+        source = SubElement(element, "source", protocol=access.protocol.value, name=name)
+        add_network_access(source, access)
     elif disk.source:
         path = validate(disk.source, is_directory_path, "location")
         SubElement(element, "source", {attribute: path})
@@ -514,14 +517,8 @@ def _add_disk(
     return target_element
 
 
-def _add_rbd_source(disk: Element, image: str, access: RbdAccess) -> None:
-    name = image.removeprefix(RBD_PREFIX)
-    source = SubElement(disk, "source", protocol="rbd", name=name)
-    add_ceph(source, access)
-
-
-def add_ceph(source: Element, access: RbdAccess) -> None:
-    """Add a Ceph cluster's monitor addresses and credentials to a `<source>` element.
+def add_network_access(source: Element, access: NetworkAccess) -> None:
+    """Add the servers' addresses and the credentials to a `<source>` element.
 
     The credentials are the user and the UUID of a libvirt secret. They are omitted if `access` has
     no user.
@@ -534,9 +531,9 @@ def add_ceph(source: Element, access: RbdAccess) -> None:
         SubElement(source, "host", {"name": name, **({"port": port} if port else {})})
     if access.user:
         # Domain XML requires the type on `<secret>`, and storage pool XML requires it on `<auth>`.
-        user = validate(access.user, is_store_name, "user")
-        auth = SubElement(source, "auth", type="ceph", username=user)
-        SubElement(auth, "secret", type="ceph", uuid=validate(access.secret, is_uuid, "secret"))
+        user, kind = validate(access.user, is_store_name, "user"), access.protocol.secret_type
+        auth = SubElement(source, "auth", type=kind, username=user)
+        SubElement(auth, "secret", type=kind, uuid=validate(access.secret, is_uuid, "secret"))
 
 
 def _add_nic(devices: Element, nic: NicConfig) -> None:

@@ -27,7 +27,7 @@ from host_agent.core.domains.topology_features import QemuHost, adapt_cookie
 from host_agent.core.domains.xml import domain_name, read_metadata
 from host_agent.core.incoming_migration.calls import Call, NotAllowed, replace_string
 from shared.protocol.migration import IncomingVmPermit
-from shared.storage.sr_locations import RBD_PREFIX
+from shared.storage.drivers.device_config import NetworkProtocol
 
 _DEFINITION, _NAME, _ADDRESS = "destination_xml", "destination_name", "migrate_uri"
 # Parameters that name no host resource. Any other could: a listen address, a socket, or another
@@ -170,9 +170,9 @@ def validate_definition(xml: str, arrival: IncomingVmPermit, console: str) -> No
 
     `arrival` lists the VM's files and networks, and `console` is its serial console log. The VM's
     NVRAM file and the standard paths of QEMU and its firmware are allowed too. The devices must be
-    of allowed types, network disks must use RBD, the security label must be dynamic, and the memory
-    must not exceed any limit in `arrival`. Malformed or ambiguous XML and QEMU pass-through options
-    are rejected.
+    of allowed types, network disks must use a `NetworkProtocol`, the security label must be
+    dynamic, and the memory must not exceed any limit in `arrival`. Malformed or ambiguous XML and
+    QEMU pass-through options are rejected.
     """
     _validate_domain(_parse_strictly(xml), arrival, console)
 
@@ -200,7 +200,7 @@ def _validate_domain(domain: Element, arrival: IncomingVmPermit, console: str) -
         is_network = tag == "source" and name in {"bridge", "network"}
         if is_network and value not in arrival.networks:
             raise NotAllowed(f"the network {value} is not allowed for this VM")
-        if name == "protocol" and value != "rbd":
+        if name == "protocol" and value not in list(NetworkProtocol):
             raise NotAllowed(f"the disk protocol {value} is not allowed")
         is_path = "/" in value or name in _FILES or (tag, name) == ("source", "dev")
         if is_path and not _is_allowed_path(tag, value, owned):
@@ -265,7 +265,8 @@ def _values(domain: Element) -> Iterator[tuple[str, str, str]]:
 
 
 def _is_allowed_path(tag: str, value: str, owned: set[str]) -> bool:
-    if value in owned or f"{RBD_PREFIX}{value}" in owned or value in RANDOM_DEVICES:
+    is_network_disk = any(protocol.prefix + value in owned for protocol in NetworkProtocol)
+    if value in owned or is_network_disk or value in RANDOM_DEVICES:
         return True
     if tag == "emulator":
         return _EMULATOR.fullmatch(value) is not None

@@ -40,9 +40,9 @@ def bootable_disk_index(disks: Sequence[DiskConfig]) -> int:
 def _is_bootable(disk: DiskConfig) -> bool:
     """Return whether the disk has boot code, or True if that cannot be determined.
 
-    Ceph disks and disks without a source path are not read, and count as bootable.
+    Network disks and disks without a source path are not read, and count as bootable.
     """
-    if disk.rbd is not None or not disk.source:
+    if disk.network_access is not None or not disk.source:
         return True
     try:
         sector = _first_sector(disk)

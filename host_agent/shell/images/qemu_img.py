@@ -33,7 +33,6 @@ from shared.process.threads import directories_of, in_sr_thread
 from shared.protocol.foreign_addresses import TLS_HOSTNAME
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.storage.disk_locks import lock_error
-from shared.storage.sr_locations import RbdAccess, host_and_port
 from shared.untrusted.sandbox import IMAGE_CHECK_CPU_S_MAX, start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
 
@@ -42,7 +41,6 @@ PROGRESS: Final = re.compile(rb"\(\s*(\d+\.\d+)/100%\)")
 POLL_INTERVAL_S: Final = 0.2
 _STDERR_BYTES_MAX: Final = 65_536
 _TARGET_OPTIONS: Final = "--target-image-opts"
-_CEPH_PORT: Final = "6789"
 # Returns the image options of a disk, given its SR, location, format and backing files.
 ImageResolver = Callable[[StorageConfig, str, str, tuple[str, ...]], Awaitable[ImageOptions]]
 _DEFAULT_DIRECTORY: Final = Path("/")
@@ -117,22 +115,6 @@ async def source_options(spec: DiskSpec, image_of: ImageResolver) -> ImageOption
     if spec.source_storage is None:
         return nbd_url_options(spec.source)
     return await image_of(spec.source_storage, spec.source, spec.source_format, spec.source_layers)
-
-
-def rbd_options(image: str, access: RbdAccess, key: bytes) -> ImageOptions:
-    """Return the options that open the Ceph RBD image `image`, given as POOL/NAME.
-
-    `access` names the monitors and the Ceph user, and `key` is that user's secret key.
-    """
-    pool, _, name = image.partition("/")
-    options = {"driver": "raw", "file.driver": "rbd", "file.pool": pool, "file.image": name}
-    for number, each in enumerate(access.hosts):
-        host, port = host_and_port(each)
-        options[f"file.server.{number}.host"] = host
-        options[f"file.server.{number}.port"] = port or _CEPH_PORT
-    if access.user:
-        options |= {"file.user": access.user, "file.key-secret": KEY_ID}
-    return ImageOptions(options=options, key=key)
 
 
 async def copy_into(

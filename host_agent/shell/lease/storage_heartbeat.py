@@ -25,7 +25,7 @@ from shared.process.files import read_direct, write_direct
 from shared.process.threads import PartitionedThreads
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX
 
 RECORD_BYTES_MAX: Final = 4_096
 # Limits on the acknowledgements and dead hosts in a heartbeat, so that it fits into

@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from host_agent.shell.luns.programs import run, run_checked, run_directory
-from shared.storage.luns import LunContent
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX, LunContent
 
 # The sizes of the areas that are examined. RAID, ZFS and GPT also store labels at the end.
 _HEAD_SIZE: Final = 4 << 20

@@ -38,6 +38,7 @@ from shared.protocol.requests.probes import PROBE_TIMEOUT_S
 from shared.protocol.storage import StorageConfig
 from shared.storage.luns import (
     ALL_TARGETS,
+    CHAP_PASSWORD,
     LUNS_MAX,
     PORTALS_MAX,
     IscsiTarget,
@@ -54,7 +55,6 @@ from shared.storage.luns import (
     lun_address,
     lun_in_use_error,
 )
-from shared.storage.sr_locations import CHAP_PASSWORD
 from shared.storage.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 

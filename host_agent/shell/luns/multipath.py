@@ -21,8 +21,7 @@ from host_agent.shell.luns.devices import (
 from host_agent.shell.luns.iscsi import INTERFACE
 from host_agent.shell.luns.programs import UDEV_TIMEOUT_S, failure_reason, poll, run, run_checked
 from shared.process.files import write_atomically
-from shared.storage.luns import LunError, LunFault
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX, LunError, LunFault
 
 _CONFIGURATION: Final = Path("/etc/multipath/conf.d")
 _KNOWN_IDS: Final = Path("/etc/multipath/wwids")

@@ -11,7 +11,7 @@ from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.isos import list_isos
 from shared.process.threads import PartitionedThreads
 from shared.protocol.storage import ConfiguredStorage, DiskObservation
-from shared.storage.sr_locations import FILE, ISO, NFS
+from shared.storage.sr_types import FILE, ISO, NFS
 
 SCAN_TIMEOUT_S: Final = 5.0
 

@@ -71,10 +71,10 @@ class SimulatedLocks:
 def _locked_disks(host: str, config: DomainConfig) -> dict[str, bool]:
     """Return the disks that a domain locks, and whether it writes to each.
 
-    Most simulated VMs have no disks. Such a VM counts as having one on shared storage. Ceph disks,
-    sharable disks and empty drives are not locked.
+    Most simulated VMs have no disks. Such a VM counts as having one on shared storage. Network
+    disks, sharable disks and empty drives are not locked.
     """
     if not config.disks:
         return {f"{config.vm_uuid}.qcow2": True}
-    files = (x for x in config.disks if x.source and x.rbd is None and not x.is_sharable)
+    files = (x for x in config.disks if x.source and x.network_access is None and not x.is_sharable)
     return {disk_key(host, disk): not (disk.read_only or disk.is_cdrom) for disk in files}

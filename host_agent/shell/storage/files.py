@@ -74,7 +74,6 @@ from shared.protocol.storage import (
 )
 from shared.storage.disk_images import RAW, Qcow2Header
 from shared.storage.disk_names import boot_image
-from shared.storage.sr_locations import nfs_share_of, sr_location
 from shared.xenapi.errors import SrBackendFailure, SrFull, SrNotEmpty, SrUnknownDriver
 
 DISKS_MAX: Final = 10_000
@@ -104,7 +103,7 @@ class FileStorage(AlwaysActive):
         directory = _sr_directory(storage)
 
         def initialize_and_verify() -> None:
-            is_mounted_here = nfs_share_of(storage.type, storage.device_config) is not None
+            is_mounted_here = storage.parsed.share is not None
             # An always-shared directory must exist, or the administrator has not mounted it.
             if is_new and (not storage.kind.is_shared or is_mounted_here):
                 directory.mkdir(parents=True, exist_ok=True)
@@ -505,7 +504,7 @@ async def _observe_sr(storage: StorageConfig, *disks: DiskObservation) -> Storag
 def _sr_directory(storage: StorageConfig) -> Path:
     if not storage.kind.has_files:
         raise SrUnknownDriver(storage.type)
-    location = sr_location(storage.type, storage.device_config)
+    location = storage.location
     return Path(validate(location, is_directory_path, "device_config:location"))
 
 

@@ -18,7 +18,8 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
-from shared.storage.sr_locations import ISO, LOCATION, sr_location
+from shared.storage.drivers.directory import LOCATION
+from shared.storage.sr_types import ISO
 from shared.xenapi.errors import XenApiError
 
 # Shorter than the inventory's timeout for all libraries.
@@ -60,7 +61,7 @@ class IsoLibraries:
         """
         self._plugged.pop(storage.sr_uuid, None)
         if is_share(storage.device_config.get(LOCATION, "")):
-            directory = Path(sr_location(ISO, storage.device_config))
+            directory = Path(storage.location)
             return await in_sr_thread(directory, unmount, directory)
         return ""
 

@@ -21,7 +21,7 @@ from shared.process.files import fsync_path
 from shared.process.threads import in_sr_thread
 from shared.protocol.storage import DiskSpec, StorageConfig, StorageObservation
 from shared.storage.disk_images import RAW
-from shared.storage.sr_locations import LOCATION
+from shared.storage.drivers.directory import LOCATION
 from shared.xenapi.errors import LocationNotUnique, SrBackendFailure
 from shared.xenapi.refs import derive
 

@@ -16,7 +16,7 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
-from shared.storage.sr_locations import ISO, LOCATION, sr_location
+from shared.storage.drivers.directory import LOCATION
 from shared.xenapi.errors import SrBackendFailure
 
 ISOS_MAX: Final = 1_000
@@ -44,7 +44,7 @@ def ensure_library_directory(storage: StorageConfig, *, is_new: bool = False) ->
 
     Raises the same errors as `open_library`.
     """
-    path = sr_location(ISO, storage.device_config)
+    path = storage.location
     directory = Path(validate(path, is_directory_path, "device_config:location"))
     if is_share(location := storage.device_config.get(LOCATION, "")):
         mount(location, directory, _MOUNT_OPTIONS)

@@ -23,7 +23,7 @@ from shared.process.files import write_atomically
 from shared.process.programs import run_program
 from shared.process.threads import in_sr_thread
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import mount_point_of, nfs_share_of, sr_location
+from shared.storage.drivers.directory import mount_point_of
 from shared.xenapi.errors import SrBackendFailure
 
 # With `hard`, guests wait while the server is unreachable. With `soft`, they would get I/O errors,
@@ -145,8 +145,8 @@ def _disk_share(storage: StorageConfig) -> Share | None:
 
     An ISO library that is a whole share has its own mount point, so the result for it is None.
     """
-    share = nfs_share_of(storage.type, storage.device_config)
-    location = sr_location(storage.type, storage.device_config)
+    share = storage.parsed.share
+    location = storage.location
     return share if share and location.startswith(mount_point_of(share)) else None
 
 

@@ -31,8 +31,7 @@ from shared.process.backoff import Backoff
 from shared.process.event_loop import loop_time
 from shared.protocol.sr_access import SrRequest, SrResponse, Verdict
 from shared.protocol.storage import StorageConfig
-from shared.storage.luns import Reservation
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX, Reservation
 from shared.xenapi.errors import ReportedError, SrBusy, VdiInUse, XenApiError
 
 KEY_CHECK_INTERVAL_S: Final = 10.0

@@ -19,6 +19,7 @@ from host_agent.core.domains.storage_pool_xml import (
     MARK_SIZE,
     MARKER,
     NAME,
+    ceph_config,
     disks_among,
     volume_size,
 )
@@ -26,13 +27,13 @@ from host_agent.shell.images.image_map import discard_content
 from host_agent.shell.images.qemu_img import (
     ImageResolver,
     copy_into,
-    rbd_options,
     source_options,
 )
 from host_agent.shell.images.space_guard import watch_space
 from host_agent.shell.libvirt.pools import Pool, PoolBusy, Volume, VolumeInUse
 from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
+    KEY_ID,
     BulkWrite,
     CommandControl,
     CopyWrite,
@@ -44,6 +45,7 @@ from host_agent.shell.ports.storage import (
 )
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies
 from host_agent.shell.storage.without_files import WithoutFiles
+from shared.limits.names import host_and_port
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
@@ -52,8 +54,8 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
+from shared.storage.drivers.device_config import NetworkAccess
 from shared.storage.space_reserve import reserve_bytes
-from shared.storage.sr_locations import RBD_PREFIX, rbd_access, sr_location
 from shared.xenapi.errors import SrBackendFailure, SrNotEmpty, SrOperationNotSupported
 
 T = TypeVar("T")
@@ -63,6 +65,7 @@ T = TypeVar("T")
 BUSY_TIMEOUT_S: Final = 60.0
 _BUSY_RETRY_DELAY_S: Final = 5.0
 _SPACE_POLL_INTERVAL_S: Final = 10.0
+_CEPH_PORT: Final = "6789"
 
 
 class LibvirtCalls(Protocol):
@@ -224,13 +227,12 @@ class PoolStorage(AlwaysActive, WithoutFiles):
         await self._call(
             storage, partial(_find_volume, storage=storage, name=validate_image_name(location))
         )
-        path = f"{sr_location(storage.type, storage.device_config)}/{location}"
-        access = rbd_access(storage.type, storage.device_config)
-        assert access is not None
+        config = ceph_config(storage)
+        access = config.network_access
         key = b""
         if access.secret:
             key = await self._call(storage, lambda pool: pool.secret_value(access.secret))
-        return rbd_options(path.removeprefix(RBD_PREFIX), access, key)
+        return rbd_options(f"{config.pool}/{location}", access, key)
 
     async def empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
         """Discard the volume's content, and return the options with which to write it."""
@@ -357,6 +359,22 @@ class PoolStorage(AlwaysActive, WithoutFiles):
     async def finish_merge(self, storage: StorageConfig, merge: MergeImages) -> StorageObservation:
         """Raise SrOperationNotSupported, because volumes have no disk chains."""
         raise SrOperationNotSupported(storage.sr_uuid)
+
+
+def rbd_options(image: str, access: NetworkAccess, key: bytes) -> ImageOptions:
+    """Return the options that open the Ceph RBD image `image`, given as POOL/NAME.
+
+    `access` names the monitors and the Ceph user, and `key` is that user's secret key.
+    """
+    pool, _, name = image.partition("/")
+    options = {"driver": "raw", "file.driver": "rbd", "file.pool": pool, "file.image": name}
+    for number, each in enumerate(access.hosts):
+        host, port = host_and_port(each)
+        options[f"file.server.{number}.host"] = host
+        options[f"file.server.{number}.port"] = port or _CEPH_PORT
+    if access.user:
+        options |= {"file.user": access.user, "file.key-secret": KEY_ID}
+    return ImageOptions(options=options, key=key)
 
 
 def _marker_name(storage: StorageConfig) -> str:

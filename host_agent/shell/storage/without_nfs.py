@@ -7,7 +7,6 @@ from host_agent.shell.storage.shares import NfsMounts
 from shared.limits.names import is_share
 from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import nfs_share_of
 from shared.xenapi.errors import SrBackendFailure
 
 REFUSAL: Final = "a simulated host does not contact NFS servers; specify a directory instead"
@@ -18,7 +17,7 @@ class NoNfsMounts(NfsMounts):
 
     async def plug(self, storage: StorageConfig) -> None:
         """Raise SrBackendFailure if the SR is on an NFS share."""
-        if share := nfs_share_of(storage.type, storage.device_config):
+        if share := storage.parsed.share:
             raise SrBackendFailure("", "", f"{share} cannot be mounted: {REFUSAL}")
 
     async def unplug(self, storage: StorageConfig) -> str:

@@ -28,7 +28,7 @@ from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
 from shared.settings.definitions import DISK_SCOPE
-from shared.storage.sr_locations import SCSI_ID
+from shared.storage.luns import SCSI_ID
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
 

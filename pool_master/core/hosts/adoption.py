@@ -44,7 +44,6 @@ from shared.limits.names import is_image_format, is_uuid
 from shared.limits.ranges import BYTES_RANGE, INCARNATION_RANGE
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainState
 from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
-from shared.storage.sr_locations import sr_location
 from shared.xenapi.enums import (
     OnCrashBehaviour,
     OnNormalExit,
@@ -295,7 +294,9 @@ def _sr_at(pool: Pool, host: HostRef, directory: str) -> Sr | None:
     for ref in pool.linked_refs("host.PBDs", host):
         pbd = pool.pbds[PbdRef(ref)]
         sr = pool.srs[pbd.SR]
-        is_match = type_of(sr).has_files and sr_location(sr.type, pbd.device_config) == directory
+        is_match = (
+            type_of(sr).has_files and type_of(sr).parse(pbd.device_config).location == directory
+        )
         if is_match and can_access_sr(pool, host, sr.ref):
             return sr
     return None

@@ -12,8 +12,6 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from shared.limits.names import is_guest_address
 from shared.protocol.requests.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, GuestNic
-from shared.storage.luns import lun_address
-from shared.storage.sr_locations import host_and_port, nfs_share_of, rbd_access
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 
@@ -98,16 +96,10 @@ def filter_policy(
 
 
 def _storage_servers(pool: Pool) -> Iterator[tuple[str, bool]]:
-    """Yield each server of each NFS, RBD or iSCSI PBD, and whether the PBD is plugged."""
+    """Yield each storage server of each PBD, and whether the PBD is plugged."""
     for pbd in pool.pbds.values():
-        kind, settings = pool.srs[pbd.SR].type, dict(pbd.device_config)
-        if share := nfs_share_of(kind, settings):
-            yield share.rpartition(":/")[0].strip("[]"), pbd.currently_attached
-            continue
-        access = rbd_access(kind, settings) if "hosts" in settings else None
-        portals = lun_address(settings).portals if type_of(pool.srs[pbd.SR]).transport else ()
-        for server in access.hosts if access else portals:
-            yield host_and_port(server)[0], pbd.currently_attached
+        for server in type_of(pool.srs[pbd.SR]).parse(pbd.device_config).servers:
+            yield server, pbd.currently_attached
 
 
 def decide_exemptions(pool: Pool, host: HostRef, serving_vms: Mapping[str, str]) -> list[ev.Event]:

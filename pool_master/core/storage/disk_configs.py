@@ -22,13 +22,7 @@ from shared.limits.ranges import SPACE_RESERVE_RANGE
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
 from shared.storage.disk_names import boot_image
-from shared.storage.sr_locations import (
-    CHAP_PASSWORD,
-    CHAP_SECRET,
-    CHAP_USER,
-    rbd_access,
-    sr_location,
-)
+from shared.storage.luns import CHAP_PASSWORD, CHAP_SECRET, CHAP_USER
 from shared.storage.sr_types import QCOW2, RAW
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import HostRef, SrRef, VmRef
@@ -139,7 +133,7 @@ def disk_config(pool: Pool, vbd: Vbd, vdi: Vdi | None, host: HostRef, device: st
     """
     pbd = None if vdi is None else pbd_of(pool, vdi.config.SR, host)
     sr = None if vdi is None else pool.srs.get(vdi.config.SR)
-    sr_type, device_config = "" if sr is None else sr.type, {} if pbd is None else pbd.device_config
+    config = type_of(sr).parse(pbd.device_config, sr.uuid) if sr and pbd else None
     is_reset = vdi is not None and is_reset_for(vdi, vbd)
     location = "" if vdi is None else vdi.location
     layers = backing_locations(pool, vdi) if vdi else ()
@@ -147,13 +141,13 @@ def disk_config(pool: Pool, vbd: Vbd, vdi: Vdi | None, host: HostRef, device: st
         location, layers = boot_image(location), (location, *layers)
     return DiskConfig(
         device=device,
-        source=f"{sr_location(sr_type, device_config, sr.uuid)}/{location}" if sr and pbd else "",
+        source=f"{config.location}/{location}" if config else "",
         format=QCOW2 if is_reset else vdi.format if vdi else RAW,
         read_only=vbd.config.mode is VbdMode.RO,
         is_cdrom=vbd.config.type is VbdType.CD,
         is_shared=sr is not None and sr.shared,
         is_sharable=vdi is not None and vdi.config.sharable,
-        rbd=rbd_access(sr_type, device_config) if pbd else None,
+        network_access=config.network_access if config else None,
         layers=layers,
         serial=_serial(pool, vbd),
         storage=_storage_to_activate(pool, vdi, host) if vdi else None,

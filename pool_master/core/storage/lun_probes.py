@@ -11,10 +11,14 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 from pool_master.core.rules.storage.luns import sr_on_lun
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.pool import Pool
+from shared.limits.names import host_and_port
 from shared.storage.luns import (
     ALL_TARGETS,
     ERASE,
     LUNS_MAX,
+    SCSI_ID,
+    TARGET,
+    TARGET_IQN,
     TARGETS_MAX,
     Lun,
     LunAddress,
@@ -24,7 +28,6 @@ from shared.storage.luns import (
     LunsFound,
     check_new_lun,
 )
-from shared.storage.sr_locations import SCSI_ID, TARGET, TARGET_IQN, host_and_port
 from shared.xenapi.errors import PARAMETER_CHARACTERS_MAX, ReportedError
 from shared.xenapi.lun_uses import LunUse
 

@@ -14,7 +14,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of, sr_of
 from pool_master.core.rules.storage.disks import held_vdis_of, pbd_of, srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error, same_initiators
-from pool_master.core.rules.storage.sr_types import check_device_config, type_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import (
     StringMap,
     command,
@@ -37,10 +37,8 @@ from pool_master.core.storage.sr import guard_sr
 from shared.protocol.codec import EPOCH
 from shared.protocol.fields import struct_from
 from shared.protocol.messages import CommandFailed, HostAction
-from shared.protocol.sr_access import CLEAR_KEYS
 from shared.protocol.storage import AttachStorage, DetachStorage, StorageConfig, StorageObservation
-from shared.storage.luns import ERASE, LUN_ERRORS
-from shared.storage.sr_locations import SCSI_ID, nfs_share_of, sr_location
+from shared.storage.luns import CLEAR_KEYS, ERASE, LUN_ERRORS, SCSI_ID
 from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role, StorageOperation
 from shared.xenapi.errors import (
@@ -78,7 +76,7 @@ def create(
     if ref in pool.pbds:
         return []
     host, sr = host_of(pool, config.host), sr_of(pool, config.SR)
-    check_device_config(sr.type, config.device_config)
+    type_named(sr.type).parse(config.device_config).validate()
     if (known := pbd_of(pool, sr.ref, host.ref)) is not None:
         raise PbdExists(sr.ref, host.ref, known.ref)
     others = [pool.pbds[PbdRef(x)] for x in pool.linked_refs("SR.PBDs", sr.ref)]
@@ -105,11 +103,11 @@ def assert_same_location(
     A migrating guest expects its disks under the same path on every host. `except_pbd` is the PBD
     that is being created or changed. A shared LUN must be the same, and belong to no other SR.
     """
-    location = sr_location(sr.type, device_config)
+    location = type_of(sr).parse(device_config).location
     others = [
         pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref) if ref != except_pbd
     ]
-    if any(sr_location(sr.type, other.device_config) != location for other in others):
+    if any(type_of(sr).parse(other.device_config).location != location for other in others):
         raise InvalidValue("device_config:location", location)
     if type_of(sr).transport is not None:
         if any(other.device_config[SCSI_ID] != device_config[SCSI_ID] for other in others):
@@ -336,7 +334,7 @@ def _is_lost(pool: Pool, pbd: Pbd) -> bool:
     library, which the host retries automatically.
     """
     kind = type_of(pool.srs[pbd.SR])
-    is_remote = kind.transport is not None or nfs_share_of(kind.name, pbd.device_config)
+    is_remote = kind.transport is not None or kind.parse(pbd.device_config).share
     if not pbd.currently_attached or not is_remote or kind.has_isos:
         return False
     return all(pbd.SR not in srs_of_vm(pool, vm) for vm in pool.residents_of(pbd.host))

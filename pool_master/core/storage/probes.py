@@ -12,19 +12,14 @@ from xml.etree.ElementTree import Element, SubElement, tostring
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.rules.storage.luns import lun_access_error, same_initiators, sr_on_lun
-from pool_master.core.rules.storage.sr_types import check_device_config, probe_address
 from pool_master.core.schema.datamodel import STRING, StringMap, record_of, set_of, shell_call
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.lun_probes import list_xml, lun_probe_records, lun_probe_xml, sr_stat
 from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
-from shared.storage.luns import ERASE, LUN_ERRORS, LunAddress, LunsFound
-from shared.storage.sr_locations import (
-    SERVER,
-    SERVER_PATH,
-    nfs_share_of,
-    sr_location,
-)
+from shared.storage.drivers.directory import SERVER, SERVER_PATH
+from shared.storage.drivers.lvm import LunConfig
+from shared.storage.luns import ERASE, LUN_ERRORS, LunAddress, LunsFound, lun_address
 from shared.storage.sr_types import type_named, type_or_default
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
@@ -90,20 +85,19 @@ def plan_probe(pool: Pool, request: SrProbe) -> tuple[Host, ProbeStorage | LunAd
         XenApiError: the host or SR type is unknown or unsupported, or `device_config` is invalid.
     """
     host, kind = host_of(pool, request.host), type_named(request.type)
-    config = request.device_config
-    if kind.transport is not None:
-        address = probe_address(kind, config)
+    config, parsed = request.device_config, kind.parse(request.device_config)
+    if isinstance(parsed, LunConfig):
+        address = parsed.probe_address()
         if error := lun_access_error(pool, host, kind):
             raise error
         return host, address
     if not kind.has_files:
         raise SrOperationNotSupported(kind.name)
     if SERVER in kind.device_config and config.get(SERVER) and not config.get(SERVER_PATH):
-        check_device_config(kind.name, {SERVER: config[SERVER], SERVER_PATH: "/"})
+        kind.parse({SERVER: config[SERVER], SERVER_PATH: "/"}).validate()
         return host, ProbeStorage(server=config[SERVER])
-    check_device_config(kind.name, config)
-    location = nfs_share_of(kind.name, config) or sr_location(kind.name, config)
-    return host, ProbeStorage(location=location)
+    parsed.validate()
+    return host, ProbeStorage(location=parsed.share or parsed.location)
 
 
 def plan_erase_probes(
@@ -120,8 +114,8 @@ def plan_erase_probes(
     kind = type_or_default(str(sr_type))
     if kind.transport is None or not device_config.get(ERASE):
         return []
-    check_device_config(kind.name, device_config)
-    address = probe_address(kind, device_config)
+    kind.parse(device_config).validate()
+    address = lun_address(device_config)
     if sr_on_lun(pool, address.scsi_id) is not None:
         return []
     return [

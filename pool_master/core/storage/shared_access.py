@@ -2,11 +2,12 @@
 
 from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.storage.sr_types import check_device_config, type_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import StringMap, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Pbd, Sr
 from pool_master.core.storage.pbd import assert_same_location, assert_sr_idle
+from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import InvalidValue, SrHasMultiplePbds, SrOperationNotSupported
 
@@ -38,6 +39,6 @@ def set_device_config(pool: Pool, self: Pbd, value: StringMap) -> list[ev.Event]
     assert_sr_idle(sr)
     if self.currently_attached:
         raise InvalidValue("currently_attached", "true")
-    check_device_config(sr.type, value)
+    type_named(sr.type).parse(value).validate()
     assert_same_location(pool, sr, value, except_pbd=self.ref)
     return [ev.FieldSet(object_class="PBD", ref=self.ref, field="device_config", value=value)]

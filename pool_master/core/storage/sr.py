@@ -11,7 +11,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error
-from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks, check_device_config
+from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.rules.storage.unknown_disks import (
     discovery_events,
     is_outdated,
@@ -119,7 +119,7 @@ def create(
         # XenServer's clients give only the device, so name the volume group as XenServer does.
         group = f"VG_XenStorage-{derive(context.command_id, 'SR')}"
         device_config = {"vg": group, **device_config}
-    check_device_config(kind.name, device_config)
+    kind.parse(device_config).validate()
     is_shared = shared if kind.is_shared is None else kind.is_shared
     if not pool.is_reachable(host.ref):
         raise HostOffline(host.ref)

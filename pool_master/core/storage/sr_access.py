@@ -37,8 +37,8 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage import reservation_keys as keys
-from shared.protocol.sr_access import CLEAR_KEYS, SrRequest, SrResponse, Verdict
-from shared.storage.luns import Reservation
+from shared.protocol.sr_access import SrRequest, SrResponse, Verdict
+from shared.storage.luns import CLEAR_KEYS, Reservation
 from shared.xenapi.errors import DiskLocked, SrBusy, VdiInUse, XenApiError
 from shared.xenapi.refs import HostRef, SrRef, derive
 

@@ -17,8 +17,7 @@ from pool_master.core.storage.probes import (
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.sessions.chap_passwords import ChapPasswords
 from shared.protocol.requests.probes import PROBE_TIMEOUT_S, StorageProbeResult
-from shared.storage.luns import LunAddress, LunsFound, ProbeLuns, lun_in_use_error
-from shared.storage.sr_locations import CHAP_PASSWORD
+from shared.storage.luns import CHAP_PASSWORD, LunAddress, LunsFound, ProbeLuns, lun_in_use_error
 
 
 async def probe_storage(

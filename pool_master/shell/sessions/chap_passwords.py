@@ -28,8 +28,15 @@ from pool_master.shell.sessions.secret_store import SecretMap, SecretStoreUnavai
 from shared.messaging.bus import KeyValue
 from shared.process.periodic_jobs import periodic
 from shared.protocol.storage import StorageConfig
-from shared.storage.luns import PORTAL_LIST, lun_address
-from shared.storage.sr_locations import CHAP_PASSWORD, CHAP_SECRET, CHAP_USER, PORT, TARGET
+from shared.storage.luns import (
+    CHAP_PASSWORD,
+    CHAP_SECRET,
+    CHAP_USER,
+    PORT,
+    PORTAL_LIST,
+    TARGET,
+    lun_address,
+)
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 
 log = structlog.get_logger(__name__)

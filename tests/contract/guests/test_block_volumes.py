@@ -43,7 +43,8 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageConfig,
 )
-from shared.storage.sr_locations import FILE, LOCATION, LVM_HBA
+from shared.storage.drivers.directory import LOCATION
+from shared.storage.sr_types import FILE, LVM_HBA
 from shared.xenapi.errors import DiskLocked
 from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, running_hypervisor
 from tests.contract.storage.test_storage_contract import calm

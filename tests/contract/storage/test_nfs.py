@@ -19,7 +19,7 @@ from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import NfsMounts
 from shared.protocol.storage import DiskSpec, StorageConfig
-from shared.storage.sr_locations import sr_location
+from shared.storage.sr_types import type_named
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.test_storage_contract import MIB, a_clone, names_in, needs_qemu
 from tests.support.nfs import CAN_SERVE, running_nfs_server
@@ -39,7 +39,7 @@ async def test_isos_on_a_share_are_listed_read_and_uploaded(export: Path) -> Non
     (export / "debian.iso").write_bytes(b"x" * 2048)
     share = {"location": SHARE}
     library = StorageConfig(sr_uuid="sr", type="iso", device_config=share)
-    libraries, folder = IsoLibraries(), Path(sr_location("iso", share))
+    libraries, folder = IsoLibraries(), Path(type_named("iso").parse(share).location)
 
     seen = await libraries.attach(library, is_new=True)
 
@@ -69,7 +69,7 @@ async def test_disks_are_made_cloned_enlarged_and_deleted_on_a_share(export: Pat
     await shares.plug(sr)
     try:
         assert {"hard", "vers=4.2", "acdirmin=0", "nosymfollow"} <= options_at(
-            sr_location("nfs", share)
+            type_named("nfs").parse(share).location
         )
         await storage.attach(sr, is_new=True)
         source, order = await a_clone(storage, sr)

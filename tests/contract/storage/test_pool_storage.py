@@ -22,8 +22,7 @@ from host_agent.shell.transfers.imported_images import apply_difference, load_di
 from shared.protocol.messages import AttachDisk
 from shared.protocol.storage import DiskConfig, DiskSpec, ImportDisk, StorageConfig
 from shared.storage.disk_images import QCOW2, RAW, VHD
-from shared.storage.sr_locations import rbd_access, sr_location
-from shared.storage.sr_types import SrDriver
+from shared.storage.sr_types import SrDriver, type_named
 from shared.xenapi.errors import (
     SrBackendFailure,
     SrNotEmpty,
@@ -213,9 +212,9 @@ async def test_a_missing_volume_is_named_when_its_guest_starts(
     place: Place, tmp_path: Path
 ) -> None:
     async with a_host(place, tmp_path) as host:
-        source = f"{sr_location(place.type, place.device_config)}/{uuid.uuid4()}.raw"
-        access = rbd_access(place.type, place.device_config)
-        disk = DiskConfig(device="vda", source=source, rbd=access)
+        source = f"{type_named(place.type).parse(place.device_config).location}/{uuid.uuid4()}.raw"
+        access = type_named(place.type).parse(place.device_config).network_access
+        disk = DiskConfig(device="vda", source=source, network_access=access)
         with pytest.raises(VdiMissing) as refused:
             await host.hypervisor.start(config(disks=(disk,)), paused=False)
         assert refused.value.parameters == ("", source)

@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from shared.storage.sr_locations import mount_point_of
+from shared.storage.drivers.directory import mount_point_of
 from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
 from tests.integration.backup.test_backup_s3 import answers
 from tests.support.lab.booted import BOOTED, BootedMachine

@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX
 from tests.support.cli import run_vmpool
 from tests.support.clients.xen_orchestra import BLOCK, XenOrchestra, blocks_in
 from tests.support.http import sdk

@@ -10,7 +10,7 @@ import pytest
 import XenAPI
 
 from deploy.lab.hosts import default_cache
-from shared.storage.sr_locations import mount_point_of
+from shared.storage.drivers.directory import mount_point_of
 from tests.e2e.lab.test_installed_guests import SHARE, installed_pool
 from tests.e2e.lab.test_joining import hosts_with_storage, target_of
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged

@@ -1,7 +1,7 @@
 """Maps the target of a backup schedule to an NFS share and a local directory."""
 
 from shared.limits.names import Share, is_share, validate
-from shared.storage.sr_locations import mount_point_of
+from shared.storage.drivers.directory import mount_point_of
 
 
 def share_and_location(target: str, schedule: str) -> tuple[Share | None, str]:

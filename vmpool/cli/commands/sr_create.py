@@ -10,19 +10,17 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from shared.protocol.sr_access import CLEAR_KEYS
-from shared.storage.luns import ERASE
-from shared.storage.sr_locations import (
+from shared.storage.drivers.directory import LOCATION
+from shared.storage.luns import (
     CHAP_PASSWORD,
     CHAP_USER,
-    LOCATION,
-    LVM_HBA,
-    LVM_ISCSI,
-    NFS,
+    CLEAR_KEYS,
+    ERASE,
     SCSI_ID,
     TARGET,
     TARGET_IQN,
 )
+from shared.storage.sr_types import LVM_HBA, LVM_ISCSI, NFS
 from shared.xenapi.lun_uses import LunUse
 from vmpool.client.errors import ApiError, OperationError, UsageError
 from vmpool.client.lookup import find

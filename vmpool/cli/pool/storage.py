@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shared.storage.sr_locations import FILE, ISO, LOCATION, NFS, share_config
+from shared.storage.drivers.directory import LOCATION, share_config
+from shared.storage.sr_types import FILE, ISO, NFS
 from vmpool.cli.pool.options import AllowLocalDiskFlag
 from vmpool.client.errors import OperationError
 from vmpool.client.options import pool_session

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from shared.storage.sr_locations import ISO_SUFFIX
+from shared.storage.drivers.directory import ISO_SUFFIX
 from shared.storage.sr_types import type_or_default
 from shared.xenapi.enums import VdiType
 from vmpool.cli.disks.contents import add_tpm, attach, create_vm, destroy_vm_on_error

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from pool_master.core.schema.default_records import PLAIN_VBD, disk_record
-from shared.storage.sr_locations import ISO_SUFFIX
+from shared.storage.drivers.directory import ISO_SUFFIX
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.methods import run_method, run_with_progress
 from vmpool.cli.xe.params import (

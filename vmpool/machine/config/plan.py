@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from shared.limits.names import is_share
 from shared.messaging.nkeys import is_public_key
 from shared.protocol.version import earlier_build_error
-from shared.storage.sr_locations import mount_point_of
+from shared.storage.drivers.directory import mount_point_of
 from vmpool.machine.config.certificate_authority import Authority, longer_crl, revoked_serials
 from vmpool.machine.config.nats_config import LISTENER, MASTER, SERVER
 

@@ -27,7 +27,7 @@ from shared.process.periodic_jobs import PeriodicJobs, periodic
 from shared.process.programs import die_with_parent
 from shared.process.version import installed_version
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE
-from shared.storage.sr_locations import mount_point_of
+from shared.storage.drivers.directory import mount_point_of
 from shared.xenapi.errors import SrBackendFailure, TaskCancelled
 from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob
 from shared.xenapi.product import PRODUCT

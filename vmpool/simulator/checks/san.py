@@ -15,7 +15,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.sr_access_events import SrHostFenced, SrKeyIssued
 from pool_master.core.state.sr_access import SrAccess
 from shared.protocol.sr_access import HEARTBEAT_VOLUME
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX
 from shared.xenapi.refs import HostRef
 from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.checks.invariants import Checks

@@ -4,7 +4,7 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from shared.storage.sr_locations import SCSI_ID, TARGET, TARGET_IQN
+from shared.storage.luns import SCSI_ID, TARGET, TARGET_IQN
 from vmpool.simulator.clients.client import Client, Session
 from vmpool.simulator.clients.disk_client import SR_LOCATIONS, add_vbd, create_vdi
 from vmpool.simulator.clients.replication_client import MINIMAL_MEMORY

@@ -6,6 +6,8 @@ from typing import Final
 from host_agent.shell.ports.luns import KeyNotRegistered
 from shared.protocol.storage import StorageConfig
 from shared.storage.luns import (
+    SCSI_ID,
+    SHARED_GROUP_PREFIX,
     IscsiTarget,
     Lun,
     LunContent,
@@ -16,7 +18,6 @@ from shared.storage.luns import (
     ProbeLuns,
     Reservation,
 )
-from shared.storage.sr_locations import SCSI_ID, SHARED_GROUP_PREFIX
 from shared.storage.sr_types import HBA_CAPABILITY, ISCSI_CAPABILITY
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.simulator.memory.san import PORTALS, TARGET_NAME, Initiator, MemoryLun

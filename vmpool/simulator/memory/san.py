@@ -21,7 +21,7 @@ from itertools import count
 from typing import Any, Final, TypeVar
 
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import SHARED_GROUP_PREFIX
+from shared.storage.luns import SHARED_GROUP_PREFIX
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.simulator.memory.stall import StorageStall
 

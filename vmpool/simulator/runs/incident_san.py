@@ -8,7 +8,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
 from pool_master.core.state.storage import Sr
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import SCSI_ID, SHARED_GROUP_PREFIX
+from shared.storage.luns import SCSI_ID, SHARED_GROUP_PREFIX
 from vmpool.simulator.memory.san import (
     EXTENT_BYTES,
     DeviceMapping,

@@ -27,6 +27,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.codec import event_to_plain
 from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, seal, unseal
 from pool_master.core.migration.hand_over import is_migration_committed
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Pif
 from pool_master.core.state.pool import Pool
@@ -47,7 +48,6 @@ from shared.protocol.codec import datetime_from_us, encode
 from shared.protocol.devices import HostNetwork
 from shared.protocol.messages import DomainState
 from shared.settings.definitions import READY_PORT
-from shared.storage.sr_locations import sr_location
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.refs import NULL_TASK, HostRef
 from vmpool.simulator.checks.failover_plan import plan_differences
@@ -297,7 +297,7 @@ def _restore_storage(cluster: Cluster, pool: Pool) -> None:
     prefixes: dict[str, dict[str, None]] = {}
     for pbd in pool.pbds.values():
         sr = pool.srs[pbd.SR]
-        location = sr_location(sr.type, pbd.device_config, sr.uuid)
+        location = type_of(sr).parse(pbd.device_config, sr.uuid).location
         prefix = location if sr.shared else f"{pool.hosts[pbd.host].name_label}:{location}"
         cluster.storage[f"{prefix}|{MARKER}"] = sr.uuid.encode()
         prefixes.setdefault(sr.ref, {})[prefix] = None

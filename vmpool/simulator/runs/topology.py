@@ -16,7 +16,6 @@ from pool_master.core.state.protection.host_replication import (
 from pool_master.core.state.storage import Pbd
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import LOCK_RELEASE, READY_PORT
-from shared.storage.sr_locations import sr_location
 from shared.xenapi.refs import HostRef, is_null
 from vmpool.simulator.memory.servers import SERVERS
 
@@ -109,7 +108,7 @@ def boot_time_of(vm: Vm) -> BootTime:
 def _shared_directories(pool: Pool) -> dict[str, Pbd]:
     """Return one PBD for each location of a shared SR whose disks are files."""
     return {
-        sr_location(sr.type, pbd.device_config): pbd
+        type_of(sr).parse(pbd.device_config).location: pbd
         for pbd in pool.pbds.values()
         if (sr := pool.srs[pbd.SR]).shared and type_of(sr).has_files
     }

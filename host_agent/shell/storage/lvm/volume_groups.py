@@ -32,7 +32,7 @@ from host_agent.shell.storage.local_coordinator import LocalCoordinator
 from shared.limits.names import is_image_name, is_store_name, validate
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import volume_group
+from shared.storage.drivers.lvm import LvmConfig
 from shared.xenapi.errors import DiskLocked, SrBackendFailure, VdiInUse, XenApiError
 
 DRAFT_TAG: Final = "vmpool.draft"
@@ -414,7 +414,8 @@ def round_up(size: int, unit: int) -> int:
 
 
 def _group_name(storage: StorageConfig) -> str:
-    name = volume_group(storage.type, storage.device_config, storage.sr_uuid)
+    config = storage.parsed
+    name = config.volume_group if isinstance(config, LvmConfig) else ""
     return validate(name, is_store_name, "vg")
 
 

@@ -35,7 +35,6 @@ from shared.limits.names import is_directory_path, is_share
 from shared.limits.ranges import RETAINED_COUNT_RANGE
 from shared.protocol.codec import EPOCH
 from shared.schedules.recurrence import Recurrence
-from shared.storage.sr_locations import nfs_share_of, sr_location
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
@@ -213,9 +212,8 @@ def _sr_location(pool: Pool, ref: SrRef, name: str) -> str:
     sr = pool.srs[ref]
     for pbd in (pool.pbds[PbdRef(each)] for each in pool.linked_refs("SR.PBDs", ref)):
         if type_of(sr).has_files and sr.shared and name:
-            return nfs_share_of(sr.type, pbd.device_config) or sr_location(
-                sr.type, pbd.device_config
-            )
+            config = type_of(sr).parse(pbd.device_config)
+            return config.share or config.location
     reason = "backups on an SR require a named schedule and a shared SR of type nfs or file"
     raise ValueNotSupported("target", sr.name_label, reason)
 

@@ -13,7 +13,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.storage.disks import can_access_sr, pbd_of
-from pool_master.core.rules.storage.sr_types import check_device_config, type_of
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
@@ -22,8 +22,8 @@ from pool_master.core.storage.operations import accept_storage
 from pool_master.core.storage.pbd import created_pbd
 from pool_master.core.storage.sr import created_sr
 from shared.protocol.storage import ConfiguredStorage
-from shared.storage.sr_locations import FILE, ISO, LOCATION, NFS, nfs_share_of, share_config
-from shared.storage.sr_types import type_named
+from shared.storage.drivers.directory import LOCATION, share_config
+from shared.storage.sr_types import FILE, ISO, NFS, type_named
 from shared.xenapi.enums import StorageOperation
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import HostRef, PbdRef, derive
@@ -66,7 +66,7 @@ def _is_valid(storage: ConfiguredStorage) -> bool:
     if storage.type not in CONTENT_TYPES:
         return False
     try:
-        check_device_config(storage.type, _device_config(storage))
+        type_named(storage.type).parse(_device_config(storage)).validate()
     except InvalidValue:
         return False
     return True
@@ -107,7 +107,7 @@ def decide_known_storage(
         pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref)]
         pbd = next((each for each in pbds if each.host == host), None)
         device_config = (pbd or pbds[0]).device_config if pbds else {}
-        is_mounted = nfs_share_of(sr.type, device_config) is not None
+        is_mounted = type_of(sr).parse(device_config).share is not None
         is_configured = device_config.get(LOCATION) in configured
         if pbd is not None and pbd.currently_attached:
             is_due = is_mounted or (type_of(sr).has_isos and not is_configured)

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from pool_master.core.rules.responsiveness import reachable_hosts
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.marshal import INT64
 from pool_master.core.state import arguments as args
@@ -24,7 +25,6 @@ from pool_master.core.state.storage import (
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.storage.disk_names import drive_letters
-from shared.storage.sr_locations import sr_location
 from shared.xenapi.enums import OnBoot, PowerState, VbdMode, VbdType, VdiType, VmOperation
 from shared.xenapi.errors import (
     OtherOperationInProgress,
@@ -266,7 +266,7 @@ def disk_at(pool: Pool, host: HostRef, path: str) -> Vdi | None:
     for ref in pool.linked_refs("host.PBDs", host):
         pbd = pool.pbds[PbdRef(ref)]
         sr = pool.srs[pbd.SR]
-        if sr_location(sr.type, pbd.device_config, sr.uuid) != directory:
+        if type_of(sr).parse(pbd.device_config, sr.uuid).location != directory:
             continue
         for vdi in pool.linked_refs("SR.VDIs", pbd.SR):
             if pool.vdis[VdiRef(vdi)].location == location:

@@ -8,8 +8,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
-from shared.storage.luns import LunError, LunFault
-from shared.storage.sr_locations import SCSI_ID
+from shared.storage.luns import SCSI_ID, LunError, LunFault
 from shared.storage.sr_types import LunTransport, SrType, type_named
 from shared.xenapi.refs import NULL_SR, HostRef, PbdRef, SrRef
 

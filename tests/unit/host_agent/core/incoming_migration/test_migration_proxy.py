@@ -16,7 +16,7 @@ from host_agent.core.incoming_migration.definitions import (
 )
 from shared.protocol.messages import DomainConfig, IncomingVmPermit, NicConfig, UefiConfig
 from shared.protocol.storage import DiskConfig
-from shared.storage.sr_locations import RbdAccess
+from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from tests.support.lab.libvirt_calls import message, migration_call, open_call
 
 EMPTY: Final[Mapping[str, str]] = {}
@@ -24,7 +24,10 @@ DRIVER: Final = "qemu:///system"
 VM, OTHER = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70", "11111111-7d52-4a09-9c1e-5b2a8d4f6e70"
 DISK, KERNEL, CONSOLE = "/srv/vms/a.qcow2", "/srv/kernel/vmlinuz", f"/consoles/vmpool-{VM}.log"
 RBD: Final = DiskConfig(
-    device="vdb", source="rbd:pool/b", format="raw", rbd=RbdAccess(hosts=("mon:6789",))
+    device="vdb",
+    source="rbd:pool/b",
+    format="raw",
+    network_access=NetworkAccess(protocol=NetworkProtocol.RBD, hosts=("mon:6789",)),
 )
 CONFIG: Final = DomainConfig(
     vm_uuid=VM,

@@ -17,7 +17,7 @@ from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
 from shared.protocol.storage import DiskConfig, SnapshotLiveDisks, StorageConfig
-from shared.storage.sr_locations import LVM_HBA
+from shared.storage.sr_types import LVM_HBA
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.hypervisors import config
 from tests.support.cleanups import next_report

@@ -18,7 +18,7 @@ from host_agent.shell.storage.guest_volumes import (
 )
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.storage import DiskConfig, StorageConfig
-from shared.storage.sr_locations import LVM_HBA
+from shared.storage.sr_types import LVM_HBA
 from tests.support.cleanups import next_report
 from vmpool.simulator.world.virtual_time import virtual
 

@@ -12,7 +12,8 @@ from host_agent.shell.storage.isos import open_library
 from host_agent.shell.storage.shares import is_mounted, mount, unmount
 from shared.limits.names import is_share, validate
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import mount_point_of, share_config, sr_location
+from shared.storage.drivers.directory import mount_point_of, share_config
+from shared.storage.sr_types import type_named
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 
@@ -64,7 +65,10 @@ async def test_a_share_is_mounted_once_its_server_answers_and_unmounted_with_the
     fake_nfs_mount(tmp_path / "server", monkeypatch)
     share = f"nas:/{tmp_path.name}"
     library = StorageConfig(sr_uuid="sr", type="iso", device_config={"location": share})
-    folder, libraries = Path(sr_location("iso", library.device_config)), IsoLibraries()
+    folder, libraries = (
+        Path(type_named("iso").parse(library.device_config).location),
+        IsoLibraries(),
+    )
     with pytest.raises(SrBackendFailure, match=f"{share} cannot be mounted"):
         await libraries.attach(library, is_new=False)
     (tmp_path / "server" / tmp_path.name).mkdir(parents=True)

@@ -9,7 +9,7 @@ from host_agent.shell.storage import shares as module
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.shares import NfsMounts, is_mounted, unmount
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_locations import sr_location
+from shared.storage.sr_types import type_named
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 
@@ -23,7 +23,7 @@ async def test_a_share_with_disks_is_remounted_after_a_boot_until_it_is_unplugge
     fake_nfs_mount(server, monkeypatch)
     config = {"server": "nas", "serverpath": f"/{tmp_path.name}"}
     sr = StorageConfig(sr_uuid="sr", type="nfs", shared=True, device_config=config)
-    folder, shares = Path(sr_location("nfs", config)), NfsMounts(kept)
+    folder, shares = Path(type_named("nfs").parse(config).location), NfsMounts(kept)
     with pytest.raises(SrBackendFailure, match="Connection refused"):
         await shares.plug(sr)
     assert not kept.exists()
@@ -63,7 +63,7 @@ async def test_a_damaged_list_of_shares_is_ignored_and_rewritten(
     fake_nfs_mount(server, monkeypatch)
     (server / tmp_path.name).mkdir(parents=True)
     config = {"server": "nas", "serverpath": f"/{tmp_path.name}"}
-    directory = Path(sr_location("nfs", config))
+    directory = Path(type_named("nfs").parse(config).location)
     file.write_bytes(damage)
 
     await NfsMounts(file).plug(

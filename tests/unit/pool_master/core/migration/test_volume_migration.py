@@ -7,7 +7,8 @@ from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.storage.disk_configs import disk_configs
 from shared.protocol.messages import CommitMigration, DomainState, MigrateDomain
 from shared.protocol.storage import CreateDisks
-from shared.storage.sr_locations import CHAP_SECRET, CHAP_USER, LVM_ISCSI, SCSI_ID
+from shared.storage.luns import CHAP_SECRET, CHAP_USER, SCSI_ID
+from shared.storage.sr_types import LVM_ISCSI
 from shared.xenapi.enums import PowerState, TaskStatus
 from tests.support.facts import (
     HOST,

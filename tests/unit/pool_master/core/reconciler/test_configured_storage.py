@@ -5,7 +5,8 @@ import pytest
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
 from shared.protocol import messages as says
 from shared.protocol.storage import ConfiguredStorage
-from shared.storage.sr_locations import mount_point_of, nfs_share_of, sr_location
+from shared.storage.drivers.directory import mount_point_of
+from shared.storage.sr_types import type_named
 from shared.xenapi.refs import NULL, PbdRef, SrRef
 from tests.support.facts import (
     POOL,
@@ -88,8 +89,8 @@ def test_a_share_that_configurations_name_is_mounted_again_by_each_new_agent() -
     hosts_do_what_they_are_told(example)
     (sr,) = example.pool.srs.values()
     for pbd in example.pool.pbds.values():
-        assert nfs_share_of("nfs", pbd.device_config) == "nas:/export/vms"
-        assert sr_location("nfs", pbd.device_config) == place
+        assert type_named("nfs").parse(pbd.device_config).share == "nas:/export/vms"
+        assert type_named("nfs").parse(pbd.device_config).location == place
 
     for number, storages in ((1, (share,)), (3, ())):
         again = inventory(number, storages=storages, is_first=True)
@@ -107,7 +108,9 @@ def test_a_host_that_joins_gets_every_shared_sr_and_no_other() -> None:
     hosts_do_what_they_are_told(example)
     assert hosts_of(example, example.pool.srs[SR]) == {host_ref(1), host_ref(2)}
     assert hosts_of(example, example.pool.srs[SrRef("local")]) == {host_ref(1)}
-    places = {sr_location("nfs", pbd.device_config) for pbd in example.pool.pbds.values()}
+    places = {
+        type_named("nfs").parse(pbd.device_config).location for pbd in example.pool.pbds.values()
+    }
     assert len(places - {"/srv/disks"}) == 1
 
     # It mounts the share after its next boot.

@@ -2,11 +2,10 @@
 
 import pytest
 
-from pool_master.core.rules.storage.sr_types import check_device_config
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from shared.protocol.messages import HostInventory
 from shared.protocol.storage import ConfiguredStorage, DiskObservation
-from shared.storage.sr_locations import sr_location
+from shared.storage.sr_types import type_named
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import NULL_VDI, PbdRef, VbdRef, VdiRef, derive_ref
 from tests.support.facts import HOST, VM, a_pool, inventory, vm_created
@@ -83,11 +82,11 @@ def test_an_nfs_share_is_at_the_same_path_on_every_host() -> None:
     share = {"location": "nas:/export/isos"}
     library = an_sr(2, type="iso", content_type="iso", shared=True, device_config=share)
     example = given(*a_pool(2), *library)
-    check_device_config("iso", share)
+    type_named("iso").parse(share).validate()
     with pytest.raises(InvalidValue):
-        check_device_config("file", share)
+        type_named("file").parse(share).validate()
     places = {
-        sr_location("iso", example.pool.pbds[PbdRef(ref)].device_config)
+        type_named("iso").parse(example.pool.pbds[PbdRef(ref)].device_config).location
         for ref in example.pool.linked_refs("SR.PBDs", SR)
     }
     assert len(places) == 1

@@ -18,8 +18,8 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.deletion import collect_unused_images
 from pool_master.core.storage.sr_access import decide_sr_request
 from shared.protocol.machine import MachineIdentity
-from shared.protocol.sr_access import CLEAR_KEYS, HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
-from shared.storage.luns import Reservation
+from shared.protocol.sr_access import HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
+from shared.storage.luns import CLEAR_KEYS, Reservation
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import VdiRef, derive_ref
 from tests.support.facts import (

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from shared.storage.sr_locations import mount_point_of
+from shared.storage.drivers.directory import mount_point_of
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 from vmpool.machine.config.machine_files import AGENT, Identity, machine_files, with_storage
 from vmpool.machine.config.plan import (

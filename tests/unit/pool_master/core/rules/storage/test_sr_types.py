@@ -11,8 +11,10 @@ from host_agent.core.domains.xml import DomainEmulation, disk_xml, read_disks
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
 from pool_master.core.storage.disk_configs import disk_configs
 from pool_master.core.storage.suspend_images import suspend_sr
+from shared.limits.names import host_and_port
 from shared.protocol.storage import AttachStorage, CreateDisks, DiskConfig, StorageConfig
-from shared.storage.sr_locations import RbdAccess, host_and_port, nfs_share_of, sr_location
+from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
+from shared.storage.sr_types import type_named
 from shared.xenapi.refs import NULL, PbdRef, SrRef, derive_ref
 from tests.support.facts import HOST, VM, a_pool, host_ref, task, vm_created, vm_started
 from tests.support.spec import given
@@ -59,7 +61,7 @@ def test_a_new_volume_group_needs_no_name() -> None:
     config = command.action.storage.device_config
     assert config["device"] == "/dev/sdb"
     assert config["vg"].startswith("VG_XenStorage-")
-    assert sr_location("lvm", config) == f"/dev/{config['vg']}"
+    assert type_named("lvm").parse(config).location == f"/dev/{config['vg']}"
 
 
 @pytest.mark.parametrize(
@@ -97,11 +99,13 @@ def test_a_share_named_as_for_xenserver_is_at_the_same_path_on_every_host() -> N
     named = {"server": "nas", "serverpath": "/srv/vms"}
     begun = given(*a_pool(2)).when_called("SR.create", *create("nfs", named)).then_apply()
     example = host_succeeded(begun, 1).then_apply()
-    place = sr_location("nfs", named)
+    place = type_named("nfs").parse(named).location
     assert place.startswith("/run/vmpool/srs/")
-    assert place == sr_location("nfs", {"location": "nas:/srv/vms"})
+    assert place == type_named("nfs").parse({"location": "nas:/srv/vms"}).location
     assert [pbd.device_config for pbd in example.pool.pbds.values()] == [named] * 2
-    assert nfs_share_of("nfs", {"server": "fd00::1", "serverpath": "/x"}) == "[fd00::1]:/x"
+    assert (
+        type_named("nfs").parse({"server": "fd00::1", "serverpath": "/x"}).share == "[fd00::1]:/x"
+    )
 
 
 def test_a_pbd_of_another_pool_than_the_srs_is_refused() -> None:
@@ -146,7 +150,12 @@ def test_a_guest_gets_the_connection_settings_of_its_ceph_disk() -> None:
     for host in (1, 2):
         (disk,) = disk_configs(example.pool, VM, host_ref(host))
         assert disk.source == f"rbd:disks/{example.pool.vdis[VDI].location}"
-        assert disk.rbd == RbdAccess(hosts=("mon1", "[fd00::1]:3300"), user="vmpool", secret=SECRET)
+        assert disk.network_access == NetworkAccess(
+            protocol=NetworkProtocol.RBD,
+            hosts=("mon1", "[fd00::1]:3300"),
+            user="vmpool",
+            secret=SECRET,
+        )
         assert disk.is_shared
     assert plan_commands(example.pool, [task(1)]) == []
     assert PbdRef(record(example, "SR", SR)["PBDs"][0]) in example.pool.pbds
@@ -157,7 +166,7 @@ def test_a_guest_has_a_volume_groups_disk_as_a_block_device() -> None:
     example = given(*a_pool(1), *events)
     (disk,) = disk_configs(example.pool, VM, HOST)
     assert disk.source == f"/dev/vg0/{example.pool.vdis[VDI].location}"
-    assert (disk.rbd, disk.is_shared) == (None, False)
+    assert (disk.network_access, disk.is_shared) == (None, False)
 
 
 def test_guests_memory_goes_to_no_sr_without_files() -> None:
@@ -213,8 +222,10 @@ def test_draft_volumes_and_foreign_volumes_are_not_disks() -> None:
 
 
 def test_a_guests_disk_on_a_ceph_is_read_back_as_it_was_given() -> None:
-    access = RbdAccess(hosts=("mon1:6789",), user="vmpool", secret=SECRET)
-    disk = DiskConfig(device="vda", source="rbd:disks/a.raw", rbd=access)
+    access = NetworkAccess(
+        protocol=NetworkProtocol.RBD, hosts=("mon1:6789",), user="vmpool", secret=SECRET
+    )
+    disk = DiskConfig(device="vda", source="rbd:disks/a.raw", network_access=access)
     xml = disk_xml(disk, DomainEmulation(driver="qemu"))
     element = fromstring(xml)
     assert element.get("type") == "network"
