@@ -1,5 +1,5 @@
 # Start with `make run` or `make test`. Each target first sets up .venv, which is quick if it is up to date.
-.PHONY: run test check bench faults mutants nightly audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
+.PHONY: run quick test test-system check bench faults mutants nightly audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -11,10 +11,20 @@ run:
 	@deploy/setup.sh --to-run
 	@deploy/demo.sh
 
+# The static checks and the unit tests.
+quick: setup
+	@deploy/run-tests.sh quick
+
 test:
 	@deploy/setup.sh --for-tests
-	@deploy/run-tests.sh
+	@deploy/run-tests.sh test
 
+# The tests of CI that `make test` omits, because they take minutes each.
+test-system:
+	@deploy/setup.sh --for-tests
+	@deploy/run-tests.sh system
+
+# Only the static checks.
 check: setup
 	@.venv/bin/poe check
 
@@ -28,7 +38,7 @@ faults: setup
 mutants: setup
 	@$(PYTHON) -m tests.mutants
 
-# Runs the tests that are too slow for `make test`. An interrupted run resumes at the step where it stopped.
+# Runs the tests that are too slow for CI. An interrupted run resumes at the step where it stopped.
 # SEEDS is the number of random pools that are simulated, once with all fault types and once with half of them.
 # Two cores simulate 3,500 to 7,500 pools per hour.
 SEEDS ?= 50000

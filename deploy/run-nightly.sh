@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the tests that are too slow for `make test`, as a series of steps. Run it every night.
+# Runs the tests that are too slow for CI, as a series of steps. Run it every night.
 #
 # A failed step does not prevent the others from running. An interrupted run resumes at the same
 # step, and a simulation at the same seed. Each step's summary line ends with the last line of its

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs `make test` in a temporary clone, with the newest versions that pyproject.toml allows and the
-# current nats-server of Debian testing. This is part of `make nightly`. The lock files and the
-# .venv of this directory are not changed.
+# Runs the tests of CI in a temporary clone, with the newest versions that pyproject.toml allows and
+# the current nats-server of Debian testing. This is part of `make nightly`. The lock files and
+# the .venv of this directory are not changed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -15,6 +15,6 @@ make lock UPGRADE=all
 # An unsupported nats-server fails the run, but the newest Python packages are still tested.
 status=0
 make pin-nats-server || status=$?
-make test
+make --keep-going test test-system
 ((status == 0)) || echo "the tests passed, but not with the newest nats-server: it could not be pinned"
 exit "$status"

@@ -24,4 +24,4 @@ jobs:
       # The tests with real hosts create network namespaces, and are skipped without root. The
       # runner's PATH has its npm. Git refuses a repository that belongs to another user.
       - run: sudo git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: sudo env CI=true "PATH=$PATH" make test
+      - run: sudo env CI=true "PATH=$PATH" make --keep-going test test-system

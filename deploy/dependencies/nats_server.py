@@ -113,7 +113,7 @@ def fetch_package() -> Path:
     raise FetchError(
         f"nats-server {pin.version} ({architecture}) could not be downloaded from Debian {SUITE},"
         f" and there is no intact copy at {cached}.{''.join(failures)}\n"
-        "If Debian has replaced this version, run `make pin-nats-server` and `make test`, and"
+        "If Debian has replaced this version, run `make pin-nats-server` and the tests, and"
         f" commit requirements/{PIN_FILE.name}. To keep the version, copy the file from another"
         " machine's cache or from snapshot.debian.org to the path above."
     )

@@ -67,9 +67,13 @@ def test_every_package_of_the_web_ui_has_a_hash_and_no_url() -> None:
         assert "resolved" not in package, name
 
 
-def test_the_workflow_runs_make_test_with_actions_that_are_pinned_by_commit() -> None:
+@pytest.mark.parametrize("path", [".ci/run", ".github/workflows/test.yml"])
+def test_ci_runs_both_suites(path: str) -> None:
+    assert " make --keep-going test test-system\n" in (ROOT / path).read_text()
+
+
+def test_the_actions_of_the_workflow_are_pinned_by_commit() -> None:
     (workflow,) = (path.read_text() for path in (ROOT / ".github/workflows").iterdir())
-    assert " make test\n" in workflow
     for action in re.findall(r"uses: (\S+)", workflow):
         assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40}", action)
 
