@@ -10,10 +10,12 @@ from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import NATS_SERVERS_KEY
+from pool_master.core.state.protection.host_replication import (
+    ActiveReplication,
+)
 from pool_master.core.state.storage import Pbd
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import LOCK_RELEASE, READY_PORT
-from shared.storage.sr_locations import sr_location
 from shared.xenapi.refs import HostRef, is_null
 from vmpool.simulator.memory.servers import SERVERS
 
@@ -106,7 +108,7 @@ def boot_time_of(vm: Vm) -> BootTime:
 def _shared_directories(pool: Pool) -> dict[str, Pbd]:
     """Return one PBD for each location of a shared SR whose disks are files."""
     return {
-        sr_location(sr.type, pbd.device_config): pbd
+        type_of(sr).parse(pbd.device_config).location: pbd
         for pbd in pool.pbds.values()
         if (sr := pool.srs[pbd.SR]).shared and type_of(sr).has_files
     }
@@ -131,7 +133,7 @@ def has_storage_heartbeats(pool: Pool) -> bool:
 def is_replication_stalled(vm: Vm) -> bool:
     """Return whether the VM's replication is failing, is late, or has no replica yet."""
     replication = vm.replication
-    if replication is None or replication.is_ending:
+    if not isinstance(replication, ActiveReplication):
         return False
     return bool(replication.error) or replication.is_overdue or is_null(replication.replica)
 
