@@ -140,7 +140,7 @@ def test_no_method_lets_a_user_write_the_state_of_a_job(attack: SharingAttack) -
     (complete,) = pool.call("VM.get_snapshots", replica)
     pool.call("VM.replicate_to_pool", vm, "attic", 0, [1])
     working = pool.call("VM.create_working_snapshot", vm, "site_replication", "attic", True)
-    for request in (
+    requests: tuple[tuple[Any, ...], ...] = (
         ("VM.create_working_snapshot", vm, "site_replication", "attic"),
         ("VM.complete_working_snapshot", working),
         ("VM.convert_to_replica", working),
@@ -151,7 +151,8 @@ def test_no_method_lets_a_user_write_the_state_of_a_job(attack: SharingAttack) -
         ("VM.import_record", NEW_VM, [], [], {}, "", "check", UUID),
         ("VDI.create_for_job", {**NEW_DISK, "SR": pool.sr}, "restore", UUID),
         ("network.create_for_job", {"other_config": {}}, "boot_test", UUID),
-    ):
+    )
+    for request in requests:
         assert anna.refusal(*request)[0].endswith("DENIED"), request
 
 

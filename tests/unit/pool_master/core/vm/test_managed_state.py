@@ -213,7 +213,8 @@ def test_only_an_operator_imports_a_vm_for_a_job(
     role: Role, mode: str, job_id: str, code: str
 ) -> None:
     example = given(*a_pool(1), vm_created())
-    request = ("VM.import_record", record(example, "VM", VM), [], [], {}, "", mode, job_id)
+    exported = record(example, "VM", VM)
+    request: tuple[Any, ...] = ("VM.import_record", exported, [], [], {}, "", mode, job_id)
     assert refusal(example, *request, role=role) == code
     if not code:
         assert newest(call(example, *request)).job == JOB
