@@ -66,13 +66,6 @@ GUEST_ALERTS: Final = RateLimit(burst=10, interval_s=4 * 3_600.0)
 REBOOT_REPORTS: Final = RateLimit(burst=10, interval_s=600.0)
 # Automatic restarts after the guest has crashed or has ended its domain.
 RESTARTS: Final = RateLimit(burst=10, interval_s=600.0)
-# The reasons that the event log records for a delayed restart.
-# Stored format: do not reword.
-RATE_LIMITED: Final = "its guest stops so often that its restarts are rate-limited"
-# Stored format: do not reword.
-CRASHED: Final = "it crashed"
-# Stored format: do not reword.
-CRASH_LOOP: Final = "it crashed soon after its boot, so its restarts are delayed"
 
 
 def sanitize(info: GuestInfo) -> GuestInfo:

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from pool_master.core.log.ha_events import HostUnresponsive
 from pool_master.core.log.vm_group_events import VmGroupsSet
 from pool_master.core.rules.capacity.placement import possible_hosts
-from pool_master.core.state.ha.restart import HELD_BACK
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef, derive
 from tests.support import spec
@@ -261,4 +260,4 @@ def assert_unprotected_vms_wait_for_a_reason(example: spec.Example, *, has_reser
         if is_down and not is_blocked and possible_hosts(example.pool, vm):
             event("an unprotected VM is held back")
             assert has_reserve
-            assert HELD_BACK in restart.reason
+            assert restart.is_held_back

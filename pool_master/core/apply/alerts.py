@@ -284,7 +284,7 @@ def _vm_started_alert(pool: Pool, event: ev.VmStarted) -> MaybeAlert:
     restart = pool.restarts.get(vm.ref)
     if restart is not None and restart.attempts:
         text = f"was restarted {where}: {restart.reason}"
-        is_by_guest = restart.decoded_reason.is_by_guest
+        is_by_guest = restart.is_by_guest
     else:
         text = f"was started {where}"
         # A start is owned by a host only if it follows the host's report that the guest stopped.

@@ -188,11 +188,13 @@ def _(pool: Pool, event: VmDowntimeChanged, _recorded: ev.RecordedEvent, vm: Vm)
 @applies_placement_neutral
 def _(pool: Pool, event: ev.VmRestartScheduled, recorded: ev.RecordedEvent) -> Touched:
     if event.keeps_attempts and (due := pool.restarts.get(event.vm)) is not None:
-        pool.restarts[event.vm] = with_changes(due, reason=event.reason)
+        pool.restarts[event.vm] = with_changes(due, obstacle=event.obstacle)
     elif event.vm in pool.vms:
         pool.restarts[event.vm] = Restart(
             vm=event.vm,
-            reason=event.reason,
+            cause=event.cause,
+            failed_host_name=event.failed_host_name,
+            obstacle=event.obstacle,
             due_at=datetime_from_us(recorded.time_us),
             not_before=datetime_from_us(event.not_before_us),
             host=event.host,

@@ -41,7 +41,7 @@ from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.state.alert import Alert
-from pool_master.core.state.ha.restart import HELD_BACK, Restart
+from pool_master.core.state.ha.restart import HELD_BACK_TEXT, Restart
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
@@ -286,8 +286,8 @@ def _restart_status(pool: Pool, vm: Vm, restart: Restart) -> str:
         return "All restart attempts have failed. Remove the cause, and then start the VM."
     if error := restart_error(vm):
         return f"The pool does not restart it, because its start is refused with {error.code}."
-    if restart.decoded_reason.is_held_back:
-        return f"Its restart is held back: {HELD_BACK}."
+    if restart.is_held_back:
+        return f"Its restart is held back: {HELD_BACK_TEXT}."
     if restart.is_locked:
         return f"Its restart is {restart.lock_wait}, and is retried every few seconds."
     cause = cause_of(pool, vm, datetime_from_us(pool.time_us)) if is_protected(vm) else UNKNOWN

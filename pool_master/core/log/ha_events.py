@@ -5,6 +5,7 @@ from msgspec import field
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
 from pool_master.core.state.ha.downtime import Downtime
+from pool_master.core.state.ha.restart import RestartCause
 from shared.forecast.summary import ForecastSummary
 from shared.protocol.machine import MachineIdentity
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef
@@ -211,15 +212,19 @@ class VmRestartScheduled(Event, frozen=True, kw_only=True):
     """A restart of the VM was scheduled.
 
     Attributes:
+        failed_host_name: the name of the host whose failure is the cause, if there is one.
+        obstacle: the XenAPI error code that keeps every host from starting the VM, or "".
         host: the host on which to restart the VM, if it still fits there.
         not_before_us: the earliest time of the restart (UTC, microseconds).
         is_unconditional: the VM is started regardless of its restart priority, for example because
             the pool itself stopped the guest.
-        keeps_attempts: the restart was already scheduled, and only its reason changes.
+        keeps_attempts: the restart was already scheduled, and only its obstacle changes.
     """
 
     vm: VmRef
-    reason: str
+    cause: RestartCause
+    failed_host_name: str = ""
+    obstacle: str = ""
     host: HostRef = NULL_HOST
     not_before_us: int = 0
     is_unconditional: bool = False

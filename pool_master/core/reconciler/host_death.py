@@ -42,6 +42,7 @@ from pool_master.core.rules.internal_errors import (
 )
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.schema.datamodel import shell_call
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import AnyOperation, HostOperationRecord, Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
@@ -190,10 +191,15 @@ def decide_power_fenced(
     """
     draft = Draft(pool, context)
     draft.add(*decide_host_dead(draft.pool, ref, evidence))
-    reason = f"the pool has cut the power of {pool.hosts[ref].name_label}"
     for vm in _residents(draft.pool, ref):
         if not is_bound(draft.pool, vm) and (ends := _reset_if_safe(draft.pool, vm)):
-            draft.add(*ends, ev.VmRestartScheduled(vm=vm.ref, reason=reason, is_unconditional=True))
+            restart = ev.VmRestartScheduled(
+                vm=vm.ref,
+                cause=RestartCause.HOST_POWER_FENCED,
+                failed_host_name=pool.hosts[ref].name_label,
+                is_unconditional=True,
+            )
+            draft.add(*ends, restart)
     return draft.events
 
 

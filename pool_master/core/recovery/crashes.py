@@ -28,6 +28,7 @@ from pool_master.core.rules.storage.disks import (
 )
 from pool_master.core.rules.storage.sr_types import can_store_memory_images
 from pool_master.core.state import arguments as args
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import VdiConfig
 from pool_master.core.state.task import Operation
@@ -46,7 +47,7 @@ from pool_master.core.vm.saga import CommandResult, Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import hard_shutdown_action
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import datetime_to_us
-from shared.protocol.guest_limits import CRASH_LOOP, CRASHED, RATE_LIMITED, RESTARTS
+from shared.protocol.guest_limits import RESTARTS
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
@@ -133,16 +134,16 @@ def _restart_on_same_host(
     # The host may have been declared dead since it sent the report.
     if not pool.may_run_guests(vm.resident_on) or not _can_attach_disks(pool, vm):
         return []
-    permitted_us, reason = _restart_permitted_us(vm), RATE_LIMITED
+    permitted_us, cause = _restart_permitted_us(vm), RestartCause.RATE_LIMITED
     if is_crash and _is_crash_loop(vm, context):
         backoff_us = datetime_to_us(context.now + _crash_backoff(vm, context))
-        permitted_us, reason = max(permitted_us, backoff_us), CRASH_LOOP
+        permitted_us, cause = max(permitted_us, backoff_us), RestartCause.CRASH_LOOP
     if permitted_us <= datetime_to_us(context.now):
         return [accept_restart(vm, vm.resident_on, context)]
     return [
         ev.VmRestartScheduled(
             vm=vm.ref,
-            reason=reason,
+            cause=cause,
             host=vm.resident_on,
             not_before_us=permitted_us,
             is_unconditional=True,
@@ -359,7 +360,7 @@ def schedule_ha_crash_restart(pool: Pool, vm: Vm) -> list[ev.Event]:
         return []
     not_before_us = datetime_to_us(vm.booted_at + timedelta(seconds=CRASH_LOOP_WINDOW_S))
     not_before_us = max(not_before_us, _restart_permitted_us(vm))
-    return [ev.VmRestartScheduled(vm=vm.ref, reason=CRASHED, not_before_us=not_before_us)]
+    return [ev.VmRestartScheduled(vm=vm.ref, cause=RestartCause.CRASH, not_before_us=not_before_us)]
 
 
 def restarts_after_crash(pool: Pool, vm: Vm) -> bool:

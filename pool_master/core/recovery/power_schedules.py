@@ -40,6 +40,7 @@ from pool_master.core.rules.scheduling.wait_limits import (
     shutdown_delay,
 )
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.schedule import PowerScheduleState
 from pool_master.core.state.selection import vms_where
@@ -66,7 +67,6 @@ LATENESS_MAX: Final = timedelta(hours=1)
 NEVER: Final = Occurrence(EPOCH, EPOCH.replace(tzinfo=None))
 FAILURE_ALERT: Final = "VM_SCHEDULE_FAILED"
 PRIORITY: Final = 3
-START_REASON: Final = f"its {START_AT.key} time has come"
 
 
 def decide_power_schedules(pool: Pool, context: Context) -> list[ev.Event]:
@@ -154,7 +154,7 @@ def _begin_action(
         return _finish_action(vm, order, context, " ".join(error.description))
     except XenApiError:
         pass  # The error may be temporary, and the restart waits for it to clear.
-    restart = ev.VmRestartScheduled(vm=vm.ref, reason=START_REASON, is_unconditional=True)
+    restart = ev.VmRestartScheduled(vm=vm.ref, cause=RestartCause.SCHEDULE, is_unconditional=True)
     return [restart, PowerScheduleAdvanced(vm=vm.ref, order=order)]
 
 

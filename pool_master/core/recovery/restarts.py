@@ -62,7 +62,6 @@ from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.recovery.crashes import restarts_after_crash, schedule_ha_crash_restart
 from pool_master.core.recovery.locked_disks import expects_release
-from pool_master.core.recovery.power_schedules import START_REASON
 from pool_master.core.recovery.reset import reset
 from pool_master.core.recovery.restart_waits import (
     delays_later_orders,
@@ -92,7 +91,7 @@ from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS
 from pool_master.core.rules.scheduling.wait_limits import start_delay
 from pool_master.core.rules.storage.disks import attach_error, merge_error
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.state.ha.restart import HELD_BACK, Restart
+from pool_master.core.state.ha.restart import HELD_BACK, Restart, RestartCause
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import accept_restart, accept_start_on
@@ -198,14 +197,14 @@ def reset_vms_of_dead_hosts(draft: Draft) -> None:
         draft, PLANNING, partial(_reserve_hosts, draft, protected), HostAssignments()
     )
     for ref, host in due.items():
-        reason, reserved = (
-            f"{draft.pool.hosts[host].name_label} was declared dead",
-            reservations.get(ref, NULL_HOST),
-        )
         is_unconditional = not _restarts_after_host_failure(draft.pool, draft.pool.vms[ref])
         draft.add(
             ev.VmRestartScheduled(
-                vm=ref, reason=reason, host=reserved, is_unconditional=is_unconditional
+                vm=ref,
+                cause=RestartCause.HOST_DEAD,
+                failed_host_name=draft.pool.hosts[host].name_label,
+                host=reservations.get(ref, NULL_HOST),
+                is_unconditional=is_unconditional,
             )
         )
 
@@ -254,8 +253,7 @@ def _schedule_halted_protected_vms(draft: Draft) -> None:
     """Schedule restarts for halted protected VMs; a stop by a user ends the protection."""
     for vm in list(draft.pool.vms.values()):
         if _is_down(vm) and is_protected(vm) and vm.ref not in draft.pool.restarts:
-            reason = "it stopped unexpectedly"
-            draft.add(ev.VmRestartScheduled(vm=vm.ref, reason=reason))
+            draft.add(ev.VmRestartScheduled(vm=vm.ref, cause=RestartCause.STOPPED))
 
 
 def decide_restart_after_stop(
@@ -286,7 +284,9 @@ def decide_restart_after_stop(
         return decide_always_run(vm, should_run=False)
     if report.change is DomainChange.FENCED:
         return [
-            ev.VmRestartScheduled(vm=vm.ref, reason="its host self-fenced", is_unconditional=True)
+            ev.VmRestartScheduled(
+                vm=vm.ref, cause=RestartCause.HOST_SELF_FENCED, is_unconditional=True
+            )
         ]
     return schedule_ha_crash_restart(pool, vm) if report.change is DomainChange.CRASHED else []
 
@@ -330,11 +330,10 @@ def restarts_with_host(pool: Pool, events: list[ev.Event]) -> list[ev.Event]:
     `decide_restarts` finds the VMs that high availability protects. A VM whose restart is already
     among `events` is skipped.
     """
-    reason = "its host was down"
     due = {event.vm for event in events if isinstance(event, ev.VmRestartScheduled)}
     halted = [event.vm for event in events if isinstance(event, ev.VmHalted)]
     return [
-        ev.VmRestartScheduled(vm=vm, reason=reason)
+        ev.VmRestartScheduled(vm=vm, cause=RestartCause.HOST_WAS_DOWN)
         for vm in halted
         if vm not in due and starts_with_its_host(pool, pool.vms[vm])
     ]
@@ -346,7 +345,7 @@ def _obsolete_reason(pool: Pool, restart: Restart, vm: Vm | None, context: Conte
         return "the VM no longer exists"
     if not (restart.is_unconditional or _restarts_after_host_failure(pool, vm)):
         return "it no longer has to be restarted"
-    if restart.decoded_reason.is_crash_loop and not restarts_after_crash(pool, vm):
+    if restart.cause is RestartCause.CRASH_LOOP and not restarts_after_crash(pool, vm):
         return "it is no longer set to restart after a crash"
     if vm.power_state is PowerState.HALTED or vm.current_operations:
         # The pool has made its one start. If it had stopped the guest again, there would be a new
@@ -564,20 +563,21 @@ class _StartBatch:
         return [host for host in fitting if host in wanted]
 
     def _record_obstacle(self, restart: Restart, obstacle: str = "") -> None:
-        """Append the obstacle to the restart's reason, without repeating the event.
+        """Record the error code that prevents the start, without repeating the event.
 
         By default the obstacle is the scheduler's error. It is not recorded after a failed attempt,
         whose task has the error. It also does not replace an obstacle that is already recorded.
         """
-        known = restart.decoded_reason.obstacle
+        known = restart.obstacle
         if (restart.attempts and not obstacle) or (known and obstacle in {"", known}):
             return
         vm = self._draft.pool.vms[restart.vm]
-        reason = restart.decoded_reason.encode_with(obstacle or _obstacle(self._draft.pool, vm))
         self._draft.add(
             ev.VmRestartScheduled(
                 vm=vm.ref,
-                reason=reason,
+                cause=restart.cause,
+                failed_host_name=restart.failed_host_name,
+                obstacle=obstacle or _obstacle(self._draft.pool, vm),
                 host=restart.host,
                 is_unconditional=restart.is_unconditional,
                 keeps_attempts=restart.attempts > 0,
@@ -595,7 +595,7 @@ class _StartBatch:
         After a failure, memory is scarce, so free memory outranks small differences in CPU load.
         """
         pool = self._draft.pool
-        bands = FINE_BANDS if restart.reason == START_REASON else COARSE_BANDS
+        bands = FINE_BANDS if restart.cause is RestartCause.SCHEDULE else COARSE_BANDS
         return (
             restart.host
             if restart.host in hosts
@@ -603,7 +603,7 @@ class _StartBatch:
         )
 
     def _start(self, restart: Restart, host: HostRef) -> None:
-        if restart.reason == START_REASON:
+        if restart.cause is RestartCause.SCHEDULE:
             self._apply_pending_size(self._draft.pool.vms[restart.vm], host)
         vm = self._draft.pool.vms[restart.vm]
         accepted = accept_restart(vm, host, self._draft.context)

@@ -34,6 +34,7 @@ from pool_master.core.log.host_events import (
 )
 from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.recovery.downtime_causes import Cause, CauseKey, RestartQueue, cause_of
+from pool_master.core.state.ha.restart import HELD_BACK_TEXT
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us
@@ -384,8 +385,8 @@ class TimelineBuilder:
             return Cause("not protected", "High availability does not restart it.")
         cause = cause_of(self.pool, vm, datetime_from_us(self.pool.time_us), queue)
         if restart is not None and cause.key in {CauseKey.UNKNOWN, CauseKey.START_ORDER}:
-            if (reason := restart.decoded_reason).is_held_back:
-                return Cause(RESERVED_MEMORY, f"It is not restarted, because {reason.obstacle}.")
+            if restart.is_held_back:
+                return Cause(RESERVED_MEMORY, f"It is not restarted, because {HELD_BACK_TEXT}.")
             if cause.key == CauseKey.UNKNOWN:
                 return Cause(OTHER_STARTS, "It waits for the starts of other VMs.")
         return cause

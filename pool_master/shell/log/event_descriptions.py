@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from pool_master.core.schema.units import describe_offset, format_size
+from pool_master.core.state.ha.restart import RestartCause, describe_restart
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import UTC_NAME, format_clock
 
@@ -500,12 +501,12 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
                 "console": "graphical console" if detail["protocol"] == "rfb" else "text console"
             }
         case _:
-            words = _computed_admin_words(event_type, detail)
+            words = _other_computed_words(event_type, detail)
     return words
 
 
-def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
-    """Return the computed placeholder values for events about users, alerts and backup schedules."""
+def _other_computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
+    """Return the computed placeholder values for the remaining events, such as those about users."""
     if wording := _LOGIN_WORDS.get(event_type):
         return wording(detail)
     match event_type:
@@ -515,6 +516,9 @@ def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, 
         case "LoginSucceeded" | "LoginFailed" | "LoggedOut" | "AuditLogRead" | "AccessDenied":
             times = f", {detail['count']} times within an hour" if "count" in detail else ""
             return {"times": times}
+        case "VmRestartScheduled" if detail.get("cause") in set(RestartCause):
+            host, obstacle = detail.get("failed_host_name", ""), detail.get("obstacle", "")
+            return {"reason": describe_restart(RestartCause(detail["cause"]), host, obstacle)}
         case "AlertRaised":
             return {"body": detail.get("body") or detail["name"]}
         case "BackupScheduleSet":

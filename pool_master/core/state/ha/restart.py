@@ -1,60 +1,64 @@
 """The record of a restart that high availability has scheduled for a VM."""
 
 from datetime import datetime
-from typing import Final, NamedTuple, Self
+from enum import StrEnum
+from typing import Final
 
 from msgspec import Struct
 
 from shared.protocol.codec import EPOCH
-from shared.protocol.guest_limits import CRASH_LOOP, CRASHED, RATE_LIMITED
+from shared.settings.definitions import START_AT
+from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, HostRef, TaskRef, VmRef
 
-# Stored format: do not reword.
-_OBSTACLE_SEPARATOR: Final = "; no host can start it yet: "
-# The obstacle of a restart that admission control holds back.
-# Stored format: do not reword.
-HELD_BACK: Final = "the free memory is reserved for protected VMs, in case another host fails"
+
+class RestartCause(StrEnum):
+    """Why the pool starts a VM without a user's request. `describe_restart` has the texts."""
+
+    HOST_DEAD = "host_dead"
+    HOST_POWER_FENCED = "host_power_fenced"
+    HOST_SELF_FENCED = "host_self_fenced"
+    HOST_WAS_DOWN = "host_was_down"
+    STOPPED = "stopped"
+    CRASH = "crash"
+    CRASH_LOOP = "crash_loop"
+    RATE_LIMITED = "rate_limited"
+    SCHEDULE = "schedule"
 
 
-class RestartReason(NamedTuple):
-    """The parts of `VmRestartScheduled.reason`, which the event log stores as one sentence.
+# The obstacle of a restart that admission control holds back, and its text.
+HELD_BACK: Final = HaOperationWouldBreakFailoverPlan.code
+HELD_BACK_TEXT: Final = "the free memory is reserved for protected VMs, in case another host fails"
+_GUEST_CAUSES: Final = (RestartCause.CRASH, RestartCause.CRASH_LOOP, RestartCause.RATE_LIMITED)
+_CAUSE_TEXTS: Final = {
+    RestartCause.HOST_DEAD: "{host} was declared dead",
+    RestartCause.HOST_POWER_FENCED: "the pool has cut the power of {host}",
+    RestartCause.HOST_SELF_FENCED: "its host self-fenced",
+    RestartCause.HOST_WAS_DOWN: "its host was down",
+    RestartCause.STOPPED: "it stopped unexpectedly",
+    RestartCause.CRASH: "it crashed",
+    RestartCause.CRASH_LOOP: "it crashed soon after its boot, so its restarts are delayed",
+    RestartCause.RATE_LIMITED: "its guest stops so often that its restarts are rate-limited",
+    RestartCause.SCHEDULE: f"its {START_AT.key} time has come",
+}
 
-    This class is the only reader of that sentence.
 
-    Attributes:
-        cause: why the VM is restarted.
-        obstacle: why no host can start the VM yet, or "".
-        is_by_guest: the guest itself caused the restart, by crashing or by stopping repeatedly.
-        is_held_back: the obstacle is the memory reserve for protected VMs.
-    """
-
-    cause: str
-    obstacle: str
-    is_by_guest: bool
-    is_held_back: bool
-
-    @classmethod
-    def decode(cls, text: str) -> Self:
-        """Read the stored form: a cause, optionally followed by a separator and an obstacle."""
-        cause, _, obstacle = text.partition(_OBSTACLE_SEPARATOR)
-        return cls(
-            cause, obstacle, cause.startswith((RATE_LIMITED, CRASHED)), obstacle == HELD_BACK
-        )
-
-    @property
-    def is_crash_loop(self) -> bool:
-        """Whether `actions_after_crash` restarts a guest that crashed soon after its boot."""
-        return self.cause == CRASH_LOOP
-
-    def encode_with(self, obstacle: str) -> str:
-        """Return the stored form of this cause with a new obstacle."""
-        return self.cause + _OBSTACLE_SEPARATOR + obstacle
+def describe_restart(cause: RestartCause, failed_host_name: str, obstacle: str) -> str:
+    """Return the reason for a restart as text. The arguments are the fields of `Restart`."""
+    text = _CAUSE_TEXTS[cause].format(host=failed_host_name or "its host")
+    if not obstacle:
+        return text
+    return (
+        f"{text}; no host can start it yet: {HELD_BACK_TEXT if obstacle == HELD_BACK else obstacle}"
+    )
 
 
 class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A scheduled restart, with the state that a new leader needs to continue it.
 
     Attributes:
+        failed_host_name: the name of the host whose failure is the cause, if there is one.
+        obstacle: the XenAPI error code that has kept every host from starting the VM, or "".
         due_at: when the restart was scheduled.
         host: the host that is reserved for the restart of a protected VM.
         attempts: the number of attempts.
@@ -70,7 +74,9 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """
 
     vm: VmRef
-    reason: str
+    cause: RestartCause
+    failed_host_name: str = ""
+    obstacle: str = ""
     due_at: datetime = EPOCH
     not_before: datetime = EPOCH
     host: HostRef = NULL_HOST
@@ -86,9 +92,19 @@ class Restart(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     locked_since: datetime = EPOCH
 
     @property
-    def decoded_reason(self) -> RestartReason:
-        """The parts of `reason`. Decisions use these, and `reason` is only displayed."""
-        return RestartReason.decode(self.reason)
+    def reason(self) -> str:
+        """The cause and the obstacle, for display."""
+        return describe_restart(self.cause, self.failed_host_name, self.obstacle)
+
+    @property
+    def is_by_guest(self) -> bool:
+        """Whether the guest itself caused the restart, by crashing or by stopping repeatedly."""
+        return self.cause in _GUEST_CAUSES
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the obstacle is the memory reserve for protected VMs."""
+        return self.obstacle == HELD_BACK
 
     @property
     def lock_wait(self) -> str:

@@ -9,6 +9,7 @@ from msgspec import structs
 from pool_master.core.api.event_from import changes_since, parse_subscription
 from pool_master.core.apply import alerts as alerting
 from pool_master.core.log import events as ev
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord
 from shared.protocol.codec import datetime_from_us
@@ -44,7 +45,7 @@ from tests.support.facts import (
 from tests.support.spec import Example, given
 from tests.support.storage import SR, an_sr
 
-DUE: Final = ev.VmRestartScheduled(vm=VM, reason="its host was lost")
+DUE: Final = ev.VmRestartScheduled(vm=VM, cause=RestartCause.HOST_DEAD)
 TRIED: Final = ev.VmRestartAttempted(vm=VM, host=HOST, task=task(9))
 
 
@@ -171,7 +172,7 @@ def test_an_ha_restart_raises_an_alert_and_a_failed_one_has_higher_priority() ->
     example = given(*a_pool(1), vm_created(), DUE, TRIED, vm_started(VM, HOST, 2), ended)
     (alert,) = example.pool.alerts.values()
     assert (alert.name, alert.priority, alert.obj_uuid) == ("VM_STARTED", 5, VM_UUID)
-    assert alert.body == "vm was restarted on host-1: its host was lost."
+    assert alert.body == "vm was restarted on host-1: its host was declared dead."
     given_up = ev.VmRestartAbandoned(vm=VM, error_info=("HOST_OFFLINE", HOST))
     example = given(*a_pool(1), vm_created(), DUE, TRIED, given_up)
     assert said(example) == [("HA_PROTECTED_VM_RESTART_FAILED", 2, MessageClass.VM)]

@@ -22,6 +22,7 @@ from pool_master.core.log.ha_events import (
 )
 from pool_master.core.log.usb_events import VusbCreated
 from pool_master.core.rules.capacity.placement import choose_host
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
 from pool_master.shell.audit.phrases import phrase_of
@@ -474,7 +475,10 @@ def test_nothing_moves_during_an_evacuation_or_a_pending_restart() -> None:
     example.when_called("host.evacuate", HOST_3).then_apply()
     assert moves_after(example, 15) == {}
     assert (
-        moves_after(busy_pool(vm_created(), ev.VmRestartScheduled(vm=VM, reason="test")), 15) == {}
+        moves_after(
+            busy_pool(vm_created(), ev.VmRestartScheduled(vm=VM, cause=RestartCause.HOST_DEAD)), 15
+        )
+        == {}
     )
 
 

@@ -52,7 +52,8 @@ def test_the_reason_for_a_wait_is_logged_once() -> None:
     example = after_power_failure(POOL_ON, *running(**ON), ev.HostDisabled(host=HOST))
     (waits,) = look(example)
     assert isinstance(waits, ev.VmRestartScheduled)
-    assert waits.reason == "its host was down; no host can start it yet: NO_HOSTS_AVAILABLE"
+    reason = example.pool.restarts[VM].reason
+    assert reason == "its host was down; no host can start it yet: NO_HOSTS_AVAILABLE"
     assert look(example) == []
     example.record([ev.HostEnabled(host=HOST)])
     assert list(begun(look(example))) == [VM]

@@ -7,8 +7,8 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
-from pool_master.core.recovery.power_schedules import START_REASON
 from pool_master.core.state.evacuation import Evacuation
+from pool_master.core.state.ha.restart import RestartCause
 from shared.settings.definitions import ALLOWED_HOSTS
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
@@ -123,7 +123,9 @@ def test_the_plan_is_protected_while_a_migration_suspends_it(host: HostRef, expe
 def test_an_automatic_start_keeps_a_plan_that_a_migration_suspends() -> None:
     config = {"affinity": HOST_2, "ha_restart_priority": "best-effort", **memory(3)}
     example = with_suspended_plan(vm_created(APP, derive("app", "VM"), **config))
-    example.and_given(ev.VmRestartScheduled(vm=APP, reason=START_REASON, is_unconditional=True))
+    example.and_given(
+        ev.VmRestartScheduled(vm=APP, cause=RestartCause.SCHEDULE, is_unconditional=True)
+    )
     assert begun(look(example)) == {APP: HOST_3}
 
 

@@ -16,7 +16,7 @@ from pool_master.core.log.ha_events import (
     HostWatchdogChanged,
 )
 from pool_master.core.log.vm_group_events import VmGroupsSet
-from pool_master.core.state.ha.restart import HELD_BACK
+from pool_master.core.state.ha.restart import HELD_BACK_TEXT, RestartCause
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import NULL_HOST, TaskRef, derive
@@ -202,11 +202,11 @@ def test_an_unprotected_vm_is_held_back_with_a_reason_until_there_is_capacity(
 ) -> None:
     example = batch_competes_with_the_second_failure(kind)
     example.record([ev.VmPowerStateReset(vm=BATCH, evidence="lost", incarnation_left=1)])
-    example.record([ev.VmRestartScheduled(vm=BATCH, reason="its host was lost")])
+    example.record([ev.VmRestartScheduled(vm=BATCH, cause=RestartCause.HOST_DEAD)])
     assert begun(look(example)) == {}
     assert look(example.after(1_000)) == []
     assert example.pool.record.ha_plan_exists_for == 1
-    assert HELD_BACK in reasons_of(example.pool, BATCH)[0].advice
+    assert HELD_BACK_TEXT in reasons_of(example.pool, BATCH)[0].advice
     example.record([host_described(2, memory_total=12 * GIB)])
     assert begun(look(example)) == {BATCH: HOST_2}
 
@@ -214,10 +214,10 @@ def test_an_unprotected_vm_is_held_back_with_a_reason_until_there_is_capacity(
 def test_a_vm_held_back_after_a_failed_attempt_has_a_reason_and_keeps_its_count() -> None:
     example = batch_competes_with_the_second_failure(SPARE)
     example.record([ev.VmPowerStateReset(vm=BATCH, evidence="lost", incarnation_left=1)])
-    example.record([ev.VmRestartScheduled(vm=BATCH, reason="its host was lost")])
+    example.record([ev.VmRestartScheduled(vm=BATCH, cause=RestartCause.HOST_DEAD)])
     example.record([ev.VmRestartAttempted(vm=BATCH, host=HOST, task=TaskRef("OpaqueRef:failed"))])
     assert begun(look(example)) == {}
-    assert HELD_BACK in reasons_of(example.pool, BATCH)[0].advice
+    assert HELD_BACK_TEXT in reasons_of(example.pool, BATCH)[0].advice
     assert example.pool.restarts[BATCH].attempts == 1
 
 

@@ -19,6 +19,7 @@ from pool_master.core.log.ha_events import (
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.storage.scans import decide_scans, reassign_scans
 from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import HostOperationRecord
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.nbd import plan_export
@@ -133,7 +134,7 @@ def test_restarts_and_evacuations_avoid_the_host(avoided: HostRef, chosen: HostR
 
 
 def test_a_restart_that_was_planned_on_the_host_goes_elsewhere() -> None:
-    due = ev.VmRestartScheduled(vm=VM, reason="its host was lost", host=HOST)
+    due = ev.VmRestartScheduled(vm=VM, cause=RestartCause.HOST_DEAD, host=HOST)
     example = given(*a_pool(), ENABLED, vm_created(**PROTECTED), due, *marked(HOST))
     run_until_stable(example, decide_restarts)
     assert busy_hosts(example) == [HOST_2]

@@ -7,6 +7,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_stale_removals
 from pool_master.core.state import arguments as args
+from pool_master.core.state.ha.restart import RestartCause
 from shared.protocol.messages import DomainChange, DomainState, ForgetDomain
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, PowerState, VmOperation
 from shared.xenapi.refs import HostRef, TaskRef, VmRef, derive, derive_ref
@@ -37,7 +38,9 @@ RESTART: Final = OnNormalExit.RESTART
 DESTROY: Final = OnNormalExit.DESTROY
 OFF: Final = DomainChange.POWERED_OFF
 LATER_S: Final = 121.0
-OWED: Final = ev.VmRestartScheduled(vm=VM, reason="its host self-fenced", is_unconditional=True)
+OWED: Final = ev.VmRestartScheduled(
+    vm=VM, cause=RestartCause.HOST_SELF_FENCED, is_unconditional=True
+)
 
 
 def restart_of(

@@ -15,6 +15,7 @@ from pool_master.core.rules.storage.merges import (
     MERGE_FAILED,
     cancel_blocking_merges,
 )
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
@@ -201,7 +202,7 @@ def test_a_merge_does_not_hide_where_a_vm_can_start() -> None:
 
 def test_a_scheduled_start_waits_until_the_host_of_the_merge_is_declared_lost() -> None:
     example = coalesce(chain(0, 0)).and_given(
-        ev.VmRestartScheduled(vm=VM, reason="7:00", is_unconditional=True)
+        ev.VmRestartScheduled(vm=VM, cause=RestartCause.SCHEDULE, is_unconditional=True)
     )
 
     def starts() -> bool:
@@ -219,7 +220,7 @@ def test_a_restart_that_waits_for_the_disk_of_a_running_guest_does_not_block_mer
     example = chain(0, 0).and_given(
         vm_started(),
         vbd_created(OTHER_VBD, vm=OTHER_VM),
-        ev.VmRestartScheduled(vm=OTHER_VM, reason="7:00", is_unconditional=True),
+        ev.VmRestartScheduled(vm=OTHER_VM, cause=RestartCause.SCHEDULE, is_unconditional=True),
     )
     assert not is_idle(example)
     assert not running_merge(coalesce(example)).is_cancelling

@@ -12,13 +12,13 @@ from msgspec import structs
 from pool_master.core.api.guards.authorization import decide_authorized
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.recovery.power_schedules import START_REASON
 from pool_master.core.rules.capacity.placement import (
     committed_memory,
     guaranteed_memory,
     memory_needed,
 )
 from pool_master.core.rules.hardware.sizes import memory_limit, vcpus_limit
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.size import VmSize
 from shared.protocol.hotplug import ADDRESS_BITS, HOTPLUG
 from shared.protocol.messages import GrowDomain, RestartDomain, SetDomainVcpus, StartDomain
@@ -221,10 +221,18 @@ def test_a_failover_ignores_the_pending_size() -> None:
 
 @pytest.mark.parametrize(("gib", "expected"), [(6, 6), (9, 2)])
 def test_a_scheduled_start_applies_a_pending_size_that_fits(gib: int, expected: int) -> None:
-    due = ev.VmRestartScheduled(vm=VM, reason=START_REASON, is_unconditional=True)
+    due = ev.VmRestartScheduled(vm=VM, cause=RestartCause.SCHEDULE, is_unconditional=True)
     example = a_guest(pending(gib), HALTED, due)
     assert begun(look(example)) == {VM: HOST}
     assert size_of(example)[0] == expected
+
+
+def test_a_scheduled_start_that_had_to_wait_applies_the_pending_size() -> None:
+    due = ev.VmRestartScheduled(vm=VM, cause=RestartCause.SCHEDULE, is_unconditional=True)
+    example = a_guest(pending(6), HALTED, due, ev.HostDisabled(host=HOST))
+    assert begun(look(example)) == {}
+    assert begun(look(example.and_given(ev.HostEnabled(host=HOST)))) == {VM: HOST}
+    assert size_of(example)[0] == 6
 
 
 def test_a_xenapi_setter_replaces_the_pending_value() -> None:
