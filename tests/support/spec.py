@@ -192,9 +192,17 @@ class Example:
             assert_documented(method, refusal.wire_code)
             raise
 
-    def when_lost(self, host: HostRef = HOST, evidence: str = "lease expired") -> "Outcome":
+    def when_lost(
+        self,
+        host: HostRef = HOST,
+        evidence: str = "lease expired",
+        *,
+        silence_us: int | None = None,
+    ) -> "Outcome":
         """Decide the consequences of declaring a host dead."""
-        return self._outcome(lambda _c: decide_lease_lost(self.pool, host, evidence), "lost")
+        return self._outcome(
+            lambda _c: decide_lease_lost(self.pool, host, evidence, silence_us=silence_us), "lost"
+        )
 
     def when_host_reports(
         self,

@@ -112,11 +112,13 @@ class HostLoadChanged(Event, frozen=True, kw_only=True):
 class HostBecameUnreachable(Event, frozen=True, kw_only=True):
     """The host is unreachable: its timeout has expired, but it may still be running its guests.
 
-    `evidence` explains why it cannot be declared dead.
+    `evidence` explains why it cannot be declared dead. `silence_us` is the time since its last lease,
+    if that is known.
     """
 
     host: HostRef
     evidence: str
+    silence_us: int | None = None
 
 
 class HostDeathConfirmed(Event, frozen=True, kw_only=True):

@@ -1,7 +1,5 @@
 """Events about hosts. The rules in events.py apply."""
 
-from typing import Final
-
 from msgspec import field
 
 from pool_master.core.schema.datamodel import StringMap
@@ -9,18 +7,6 @@ from pool_master.core.schema.event import Event
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.usb import UsbDevice
 from shared.xenapi.refs import HostRef, VmRef
-
-# The beginning of the evidence that a host's lease has expired. The seconds since its last renewal
-# follow.
-# Stored format: do not reword.
-LEASE_EVIDENCE: Final = "no lease for"
-# The values of `VmHalted.reason` after a host failure. Each takes the host's name.
-# Stored format: do not reword.
-HOST_REBOOTED: Final = "{} lost power or was restarted"
-# Stored format: do not reword.
-HOST_WAS_UNREACHABLE: Final = "it stopped while {} was unreachable"
-# Stored format: do not reword.
-HOST_SELF_FENCED: Final = "its host could not reach the pool, and stopped it by self-fencing"
 
 
 class HostJoined(Event, frozen=True, kw_only=True):
@@ -85,13 +71,15 @@ class HostDeclaredDead(Event, frozen=True, kw_only=True):
     """The host was declared dead: none of the pool's guests run there, except `survivors`.
 
     Attributes:
-        evidence: the proof that the guests have stopped.
+        evidence: the proof that the guests have stopped, as text for users.
+        silence_us: the time since the host's last lease, if the expiry of that lease is the proof.
         survivors: the VMs that are exempt from self-fencing and may still be running.
         epochs_skipped: the host epoch (`Host.lost_count`) increases by one plus this number.
     """
 
     host: HostRef
     evidence: str
+    silence_us: int | None = None
     survivors: tuple[VmRef, ...] = ()
     epochs_skipped: int = 0
 

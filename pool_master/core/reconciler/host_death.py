@@ -80,17 +80,26 @@ class DeclareDead:
 EPOCHS_SKIPPED: Final = 1_000_000
 
 
-def decide_lease_lost(pool: Pool, host: HostRef, evidence: str) -> list[ev.Event]:
+def decide_lease_lost(
+    pool: Pool, host: HostRef, evidence: str, *, silence_us: int | None = None
+) -> list[ev.Event]:
     """Return the events that declare a host dead after it has certainly self-fenced.
 
     Guests that are exempt from self-fencing are recorded as survivors, which may still be running.
-    `evidence` is a text for the event log.
+    `evidence` and `silence_us` are the fields of `HostDeclaredDead`.
     """
-    return decide_host_lost(pool, host, evidence, survivors=survivors_on(pool, host))
+    return decide_host_lost(
+        pool, host, evidence, survivors=survivors_on(pool, host), silence_us=silence_us
+    )
 
 
 def decide_host_lost(
-    pool: Pool, host: HostRef, evidence: str, *, survivors: tuple[VmRef, ...] = ()
+    pool: Pool,
+    host: HostRef,
+    evidence: str,
+    *,
+    survivors: tuple[VmRef, ...] = (),
+    silence_us: int | None = None,
 ) -> list[ev.Event]:
     """Return the events that declare a host dead, and end or reassign its operations.
 
@@ -104,13 +113,18 @@ def decide_host_lost(
         evidence: the proof that the guests have stopped, as text for the event log.
         survivors: the VMs that may still run on the host. Operations on these VMs and their disks
             wait for the host.
+        silence_us: the time since the host's last lease, if the expiry of that lease is the proof.
     """
     if not pool.may_run_guests(host):
         return []
     skipped = EPOCHS_SKIPPED if host in pool.unconfirmed_hosts else 0
     events: list[ev.Event] = [
         ev.HostDeclaredDead(
-            host=host, evidence=evidence, survivors=survivors, epochs_skipped=skipped
+            host=host,
+            evidence=evidence,
+            silence_us=silence_us,
+            survivors=survivors,
+            epochs_skipped=skipped,
         )
     ]
     decided: set[TaskRef] = set()

@@ -23,7 +23,7 @@ from pool_master.core.devices.running_disks import reconcile_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostWatchdogChanged
-from pool_master.core.log.host_events import HOST_REBOOTED, HOST_SELF_FENCED, HOST_WAS_UNREACHABLE
+from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
@@ -62,18 +62,15 @@ from shared.xenapi.refs import NULL_TASK, HostRef
 
 SIGNALS: Final = operations_with(Trait.SIGNALS)
 GUEST_INITIATED: Final = (DomainChange.POWERED_OFF, DomainChange.REBOOTED)
-# The reason for VmHalted, by the way the domain ended (I16). See recovery/crashes.py for crashes.
-HALT_REASONS: Final = {
-    DomainChange.POWERED_OFF: "the guest powered itself off",
-    DomainChange.REBOOTED: "the guest rebooted, which ends its domain",
-    DomainChange.DESTROYED: "stopped outside the pool",
-    DomainChange.FENCED: HOST_SELF_FENCED,
+# The cause of VmHalted, by the way the domain ended (I16). See recovery/crashes.py for crashes.
+HALT_CAUSES: Final = {
+    DomainChange.POWERED_OFF: HaltCause.POWERED_OFF,
+    DomainChange.REBOOTED: HaltCause.REBOOTED,
+    DomainChange.DESTROYED: HaltCause.DESTROYED,
+    DomainChange.FENCED: HaltCause.HOST_SELF_FENCED,
 }
-
-LOCKS_REVOKED: Final = "the storage server revoked its disk locks, so its host had to stop it"
-NOT_FOUND: Final = "its host no longer runs it"
-# The reasons that a host gives for a guest that stopped because the host itself was down.
-UNEXPLAINED_REASONS: Final = (HALT_REASONS[DomainChange.DESTROYED], NOT_FOUND)
+# The causes that a host reports for a guest that stopped because the host itself was down.
+UNEXPLAINED_CAUSES: Final = (HaltCause.DESTROYED, HaltCause.NOT_FOUND)
 
 
 def reconcile_change(  # noqa: PLR0911 - one return per case
@@ -102,16 +99,16 @@ def reconcile_change(  # noqa: PLR0911 - one return per case
     match changed.change:
         case DomainChange.POWERED_OFF:
             is_restart = vm.config.actions_after_shutdown is OnNormalExit.RESTART
-            halted = _halt_event(vm, HALT_REASONS[changed.change])
+            halted = _halt_event(vm, HALT_CAUSES[changed.change])
             return halt_and_restart(pool, halted, context, is_restart=is_restart)
         case DomainChange.CRASHED:
             return decide_crash(pool, vm, observed, context)
         case DomainChange.REBOOTED:
             return _reconcile_reboot(pool, vm, changed, context)
         case DomainChange.FENCED if observed.disk_error:
-            return [_halt_event(vm, LOCKS_REVOKED)]
+            return [_halt_event(vm, HaltCause.LOCKS_REVOKED)]
         case DomainChange.DESTROYED | DomainChange.FENCED:
-            return [_halt_event(vm, HALT_REASONS[changed.change])]
+            return [_halt_event(vm, HALT_CAUSES[changed.change])]
         case _:
             return _reconcile_pause_state(vm, observed)
 
@@ -134,16 +131,18 @@ def _reconcile_reboot(
         return [*cause, ev.VmRebooted(vm=vm.ref)]
     # The reboot ended the domain, for example because its disks must be reset.
     is_restart = vm.config.actions_after_reboot is OnNormalExit.RESTART
-    halted = _halt_event(vm, HALT_REASONS[changed.change])
+    halted = _halt_event(vm, HALT_CAUSES[changed.change])
     return [*cause, *halt_and_restart(pool, halted, context, is_restart=is_restart)]
 
 
-def _halt_event(vm: Vm, reason: str) -> ev.VmHalted:
+def _halt_event(vm: Vm, cause: HaltCause) -> ev.VmHalted:
     """Return the VmHalted event for a stop that the pool did not request.
 
     The event marks the domain's definition, which remains on the host, for removal.
     """
-    return ev.VmHalted(vm=vm.ref, reason=reason, incarnation_left=vm.incarnation)
+    return ev.VmHalted(
+        vm=vm.ref, reason=describe_halt(cause), cause=cause, incarnation_left=vm.incarnation
+    )
 
 
 def _is_current_domain(vm: Vm, host: HostRef, observed: DomainObservation) -> bool:
@@ -246,12 +245,12 @@ def reconcile_inventory(
             continue
         observed = by_uuid.get(vm.uuid)
         if observed is None or observed.incarnation != vm.incarnation:
-            events.append(ev.VmHalted(vm=vm.ref, reason=NOT_FOUND))
+            events.append(with_changes(_halt_event(vm, HaltCause.NOT_FOUND), incarnation_left=0))
         else:
             reconcile = partial(_reconcile_current_domain, pool, host, vm, observed, context)
             events += contain_errors(pool, _error_subject(pool, host, observed), reconcile)
             events += decide_agent_silence(pool, vm, observed, inventory.guest_agents)
-    events = [_refine_halt_reason(pool, host, inventory, event) for event in events]
+    events = [_refine_halt_cause(pool, host, inventory, event) for event in events]
     events += restarts_with_host(pool, [x for x in events if not _is_powered_off(x)])
     for observed in inventory.domains:
         known = pool.vm_of_uuid(observed.vm_uuid)
@@ -279,18 +278,18 @@ def _error_subject(pool: Pool, host: HostRef, observed: DomainObservation) -> st
     return f"{step} of {observed.vm_uuid}" if vm is None else step_of_vm(step, vm)
 
 
-def _refine_halt_reason(
+def _refine_halt_cause(
     pool: Pool, ref: HostRef, inventory: HostInventory, event: ev.Event
 ) -> ev.Event:
-    """Return the event, with a more precise reason if the guest stopped in a host outage."""
-    if not isinstance(event, ev.VmHalted) or event.reason not in UNEXPLAINED_REASONS:
+    """Return the event, with a more precise cause if the guest stopped in a host outage."""
+    if not isinstance(event, ev.VmHalted) or event.cause not in UNEXPLAINED_CAUSES:
         return event
     host = pool.hosts[ref]
-    if _has_booted(host, inventory):
-        return with_changes(event, reason=HOST_REBOOTED.format(host.name_label))
-    if pool.is_reachable(ref):
+    has_booted = _has_booted(host, inventory)
+    if not has_booted and pool.is_reachable(ref):
         return event
-    return with_changes(event, reason=HOST_WAS_UNREACHABLE.format(host.name_label))
+    cause = HaltCause.HOST_REBOOTED if has_booted else HaltCause.HOST_WAS_UNREACHABLE
+    return with_changes(event, reason=describe_halt(cause, host.name_label), cause=cause)
 
 
 def _has_booted(host: Host, inventory: HostInventory) -> bool:
@@ -298,7 +297,7 @@ def _has_booted(host: Host, inventory: HostInventory) -> bool:
 
 
 def _is_powered_off(event: ev.Event) -> bool:
-    return isinstance(event, ev.VmHalted) and event.reason == HALT_REASONS[DomainChange.POWERED_OFF]
+    return isinstance(event, ev.VmHalted) and event.cause is HaltCause.POWERED_OFF
 
 
 def _reconcile_current_domain(
@@ -322,7 +321,7 @@ def _termination_cause(observed: DomainObservation) -> DomainChange:
         return DomainChange.CRASHED
     if observed.ended is None:
         return DomainChange.POWERED_OFF
-    return observed.ended if observed.ended in HALT_REASONS else DomainChange.DESTROYED
+    return observed.ended if observed.ended in HALT_CAUSES else DomainChange.DESTROYED
 
 
 def _enable_after_boot(pool: Pool, host: Host, inventory: HostInventory) -> list[ev.Event]:
@@ -377,13 +376,16 @@ def decide_host_report(
     )
 
 
-def decide_host_unreachable(pool: Pool, host: HostRef, evidence: str) -> list[ev.Event]:
+def decide_host_unreachable(
+    pool: Pool, host: HostRef, evidence: str, *, silence_us: int | None = None
+) -> list[ev.Event]:
     """Return the event that marks a live host as unreachable, without declaring it dead.
 
-    The host may still run its guests, so its operations wait for it. `evidence` is a text for the
-    event log.
+    The host may still run its guests, so its operations wait for it. The arguments are the fields
+    of the event.
     """
-    return [HostBecameUnreachable(host=host, evidence=evidence)] if pool.is_reachable(host) else []
+    event = HostBecameUnreachable(host=host, evidence=evidence, silence_us=silence_us)
+    return [event] if pool.is_reachable(host) else []
 
 
 def decide_watchdog_seen(pool: Pool, host: HostRef, *, has_watchdog: bool) -> list[ev.Event]:

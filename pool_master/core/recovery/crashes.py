@@ -19,6 +19,7 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.rules.domains import halt_events, translate_error
 from pool_master.core.rules.storage.disks import (
     attach_error,
@@ -106,7 +107,9 @@ def decide_crash(
         error = InternalError("the domain no longer exists, so its memory cannot be dumped")
         failed = [sev.CrashdumpFailed(vm=vm.ref, error_info=tuple(error.description))]
     incarnation = observed.incarnation
-    end = ev.VmHalted(vm=vm.ref, reason=reason, is_crash=True, incarnation_left=incarnation)
+    end = ev.VmHalted(
+        vm=vm.ref, reason=reason, cause=HaltCause.CRASHED, incarnation_left=incarnation
+    )
     return [*failed, *halt_and_restart(pool, end, context, is_restart=is_restart)]
 
 

@@ -28,7 +28,6 @@ from pool_master.core.recovery.downtime_causes import (
 )
 from pool_master.core.recovery.overdue_returns import (
     ABANDONED,
-    RETURN,
     is_abandoned,
     overdue_returns,
     return_cause,
@@ -75,7 +74,7 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
     # VMs without an alert get the quota first.
     for vm in sorted(vms, key=lambda vm: vm.downtime.alerts if vm.downtime else 0):
         if host := overdue.get(vm.ref):
-            new_downtime = Downtime(since=host.evacuated[vm.ref].left_at, cause=RETURN)
+            new_downtime = Downtime(since=host.evacuated[vm.ref].left_at, awaits_return=True)
             explain = partial(return_cause, pool, context, vm, host)
         else:
             new_downtime = Downtime(since=context.now)
@@ -85,7 +84,10 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
         elif host is None and not is_down(pool, vm):
             draft.add(*_end_downtime(pool, vm, vm.downtime, context))
         elif quota > 0 and (cause := _cause_to_report(draft, vm, vm.downtime, explain)):
-            draft.add(*_report_downtime(vm, vm.downtime, cause, context))
+            # An internal error leaves the cause unknown, even if the VM's return is overdue.
+            awaits_return = host is not None and cause is not UNKNOWN
+            downtime = with_changes(vm.downtime, awaits_return=awaits_return)
+            draft.add(*_report_downtime(vm, downtime, cause, context))
             quota -= 1
     return draft.events
 

@@ -37,7 +37,7 @@ DETAIL_CHARACTERS_MAX: Final = 300
 LOCK_RETRY_MAX: Final = timedelta(minutes=1)
 
 
-# Stored format: do not reword.
+# Key of stored data: do not reword.
 class CauseKey(StrEnum):
     """The values of `Cause.key`, besides XenAPI error codes. `Downtime.cause` stores them."""
 
@@ -54,6 +54,10 @@ class CauseKey(StrEnum):
     OPERATION_HANGS = "operation hangs"
     PAUSED = "paused"
     RESTARTS_HELD = "restarts held"
+    RETURN = "return"
+    RETURN_FAILED = "return failed"
+    RETURN_NO_HOST = "return no host"
+    RETURN_WAITS = "return waits"
     START_FAILED = "start failed"
     START_ORDER = "start order"
     SUSPENDED = "suspended"

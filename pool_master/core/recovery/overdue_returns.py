@@ -11,7 +11,7 @@ from typing import Final
 from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.failback import accepts_returns, enabled_at, return_error
-from pool_master.core.recovery.downtime_causes import Cause
+from pool_master.core.recovery.downtime_causes import Cause, CauseKey
 from pool_master.core.state.ha.downtime import Downtime
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -22,15 +22,6 @@ from shared.xenapi.refs import NULL_HOST, VmRef
 # starts.
 HOST_GRACE_PERIOD: Final = timedelta(minutes=5)
 START_GRACE_PERIOD: Final = timedelta(minutes=2)
-# The prefix of `Downtime.cause` while the VM waits for its return.
-# Stored format: do not reword.
-RETURN: Final = "return"
-# Stored format: do not reword.
-_RETURN_NO_HOST: Final = "return no host"
-# Stored format: do not reword.
-_RETURN_FAILED: Final = "return failed"
-# Stored format: do not reword.
-_RETURN_WAITS: Final = "return waits"
 ABANDONED: Final = (
     "is still down after the maintenance of its host, and the pool no longer tries to start it."
     " Start it manually."
@@ -70,7 +61,7 @@ def is_abandoned(pool: Pool, vm: Vm, downtime: Downtime) -> bool:
 
     The caller has established that the VM's return to its host is no longer pending.
     """
-    return downtime.cause.startswith(RETURN) and _stayed_down(pool, vm, downtime.since)
+    return downtime.awaits_return and _stayed_down(pool, vm, downtime.since)
 
 
 def return_cause(pool: Pool, context: Context, vm: Vm, host: Host) -> Cause:
@@ -78,15 +69,19 @@ def return_cause(pool: Pool, context: Context, vm: Vm, host: Host) -> Cause:
     text = f"The pool stopped it for the maintenance of {host.name_label}"
     if not accepts_returns(pool, host):
         advice = "Bring the host back, or start the VM on another host."
-        return Cause(_RETURN_NO_HOST, f"{text}, which is not back in service. {advice}")
+        return Cause(CauseKey.RETURN_NO_HOST, f"{text}, which is not back in service. {advice}")
     if error := return_error(pool, context, vm, host):
         refusal = f"{text}, and its start there is refused with {error.code}."
         return Cause(
-            f"{RETURN} {error.code}", f"{refusal} Remove the cause, or start it elsewhere."
+            f"{CauseKey.RETURN} {error.code}", f"{refusal} Remove the cause, or start it elsewhere."
         )
     if host.evacuated[vm.ref].attempts:
-        return Cause(_RETURN_FAILED, f"{text}, and its start failed: see `vmpool task list`.")
-    return Cause(_RETURN_WAITS, f"{text}, and it waits for other VMs, or for the host to respond.")
+        return Cause(
+            CauseKey.RETURN_FAILED, f"{text}, and its start failed: see `vmpool task list`."
+        )
+    return Cause(
+        CauseKey.RETURN_WAITS, f"{text}, and it waits for other VMs, or for the host to respond."
+    )
 
 
 def _stayed_down(pool: Pool, vm: Vm, since: datetime) -> bool:

@@ -8,14 +8,13 @@ so measured and predicted times have the same definition.
            HostUnresponsive    HostDeclaredDead       VmStarted    VmBecameReady,
                                                                    VmGuestInfoReported
 
-The event log does not record the failure itself. Its time is the host's last lease renewal if the
-evidence of `HostDeclaredDead` states it, and otherwise the time of the detection.
+The event log does not record the failure itself. Its time is the host's last lease renewal if
+`HostDeclaredDead.silence_us` states it, and otherwise the time of the detection.
 
 Times are UTC microseconds on the clock that the pool had at the first event, so a clock step does
 not change a duration. None means that the step has not happened.
 """
 
-import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
@@ -26,12 +25,6 @@ from pool_master.core.ha.planner import ALIVE, BEST_EFFORT, RESTART, is_protecte
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostResponsive, HostUnresponsive
-from pool_master.core.log.host_events import (
-    HOST_REBOOTED,
-    HOST_SELF_FENCED,
-    HOST_WAS_UNREACHABLE,
-    LEASE_EVIDENCE,
-)
 from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.recovery.downtime_causes import Cause, CauseKey, RestartQueue, cause_of
 from pool_master.core.state.ha.restart import HELD_BACK_TEXT
@@ -57,12 +50,6 @@ OTHER_STARTS: Final = "other starts"
 RESERVED_MEMORY: Final = "reserved memory"
 BOOT: Final = "boot"
 
-_SILENCE: Final = re.compile(rf"{LEASE_EVIDENCE} (\d{{1,9}}(?:\.\d+)?) s")
-_HOST_FAILURE_REASON: Final = re.compile(
-    "|".join(
-        reason.format(".*") for reason in (HOST_REBOOTED, HOST_WAS_UNREACHABLE, HOST_SELF_FENCED)
-    )
-)
 _NO_TIMES: Final[Mapping[HostRef, int]] = MappingProxyType({})
 
 
@@ -253,11 +240,11 @@ class TimelineBuilder:
             case ev.MasterElected(master=master):
                 self._elections.append(Election(master, self.now_us))
             case HostUnresponsive(host=host) if host in self.pool.hosts:
-                self._detect(host, "")
-            case HostBecameUnreachable(host=host, evidence=evidence) if host in self.pool.hosts:
-                self._detect(host, evidence)
+                self._detect(host, None)
+            case HostBecameUnreachable(host=host) if host in self.pool.hosts:
+                self._detect(host, event.silence_us)
             case ev.HostDeclaredDead(host=host, evidence=evidence) if host in self.pool.hosts:
-                self._detect(host, evidence)
+                self._detect(host, event.silence_us)
                 if self._failures[self._last_failure[host]].fenced_us is None:
                     self._update_failure(host, fenced_us=self.now_us, evidence=evidence)
             case HostResponsive(host=host) | ev.HostBecameLive(host=host) if self._is_failed(host):
@@ -267,13 +254,13 @@ class TimelineBuilder:
         index = self._last_failure.get(host)
         return index is not None and self._failures[index].returned_us is None
 
-    def _detect(self, host: HostRef, evidence: str) -> None:
-        """Record that the host has failed, and take the time of the failure from the evidence."""
+    def _detect(self, host: HostRef, silence_us: int | None) -> None:
+        """Record that the host has failed, and take the time of the failure from its silence."""
         if not self._is_failed(host):
             self._begin_failure(host, detected_us=self.now_us)
         failure = self._failures[self._last_failure[host]]
-        if not failure.is_time_known and (silence := _SILENCE.match(evidence)):
-            failed_us = self.now_us - round(float(silence[1]) * SECOND_US)
+        if not failure.is_time_known and silence_us is not None:
+            failed_us = self.now_us - silence_us
             # A host that was unresponsive at intervals has failed after the first detection.
             detected_us = max(failed_us, failure.failed_us)
             self._update_failure(
@@ -307,8 +294,8 @@ class TimelineBuilder:
         match event:
             case ev.VmPowerStateReset(vm=ref):
                 self._record_halt(ref, is_host_failure=True)
-            case ev.VmHalted(vm=ref, reason=reason):
-                self._record_halt(ref, is_host_failure=is_host_failure_reason(reason))
+            case ev.VmHalted(vm=ref, cause=cause):
+                self._record_halt(ref, is_host_failure=cause.is_host_failure)
             case ev.VmStarted(vm=ref, host=host) if ref in self._down:
                 self._sample_wait(self._down[ref], RestartQueue(self.pool))
                 outage = self._booting[ref] = self._down.pop(ref)
@@ -426,11 +413,6 @@ class TimelineBuilder:
             waits_us[BOOT] = outage.responded_us - outage.restarted_us
         waits = (Wait(cause, round(us / SECOND_US, 1)) for cause, us in waits_us.items())
         return tuple(wait for wait in waits if wait.seconds > 0)
-
-
-def is_host_failure_reason(reason: str) -> bool:
-    """Return whether a `VmHalted.reason` states that a host failure stopped the guest."""
-    return bool(_HOST_FAILURE_REASON.fullmatch(reason))
 
 
 def _clock_step_us(event: ev.Event) -> int:

@@ -7,6 +7,7 @@ the event log.
 from typing import Final
 
 from pool_master.core.log import events as ev
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.rules.hardware.sizes import resize_events
 from pool_master.core.rules.storage.disks import missing_disk_refs
 from pool_master.core.rules.vm_traits import Trait, operations_with
@@ -99,11 +100,12 @@ def halt_events(
         return []
     if vm.resident_on != operation.host:
         return []
+    is_crash = isinstance(operation.arguments, args.Crash)
     return [
         ev.VmHalted(
             vm=vm.ref,
             reason=reason,
-            is_crash=isinstance(operation.arguments, args.Crash),
+            cause=HaltCause.CRASHED if is_crash else HaltCause.OTHER,
             incarnation_left=0 if ended is None else ended.incarnation,
         )
     ]

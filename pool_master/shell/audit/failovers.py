@@ -16,7 +16,6 @@ from pool_master.core.recovery.timeline import (
     SECOND_US,
     FailoverTimeline,
     TimelineBuilder,
-    is_host_failure_reason,
 )
 from pool_master.core.state.ha.forecast import ForecastState
 from pool_master.shell.audit.past_state import PoolHistory
@@ -125,7 +124,7 @@ def _group(matches: list[RecordMatch]) -> list[list[RecordMatch]]:
 
 def _stops_vm(event: ev.Event) -> bool:
     return isinstance(event, ev.VmPowerStateReset) or (
-        isinstance(event, ev.VmHalted) and is_host_failure_reason(event.reason)
+        isinstance(event, ev.VmHalted) and event.cause.is_host_failure
     )
 
 

@@ -33,7 +33,6 @@ from pool_master.core.leases.first_lease import lacks_steady_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
-from pool_master.core.log.host_events import LEASE_EVIDENCE
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_lease_lost
 from pool_master.core.reconciler.inventory import decide_host_unreachable
 from pool_master.core.rules.internal_errors import contain_errors
@@ -228,8 +227,9 @@ class FailureDetector:
             for host in dead_hosts:
                 # Checked again, because the host may have returned while the log was unavailable.
                 if self._should_declare_dead(draft.pool, host):
+                    evidence, silence_us = self._evidence(host)
                     decide_dead = partial(
-                        decide_lease_lost, draft.pool, host.ref, self._evidence(host)
+                        decide_lease_lost, draft.pool, host.ref, evidence, silence_us=silence_us
                     )
                     draft.add(
                         *contain_errors(draft.pool, f"loss of {host.name_label}", decide_dead)
@@ -275,7 +275,10 @@ class FailureDetector:
                 return []
             current = pool.hosts.get(host.ref, host)
             reason = self._missing_proof_reason(pool, current, asyncio.get_running_loop().time())
-            return decide_host_unreachable(pool, host.ref, f"{self._evidence(host)}, and {reason}")
+            evidence, silence_us = self._evidence(host)
+            return decide_host_unreachable(
+                pool, host.ref, f"{evidence}, and {reason}", silence_us=silence_us
+            )
 
         await self._write(Proposal(decide, actor, self._command_id("silent", host), "no lease"))
 
@@ -289,12 +292,13 @@ class FailureDetector:
         except XenApiError as error:
             log.warning("failure_detector.write_failed", what=proposal.command_id, why=str(error))
 
-    def _evidence(self, host: Host) -> str:
-        """Return a text for the event log that states how long the host has had no lease."""
-        silence_s = self._leases.silence_s(host.uuid, loop_time())
-        if host.uuid in self._leases.granted_at:
-            return f"{LEASE_EVIDENCE} {silence_s:.1f} s"
-        return f"{LEASE_EVIDENCE} {silence_s:.1f} s, since the last leader change began"
+    def _evidence(self, host: Host) -> tuple[str, int]:
+        """Return how long the host has had no lease: as text for users, and in microseconds."""
+        silence_s = round(self._leases.silence_s(host.uuid, loop_time()), 1)
+        text = f"no lease for {silence_s:.1f} s"
+        if host.uuid not in self._leases.granted_at:
+            text += ", since the last leader change began"
+        return text, round(silence_s * 1_000_000)
 
     # --- declaring a host dead on an operator's request
 

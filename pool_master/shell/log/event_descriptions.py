@@ -431,6 +431,9 @@ def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> 
         words["place"] = _Word(_host_phrase(detail, name_of))
     if event_type in {"VbdCreated", "VifCreated"}:
         words["vm"] = _Word(name_of(detail["config"]["VM"]))
+    if event_type == "VmRestartScheduled" and detail.get("cause") in set(RestartCause):
+        host, obstacle = detail.get("failed_host_name", ""), detail.get("obstacle", "")
+        words["reason"] = _Word(describe_restart(RestartCause(detail["cause"]), host, obstacle))
     if event_type in _ACCESS_EVENTS:
         words |= {key: _Word(text) for key, text in _access_words(detail, name_of).items()}
     words |= {key: _Word(text) for key, text in _computed_words(event_type, detail).items()}
@@ -501,12 +504,12 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
                 "console": "graphical console" if detail["protocol"] == "rfb" else "text console"
             }
         case _:
-            words = _other_computed_words(event_type, detail)
+            words = _computed_admin_words(event_type, detail)
     return words
 
 
-def _other_computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
-    """Return the computed placeholder values for the remaining events, such as those about users."""
+def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
+    """Return the computed placeholder values for events about users, alerts and backup schedules."""
     if wording := _LOGIN_WORDS.get(event_type):
         return wording(detail)
     match event_type:
@@ -516,9 +519,6 @@ def _other_computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, 
         case "LoginSucceeded" | "LoginFailed" | "LoggedOut" | "AuditLogRead" | "AccessDenied":
             times = f", {detail['count']} times within an hour" if "count" in detail else ""
             return {"times": times}
-        case "VmRestartScheduled" if detail.get("cause") in set(RestartCause):
-            host, obstacle = detail.get("failed_host_name", ""), detail.get("obstacle", "")
-            return {"reason": describe_restart(RestartCause(detail["cause"]), host, obstacle)}
         case "AlertRaised":
             return {"body": detail.get("body") or detail["name"]}
         case "BackupScheduleSet":

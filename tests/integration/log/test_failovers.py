@@ -36,7 +36,7 @@ def fail_over(example: Example, *, is_detected: bool = True) -> None:
     """The host of db fails. Its VMs run again after 35 s, and db responds after 55 s."""
     host = example.vm(DB).resident_on
     example.after(3).record([HostUnresponsive(host=host)] if is_detected else [])
-    example.after(27).when_lost(host, "no lease for 30.0 s").then_apply()
+    example.after(27).when_lost(host, "no lease for 30.0 s", silence_us=30_000_000).then_apply()
     look(example)
     example.after(5)
     for vm in (vm for vm in (DB, WEB) if example.vm(vm).current_operations):
@@ -102,7 +102,13 @@ def test_each_failover_is_found_by_its_id_or_time_and_a_planned_stop_is_none(log
 def test_the_hours_until_an_operator_declares_a_host_dead_belong_to_its_failover(log: Path) -> None:
     example = a_protected_pool().after(DAY_S)
     example.record(
-        [HostBecameUnreachable(host=HOST, evidence="no lease for 30.0 s, and it has no watchdog")]
+        [
+            HostBecameUnreachable(
+                host=HOST,
+                evidence="no lease for 30.0 s, and it has no watchdog",
+                silence_us=30_000_000,
+            )
+        ]
     )
     example.after(7_200).record(decide_host_dead(example.pool, HOST, "alice declares it dead"))
     look(example)

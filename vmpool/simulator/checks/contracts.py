@@ -25,8 +25,8 @@ from host_agent.shell.lease.loop import read_reply
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from pool_master.core.log import events as ev
-from pool_master.core.log.host_events import LEASE_EVIDENCE
-from pool_master.core.reconciler.inventory import HALT_REASONS
+from pool_master.core.log.halt_causes import HaltCause
+from pool_master.core.reconciler.inventory import HALT_CAUSES
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.shell.election.leadership import decode_leader_key
@@ -208,25 +208,23 @@ class Contracts:
         Call this before the event is applied to the pool state. Other events are ignored.
         """
         match recorded.event:
-            case ev.HostDeclaredDead(evidence=evidence) as lost if evidence.startswith(
-                LEASE_EVIDENCE
-            ):
+            case ev.HostDeclaredDead() as lost if lost.silence_us is not None:
                 self._check_host_loss(lost)
-            case ev.VmHalted(vm=vm, reason=reason) if vm in self._pool.vms:
-                self._check_stop_reason(self._pool.vms[vm], reason)
+            case ev.VmHalted(vm=vm, cause=cause) if vm in self._pool.vms:
+                self._check_stop_reason(self._pool.vms[vm], cause)
             case _:
                 pass
 
-    def _check_stop_reason(self, vm: Vm, reason: str) -> None:
-        """Check that the logged `reason` for a VM's stop matches how its guest stopped (I16).
+    def _check_stop_reason(self, vm: Vm, cause: HaltCause) -> None:
+        """Check that the logged `cause` of a VM's stop matches how its guest stopped (I16).
 
-        Nothing is checked if the reason is not one of HALT_REASONS, or if no stop was observed.
+        Nothing is checked if the cause is not one of HALT_CAUSES, or if no stop was observed.
         """
         end = self._stop_reasons.get((vm.uuid, vm.incarnation))
-        if reason in HALT_REASONS.values() and end is not None and reason != HALT_REASONS.get(end):
+        if cause in HALT_CAUSES.values() and end is not None and cause != HALT_CAUSES.get(end):
             self._fail(
                 ACCURATE_STOP_REASON,
-                f"{vm.uuid}: the logged stop reason is {reason}, but the actual reason was {end}",
+                f"{vm.uuid}: the logged stop reason is {cause}, but the actual reason was {end}",
             )
 
     def _check_host_loss(self, lost: ev.HostDeclaredDead) -> None:

@@ -5,6 +5,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.reconciler.commands import plan_stale_removals
 from pool_master.core.state import arguments as args
 from pool_master.core.state.ha.restart import RestartCause
@@ -81,9 +82,20 @@ def when_labelled(example: Example, outcome: Outcome) -> list[ev.Event]:
     ]
 
 
+CAUSES: Final = {
+    "the guest powered itself off": HaltCause.POWERED_OFF,
+    "the guest rebooted, which ends its domain": HaltCause.REBOOTED,
+    "stopped outside the pool": HaltCause.DESTROYED,
+    "the storage server revoked its disk locks, so its host had to stop it": HaltCause.LOCKS_REVOKED,
+    "its host no longer runs it": HaltCause.NOT_FOUND,
+    "its host could not reach the pool, and stopped it by self-fencing": HaltCause.HOST_SELF_FENCED,
+    "it stopped while host-1 was unreachable": HaltCause.HOST_WAS_UNREACHABLE,
+}
+
+
 def halted(reason: str, left: int = 0) -> ev.VmHalted:
-    is_crash = "crashed" in reason
-    return ev.VmHalted(vm=VM, reason=reason, is_crash=is_crash, incarnation_left=left)
+    cause = HaltCause.CRASHED if "crashed" in reason else CAUSES.get(reason, HaltCause.OTHER)
+    return ev.VmHalted(vm=VM, reason=reason, cause=cause, incarnation_left=left)
 
 
 def ended(reason: str) -> ev.VmHalted:
@@ -388,7 +400,9 @@ def test_several_guests_that_one_inventory_restarts_have_a_task_each() -> None:
     assert told == [
         BY_ITSELF,
         restart_of(),
-        ev.VmHalted(vm=OTHER_VM, reason=BY_ITSELF.reason, incarnation_left=1),
+        ev.VmHalted(
+            vm=OTHER_VM, reason=BY_ITSELF.reason, cause=BY_ITSELF.cause, incarnation_left=1
+        ),
         restart_of(OTHER_VM, OTHER_VM_UUID),
     ]
     assert len(example.pool.operations) == 2

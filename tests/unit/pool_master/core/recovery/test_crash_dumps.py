@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.recovery.crashes import max_dump_size
 from pool_master.core.state.storage import StorageOperationRecord
@@ -115,7 +116,8 @@ def test_one_that_is_to_be_destroyed_is_only_ended() -> None:
     example = answered(crashed(a_guest(DESTROY)).then_apply()).then_apply()
     task = ending(example)
     answered(example).then(
-        ev.VmHalted(vm=VM, reason="the guest crashed", is_crash=True), ev.TaskSucceeded(task=task)
+        ev.VmHalted(vm=VM, reason="the guest crashed", cause=HaltCause.CRASHED),
+        ev.TaskSucceeded(task=task),
     )
 
 
@@ -162,7 +164,7 @@ def test_a_guest_whose_domain_is_gone_has_no_memory_to_dump() -> None:
     told, halted = outcome.main_events()
     assert isinstance(told, sev.CrashdumpFailed)
     assert halted == ev.VmHalted(
-        vm=VM, reason="the guest crashed", is_crash=True, incarnation_left=1
+        vm=VM, reason="the guest crashed", cause=HaltCause.CRASHED, incarnation_left=1
     )
 
 

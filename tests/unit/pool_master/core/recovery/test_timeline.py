@@ -33,7 +33,9 @@ class Failover:
 
     def lose_host(self) -> None:
         self.example.after(3).record([HostUnresponsive(host=HOST)])
-        self.example.after(27).when_lost(HOST, "no lease for 30.0 s").then_apply()
+        self.example.after(27).when_lost(
+            HOST, "no lease for 30.0 s", silence_us=30_000_000
+        ).then_apply()
         look(self.example)
 
     def timeline(self, **known: Any) -> FailoverTimeline:
@@ -87,7 +89,11 @@ def test_a_vm_that_stays_down_has_an_obstacle_and_no_downtime() -> None:
 def test_vms_of_a_host_that_cannot_be_declared_dead_stay_down() -> None:
     failover = Failover(*guest("db"), *guest("web", HOST_2))
     failover.example.after(30).record(
-        [HostBecameUnreachable(host=HOST, evidence="no lease for 30.0 s, and")]
+        [
+            HostBecameUnreachable(
+                host=HOST, evidence="no lease for 30.0 s, and", silence_us=30_000_000
+            )
+        ]
     )
     assert failover.outage().down_us == failover.began_us
     assert "may still be running it" in failover.outage().obstacle

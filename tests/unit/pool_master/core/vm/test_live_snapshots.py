@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.storage.disks import backing_locations, layers_of
 from pool_master.core.state.savepoint import decode_pool, encode_pool
@@ -392,7 +393,9 @@ def test_a_guest_that_ends_meanwhile_is_not_overlooked() -> None:
     gone = DomainChanged(
         change=DomainChange.DESTROYED, observation=domain_observation(DomainState.SHUTOFF)
     )
-    halted = ev.VmHalted(vm=VM, reason="stopped outside the pool", incarnation_left=1)
+    halted = ev.VmHalted(
+        vm=VM, reason="stopped outside the pool", cause=HaltCause.DESTROYED, incarnation_left=1
+    )
     example.when_host_reports(gone).then(halted)
     assert example.when_host_reports(inventory(1)).then_apply().vm().resident_on == NULL
 
