@@ -627,6 +627,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
 
 
 # The refusal reasons on which the agent or the machine service acts.
+FORGOTTEN: Final = "forgotten"
 OTHER_MACHINE: Final = "other_machine"
 OTHER_BOOT: Final = "other_boot"
 OLD_JOURNAL: Final = "old_journal"

@@ -14,6 +14,7 @@ from typing import ClassVar, Final
 
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import TaskRef
+from shared.xenapi.totp import LoginRefusal
 
 # Longer parameters are truncated, because many of them echo client input.
 PARAMETER_CHARACTERS_MAX: Final = 10_000
@@ -202,6 +203,13 @@ class SessionInvalid(XenApiError):
 
 class SessionAuthenticationFailed(XenApiError):
     """SESSION_AUTHENTICATION_FAILED [user, text]."""
+
+
+class LoginRefused(SessionAuthenticationFailed):
+    """SESSION_AUTHENTICATION_FAILED [user, text, refusal]: not for a wrong name or password."""
+
+    def __init__(self, user: str, text: str, refusal: LoginRefusal = LoginRefusal.OTHER) -> None:
+        super().__init__(user, text, refusal)
 
 
 class PoolAuthEnableFailed(XenApiError):

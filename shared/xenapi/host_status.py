@@ -1,36 +1,44 @@
-"""Values in the results of host.get_unresponsive_hosts and host.get_rejected_hosts.
+"""Values in the results of host.get_unresponsive_hosts and host.get_rejected_hosts."""
 
-Clients of any version compare or parse these values. In the web UI, `decodeStatus` is their only
-reader.
-"""
+from enum import StrEnum
+from typing import NamedTuple
 
-from typing import Final, NamedTuple
 
-# Stored format: do not reword.
-UNRESPONSIVE: Final = "unresponsive"
-# Stored format: do not reword.
-RECOVERING: Final = "recovering"
-# Follows UNRESPONSIVE if a failover is pending; the argument is the remaining time in seconds.
-# Stored format: do not reword.
-_FAILOVER_COUNTDOWN: Final = ", failover in {} s"
-# The `reason` for rejecting an agent whose host has not been added to the pool.
-# Stored format: do not reword.
-UNKNOWN_HOST: Final = "unknown host"
+class HostState(StrEnum):
+    """The state of a host whose `is_unresponsive` is true."""
+
+    UNRESPONSIVE = "unresponsive"
+    RECOVERING = "recovering"
 
 
 class HostStatus(NamedTuple):
     """The status of an unresponsive host.
 
     Attributes:
-        state: UNRESPONSIVE or RECOVERING.
         failover_in_s: the time until high availability restarts the host's VMs, if it will.
     """
 
-    state: str
+    state: HostState
     failover_in_s: int | None = None
 
-    def encode(self) -> str:
-        """Return the text that host.get_unresponsive_hosts reports."""
-        if self.failover_in_s is None:
-            return self.state
-        return self.state + _FAILOVER_COUNTDOWN.format(self.failover_in_s)
+    @property
+    def text(self) -> str:
+        """The state and the countdown, for display."""
+        countdown = "" if self.failover_in_s is None else f", failover in {self.failover_in_s} s"
+        return self.state.value + countdown
+
+    def to_map(self) -> dict[str, str]:
+        """Return the host's entry in the result of host.get_unresponsive_hosts."""
+        return {"state": self.state.value, "text": self.text}
+
+
+class RejectionReason(StrEnum):
+    """Why the leader rejects an agent's messages. The values are also the labels of a metric."""
+
+    UNKNOWN_HOST = "unknown host"
+    OTHER_HOST = "another host's name"
+    EARLIER_BUILD = "earlier build"
+    UNDECODABLE = "undecodable"
+    UNDECODABLE_LEASE_REQUEST = "undecodable lease request"
+    TOO_MANY_REPORTS = "too many reports"
+    DEFECT = "defect"

@@ -1,49 +1,28 @@
 """Login and two-factor authentication constants for masters and clients.
 
-A XenAPI error has a fixed number of parameters, so the reason for a refused login is transmitted
-only as a sentence. `decode_login_refusal` is its only reader in Python, and `loginRefusalOf` in the
-web UI.
+A wrong user name or password is refused with XenAPI's two parameters, the user and a text. Every
+other refusal has a `LoginRefusal` as its third parameter, on which clients decide.
 """
 
 import re
 from collections.abc import Sequence
-from enum import Enum, auto
+from enum import StrEnum
 from typing import Final
 
 # A one-time code or a recovery code at the end of a text.
 CODE_PATTERN: Final = re.compile(
     r"([0-9]{6}|[a-z2-7]{4}(-[a-z2-7]{4}){3})\Z", re.ASCII | re.IGNORECASE
 )
-# The reason in SESSION_AUTHENTICATION_FAILED when the user name or the password is wrong.
-# Stored format: do not reword.
-WRONG_PASSWORD: Final = "wrong user or password"  # noqa: S105 - not a password
-# The reason in SESSION_AUTHENTICATION_FAILED when the password is correct but has no code.
-# Stored format: do not reword.
-CODE_REQUIRED: Final = (
-    "a one-time code is required: append the code from your authenticator app to the password"
-)
-# The reason for every refusal of a user who must enrol first.
-# Stored format: do not reword.
-ENROLMENT_REQUIRED: Final = (
-    "this pool requires a second factor: enrol with `vmpool totp enrol` or in the web UI"
-)
 
 
-class LoginRefusal(Enum):
-    """The reasons for a refused login that clients handle specially."""
+class LoginRefusal(StrEnum):
+    """Why a login is refused, other than for a wrong user name or password."""
 
-    WRONG_PASSWORD = auto()
-    CODE_REQUIRED = auto()
-    ENROLMENT_REQUIRED = auto()
-
-
-_REFUSALS: Final = {
-    WRONG_PASSWORD: LoginRefusal.WRONG_PASSWORD,
-    CODE_REQUIRED: LoginRefusal.CODE_REQUIRED,
-    ENROLMENT_REQUIRED: LoginRefusal.ENROLMENT_REQUIRED,
-}
+    CODE_REQUIRED = "code_required"
+    ENROLMENT_REQUIRED = "enrolment_required"
+    OTHER = "other"
 
 
 def decode_login_refusal(parameters: Sequence[str]) -> LoginRefusal | None:
-    """Read the reason from an error's parameters, without its code. Return None for other errors."""
-    return _REFUSALS.get(parameters[1]) if len(parameters) == 2 else None
+    """Return the refusal among an error's parameters, without its code; None if there is none."""
+    return next((x for x in LoginRefusal if [*parameters[2:]] == [x]), None)

@@ -55,6 +55,7 @@ from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
+    FORGOTTEN,
     REPLACED,
     IncomingVmPermit,
     LeaseGranted,
@@ -434,7 +435,7 @@ class LeaseKeeper:
         self._on_reply(reply)
 
     async def _handle_refusal(self, reason: str) -> None:
-        if reason == "forgotten":
+        if reason == FORGOTTEN:
             self.guard = self.guard.with_removal(self._clock())
         elif reason == REPLACED:
             self.guard = self.guard.with_failover(self._clock())

@@ -12,7 +12,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr
-from shared.xenapi.host_status import RECOVERING, UNRESPONSIVE, HostStatus
+from shared.xenapi.host_status import HostState, HostStatus
 from shared.xenapi.refs import HostRef
 
 
@@ -75,18 +75,18 @@ def unresponsiveness_reasons(
     for host in hosts:
         if not host.is_unresponsive:
             continue
-        status = statuses.get(host.ref, HostStatus(UNRESPONSIVE))
+        status = statuses.get(host.ref, HostStatus(HostState.UNRESPONSIVE))
         advice = (
             "It is sending heartbeats again, and gets new work once they have been steady for a "
             "while. If this lasts for minutes, check its network for packet loss."
-            if status.state == RECOVERING
+            if status.state is HostState.RECOVERING
             else "It has missed its heartbeats. New work goes to other hosts, and operations "
             "that need this host wait. Check its power and network. If its machine is "
             f"off, confirm that with `vmpool host declare-dead {host.name_label} --reason "
             "WHY`."
         )
         yield Reason(
-            f"{host.name_label} is {status.encode()}",
+            f"{host.name_label} is {status.text}",
             advice,
             last_events(host.ref, "HostUnresponsive"),
             stable_state=""

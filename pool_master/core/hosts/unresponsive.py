@@ -18,23 +18,23 @@ from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import STRING, map_of, ref_to, shell_call
 from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import Role
-from shared.xenapi.host_status import RECOVERING, UNRESPONSIVE, HostStatus
+from shared.xenapi.host_status import HostState, HostStatus
 from shared.xenapi.refs import HostRef
 
 
 @call(
     shell_call,
     name="get_unresponsive_hosts",
-    returns=map_of(ref_to("host"), STRING),
+    returns=map_of(ref_to("host"), map_of(STRING, STRING)),
     role=Role.READ_ONLY,
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetUnresponsiveHosts:
     """vmpool extension: return the status of each host whose is_unresponsive is true.
 
-    The status is "unresponsive, failover in N s" if high availability will restart VMs of the host,
-    and otherwise "unresponsive". It is "recovering" if the host sends heartbeats again, but has not
-    done so for long enough to be given new work.
+    Each entry has the keys state and text. The state is "unresponsive", or "recovering" if the host
+    sends heartbeats again, but has not done so for long enough to be given new work. The text is for
+    display: "unresponsive, failover in N s" if high availability will restart VMs of the host.
     """
 
 
@@ -66,15 +66,15 @@ def host_statuses(
 
     def status(ref: HostRef) -> HostStatus:
         if ref not in dead_in_s:
-            return HostStatus(RECOVERING)
+            return HostStatus(HostState.RECOVERING)
         left_s = max(0.0, dead_in_s[ref], restarts_suspended_s)
         together = sum(
             abs(other_s - dead_in_s[ref]) <= SIMULTANEOUS_WINDOW_S for other_s in dead_in_s.values()
         )
         may_fail_over = has_target and not is_storm(pool, together)
         if may_fail_over and math.isfinite(left_s) and _has_vms_to_restart(pool, ref):
-            return HostStatus(UNRESPONSIVE, math.ceil(left_s))
-        return HostStatus(UNRESPONSIVE)
+            return HostStatus(HostState.UNRESPONSIVE, math.ceil(left_s))
+        return HostStatus(HostState.UNRESPONSIVE)
 
     return {host.ref: status(host.ref) for host in pool.hosts.values() if host.is_unresponsive}
 

@@ -30,7 +30,7 @@ from pool_master.core.ha.overcommit import guard_pending_restarts
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.acceptance import accept_migration, check_destination
-from pool_master.core.rules.internal_errors import isolate, step_of_vm
+from pool_master.core.rules.internal_errors import VmStep, isolate, step_of_vm
 from pool_master.core.rules.scheduling.dependencies import (
     DependencyWait,
     StartOrder,
@@ -121,7 +121,7 @@ def _is_in_final_period(host: Host, context: Context) -> bool:
     return context.now + FINAL_PERIOD > host.failback_until
 
 
-def _step_name(vm: Vm) -> str:
+def _step_name(vm: Vm) -> VmStep:
     return step_of_vm("return", vm)
 
 

@@ -38,7 +38,7 @@ from pool_master.core.recovery.crashes import decide_crash, halt_and_restart
 from pool_master.core.recovery.restarts import decide_restart_after_stop, restarts_with_host
 from pool_master.core.rules.capacity.observed_size import record_growth
 from pool_master.core.rules.domains import ALIVE, is_domain_active
-from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
+from pool_master.core.rules.internal_errors import Subject, contain_errors, step_of_vm
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.host import Host
@@ -271,7 +271,7 @@ def reconcile_inventory(
     return events
 
 
-def _error_subject(pool: Pool, host: HostRef, observed: DomainObservation) -> str:
+def _error_subject(pool: Pool, host: HostRef, observed: DomainObservation) -> Subject:
     """Return a phrase for an INTERNAL_ERROR alert that names the host's report and the VM."""
     vm = pool.vm_of_uuid(observed.vm_uuid)
     step = f"processing {pool.hosts[host].name_label}'s report"

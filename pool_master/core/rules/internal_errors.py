@@ -11,7 +11,7 @@ with a state that may be wrong (I4).
 
 from collections.abc import Callable, Iterable
 from traceback import walk_tb
-from typing import Final, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from pool_master.core.log.events import Event, TaskFailed
 from pool_master.core.state.alert import new_alert_event
@@ -29,11 +29,21 @@ ALERTS_MAX: Final = 50
 NAME_CHARACTERS_MAX: Final = 200
 TEXT_CHARACTERS_MAX: Final = 500
 FRAMES_SHOWN: Final = 3
-# The end of an alert's `about` if the internal error concerns a VM; the argument is the VM's name.
-# Stored format: do not reword.
-_VM_SUFFIX: Final = " of {}"
 
 Result = TypeVar("Result")
+
+
+class VmStep(NamedTuple):
+    """A step that concerns one VM, with its name for users, such as "restart of web"."""
+
+    name: str
+    vm_uuid: str
+
+    def __str__(self) -> str:
+        return self.name
+
+
+Subject = str | VmStep
 
 
 class Draft(Protocol):
@@ -47,15 +57,14 @@ class Draft(Protocol):
 
 def contain_errors(
     pool: Pool,
-    subject: str,
+    subject: Subject,
     decide: Callable[[], Iterable[Event] | None],
     fallback: Callable[[], Iterable[Event]] = tuple,
 ) -> list[Event]:
     """Return the events of `decide`, or the fallback events and an alert if it raises an exception.
 
     Args:
-        subject: names the step in the alert, such as "restart of web". Alerts are deduplicated by
-            it.
+        subject: names the step in the alert. Each subject, and each VM, has at most one alert.
         decide: returns the events; None means no events.
         fallback: returns the events to use after an exception; by default, none.
     """
@@ -65,11 +74,11 @@ def contain_errors(
         return [*fallback(), *internal_error_alert(pool, subject, describe_exception(error))]
 
 
-def isolate(draft: Draft, subject: str, step: Callable[[], Result], fallback: Result) -> Result:
+def isolate(draft: Draft, subject: Subject, step: Callable[[], Result], fallback: Result) -> Result:
     """Return the result of `step`, or add an alert to the draft and return `fallback` if it raises.
 
-    `subject` names the step in the alert, and alerts are deduplicated by it. Events that `step`
-    added to the draft before it failed remain.
+    `subject` is the same as for `contain_errors`. Events that `step` added to the draft before it
+    failed remain.
     """
     try:
         return step()
@@ -78,12 +87,12 @@ def isolate(draft: Draft, subject: str, step: Callable[[], Result], fallback: Re
         return fallback
 
 
-def fail_with_internal_error(task: TaskRef, subject: str) -> list[Event]:
+def fail_with_internal_error(task: TaskRef, subject: Subject) -> list[Event]:
     """Return the event that fails a task with INTERNAL_ERROR; `subject` is the error's parameter."""
-    return [TaskFailed(task=task, error_info=(InternalError.code, subject))]
+    return [TaskFailed(task=task, error_info=(InternalError.code, str(subject)))]
 
 
-def operation_label(pool: Pool, operation: HostOperationRecord) -> str:
+def operation_label(pool: Pool, operation: HostOperationRecord) -> Subject:
     """Return a label for an operation from its task's name and its VM, such as "VM.start of web".
 
     If the task or the VM is missing, the label is the name of the other; "" if both are missing.
@@ -94,32 +103,30 @@ def operation_label(pool: Pool, operation: HostOperationRecord) -> str:
     return task.name_label if task else vm.config.name_label if vm else ""
 
 
-def step_of_vm(step: str, vm: Vm) -> str:
+def step_of_vm(step: str, vm: Vm) -> VmStep:
     """Return the `subject` argument for a step that concerns one VM, such as "restart of web"."""
-    return step + _VM_SUFFIX.format(vm.config.name_label)
+    return VmStep(f"{step} of {vm.config.name_label}", vm.uuid)
 
 
 def has_internal_error(pool: Pool, vm: Vm) -> bool:
-    """Return whether an INTERNAL_ERROR alert exists for a step that concerns this VM.
-
-    Such alerts are recognized by the end of their subject, which `step_of_vm` builds.
-    """
-    suffix = step_of_vm("", vm)
-    return any(x.name == ALERT and x.about.endswith(suffix) for x in pool.alerts.values())
+    """Return whether an INTERNAL_ERROR alert exists for a step that concerns this VM."""
+    return any(x.name == ALERT and x.about == vm.uuid for x in pool.alerts.values())
 
 
-def internal_error_alert(pool: Pool, subject: str, text: str) -> list[Event]:
+def internal_error_alert(pool: Pool, subject: Subject, text: str) -> list[Event]:
     """Return the event that raises an alert about an internal error in `subject`.
 
-    The result is empty if `subject` already has such an alert, or if ALERTS_MAX of them exist.
+    The alert's `about` is the UUID of the VM for a `VmStep`, and otherwise the subject. The result
+    is empty if such an alert with the same `about` exists, or if ALERTS_MAX of them exist.
     """
-    subject, text = subject[:NAME_CHARACTERS_MAX], text[:TEXT_CHARACTERS_MAX]
+    step, text = str(subject)[:NAME_CHARACTERS_MAX], text[:TEXT_CHARACTERS_MAX]
+    about = subject.vm_uuid if isinstance(subject, VmStep) else step
     known = [alert.about for alert in pool.alerts.values() if alert.name == ALERT]
-    if len(known) >= ALERTS_MAX or subject in known:
+    if len(known) >= ALERTS_MAX or about in known:
         return []
-    identity = f"{ALERT}/{pool.sequence}/{subject}"
+    identity = f"{ALERT}/{pool.sequence}/{about}"
     body = (
-        f"{subject}: failed because of an internal error in vmpool: {text}. The rest of the pool "
+        f"{step}: failed because of an internal error in vmpool: {text}. The rest of the pool "
         "keeps working. Please report this bug, and attach the file that `vmpool support-bundle` "
         "writes."
     )
@@ -131,7 +138,7 @@ def internal_error_alert(pool: Pool, subject: str, text: str) -> list[Event]:
             priority=PRIORITY,
             cls=MessageClass.POOL,
             obj_uuid=pool.record.uuid,
-            about=subject,
+            about=about,
         )
     ]
 

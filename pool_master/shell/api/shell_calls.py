@@ -313,7 +313,7 @@ class ShellCalls:
                 migrations = tuple(each.task for each in running_migrations(pool))
                 return self._recommendations.get(migrations, search)
             case GetUnresponsiveHosts():
-                return {ref: each.encode() for ref, each in services.heartbeats.statuses().items()}
+                return {ref: each.to_map() for ref, each in services.heartbeats.statuses().items()}
             case _:
                 return services.rejected_hosts.recent(services.writer.pool)
 

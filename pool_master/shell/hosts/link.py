@@ -57,6 +57,7 @@ from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.fields import struct_from
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
+    FORGOTTEN,
     OLD_JOURNAL,
     OTHER_MACHINE,
     REPORTS_PER_MESSAGE_MAX,
@@ -75,7 +76,7 @@ from shared.protocol.messages import (
 from shared.protocol.version import PROTOCOL_VERSION, earlier_build_error
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.errors import InternalError, XenApiError
-from shared.xenapi.host_status import UNKNOWN_HOST
+from shared.xenapi.host_status import RejectionReason
 from shared.xenapi.refs import TaskRef
 
 log = structlog.get_logger(__name__)
@@ -222,13 +223,15 @@ class HostLink:
         try:
             batch = decode(data, ReportBatch)
         except DecodeError as error:
-            self._record_rejection(sender, "undecodable", why=str(error))
+            self._record_rejection(sender, RejectionReason.UNDECODABLE, why=str(error))
             return ReportBatch(reports=())
         if len(batch.reports) > REPORTS_PER_MESSAGE_MAX:
-            self._record_rejection(sender, "too many reports", why=str(len(batch.reports)))
+            self._record_rejection(
+                sender, RejectionReason.TOO_MANY_REPORTS, why=str(len(batch.reports))
+            )
             return ReportBatch(reports=())
         if any(report.host != sender for report in batch.reports):
-            self._record_rejection(sender, "another host's name")
+            self._record_rejection(sender, RejectionReason.OTHER_HOST)
             return ReportBatch(reports=())
         return batch
 
@@ -241,13 +244,13 @@ class HostLink:
         host = self._pool.host_of_uuid(host_uuid)
         return self._machines.get(host_uuid, MachineIdentity() if host is None else host.machine)
 
-    def _record_rejection(self, sender: str, reason: str, *, why: str = "") -> None:
+    def _record_rejection(self, sender: str, reason: RejectionReason, *, why: str = "") -> None:
         """Record a rejected message in the metrics and the list of rejected hosts.
 
         `sender` is the claimed host UUID, `reason` a short code that is also the metric's label,
         and `why` optional details. Consecutive rejections for the same reason are logged only once.
         """
-        self._metrics.host_reports_rejected.labels(reason).inc()
+        self._metrics.host_reports_rejected.labels(reason.value).inc()
         if self.rejected_hosts.record(sender, reason, why):
             log.warning("host_link.refused", host=sender, reason=reason, why=why)
 
@@ -270,7 +273,7 @@ class HostLink:
             try:
                 events = decide_report(pool, report, context)
             except UnknownHost:
-                self._record_rejection(report.host, UNKNOWN_HOST)
+                self._record_rejection(report.host, RejectionReason.UNKNOWN_HOST)
                 return []
             if not self._leases.has_lease(report.host, asyncio.get_running_loop().time()):
                 # The report may predate the host's failure, so it does not show that the host is
@@ -303,7 +306,7 @@ class HostLink:
         operation = self._pool.operations.get(TaskRef(failed.task))
         step, text = "its agent", [*failed.parameters]
         if isinstance(operation, HostOperationRecord):
-            step = operation_label(self._pool, operation)
+            step = str(operation_label(self._pool, operation))
         elif len(failed.parameters) > 1:
             step, *text = failed.parameters
         self._internal_errors.report(f"{self._name_of(host_uuid)}: {step}", InternalError(*text))
@@ -339,7 +342,7 @@ class HostLink:
             except InternalError as error:
                 # A retry would fail in the same way, and block all later reports of this host. The
                 # lost information is requested from the host again.
-                self._record_rejection(host, "defect", why=str(error))
+                self._record_rejection(host, RejectionReason.DEFECT, why=str(error))
                 self._internal_errors.report(
                     f"{self._name_of(host)}: processing of a report", error
                 )
@@ -364,14 +367,16 @@ class HostLink:
         try:
             request = decode(data, LeaseRequest)
         except DecodeError as error:
-            self._record_rejection(host_of(topic), "undecodable lease request", why=str(error))
+            self._record_rejection(
+                host_of(topic), RejectionReason.UNDECODABLE_LEASE_REQUEST, why=str(error)
+            )
             return None
         if request.host != host_of(topic):
-            self._record_rejection(host_of(topic), "another host's name")
+            self._record_rejection(host_of(topic), RejectionReason.OTHER_HOST)
             return None
         if not request.protocol:
             why = earlier_build_error("the agent")
-            self._record_rejection(request.host, "earlier build", why=why)
+            self._record_rejection(request.host, RejectionReason.EARLIER_BUILD, why=why)
             # The agent stores the highest term, and would then ignore its own pool's leader.
             return encode(LeaseRefused(term=0, reason=why))
         reply: LeaseReply | None = None
@@ -388,9 +393,9 @@ class HostLink:
         term, now = self._writer.term, asyncio.get_running_loop().time()
         host = self._pool.host_of_uuid(request.host)
         if host is None:
-            self._record_rejection(request.host, UNKNOWN_HOST)
+            self._record_rejection(request.host, RejectionReason.UNKNOWN_HOST)
             is_forgotten = request.host in self._pool.record.forgotten_hosts and self._may_grant()
-            reason = "forgotten" if is_forgotten else "unknown_host"
+            reason = FORGOTTEN if is_forgotten else "unknown_host"
             return LeaseRefused(term=term, reason=reason)
         self.failure_detector.power.record_request(request.host)
         if self._may_grant():

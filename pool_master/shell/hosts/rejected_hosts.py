@@ -11,7 +11,7 @@ from typing import Final
 
 from pool_master.core.state.pool import Pool
 from shared.process.cache import store_newest
-from shared.xenapi.host_status import UNKNOWN_HOST
+from shared.xenapi.host_status import RejectionReason
 
 REJECTED_MAX: Final = 32
 RETENTION_S: Final = 600.0
@@ -24,7 +24,7 @@ UNKNOWN_HOST_LOG_THRESHOLD: Final = 15
 class _Rejection:
     """A host's latest rejection: its reason, details, consecutive count and loop time."""
 
-    reason: str
+    reason: RejectionReason
     detail: str
     count: int
     rejected_at: float
@@ -36,7 +36,7 @@ class RejectedHosts:
     def __init__(self) -> None:
         self._rejections: dict[str, _Rejection] = {}
 
-    def record(self, sender: str, reason: str, why: str = "") -> bool:
+    def record(self, sender: str, reason: RejectionReason, why: str = "") -> bool:
         """Record a rejected message, and return whether the caller should log it.
 
         `sender` is the claimed host UUID, `reason` a short code, and `why` optional details. The
@@ -47,7 +47,9 @@ class RejectedHosts:
         count = previous.count + 1 if previous is not None and previous.reason == reason else 1
         rejection = _Rejection(reason, why, count, asyncio.get_running_loop().time())
         store_newest(self._rejections, sender, rejection, size_max=REJECTED_MAX)
-        return count == (UNKNOWN_HOST_LOG_THRESHOLD if reason == UNKNOWN_HOST else 1)
+        return count == (
+            UNKNOWN_HOST_LOG_THRESHOLD if reason is RejectionReason.UNKNOWN_HOST else 1
+        )
 
     def recent(self, pool: Pool) -> dict[str, dict[str, str]]:
         """Return `reason`, `why` and `count` for each host rejected within RETENTION_S, by UUID.
@@ -58,13 +60,16 @@ class RejectedHosts:
         since = asyncio.get_running_loop().time() - RETENTION_S
         return {
             sender: {
-                "reason": rejection.reason,
+                "reason": rejection.reason.value,
                 "why": rejection.detail,
                 "count": str(rejection.count),
             }
             for sender, rejection in self._rejections.items()
             if rejection.rejected_at >= since
-            and not (rejection.reason == UNKNOWN_HOST and _is_known_or_foreign(pool, sender))
+            and not (
+                rejection.reason is RejectionReason.UNKNOWN_HOST
+                and _is_known_or_foreign(pool, sender)
+            )
         }
 
 

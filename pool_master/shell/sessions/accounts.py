@@ -58,9 +58,16 @@ from shared.messaging.bus import KeyValue
 from shared.process.cache import evict_oldest
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import Role
-from shared.xenapi.errors import SessionAuthenticationFailed
+from shared.xenapi.errors import LoginRefused, SessionAuthenticationFailed
 from shared.xenapi.refs import NULL_SUBJECT, SubjectRef
-from shared.xenapi.totp import CODE_REQUIRED, ENROLMENT_REQUIRED, WRONG_PASSWORD
+from shared.xenapi.totp import LoginRefusal
+
+CODE_REQUIRED: Final = (
+    "a one-time code is required: append the code from your authenticator app to the password"
+)
+ENROLMENT_REQUIRED: Final = (
+    "this pool requires a second factor: enrol with `vmpool totp enrol` or in the web UI"
+)
 
 # Wrong credentials are rejected no sooner than this after the attempt began, unless
 # DELAYED_FAILURES_MAX rejections are already being delayed.
@@ -228,15 +235,15 @@ class Accounts:
         if identity is None:
             self._limits.record_failure(limit_key, address, loop.time())
             await self._delay_failure(reject_at)
-            raise SessionAuthenticationFailed(name, WRONG_PASSWORD)
+            raise SessionAuthenticationFailed(name, "wrong user or password")
         try:
             identity = await self._verify_second_factor(identity, for_session=for_session)
         except CodeRejected as error:
             self._limits.record_failure(limit_key, address, loop.time())
             await self._delay_failure(reject_at)
-            raise SessionAuthenticationFailed(name, str(error)) from error
+            raise LoginRefused(name, str(error)) from error
         if identity.must_enrol(pool) and not for_session:
-            raise SessionAuthenticationFailed(name, ENROLMENT_REQUIRED)
+            raise LoginRefused(name, ENROLMENT_REQUIRED, LoginRefusal.ENROLMENT_REQUIRED)
         self._limits.record_success(_rate_limit_key(identity.name, pool), address)
         return identity
 
@@ -252,14 +259,14 @@ class Accounts:
         if identity.account is None or not identity.account.totp_enrolment:
             return identity
         if not identity.code:
-            raise SessionAuthenticationFailed(identity.name, CODE_REQUIRED)
+            raise LoginRefused(identity.name, CODE_REQUIRED, LoginRefusal.CODE_REQUIRED)
         is_recovery = is_recovery_code(identity.code)
         if is_recovery and not for_session:
             raise CodeRejected("a recovery code is not accepted here: log in with it instead")
         try:
             remaining = await self.totp.consume(identity.account.totp_enrolment, identity.code)
         except SecretStoreUnavailable as error:
-            raise SessionAuthenticationFailed(identity.name, *error.parameters) from error
+            raise LoginRefused(identity.name, " ".join(error.parameters)) from error
         return replace(identity, recovery_codes_left=remaining) if is_recovery else identity
 
     def _check_rate_limit(self, key: str, address: str, *, name: str) -> None:
@@ -269,9 +276,7 @@ class Accounts:
         """
         wait_s = self._limits.retry_after_s(key, address, asyncio.get_running_loop().time())
         if wait_s > 0:
-            raise SessionAuthenticationFailed(
-                name, f"too many failed attempts: try again in {wait_s:.0f} s"
-            )
+            raise LoginRefused(name, f"too many failed attempts: try again in {wait_s:.0f} s")
 
     async def _delay_failure(self, deadline: float) -> None:
         """Sleep until `deadline` (the event loop's time), unless too many failures already wait."""
@@ -346,7 +351,7 @@ class Accounts:
                     ) or await self._verify_password_hash(subject, password)
         except QueueFull as error:
             text = "too many logins are in progress: try again"
-            raise SessionAuthenticationFailed(name, text) from error
+            raise LoginRefused(name, text) from error
 
     async def _verify_password_hash(
         self, subject: Subject | None, password: str
@@ -384,7 +389,7 @@ class Accounts:
             groups = await directory.verify_user(name, password) if directory else None
         except (DirectoryUnavailable, SecretStoreUnavailable) as error:
             text = "the directory does not respond: try again"
-            raise SessionAuthenticationFailed(name, text) from error
+            raise LoginRefused(name, text) from error
         if groups is None or config != directory_of(pool):
             return None
         identity = self._external_identity(name, groups, pool, _normalize_ldap_name)
@@ -401,7 +406,7 @@ class Accounts:
             return LdapDirectory(config)
         password = (await self.bind_passwords.read()).get(config.bind_password_id)
         if password is None:
-            raise SessionAuthenticationFailed(
+            raise LoginRefused(
                 name,
                 "the pool's password for the directory is lost, for example by a restore of the"
                 " pool: ask an administrator to run `vmpool directory enable` again",
@@ -421,7 +426,7 @@ class Accounts:
             user = await provider.verify_token(token)
         except ProviderUnavailable as error:
             text = "the identity provider does not respond: try again"
-            raise SessionAuthenticationFailed("", text) from error
+            raise LoginRefused("", text) from error
         # Unlike LDAP names, these are compared exactly: `Admins` and `admins` may be different
         # groups.
         return None if user is None else self._external_identity(user.name, user.groups, pool, str)
@@ -448,7 +453,7 @@ class Accounts:
         )
         if normalized_name in map(normalize, local_names):
             text = "is the name of a local account, so it cannot be used for an external login"
-            raise SessionAuthenticationFailed(name, text)
+            raise LoginRefused(name, text)
         # A user with the same name as a group is not a member of that group.
         names = {True: {*map(normalize, groups)}, False: {normalized_name}}
         matches = [
@@ -460,7 +465,7 @@ class Accounts:
         ]
         highest_role = highest(role for role, _ in matches)
         if highest_role is None:
-            raise SessionAuthenticationFailed(name, "has no role in this pool")
+            raise LoginRefused(name, "has no role in this pool")
         return Identity(
             name=name,
             role=highest_role,
@@ -521,7 +526,7 @@ def _subject_identity(subject: Subject, valid_until: datetime | None = None) -> 
     """
     name, role = subject.config.subject_identifier, highest(subject.roles)
     if role is None:
-        raise SessionAuthenticationFailed(name, "has no role in this pool")
+        raise LoginRefused(name, "has no role in this pool")
     return Identity(
         name=name,
         role=role,

@@ -41,7 +41,13 @@ from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.peers import LocalRoot, Peer, Remote
 from pool_master.shell.log.writer import Commit, Proposal, Writer
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
-from pool_master.shell.sessions.accounts import Accounts, Identity, LoginSecrets, User
+from pool_master.shell.sessions.accounts import (
+    ENROLMENT_REQUIRED,
+    Accounts,
+    Identity,
+    LoginSecrets,
+    User,
+)
 from pool_master.shell.sessions.audit_counts import AuditCounts
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
@@ -54,6 +60,7 @@ from shared.protocol.machine_login import parse_machine_login
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     EventsLost,
+    LoginRefused,
     OperationNotAllowed,
     PermissionDenied,
     SessionAuthenticationFailed,
@@ -61,7 +68,7 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NULL_SUBJECT, REF_PREFIX, SessionRef, SubjectRef
-from shared.xenapi.totp import ENROLMENT_REQUIRED, LoginRefusal, decode_login_refusal
+from shared.xenapi.totp import LoginRefusal, decode_login_refusal
 
 LOGIN_METHOD: Final = "session.login_with_password"
 METRICS_METHOD: Final = "http/metrics"
@@ -188,7 +195,7 @@ class Sessions:
         """
         if is_reserved_name(identity.name):
             reason = "this name is reserved for the machine service: use another account"
-            raise SessionAuthenticationFailed(identity.name, reason)
+            raise LoginRefused(identity.name, reason)
         is_admin = identity.role is Role.POOL_ADMIN and identity.subject == NULL_SUBJECT
         return replace(identity, name=MACHINE_NAME) if is_machine and is_admin else identity
 
@@ -566,7 +573,7 @@ class Sessions:
             self.logout(entry.session.ref)
             raise SessionInvalid(ref)
         if entry.session.must_enrol_totp and method not in ENROLMENT_CALLS:
-            raise PermissionDenied(method, ENROLMENT_REQUIRED)
+            raise PermissionDenied(method, ENROLMENT_REQUIRED, LoginRefusal.ENROLMENT_REQUIRED)
         entry.session = replace(entry.session, last_active=now)
         self._entries.move_to_end(entry.session.ref)
         return entry.session
@@ -625,7 +632,7 @@ def _assert_unchanged(identity: Identity, pool: Pool) -> None:
         return
     current = pool.subjects.get(identity.subject)
     if current != identity.account:
-        raise SessionAuthenticationFailed(identity.name, "the account has just changed: try again")
+        raise LoginRefused(identity.name, "the account has just changed: try again")
 
 
 def _permissions(identity: Identity) -> tuple[str, ...]:

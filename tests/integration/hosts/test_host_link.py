@@ -55,7 +55,7 @@ from shared.protocol.peers import addresses_digest, peers_digest
 from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import InternalError
-from shared.xenapi.host_status import HostStatus
+from shared.xenapi.host_status import HostState, HostStatus
 from shared.xenapi.refs import HostRef, VmRef
 from tests.support.facts import (
     MASTER,
@@ -657,7 +657,7 @@ async def test_a_host_that_cannot_use_its_grants_is_unresponsive_until_it_can() 
         assert pool.link.heartbeats.statuses() == {}
 
         await send_heartbeats(5, is_lease_expired=True)
-        assert pool.link.heartbeats.statuses() == {host_ref(2): HostStatus("unresponsive")}
+        assert pool.link.heartbeats.statuses() == {host_ref(2): HostStatus(HostState.UNRESPONSIVE)}
 
         await send_heartbeats(10, is_lease_expired=False)
         assert pool.link.heartbeats.statuses() == {}

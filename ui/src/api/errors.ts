@@ -74,7 +74,7 @@ export function errorMessage(error: unknown): string {
   if (
     error instanceof ApiError &&
     error.code === "SESSION_AUTHENTICATION_FAILED" &&
-    loginRefusalOf(error) !== "wrongPassword"
+    loginRefusalOf(error)
   ) {
     return `Authentication failed: ${error.parameters[1]}.`;
   }

@@ -84,26 +84,17 @@ const shareSession = () => session.peek() && broadcast({ has: session.peek(), at
 if (session.peek()) shareSession();
 else broadcast({ lacks: "" });
 
-/** The beginnings of the reasons in shared/xenapi/totp.py. A XenAPI error has no other field for them. */
-const LOGIN_REFUSALS = {
-  wrongPassword: "wrong user or password",
-  codeRequired: "a one-time code is required",
-  enrolmentRequired: "this pool requires a second factor",
-};
-type LoginRefusal = keyof typeof LOGIN_REFUSALS;
+/** `LoginRefusal` in shared/xenapi/totp.py. */
+const LOGIN_REFUSALS = ["code_required", "enrolment_required", "other"] as const;
 
-/** Return why a login was refused, or undefined for any other error. This is the only reader of the transmitted text. */
-export function loginRefusalOf(error: unknown): LoginRefusal | undefined {
-  const reason = (error instanceof ApiError && error.parameters[1]) || "";
-  return (Object.keys(LOGIN_REFUSALS) as LoginRefusal[]).find((refusal) =>
-    reason.startsWith(LOGIN_REFUSALS[refusal]),
-  );
-}
+/** Return why a login was refused. Returns undefined for a wrong user name or password, and for any other error. */
+export const loginRefusalOf = (error: unknown) =>
+  LOGIN_REFUSALS.find((refusal) => error instanceof ApiError && error.parameters[2] === refusal);
 
 /** The password was correct, but the session can do nothing until its user has enrolled a second factor. */
 export class EnrolmentRequired extends ApiError {
   constructor(readonly ref: string) {
-    super("RBAC_PERMISSION_DENIED", ["", LOGIN_REFUSALS.enrolmentRequired]);
+    super("RBAC_PERMISSION_DENIED", ["", "this pool requires a second factor", "enrolment_required"]);
   }
 }
 

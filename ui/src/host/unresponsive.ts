@@ -14,12 +14,6 @@ interface HostStatus {
   text: string;
 }
 
-/** Read a value of host.get_unresponsive_hosts. This is the only reader of the transmitted text. */
-const decodeStatus = (text: string): HostStatus => ({
-  state: text.replace(/, failover in \d+ s$/, ""),
-  text,
-});
-
 const statuses = signal<Record<Ref, HostStatus>>({});
 const hasUnresponsiveHost = computed(() =>
   [...currentRecords.host.value.values()].some((host) => host.is_unresponsive),
@@ -31,11 +25,9 @@ effect(() => {
   let timer: ReturnType<typeof setTimeout> | undefined;
   async function poll() {
     // Without a response the countdown is unknown, and is not shown.
-    const result = await call<Record<Ref, string>>("host.get_unresponsive_hosts").catch(() => ({}));
+    const result = await call<Record<Ref, HostStatus>>("host.get_unresponsive_hosts").catch(() => ({}));
     if (!isActive) return;
-    statuses.value = Object.fromEntries(
-      Object.entries<string>(result).map(([ref, text]) => [ref, decodeStatus(text)]),
-    );
+    statuses.value = result;
     timer = setTimeout(poll, POLL_INTERVAL_MS);
   }
   timer = setTimeout(poll);

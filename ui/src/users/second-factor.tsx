@@ -45,7 +45,7 @@ export function useCodePrompt() {
     try {
       return await action;
     } catch (error) {
-      if (isNeeded.peek() || loginRefusalOf(error) !== "codeRequired") throw error;
+      if (isNeeded.peek() || loginRefusalOf(error) !== "code_required") throw error;
       isNeeded.value = true;
       return undefined;
     }

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from shared.xenapi.host_status import UNKNOWN_HOST
+from shared.xenapi.host_status import RejectionReason
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError
 from vmpool.client.lookup import find
@@ -60,7 +60,8 @@ def read_hosts(client: PoolClient) -> tuple[view.HostRow, ...]:
     if not any(row.unresponsive for row in rows):
         return rows
     statuses = query_leader_state(client, "host.get_unresponsive_hosts")
-    return tuple(replace(row, unresponsive=statuses.get(row.ref, row.unresponsive)) for row in rows)
+    texts = {ref: status["text"] for ref, status in statuses.items()}
+    return tuple(replace(row, unresponsive=texts.get(row.ref, row.unresponsive)) for row in rows)
 
 
 def read_rejected_hosts(client: PoolClient) -> dict[str, dict[str, str]]:
@@ -90,7 +91,7 @@ def rejected_host_lines(rejected_hosts: Mapping[str, Mapping[str, str]]) -> list
     """
     lines = []
     for uuid, rejection in rejected_hosts.items():
-        if rejection["reason"] == UNKNOWN_HOST:
+        if rejection["reason"] == RejectionReason.UNKNOWN_HOST:
             text = (
                 f"An agent is waiting to join the pool. Add its host with `vmpool host add {uuid}`."
             )

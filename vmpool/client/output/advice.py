@@ -379,7 +379,7 @@ def explain(refusal: ApiError) -> str:
         template = "{2}. {3}"  # XenServer's numbered codes have a reason, and perhaps a list.
         words[3:] = [_ErrorParameter(text) for text in refusal.description[3:]]
     login = decode_login_refusal(refusal.description[1:])
-    if refusal.code == "SESSION_AUTHENTICATION_FAILED" and login is not LoginRefusal.WRONG_PASSWORD:
+    if refusal.code == "SESSION_AUTHENTICATION_FAILED" and login is not None:
         template = "{1} cannot log in: {2}."  # The advice about the password does not apply.
     if login is LoginRefusal.ENROLMENT_REQUIRED:
         template = "{2}."

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from shared.schedules.time_zones import format_time
 from shared.settings.ha_timeout import timeout_of
-from shared.xenapi.host_status import UNRESPONSIVE
+from shared.xenapi.host_status import HostState
 
 NULL: Final = "OpaqueRef:NULL"
 UNFINISHED: Final = ("pending", "cancelling")
@@ -73,7 +73,7 @@ class VmRow:
         """The key in `STATE_STYLES` for the color of the state."""
         if self.is_lost:
             return "lost"
-        return UNRESPONSIVE if self.is_host_unresponsive else self.power_state
+        return HostState.UNRESPONSIVE.value if self.is_host_unresponsive else self.power_state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +122,7 @@ class HostRow:
     @property
     def status(self) -> str:
         """The state as it is displayed, with the time until a failover if one is pending."""
-        if self.state == UNRESPONSIVE:
+        if self.state == HostState.UNRESPONSIVE.value:
             return self.unresponsive
         return {"lost": "not available", "off": "shut down"}.get(self.state, self.state)
 
@@ -364,7 +364,7 @@ def host_rows(
             reserved_memory=reserved.get(ref, 0),
             vms=len(host["resident_VMs"]),
             pending_power_action=host["pending_power_action"],
-            unresponsive=UNRESPONSIVE if host["is_unresponsive"] else "",
+            unresponsive=HostState.UNRESPONSIVE.value if host["is_unresponsive"] else "",
         )
         for ref, host in hosts.items()
     ]

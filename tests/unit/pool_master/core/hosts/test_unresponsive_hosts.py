@@ -25,7 +25,7 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.nbd import plan_export
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import CommandSucceeded
-from shared.xenapi.host_status import HostStatus
+from shared.xenapi.host_status import HostState, HostStatus
 from shared.xenapi.refs import HostRef
 from tests.support.controllers import run_until_stable
 from tests.support.facts import (
@@ -217,7 +217,7 @@ def test_only_live_hosts_are_marked(end: Callable[..., ev.Event]) -> None:
 def status(*facts: ev.Event, silent: tuple[HostRef, ...] = (HOST,)) -> str:
     example = given(*a_pool(3), *facts, *marked(HOST))
     now = datetime_from_us(example.now_us)
-    return host_statuses(example.pool, dict.fromkeys(silent, 41.2), now)[HOST].encode()
+    return host_statuses(example.pool, dict.fromkeys(silent, 41.2), now)[HOST].text
 
 
 def test_the_status_counts_down_to_the_failover() -> None:
@@ -251,7 +251,7 @@ def test_a_marked_host_that_sends_heartbeats_is_recovering() -> None:
 @pytest.mark.parametrize("ref", [HOST, VM, POOL], ids=["host", "VM", "pool"])
 def test_the_reasons_include_the_status(ref: str) -> None:
     example = given(*a_pool(), *running(), *marked(HOST))
-    reasons = reasons_of(example.pool, ref, {HOST: HostStatus("unresponsive", 42)})
+    reasons = reasons_of(example.pool, ref, {HOST: HostStatus(HostState.UNRESPONSIVE, 42)})
     assert f"{example.host().name_label} is unresponsive" in [x.stable_state for x in reasons]
     assert f"{example.host().name_label} is unresponsive, failover in 42 s" in [
         reason.state for reason in reasons

@@ -19,10 +19,10 @@ from pool_master.core.log import subject_events as sev
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.sessions import accounts, credentials
+from pool_master.shell.sessions.accounts import CODE_REQUIRED, ENROLMENT_REQUIRED
 from pool_master.shell.sessions.totp import FAILURE_BURST, FAILURE_INTERVAL_S, STEP_S, TotpStore
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import XenApiError
-from shared.xenapi.totp import CODE_REQUIRED, ENROLMENT_REQUIRED
 from tests.support.logins import PEER, LoginPool, empty_store
 from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, TOKEN, UUID, subject
 

@@ -280,10 +280,10 @@ def test_every_command_in_advice_exists_once_the_names_are_in_it(name: str) -> N
 
 
 def test_a_failed_login_blames_the_password_only_if_it_was_wrong() -> None:
-    def explained(reason: str) -> str:
-        return explain(ApiError(["SESSION_AUTHENTICATION_FAILED", "anna", reason]))
+    def explained(*parameters: str) -> str:
+        return explain(ApiError(["SESSION_AUTHENTICATION_FAILED", "anna", *parameters]))
 
     assert explained("wrong user or password").endswith("Check --user and --password-file.")
     reason = "the recovery code is wrong or was already used: try another one"
-    assert explained(reason).endswith(f"anna cannot log in: {reason}.")
-    assert explained("has no role in this pool").endswith("has no role in this pool.")
+    assert explained(reason, "other").endswith(f"anna cannot log in: {reason}.")
+    assert explained("has no role in this pool", "other").endswith("has no role in this pool.")
