@@ -11,12 +11,13 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
 
 # These limits keep a report below the size limit of an API parameter.
 CASES_MAX: Final = 150
+CASE_MACHINES_MAX: Final = 2
 CASE_NAME_BYTES_MAX: Final = 64
 PREDICTIONS_MAX: Final = 3_500
 RISKS_MAX: Final = 3_000
@@ -43,12 +44,17 @@ class VmPrediction(Struct, frozen=True, array_like=True, omit_defaults=True, gc=
 
 
 class CaseSummary(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """The predictions of one case. `name` is the case's `case_label`."""
+    """The predictions of one case. `name` is the case's `case_label`.
+
+    `machines` has the `case_checksum` of each failing machine's name, in the entries of
+    `ForecastSummary.risks` only.
+    """
 
     name: str
     vms: tuple[VmPrediction, ...]
     detection_s: Seconds | None = None
     fencing_s: Seconds | None = None
+    machines: Annotated[tuple[int, ...], Meta(max_length=CASE_MACHINES_MAX)] = ()
 
 
 class ForecastSummary(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -123,7 +129,7 @@ def case_label(name: str) -> str:
 
 
 def case_checksum(label: str) -> int:
-    """Return the number that identifies a case in `ForecastReport.checked_cases`."""
+    """Return the number that identifies a case or a machine, from its name."""
     return zlib.crc32(label.encode())
 
 
@@ -137,7 +143,7 @@ def truncate_cases(cases: Iterable[CaseSummary], vms_max: int) -> tuple[CaseSumm
     retained: list[CaseSummary] = []
     for case in cases:
         if (vms := case.vms[:vms_max]) and len(retained) < CASES_MAX:
-            retained.append(CaseSummary(case.name, vms, case.detection_s, case.fencing_s))
+            retained.append(structs.replace(case, vms=vms))
             vms_max -= len(vms)
     return tuple(retained)
 
@@ -160,7 +166,9 @@ def _worst_cases(cases: list[CaseForecast]) -> Iterator[CaseSummary]:
     for _, number, vm in worst.values():
         by_case.setdefault(number, []).append(_prediction(vm, rto_s=vm.rto_s))
     for number in sorted(by_case):
-        yield CaseSummary(case_label(ordered[number].name), tuple(by_case[number]))
+        case = ordered[number]
+        machines = tuple(map(case_checksum, case.machines[:CASE_MACHINES_MAX]))
+        yield CaseSummary(case_label(case.name), tuple(by_case[number]), machines=machines)
 
 
 def _prediction(vm: VmForecast, *, rto_s: int) -> VmPrediction:

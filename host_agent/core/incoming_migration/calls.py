@@ -18,8 +18,8 @@ from typing import Final
 HEADER: Final = struct.Struct(">IIIiiIi")
 CALL_BYTES_MAX: Final = 4 << 20
 PARAMETERS_MAX: Final = 64
-# Other hosts' libvirt displays this text, and `vmpool doctor` matches it.
-# Stored format: do not reword.
+# Other hosts' libvirt displays this text. `vmpool doctor` finds it in the output of virsh, which
+# has no error codes.
 REFUSAL: Final = "vmpool lets only guests arrive"
 
 _REMOTE, _KEEPALIVE = 0x20008086, 0x6B656570

@@ -24,10 +24,10 @@ from shared.protocol.messages import LeaseGranted
 
 LEASE_KEY: Final = "lease"
 # The boot ID with which the host last received a lease.
-# Stored format: do not reword.
+# Key of stored data: do not reword.
 BOOT_KEY: Final = "leased_boot_id"
 # Not empty if the event log is known to record that this host has no watchdog.
-# Stored format: do not reword.
+# Key of stored data: do not reword.
 NO_WATCHDOG_KEY: Final = "no_watchdog"
 PROMISES_KEY: Final = "promises"
 # The key in the promises entry for the longest remaining time. All other keys are peer UUIDs.

@@ -13,9 +13,9 @@ from pool_master.core.state.with_changes import with_changes
 from shared.xenapi.enums import ConsoleProtocol, OnNormalExit, PowerState
 from shared.xenapi.refs import ConsoleRef, HostRef, VmMetricsRef, VmRef, derive, derive_ref
 
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _PURPOSE: Final = "control domain"
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _METRICS_PURPOSE: Final = "control domain metrics"
 
 

@@ -51,6 +51,7 @@ def begin_task(
         created=datetime_from_us(recorded.time_us) if task is _NEW_TASK else task.created,
         resident_on=event.host,
         is_cancellable=is_cancellable,
+        is_transient=isinstance(event, StorageOperationAccepted) and event.is_transient,
         subtask_of=subtask_of,
     )
     return pool.put(begun)

@@ -67,7 +67,9 @@ def _ha_status(record: PoolRecord) -> Iterator[Reason]:
             "High availability is off", advice, last_events(ref, "HaDisabled", "PoolCreated")
         )
         return
-    yield Reason("High availability is on", "", last_events(ref, "HaEnabled"))
+    yield Reason(
+        "High availability is on", "", last_events(ref, "HaEnabled"), short_state="Enabled"
+    )
     if record.ha_paused_until != EPOCH:
         advice = f"It resumes automatically at {format_time(record.ha_paused_until)}."
         yield Reason("High availability is paused", advice, last_events(ref, "HaPaused"))

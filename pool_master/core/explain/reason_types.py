@@ -5,6 +5,7 @@ log.
 """
 
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -62,6 +63,8 @@ class Reason(NamedTuple):
         related: further events to show, such as the one that set a policy that is not met.
         topic: a `Topic`, or "".
         stable_state: `state` without its countdown, or "" if it has none.
+        short_state: `state` for a view that already names the object, or "" if it is the same.
+        short_state_time: a time that completes `short_state`, which clients show in their zone.
     """
 
     state: str
@@ -72,6 +75,8 @@ class Reason(NamedTuple):
     related: tuple[EventSelector, ...] = ()
     topic: str = ""
     stable_state: str = ""
+    short_state: str = ""
+    short_state_time: datetime | None = None
 
 
 def last_events(ref: str, *kinds: str) -> tuple[EventSelector, ...]:

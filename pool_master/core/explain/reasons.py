@@ -125,14 +125,16 @@ def reasons_of(
 
 def _power_state_reason(pool: Pool, vm: Vm) -> Reason:
     name, host = vm.config.name_label, pool.hosts.get(vm.resident_on)
-    state = f"{name} is {vm.power_state}" + (f" on {host.name_label}" if host else "")
+    short_state = f"{vm.power_state}" + (f" on {host.name_label}" if host else "")
+    state = f"{name} is {short_state}"
     if host and not pool.is_reachable(host.ref):
-        state = f"{name} was {vm.power_state} on {host.name_label}, which is not available"
+        state, short_state = f"{name} was {short_state}, which is not available", ""
     return Reason(
         state,
         _interrupted_start(pool, vm) or _vm_advice(pool, vm),
         last_transitions(vm.ref),
         has_history=True,
+        short_state=short_state,
     )
 
 
@@ -194,8 +196,8 @@ def _backup_reason(pool: Pool, uuid: str, name: str, schedule: str) -> Reason:
     last = latest_backup_name(known, datetime_from_us(pool.time_us))
     suffix = f" under the schedule {schedule}" if schedule else ""
     state = f"{name} has no {'usable ' if known else ''}backup{suffix}"
-    if last:
-        created = datetime.strptime(last, RESTORE_POINT_FORMAT).replace(tzinfo=UTC)
+    created = datetime.strptime(last, RESTORE_POINT_FORMAT).replace(tzinfo=UTC) if last else None
+    if created:
         state = f"The last backup of {name}{suffix} is from {format_time(created)}"
     failures = (
         alert
@@ -212,6 +214,8 @@ def _backup_reason(pool: Pool, uuid: str, name: str, schedule: str) -> Reason:
         alert_selector(failure),
         related=(*alert_selector(late), _schedule_change(schedule)),
         topic=Topic.BACKUP,
+        short_state=f"Last backup{suffix}" if created else "",
+        short_state_time=created,
     )
 
 

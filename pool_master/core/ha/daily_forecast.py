@@ -67,15 +67,16 @@ REQUEST_AFTER: Final = timedelta(hours=2)
 # A run that has not ended this long after its request counts as failed.
 OVERDUE_AFTER: Final = timedelta(hours=10)
 LISTED_VMS_MAX: Final = 10
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _JOB_PURPOSE: Final = "failover forecast {:.6f} {:.6f}"
 
 
 class CaseOutcome(NamedTuple):
-    """A VM's outcome, and the name of the case that has it."""
+    """A VM's outcome, with the `name` and `machines` of the `CaseSummary` that has it."""
 
     case: str
     outcome: VmPrediction
+    machines: tuple[int, ...]
 
     @property
     def stays_down(self) -> bool:
@@ -215,7 +216,11 @@ def end_forecast(pool: Pool, context: Context, *, error: str, result: str = "") 
 
 def outcomes_by_vm(cases: tuple[CaseSummary, ...]) -> dict[str, CaseOutcome]:
     """Return the first entry of each VM in the cases, by `vm_key`."""
-    return {vm.key: CaseOutcome(case.name, vm) for case in reversed(cases) for vm in case.vms}
+    return {
+        vm.key: CaseOutcome(case.name, vm, case.machines)
+        for case in reversed(cases)
+        for vm in case.vms
+    }
 
 
 def _current_risks(
@@ -242,7 +247,7 @@ def _current_risks(
         host = pool.hosts.get(vm.resident_on)
         if (
             host is not None
-            and host.name_label in old.case
+            and case_checksum(host.name_label) in old.machines
             and (old.stays_down or key not in risks)
         ):
             risks[key] = old
@@ -256,10 +261,13 @@ def _is_at_risk(outcome: VmPrediction, old: CaseOutcome | None) -> bool:
 
 
 def _by_case(risks: dict[str, CaseOutcome]) -> tuple[CaseSummary, ...]:
-    cases: dict[str, list[VmPrediction]] = {}
+    cases: dict[tuple[str, tuple[int, ...]], list[VmPrediction]] = {}
     for risk in risks.values():
-        cases.setdefault(risk.case, []).append(risk.outcome)
-    return truncate_cases((CaseSummary(name, tuple(x)) for name, x in cases.items()), RISKS_MAX)
+        cases.setdefault((risk.case, risk.machines), []).append(risk.outcome)
+    summaries = (
+        CaseSummary(name, tuple(x), machines=machines) for (name, machines), x in cases.items()
+    )
+    return truncate_cases(summaries, RISKS_MAX)
 
 
 def _risk_alert(

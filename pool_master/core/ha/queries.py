@@ -95,7 +95,7 @@ def ha_compute_vm_failover_plan(
     error with which its restart would fail. Protected VMs are placed before all others. The error
     is OPERATION_BLOCKED if the VM's blocked_operations contain start. It is
     HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN for a best-effort VM that would take the capacity
-    reserved for further failures.
+    reserved for further failures. The reason is empty if only the free capacity has decided.
 
     Two keys are vmpool extensions. `awaits_hosts` means that so many hosts fail simultaneously that
     restarts would wait for their return. `awaits_confirmation` means that the restart would wait

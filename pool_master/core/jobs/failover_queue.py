@@ -36,9 +36,9 @@ from shared.xenapi.jobs import (
 from shared.xenapi.refs import derive, derive_ref
 
 # These derive the IDs of a failover's job and task, which must survive a change of leader.
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _JOB_PURPOSE: Final = "failover {}"
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _TASK_PURPOSE: Final = "failover task"
 
 

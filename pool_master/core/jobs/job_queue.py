@@ -54,11 +54,11 @@ from shared.xenapi.refs import NULL_TASK, TaskRef, VmRef, derive
 from shared.xenapi.vm_keys import backup_schedule_label
 
 # These derive the IDs of jobs. A running worker keeps its ID when a newer master becomes leader.
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _UPDATE_PURPOSE: Final = "update to {}"
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _REPLICA_PURPOSE: Final = "replica in {}"
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _SCAN_PURPOSE: Final = "scan {}"
 
 # The error code of a failed backup task.

@@ -270,11 +270,12 @@ class VbdEjected(Event, frozen=True, kw_only=True):
 
 
 class StorageOperationAccepted(Event, frozen=True, kw_only=True):
-    """A storage operation was accepted. `StorageOperationRecord` describes the fields."""
+    """A storage operation was accepted. `StorageOperationRecord` and `Task` describe the fields."""
 
     task: TaskRef
     task_uuid: str
     name_label: str
+    is_transient: bool = False
     kind: StorageTask
     host: HostRef
     sr: SrRef

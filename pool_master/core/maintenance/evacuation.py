@@ -169,7 +169,8 @@ def retrieve_wlb_evacuate_recommendations(pool: Pool, self: Host) -> dict[VmRef,
 
     Each value is either "WLB", the destination's UUID and the reason for the choice, or the error
     that prevents the migration. XenAPI reference 6.7: XenServer queries its Workload Balancing
-    (WLB) service here, hence the first element.
+    (WLB) service here, hence the first element. The reason is empty if only the free capacity has
+    decided.
     """
     plan = plan_evacuation(pool, self.ref)
     moves = {

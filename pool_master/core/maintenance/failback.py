@@ -251,7 +251,7 @@ def _begin_return(draft: Draft, vm: Vm, host: Host) -> list[ev.Event]:
     return_context = replace(
         context,
         command_id=f"{context.command_id}/{vm.uuid}",
-        label=_step_name(vm),
+        label=_step_name(vm).name,
     )
     try:
         return method(draft.pool, return_context, vm, host)

@@ -37,6 +37,8 @@ class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         call: the ID of a call that waits for the task to finish.
         taken_over: the term of the last leader that took over while the task was in flight. Its
             predecessor therefore does not respond to that call.
+        is_transient: the task is a frequent step of the pool's own work, and is not kept after a
+            success.
     """
 
     ref: TaskRef
@@ -49,6 +51,7 @@ class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     call: str = ""
     taken_over: int = 0
     is_cancellable: bool = False
+    is_transient: bool = False
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, runtime("a human-readable name")] = ""
     name_description: Annotated[str, runtime("a notes field")] = ""

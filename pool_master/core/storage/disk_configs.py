@@ -36,6 +36,10 @@ from shared.xenapi.virtual_hardware import has_current_hardware
 
 _LOGIN: Final = (CHAP_USER, CHAP_PASSWORD, CHAP_SECRET)
 
+# Guests mount their disks by this name.
+# Value that guests see: do not reword.
+_DISK_NAME: Final = "vmpool-disk-{}"
+
 
 def storage_config(pool: Pool, ref: SrRef, host: HostRef) -> StorageConfig | None:
     """Return the configuration with which a host accesses an SR, or None without a PBD."""
@@ -186,5 +190,4 @@ def _serial(pool: Pool, vbd: Vbd) -> str:
     vm = pool.vms.get(vbd.config.VM)
     if vm is None or vbd.config.type is VbdType.CD or not has_current_hardware(vm.config.platform):
         return ""
-    # Stored format: do not reword. Guests mount their disks by this name.
-    return f"vmpool-disk-{vbd.config.userdevice}"
+    return _DISK_NAME.format(vbd.config.userdevice)

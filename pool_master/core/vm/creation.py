@@ -33,7 +33,7 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NULL_VM, MessageRef, VmRef, derive, derive_ref
 
 # Derives the ID of the alert VM_IMPORTED_WITHOUT_MEMORY.
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _NO_MEMORY_PURPOSE: Final = "without memory"
 
 

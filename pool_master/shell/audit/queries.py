@@ -234,16 +234,19 @@ class AuditLog:
     async def explain(self, reasons: Sequence[Reason], sequence: int) -> list[dict[str, str]]:
         """Return the events up to `sequence` that led to each reason, newest first per reason.
 
-        Each entry also has the reason's `state`, `advice` and any `topic` and `stable_state`. A
+        Each entry also has the reason's `state`, `advice` and its optional texts that are set. A
         reason without events yields one entry with only those keys.
         """
         found = []
         for reason in reasons:
             reason_fields = {"state": reason.state, "advice": reason.advice}
-            if reason.topic:
-                reason_fields["topic"] = str(reason.topic)
-            if reason.stable_state:
-                reason_fields["stable_state"] = reason.stable_state
+            optional = {
+                "topic": str(reason.topic),
+                "stable_state": reason.stable_state,
+                "short_state": reason.short_state,
+                "short_state_time": reason.short_state_time and reason.short_state_time.isoformat(),
+            }
+            reason_fields |= {key: text for key, text in optional.items() if text}
             causes = await self._causes_of(reason, sequence + 1)
             found += [{**reason_fields, **event} for event in causes] or [reason_fields]
         return found

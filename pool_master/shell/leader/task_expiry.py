@@ -12,13 +12,13 @@ from typing import Final
 from pool_master.core.api.task import is_to_be_destroyed
 from pool_master.core.log import events as ev
 from pool_master.core.maintenance.ejection import decide_unstarted_ejections
-from pool_master.core.protection.host_replication.controller import is_successful_replication_task
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.interrupted_transfers import is_needed_for_cleanup
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.limits.quotas import FINISHED_TASKS, owner_of
 from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import datetime_from_us
+from shared.xenapi.enums import TaskStatus
 from shared.xenapi.errors import XenApiError
 
 # XenAPI reference 4.5: finished tasks are destroyed after 65 minutes. If there are more than
@@ -35,8 +35,8 @@ def decide_task_expiry(pool: Pool) -> list[ev.Event]:
     """Return the events that delete one batch of expired tasks.
 
     A finished task expires if it is too old, exceeds the quota, or was marked for destruction, but
-    not while it is needed for a cleanup. Successful replication steps expire immediately, because
-    their number would soon displace the tasks of clients. An unfinished task expires only if a
+    not while it is needed for a cleanup. A transient task expires on its success, because
+    replication steps would soon displace clients' tasks. An unfinished task expires only if a
     client manages it, it has no operation, and it is older than UNFINISHED_AGE_MAX.
 
     The events also fail the tasks for removing a machine from the pool that no machine service has
@@ -58,7 +58,7 @@ def decide_task_expiry(pool: Pool) -> list[ev.Event]:
         if task.ref in surplus
         or now - task.finished > AGE_MAX
         or is_to_be_destroyed(task)
-        or is_successful_replication_task(task)
+        or (task.is_transient and task.status is TaskStatus.SUCCESS)
     ]
     expired += [
         ev.TaskDestroyed(task=task.ref)

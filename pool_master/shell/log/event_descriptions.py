@@ -142,7 +142,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "FailoverForecastFailed": "the failover forecast failed: {error}",
     "VmDowntimeChanged": "the downtime of the protected VM {vm} was updated",
     "VmGuestAlertsChanged": "the active alerts about the guest of {vm} were updated",
-    "VmRestartScheduled": "a restart of {vm} was scheduled: {reason}",
+    "VmRestartScheduled": "a restart of {vm} was scheduled: {cause}",
     "VmRestartMemoryReserved": "the memory reservation for the restart of {vm} changed",
     "VmRestartAttempted": "{vm} is being restarted on {host}",
     "VmRestartWaitLimited": "the restart of {vm} got a deadline after a long wait for other VMs",
@@ -433,7 +433,7 @@ def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> 
         words["vm"] = _Word(name_of(detail["config"]["VM"]))
     if event_type == "VmRestartScheduled" and detail.get("cause") in set(RestartCause):
         host, obstacle = detail.get("failed_host_name", ""), detail.get("obstacle", "")
-        words["reason"] = _Word(describe_restart(RestartCause(detail["cause"]), host, obstacle))
+        words["cause"] = _Word(describe_restart(RestartCause(detail["cause"]), host, obstacle))
     if event_type in _ACCESS_EVENTS:
         words |= {key: _Word(text) for key, text in _access_words(detail, name_of).items()}
     words |= {key: _Word(text) for key, text in _computed_words(event_type, detail).items()}

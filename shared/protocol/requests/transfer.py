@@ -24,9 +24,9 @@ from shared.protocol.storage import ExportDisk
 from shared.xenapi.refs import derive
 
 # These derive the content ID of a partly copied disk, which two pools compute independently.
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _UNTIL_PURPOSE: Final = "until {}"
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _SINCE_PURPOSE: Final = " since {}"
 
 # The maximum payload of a message. With the other fields, it must fit into NATS's default message

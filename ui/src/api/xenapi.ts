@@ -94,7 +94,11 @@ export const loginRefusalOf = (error: unknown) =>
 /** The password was correct, but the session can do nothing until its user has enrolled a second factor. */
 export class EnrolmentRequired extends ApiError {
   constructor(readonly ref: string) {
-    super("RBAC_PERMISSION_DENIED", ["", "this pool requires a second factor", "enrolment_required"]);
+    super("RBAC_PERMISSION_DENIED", [
+      "",
+      "this pool requires a second factor",
+      "enrolment_required",
+    ]);
   }
 }
 

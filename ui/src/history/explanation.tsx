@@ -19,6 +19,9 @@ interface StateReason extends Partial<LogEvent> {
   topic?: string;
   /** `state` without its countdown, if it has one. Explanations are not refreshed every second. */
   stable_state?: string;
+  /** `state` without the object's name, which the panel or card already shows, and without its time. */
+  short_state?: string;
+  short_state_time?: string;
 }
 
 interface Props {
@@ -56,22 +59,8 @@ export function Explanation({ of, stateKey, topics, isOpen }: Props) {
   );
 }
 
-const LAST_BACKUP =
-  /^The last backup of .*?( under the schedule .*)? is from ([\d-]+) ([\d:]+) UTC$/s;
-
-/** Shorten the most common states. The panel or card that shows them already names the object. */
-const shorten = (state: string): string =>
-  state
-    .replace(/^.* is ((?:Running|Halted|Paused|Suspended)(?: on \S+)?)$/s, "$1")
-    .replace(/^High availability is on$/, "Enabled")
-    .replace(
-      LAST_BACKUP,
-      (_, schedule = "", day, time) =>
-        `Last backup${schedule}: ${formatMoment(new Date(`${day}T${time}Z`))}`,
-    );
-
 function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean }) {
-  const { state, advice } = entries[0]!;
+  const { state, advice, short_state: shortState, short_state_time: time } = entries[0]!;
   const events = entries.filter(
     (event): event is StateReason & LogEvent => event.sequence !== undefined,
   );
@@ -79,8 +68,9 @@ function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean 
   return (
     <details class="explanation" open={isOpen}>
       <summary>
-        {shorten(state)}
-        {since && !LAST_BACKUP.test(state) && <span class="detail"> · since {since}</span>}
+        {shortState ?? state}
+        {time && `: ${formatMoment(new Date(time))}`}
+        {since && !time && <span class="detail"> · since {since}</span>}
         {!isOpen && (
           <>
             {" "}

@@ -36,7 +36,7 @@ export interface Plan {
   host: Ref;
   /** The VMs that would move, keyed by destination host. */
   moves: Map<Ref, Vm[]>;
-  /** The reason for each VM's placement. */
+  /** The reason for each VM's placement; empty if only the free capacity has decided. */
   reasons: Map<Ref, string>;
   /** The VMs that no host could run, each with the reason. */
   unplaced: { vm: Vm; reason: string }[];
@@ -45,9 +45,6 @@ export interface Plan {
   /** The disks that no host could access after a removal, counted per SR. */
   stranded: string[];
 }
-
-/** The scheduler's reason if no rule applies. It is not shown, because it would be given for every destination. */
-const DEFAULT_REASON = "this host has the most free capacity";
 
 /** The plan that the Hosts view previews. */
 export const plan = signal<Plan | null>(null);
@@ -66,7 +63,7 @@ export async function computePlan(kind: Plan["kind"], host: HostView): Promise<v
     const reasons: Plan["reasons"] = new Map();
     for (const vm of host.vms) {
       const placement = placements.get(vm.ref);
-      reasons.set(vm.ref, placement?.reason === DEFAULT_REASON ? "" : (placement?.reason ?? ""));
+      reasons.set(vm.ref, placement?.reason ?? "");
       if (placement?.host) moves.set(placement.host, [...(moves.get(placement.host) ?? []), vm]);
       else if (placement) unplaced.push({ vm, reason: placement.reason ?? "" });
     }
@@ -214,9 +211,12 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
         RESTART_PROBLEMS[error_code ?? ""] ??
         "No other host can run this VM. Select the VM and click Explain for details.";
       const delay = awaits_confirmation
-        ? ", but only after you declare its current host dead, because the pool cannot fence that host without a working fence agent"
+        ? "only after you declare its current host dead, because the pool cannot fence that host without a working fence agent"
         : "";
-      return [vm, { host, reason: host ? `${reason ?? ""}${delay}` : problem }];
+      return [
+        vm,
+        { host, reason: host ? [reason, delay].filter(Boolean).join(", but ") : problem },
+      ];
     }),
   );
 }

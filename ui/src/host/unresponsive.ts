@@ -25,7 +25,9 @@ effect(() => {
   let timer: ReturnType<typeof setTimeout> | undefined;
   async function poll() {
     // Without a response the countdown is unknown, and is not shown.
-    const result = await call<Record<Ref, HostStatus>>("host.get_unresponsive_hosts").catch(() => ({}));
+    const result = await call<Record<Ref, HostStatus>>("host.get_unresponsive_hosts").catch(
+      () => ({}),
+    );
     if (!isActive) return;
     statuses.value = result;
     timer = setTimeout(poll, POLL_INTERVAL_MS);

@@ -218,7 +218,8 @@ def _failover_row(client: PoolClient, vm: str, move: Mapping[str, str]) -> dict[
     """
     host = client.call("host.get_name_label", move["host"]) if "host" in move else ""
     row = {"vm": client.call("VM.get_name_label", vm), "host": host}
-    return row | {"reason": move.get("reason", ""), "error": move.get("error_code", "")}
+    reason = move.get("reason") or ("this host has the most free capacity" if host else "")
+    return row | {"reason": reason, "error": move.get("error_code", "")}
 
 
 def _unplanned_vms(

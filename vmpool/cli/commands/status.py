@@ -20,7 +20,6 @@ from vmpool.client.restarts import restart_lines
 from vmpool.client.tables import read_tables
 
 VMS_SHOWN_MAX = 20
-MASTER_NOT_REPLACED: Final = "has left the pool, and no other machine has replaced it as a master"
 FAILED_MASTER_ADVICE: Final = (
     "Run `vmpool doctor` on that machine. If it is permanently lost, join another machine."
 )
@@ -54,6 +53,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
     # guests.
     master = hosts.get(pool["master"], {})
     is_leader_host = master.get("address") == urlsplit(client.server).hostname
+    failing, departed = read_failing_masters(client, pool["machines"])
     return view.PoolView(
         name=pool["name_label"],
         uuid=pool["uuid"],
@@ -75,14 +75,17 @@ def read_pool(client: PoolClient) -> view.PoolView:
             client.call("network.get_all_records"), client.call("PIF.get_all_records"), hosts, lost
         ),
         without_kvm=view.hosts_without_kvm(hosts),
-        failing_masters=read_failing_masters(client, pool["machines"]),
+        failing_masters=failing,
+        departed_masters=departed,
     )
 
 
 def read_failing_masters(
     client: PoolClient, machines: Mapping[str, Mapping[str, str]]
-) -> dict[str, str]:
-    """Return the problem of each failing master by name; empty with --at.
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Return the problem of each failing master by name, and the masters that have left the pool.
+
+    Both are empty with --at.
 
     Args:
         machines: The pool's machines by UUID. A failing master that is not among them is reported
@@ -93,10 +96,11 @@ def read_failing_masters(
     except ApiError as error:
         if error.code != "OPERATION_NOT_ALLOWED":
             raise
-        return {}
+        return {}, ()
     members = {machine["name"] for machine in machines.values()} or {*masters}
     problems = {name: why for name, each in masters.items() if (why := each["error"])}
-    return {name: why if name in members else MASTER_NOT_REPLACED for name, why in problems.items()}
+    failing = {name: why for name, why in problems.items() if name in members}
+    return failing, tuple(name for name in problems if name not in members)
 
 
 def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group:
@@ -122,11 +126,12 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
         parts.append(Text(text, style="yellow"))
     for master_name, why in pool.failing_masters.items():
         text = f"The master on {master_name} has failed: {why}. {FAILED_MASTER_ADVICE}"
-        if why == MASTER_NOT_REPLACED:
-            text = (
-                f"{master_name} {MASTER_NOT_REPLACED}. Join another machine, or the pool "
-                "will stop if one more master fails."
-            )
+        parts.append(Text(text, style="bold red"))
+    for master_name in pool.departed_masters:
+        text = (
+            f"{master_name} has left the pool, and no other machine has replaced it as a master. "
+            "Join another machine, or the pool will stop if one more master fails."
+        )
         parts.append(Text(text, style="bold red"))
     if pool.without_kvm:
         text = f"No KVM on {', '.join(pool.without_kvm)}: guests run ten times slower."

@@ -179,6 +179,7 @@ class PoolView:
     without_network: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     without_kvm: tuple[str, ...] = ()
     failing_masters: Mapping[str, str] = field(default_factory=dict)
+    departed_masters: tuple[str, ...] = ()
 
 
 def missing_storage(

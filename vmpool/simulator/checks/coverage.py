@@ -18,6 +18,7 @@ from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
+from shared.protocol.messages import DomainState
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 from vmpool.simulator.world.cluster import Cluster, Host, MasterNode
@@ -169,11 +170,12 @@ class Observer:
 
     # --- guests and hosts
 
-    def record_guest(self, vm_uuid: str, locations: list[tuple[str, str]]) -> None:
+    def record_guest(self, vm_uuid: str, locations: list[tuple[str, DomainState]]) -> None:
         """Record in the timeline where a guest runs, given as (host, domain state) pairs."""
         text = ", ".join(f"{host} {state}" for host, state in locations)
         kind = "twice" if len(locations) > 1 else locations[0][0] if locations else ""
-        self.timeline.set_state(vm_uuid, kind, text)
+        is_paused = any(state is DomainState.PAUSED for _, state in locations)
+        self.timeline.set_state(vm_uuid, kind, text, is_paused=is_paused)
 
     def _on_fault_point(self, point: str, host: str) -> None:
         if (situation := _SITUATION_BY_FAULT_POINT.get(point)) is not None:

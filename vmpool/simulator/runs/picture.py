@@ -268,14 +268,13 @@ def _bar(scale: _Scale, span: Span, top: float, timeline: Timeline, names: dict[
     x, end = scale.x(span.began), scale.x(span.ended)
     colour = COLOURS.get(span.kind) or _colour_of_host(span.kind, timeline)
     label = span.text or span.kind
-    is_faint = "paused" in label
     tooltip = f"{names.get(span.lane, span.lane)}: {label}, {span.began:.2f} to {span.ended:.2f} s"
     width = max(end - x, 1.0)
     if span.kind == "twice":
         x, width = x - 5, width + 5  # Split brain can be very brief, and must be visible.
     parts = [
         f'<rect x="{x}" y="{top + 5}" width="{width:.1f}" height="{BAR_HEIGHT}" fill="{colour}"'
-        f' fill-opacity="{0.45 if is_faint else 1}"><title>{escape(tooltip)}</title></rect>'
+        f' fill-opacity="{0.45 if span.is_paused else 1}"><title>{escape(tooltip)}</title></rect>'
     ]
     if span.kind not in COLOURS and width > 34:
         parts.append(f'<text x="{x + 3}" y="{top + 16}" font-size="10">{escape(span.kind)}</text>')

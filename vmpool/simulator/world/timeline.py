@@ -16,6 +16,7 @@ class Span:
     began: float
     ended: float
     text: str = ""
+    is_paused: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,24 +45,24 @@ class Timeline:
         self.marks: list[Mark] = []
         self._clock = clock
         self._zero = clock()
-        self._open: dict[str, tuple[str, str, float]] = {}
+        self._open: dict[str, tuple[str, str, bool, float]] = {}
 
     @property
     def now(self) -> float:
         """The seconds since the timeline was created."""
         return self._clock() - self._zero
 
-    def set_state(self, lane: str, kind: str, text: str = "") -> None:
+    def set_state(self, lane: str, kind: str, text: str = "", *, is_paused: bool = False) -> None:
         """End a lane's current state and start a new one, unless it is unchanged.
 
         If `kind` is "", the lane has no state from now on.
         """
         before = self._open.get(lane)
-        if before is not None and before[:2] == (kind, text):
+        if before is not None and before[:3] == (kind, text, is_paused):
             return
         self._end(lane)
         if kind:
-            self._open[lane] = kind, text, self.now
+            self._open[lane] = kind, text, is_paused, self.now
 
     def mark(self, lane: str, kind: str, text: str = "") -> None:
         """Record an event of type `kind` now, in the lane of a master, host, VM or the pool."""
@@ -83,5 +84,5 @@ class Timeline:
 
     def _end(self, lane: str) -> None:
         if (open_span := self._open.pop(lane, None)) is not None:
-            kind, text, began = open_span
-            self.spans.append(Span(lane, kind, began, self.now, text))
+            kind, text, is_paused, began = open_span
+            self.spans.append(Span(lane, kind, began, self.now, text, is_paused))

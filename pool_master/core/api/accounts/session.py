@@ -282,7 +282,8 @@ class EventGetReasons:
     Some reasons also have a `topic`: `backup`, `high_availability`, `master`, `update` or
     `host_unavailable:NAME`. Programs should select reasons by `topic`, because the wording of
     `state` and `advice` can change. If `state` contains a countdown, `stable_state` is the same
-    sentence without it.
+    sentence without it. `short_state` is an optional form for views that already name the object.
+    If it refers to a time, `short_state_time` has that time in ISO 8601.
     """
 
     ref: str

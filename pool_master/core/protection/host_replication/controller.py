@@ -26,6 +26,7 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.protection.host_replication.configuration import INTERVAL_S_MIN, with_failure
 from pool_master.core.protection.host_replication.replica_builder import (
     next_replica_step,
@@ -48,7 +49,6 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import Sr, StorageTask, Vdi
-from pool_master.core.state.task import Task
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.operations import accept_storage, choose_storage_host
@@ -59,7 +59,7 @@ from pool_master.core.vm.creation import destroy as destroy_vm
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
 from shared.protocol.codec import EPOCH
 from shared.settings.definitions import REPLICATION_INTERVAL
-from shared.xenapi.enums import PowerState, TaskStatus, VdiOperation
+from shared.xenapi.enums import PowerState, VdiOperation
 from shared.xenapi.errors import (
     OtherOperationInProgress,
     ReportedError,
@@ -111,7 +111,7 @@ def decide_replication(pool: Pool, context: Context) -> list[ev.Event]:
         had_slot = _holds_slot(draft.pool, vm)
         step = partial(_advance, draft.pool, vm, context, has_slot=had_slot or free_slots > 0)
         events = contain_errors(draft.pool, step_of_vm("replication", vm), step)
-        draft.add(*events)
+        draft.add(*map(_as_transient, events))
         after = draft.pool.vms.get(vm.ref)  # None if it was a replica that has just been deleted.
         free_slots -= after is not None and _holds_slot(draft.pool, after) and not had_slot
     return draft.events
@@ -154,9 +154,10 @@ def _enable_pool_wide_replication(pool: Pool, context: Context) -> list[ev.Event
     return [ev.VmReplicationConfigured(vm=vm.ref, replication=replication)]
 
 
-def is_successful_replication_task(task: Task) -> bool:
-    """Return whether the task is a successful replication step, which need not be kept."""
-    return task.name_label == LABEL and task.status is TaskStatus.SUCCESS
+def _as_transient(event: ev.Event) -> ev.Event:
+    """Return the event, with a transient task if it begins a step."""
+    is_step = isinstance(event, StorageOperationAccepted)
+    return with_changes(event, is_transient=True) if is_step else event
 
 
 def _holds_slot(pool: Pool, vm: Vm) -> bool:

@@ -58,7 +58,7 @@ from shared.xenapi.refs import NULL_TASK, VmRef
 
 LABEL: Final = "Scheduled snapshots"
 # Every leader must derive the same command ID for one occurrence of a schedule.
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _COMMAND_ID_PREFIX: Final = "Scheduled snapshots"
 FAILED_ALERT: Final = "VMSS_SNAPSHOT_FAILED"
 MISSED_ALERT: Final = "VMSS_SNAPSHOT_MISSED_EVENT"

@@ -195,7 +195,10 @@ class HostCapacity:
         return least_loaded[int(len(least_loaded) * chance * chance)]
 
     def explain_choice(self, guest: Guest, host: HostRef) -> str:
-        """Return the reason for placing the guest on this host, as a clause about the VM."""
+        """Return the reason for placing the guest on this host, as a clause about the VM.
+
+        The result is "" if no rule applies, so that only the free capacity has decided.
+        """
         fitting = [other for other in self.memory if self.can_place(guest, other)]
         if host in guest.preferred:
             return "it prefers this host"
@@ -209,7 +212,7 @@ class HostCapacity:
         missed = "none of its preferred hosts can take it, and " if guest.preferred else ""
         if violations and violations.get(host, 0) < max(violations.values()):
             return f"{missed}this host best satisfies its VM groups"
-        return f"{missed}this host has the most free capacity"
+        return missed and f"{missed}this host has the most free capacity"
 
 
 def place_all(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignments | None:

@@ -20,7 +20,7 @@ from shared.xenapi.errors import HostNotLive, SrBackendFailure, SrBusy
 from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive, derive_ref
 
 SCANNING_TASKS: Final = (StorageTask.SCAN, StorageTask.INTRODUCE)
-# Stored format: do not reword.
+# XenAPI's name for a base image.
 BASE_COPY: Final = "base copy"
 _OUTAGE_CODES: Final = (SrBackendFailure.code, SrBusy.code)
 

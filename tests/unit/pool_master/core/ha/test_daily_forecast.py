@@ -124,6 +124,12 @@ def test_a_case_that_was_left_out_does_not_end_its_risk() -> None:
     assert next_day(example, single, repaired, tolerated_skipped=1) == [daily.NO_RISK]
 
 
+def test_a_risk_ends_if_its_case_only_has_a_machine_with_a_similar_name() -> None:
+    example, single = a_protected_pool(), case("host-1", outcome("db", 40))
+    assert next_day(example, single, case("host-10+host-2", outcome("db", None))) == [daily.AT_RISK]
+    assert next_day(example, single, tolerated_skipped=2) == [daily.NO_RISK]
+
+
 def test_a_failed_forecast_raises_one_alert_and_keeps_the_known_risks() -> None:
     example, harmed = a_protected_pool(), case("host-1", outcome("db", None))
     next_day(example, harmed)

@@ -10,7 +10,9 @@ from pool_master.core.rules.internal_errors import (
     ALERT,
     ALERTS_MAX,
     contain_errors,
+    has_internal_error,
     internal_error_alert,
+    step_of_vm,
 )
 from pool_master.core.state.alert import AlertRaised
 from shared.protocol.messages import DomainState, FailCommand, PauseDomain
@@ -18,6 +20,7 @@ from shared.xenapi.enums import PowerState, VmOperation
 from tests.support.facts import (
     OTHER_VM,
     OTHER_VM_UUID,
+    VM,
     a_pool,
     domain_observation,
     operation_accepted,
@@ -91,3 +94,13 @@ def test_internal_error_alerts_are_deduplicated_and_limited() -> None:
         example.record(internal_error_alert(example.pool, f"restart of vm{number}", "text"))
     known = [alert for alert in example.pool.alerts.values() if alert.name == ALERT]
     assert len(known) == ALERTS_MAX
+
+
+def test_an_internal_error_belongs_to_its_vm_whatever_the_names_are() -> None:
+    example = given(
+        *a_pool(1), *running(name_label="copy of db"), *running(OTHER_VM, name_label="db")
+    )
+    example.record(internal_error_alert(example.pool, step_of_vm("restart", example.vm()), "text"))
+    example.when_called("VM.set_name_label", VM, "renamed").then_apply()
+    assert has_internal_error(example.pool, example.vm())
+    assert not has_internal_error(example.pool, example.vm(OTHER_VM))

@@ -3,7 +3,7 @@
 from typing import Any
 
 from tests.unit.vmpool.cli.xe.fake_pool import FakePool
-from vmpool.cli.commands.status import MASTER_NOT_REPLACED, read_failing_masters
+from vmpool.cli.commands.status import read_failing_masters
 
 
 class PoolOfMasters(FakePool):
@@ -20,7 +20,5 @@ def test_a_master_that_was_taken_out_of_the_pool_has_not_failed() -> None:
     """Its machine needs no repair. Another machine must join instead."""
     machines = {"1": {"name": "n1"}, "2": {"name": "n2"}}
     found = read_failing_masters(PoolOfMasters(), machines)
-    assert found == {"n2": "it does not respond", "n3": MASTER_NOT_REPLACED}
-    assert MASTER_NOT_REPLACED not in read_failing_masters(PoolOfMasters(), {}).values(), (
-        "who belongs to it is not known"
-    )
+    assert found == ({"n2": "it does not respond"}, ("n3",))
+    assert read_failing_masters(PoolOfMasters(), {})[1] == (), "who belongs to it is not known"

@@ -22,6 +22,7 @@ from pool_master.core.rules.replica_queries import protecting_replicas, replicas
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
+from pool_master.shell.leader.task_expiry import decide_task_expiry
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.protocol.storage import (
     CreateDisks,
@@ -174,6 +175,19 @@ def test_replication_does_not_displace_other_alerts() -> None:
     go_on(example)
     go_on(example.after(EVERY))
     assert [each.name for each in example.pool.alerts.values()] == ["VM_STARTED"]
+
+
+def test_only_the_tasks_of_replication_steps_expire_on_their_success() -> None:
+    example = ordered()
+    go_on(example)
+    go_on(example.after(EVERY))
+    steps = {*example.pool.tasks}
+    example.when_called("task.create", "VM.replicate", "").then_apply()
+    (namesake,) = example.pool.tasks.keys() - steps
+    example.record([ev.TaskSucceeded(task=namesake)])
+    assert steps
+    example.record(decide_task_expiry(example.pool))
+    assert [*example.pool.tasks] == [namesake]
 
 
 def test_a_replica_requested_during_another_follows_it() -> None:
