@@ -32,6 +32,8 @@ FROZEN: Final = {
         *("return", "return no host", "return failed", "return waits"),
         # Keys in the agent's command journal.
         *("leased_boot_id", "no_watchdog"),
+        # The mark in a LUN's multipath configuration.
+        "# vmpool-added-wwid",
     ),
     "# Format of backups: do not reword.": (),
     "# Value that guests see: do not reword.": ("vmpool-disk-{}",),

@@ -27,7 +27,9 @@ from shared.storage.sr_locations import SHARED_GROUP_PREFIX
 _CONFIGURATION: Final = Path("/etc/multipath/conf.d")
 _KNOWN_IDS: Final = Path("/etc/multipath/wwids")
 # Marks the file of a LUN that the machine did not use with multipath before.
-_ADDED: Final = "# vmpool has added this LUN to the wwids file, and will remove it."
+# Key of stored data: do not reword.
+_ADDED: Final = "# vmpool-added-wwid"
+_ADDED_REMARK: Final = f"{_ADDED}: vmpool has added this LUN to the wwids file, and will remove it."
 # Without a path, I/O is queued for this many path checks, which are 5 s apart by default. Then it
 # fails, and QEMU pauses the guest. With unlimited queueing, a guest could not be paused or killed.
 _NO_PATH_RETRY: Final = 4
@@ -98,7 +100,7 @@ async def create_device(scsi_id: str) -> MultipathDevice:
     file = _file_of(scsi_id)
     is_added = _ADDED in read_attribute(file) or f"/{scsi_id}/" not in read_attribute(_KNOWN_IDS)
     settings = _SETTINGS.format(
-        remark=_ADDED if is_added else "",
+        remark=_ADDED_REMARK if is_added else "",
         pattern=re.sub(r"[.+]", r"[\g<0>]", scsi_id),
         scsi_id=scsi_id,
         retries=_NO_PATH_RETRY,

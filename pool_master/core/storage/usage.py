@@ -34,14 +34,14 @@ def get_usage(pool: Pool, self: Sr) -> list[dict[str, str]]:
         if vdi.managed:
             for layer in layers_of(pool, vdi):
                 needs[layer.ref] |= _users_of(pool, vdi)
-    bytes_of: defaultdict[tuple[VmRef, str], list[int]] = defaultdict(lambda: [0, 0])
+    bytes_of: defaultdict[tuple[VmRef, str, bool], list[int]] = defaultdict(lambda: [0, 0])
     for vdi in pool.vdis.values():
         if self.ref == vdi.config.SR and vdi.physical_utilisation:
-            owner, name = _owner_of(pool, vdi, {vm for vm, _ in needs[vdi.ref]})
+            owner = _owner_of(pool, vdi, {vm for vm, _ in needs[vdi.ref]})
             is_snapshot = bool(needs[vdi.ref]) and all(
                 is_via_snapshot for _, is_via_snapshot in needs[vdi.ref]
             )
-            bytes_of[owner, name][is_snapshot] += vdi.physical_utilisation
+            bytes_of[owner][is_snapshot] += vdi.physical_utilisation
     found = sorted(bytes_of.items(), key=lambda entry: (-sum(entry[1]), entry[0]))
     return [
         {
@@ -49,9 +49,9 @@ def get_usage(pool: Pool, self: Sr) -> list[dict[str, str]]:
             "name_label": name,
             "disks": str(disks),
             "snapshots": str(snapshots),
-            **({"is_shared": "true"} if name == SHARED or type_of(self).has_isos else {}),
+            **({"is_shared": "true"} if is_shared else {}),
         }
-        for (vm, name), (disks, snapshots) in found
+        for (vm, name, is_shared), (disks, snapshots) in found
     ]
 
 
@@ -74,12 +74,12 @@ def _users_of(pool: Pool, vdi: Vdi) -> set[ImageUser]:
     return found
 
 
-def _owner_of(pool: Pool, vdi: Vdi, vms: set[VmRef]) -> tuple[VmRef, str]:
-    """Return the VM (or NULL_VM) and the label under which an image needed by `vms` is listed."""
+def _owner_of(pool: Pool, vdi: Vdi, vms: set[VmRef]) -> tuple[VmRef, str, bool]:
+    """Return the VM (or NULL_VM), the label and `is_shared` for an image that `vms` need."""
     if type_of(pool.srs[vdi.config.SR]).has_isos:
-        return NULL_VM, vdi.location
+        return NULL_VM, vdi.location, True
     if len(vms) > 1:
-        return NULL_VM, SHARED
+        return NULL_VM, SHARED, True
     for vm in vms:
-        return vm, pool.vms[vm].config.name_label
-    return NULL_VM, vdi.config.name_label or vdi.location
+        return vm, pool.vms[vm].config.name_label, False
+    return NULL_VM, vdi.config.name_label or vdi.location, False
