@@ -120,6 +120,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     sev.VbdInserted(vbd=VBD, vdi=VDI),
     sev.VbdEjected(vbd=VBD),
     sev.StorageOperationAccepted(
+        is_transient=True,
         task=task(1),
         task_uuid=task_uuid(1),
         name_label="VDI.clone",

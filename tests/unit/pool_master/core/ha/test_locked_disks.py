@@ -6,7 +6,7 @@ import pytest
 
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
-from pool_master.core.reconciler.inventory import LOCKS_REVOKED
+from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.recovery.downtime_causes import cause_of
 from pool_master.core.recovery.locked_disks import (
     EXPECTED_RELEASE_S,
@@ -161,5 +161,6 @@ def test_a_guest_that_was_killed_for_revoked_locks_is_started_again_without_ha()
     killed = domain_observation(DomainState.SHUTOFF, disk_error="locks lost")
     report = DomainChanged(change=DomainChange.FENCED, observation=killed)
     example = given(*a_pool(2), *running()).when_host_reports(report).then_apply()
-    assert any(LOCKS_REVOKED in alert.body for alert in example.pool.alerts.values())
+    reason = describe_halt(HaltCause.LOCKS_REVOKED)
+    assert any(reason in alert.body for alert in example.pool.alerts.values())
     assert VM in begun(look(example))
