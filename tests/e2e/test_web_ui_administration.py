@@ -210,7 +210,7 @@ def test_a_failed_start_after_a_failover_does_not_offer_an_older_replica(
     second = xenapi.VM.snapshot(vm, "second")
     (disk,) = xenapi.VM.get_own_disks(second)
     _, there = homes.values()
-    xenapi.VM.add_replica(second, "second replica", {disk: xenapi.VDI.copy(disk, there)})
+    xenapi.VM.add_replica(second, "second replica", {disk: new_disk(xenapi, sr=there)})
     succeeded = xenapi.Async.VM.get_possible_hosts(vm)
     respond_to(page, {"Async.VM.fail_over": {"result": succeeded}, "Async.VM.start": NO_HOSTS})
     page.get_by_role("link", name="no memory").click()
