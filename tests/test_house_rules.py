@@ -1,7 +1,8 @@
 """Project rules that linters do not check.
 
 They cover function length, package size, deterministic cores, empty __init__ files, golden events,
-admission control on every port, and the sandboxing of untrusted files.
+admission control on every port, the sandboxing of untrusted files, and the backup engine's typed
+API calls.
 """
 
 import ast
@@ -38,7 +39,7 @@ PROSE_LINE: Final = re.compile(r"""\n *#|(?<=["'])\n *f?["'](?! *\n)""")
 _SR_TYPE: Final = r"""(?:FILE|NFS|LVM\w*|RBD|ISO|"(?:file|nfs|lvm\w*|rbd|iso)")(?!\w)"""
 # Matches a comparison of an SR's type with a name, and a test for a block device by its path.
 SR_TYPE_TEST: Final = re.compile(
-    r"""(?:(?:sr|storage|srs\[[\w.]+\])(?:\.type|\["type"\])|sr_type|kind\.name|get_type".*\))"""
+    r"""(?:(?:sr|storage|srs\[[\w.]+\])(?:\.type|\["type"\])|sr_type|kind\.name|get_type["(].*\))"""
     rf""" (?:[=!]=|in|not in) [(\[{{]?{_SR_TYPE}|startswith\("/dev/"\)"""
 )
 # For each pattern, the only files and packages in which it may occur.
@@ -148,6 +149,7 @@ def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
         "sr.type not in (FILE, NFS)",
         'srs[ref]["type"] == "iso"',
         'client.call("SR.get_type", sr) != "lvmohba"',
+        'api(client).SR.get_type(sr) == "rbd"',
         'disk.source.startswith("/dev/")',
     ],
 )
@@ -352,6 +354,45 @@ def test_every_port_has_admission_control() -> None:
 )
 def test_a_port_without_admission_control_is_found(source: str) -> None:
     assert list(unprotected_listeners(ast.parse(source))) == [1]
+
+
+# The client's functions that take the name of a method, or return a result without a type.
+UNTYPED_CALLS: Final = (
+    *("call", "call_with_password", "next_events", "set_other_config_key"),
+    *("start_task", "run_task", "ensure_destroyed", "disk_vbds", "owned_disks"),
+)
+# The modules of the backup engine that need `Any`, for something other than an API record.
+MODULES_WITH_ANY: Final = {
+    "vmpool/backup/file_restore/file_reader.py": "libguestfs has no types",
+    "vmpool/backup/restore/verify.py": "RE2 has no types",
+    "vmpool/backup/store/description.py": "the records in a backup come from any earlier build",
+}
+
+
+def names_in(source: str) -> set[str]:
+    """Return the attributes that a module uses, and the names that it imports."""
+    nodes = list(ast.walk(ast.parse(source)))
+    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    return attributes | {node.name for node in nodes if isinstance(node, ast.alias)}
+
+
+def test_the_backup_engine_calls_the_api_only_through_typed_functions() -> None:
+    """Use `api` or `task_api`, and pass records on with their types (ADR 105)."""
+    names = {name_of(x): names_in(x.read_text("utf-8")) for x in python_files("vmpool/backup")}
+    assert [(path, x) for path, used in names.items() for x in UNTYPED_CALLS if x in used] == []
+    assert {path for path, used in names.items() if "Any" in used} == MODULES_WITH_ANY.keys()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'self.remote.call("VM.destroy", vm)',
+        "partial(client.call, method)",
+        "from vmpool.client.tasks import run_task as run",
+    ],
+)
+def test_an_untyped_api_call_is_found(source: str) -> None:
+    assert not names_in(source).isdisjoint(UNTYPED_CALLS)
 
 
 # Parsers of untrusted files, each with the only modules that may call it. These modules limit its

@@ -60,6 +60,7 @@ def test_the_search_finds_each_way_to_read_a_key() -> None:
 def read(vm, record, client):
     config = vm.config.other_config
     held = client.call("VM.get_other_config", vm)
+    yield api(client).VM.get_other_config(vm)["d"]
     return config.get("a"), "b" in held, record["other_config"][C], vm.other_config[f"{C}-{vm}"]
 """
-    assert sorted(keys_in(source, {"C": "c"})) == ["a", "b", "c", "c"]
+    assert sorted(keys_in(source, {"C": "c"})) == ["a", "b", "c", "c", "d"]

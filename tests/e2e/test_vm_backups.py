@@ -35,7 +35,7 @@ from vmpool.backup.restore.verify import remove_job_objects
 from vmpool.backup.store import directory as store_module
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
-from vmpool.backup.transfer import run, snapshots
+from vmpool.backup.transfer import run
 from vmpool.cli.backup.pool_backups import select_in_pool
 from vmpool.client import disks as client_disks
 from vmpool.client.alerts import AlertingBatch
@@ -351,7 +351,7 @@ def test_a_backup_waits_while_another_schedule_takes_its_snapshot(
             raise ApiError(["OTHER_OPERATION_IN_PROGRESS", "VM", vm, "snapshot", NULL])
         return run_task(*asked, **how)
 
-    monkeypatch.setattr(snapshots, "run_task", busy_once)
+    monkeypatch.setattr("vmpool.client.api.run_task", busy_once)
     backup = back_up(client, progress, vm, store)
     assert (store.backups(), refused) == ([backup], [vm])
 
@@ -366,7 +366,7 @@ def test_a_snapshot_that_an_interrupted_backup_asked_for_may_still_appear(
         xenapi.VM.create_working_snapshot(vm, "backup", store.identity)
         return run_task(client, *asked, **how)
 
-    monkeypatch.setattr(snapshots, "run_task", after_a_late_one)
+    monkeypatch.setattr("vmpool.client.api.run_task", after_a_late_one)
     backup = back_up(client, progress, vm, store)
 
     (left,) = xenapi.VM.get_snapshots(vm)

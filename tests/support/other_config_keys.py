@@ -86,6 +86,8 @@ def _is_map(node: ast.expr, aliases: set[str]) -> bool:
             return name in aliases
         case ast.Attribute(attr=name) | ast.Subscript(slice=ast.Constant(value=name)):
             return name == "other_config"
+        case ast.Call(func=ast.Attribute(attr="get_other_config")):
+            return True
         case ast.Call(args=[first, *_]):
             return ast.unparse(first).endswith("other_config'")
         case _:

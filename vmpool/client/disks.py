@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from pool_master.core.schema.default_records import OWNER, disk_record
+from vmpool.client.api import VmRecord, api
 from vmpool.client.errors import ApiError, ignore_deleted, undo_on_error
 from vmpool.client.pool_client import NULL, PoolClient
 
@@ -18,6 +19,12 @@ if TYPE_CHECKING:
 # How long a deletion waits for another deletion of the same object.
 DELETION_TIMEOUT_S: Final = 600.0
 POLL_INTERVAL_S: Final = 0.2
+
+
+class SnapshotRecord(VmRecord):
+    """The record of a snapshot, with its reference."""
+
+    ref: str
 
 
 def disks_of(client: PoolClient, vm: str, *, writable_only: bool = False) -> list[str]:
@@ -35,7 +42,7 @@ def disk_vbds(client: PoolClient, vm: str) -> list[dict[str, Any]]:
     return sorted(disks, key=lambda device: int(device["userdevice"]))
 
 
-def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def owned_disks(client: PoolClient, vm: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Return the records of the disks that are deleted together with a VM, by reference.
 
     Such a disk is writable or marked as owned by the VM, has no other VBD, and is not in an ISO
@@ -64,12 +71,12 @@ def owned_disks(client: PoolClient, vm: dict[str, Any]) -> dict[str, dict[str, A
     return found
 
 
-def existing_vms(client: PoolClient, refs: Iterable[str]) -> dict[str, dict[str, Any]]:
+def existing_vms(client: PoolClient, refs: Iterable[str]) -> dict[str, VmRecord]:
     """Return the records of those VMs or snapshots that still exist, by reference."""
     found = {}
     for ref in refs:
         with ignore_deleted():
-            found[ref] = client.call("VM.get_record", ref)
+            found[ref] = api(client).VM.get_record(ref)
     return found
 
 
@@ -86,10 +93,10 @@ def default_sr(client: PoolClient) -> str:
     return sr
 
 
-def snapshots_of(client: PoolClient, vm: str) -> list[dict[str, Any]]:
+def snapshots_of(client: PoolClient, vm: str) -> list[SnapshotRecord]:
     """Return the records of a VM's snapshots, newest first, each with its reference as `ref`."""
-    snapshots = existing_vms(client, client.call("VM.get_snapshots", vm))
-    found = [{**record, "ref": ref} for ref, record in snapshots.items()]
+    snapshots = existing_vms(client, api(client).VM.get_snapshots(vm))
+    found: list[SnapshotRecord] = [{**record, "ref": ref} for ref, record in snapshots.items()]
     return found[::-1]  # The pool lists them in order of creation; their dates may be wrong.
 
 

@@ -6,9 +6,10 @@ A VM gets one NIC by default, because installers and cloud images expect a netwo
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import count
-from typing import Any, Final
+from typing import Final
 
 from shared.xenapi.vm_keys import network_identity
+from vmpool.client.api import NetworkRecord
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.pool_client import NULL, PoolClient
@@ -69,7 +70,7 @@ def disconnect_vifs(client: PoolClient, vm: str) -> None:
         client.call("VIF.set_disconnected", vif, True)
 
 
-def matching_network(destination: PoolClient, network: dict[str, Any], pool: str) -> str:
+def matching_network(destination: PoolClient, network: NetworkRecord, pool: str) -> str:
     """Return the reference of the network in `destination` that matches another pool's network.
 
     Args:

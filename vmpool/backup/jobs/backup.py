@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from shared.backup.managed_state import OwningJob
 from shared.backup.restore_points import restore_points_of
@@ -45,6 +45,7 @@ from vmpool.backup.targets.states import (
 from vmpool.backup.targets.target import BackupTarget, resolve_target
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.client.alerts import BACKUP_NOT_VERIFIED, BACKUPS_COPIED, AlertingBatch, create_alert
+from vmpool.client.api import VmRecord, api
 from vmpool.client.errors import ClientError, OperationError, Unreachable, wrap_os_error
 from vmpool.client.exit_codes import EXIT_UNREACHABLE
 from vmpool.client.pool_client import NULL, PoolClient, open_client
@@ -67,7 +68,7 @@ def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
     share, location = share_and_location(job.target, job.schedule)
     with open_client(pool) as client:
         if location.startswith("s3:"):
-            os.environ |= client.call("pool.get_backup_secrets", job.schedule)
+            os.environ |= api(client).pool.get_backup_secrets(job.schedule)
             target = resolve_target(location)
         else:
             home = Path(location).parent if job.schedule else Path(location)
@@ -138,7 +139,7 @@ class BackupWorker:
         """
         with self._new_batch(self.client, BackgroundProgress()).item():
             self.scan_target()
-            self.client.call("VM_backup.set_store", self.schedule, self.target.identity)
+            api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
         return ""
 
     def _new_batch(self, client: PoolClient, progress: Progress) -> AlertingBatch:
@@ -156,8 +157,8 @@ class BackupWorker:
         boot test only raises an alert. The result for the task is always "".
         """
         self._scan(job)
-        schedules = self.client.call("pool.get_backup_schedules", *self.client.call("pool.get_all"))
-        schedule = schedules[self.schedule]
+        (pool,) = api(self.client).pool.get_all()
+        schedule = api(self.client).pool.get_backup_schedules(pool)[self.schedule]
         if job.is_scheduled:
             self._prune(schedule)
         vms = self._remaining_vms(job)
@@ -183,7 +184,7 @@ class BackupWorker:
     def _back_up(
         self,
         attempts: AlertingBatch,
-        vms: dict[str, Any],
+        vms: dict[str, VmRecord],
         job: BackupTargetJob,
         progress: TaskProgress,
     ) -> None:
@@ -228,7 +229,7 @@ class BackupWorker:
                 with attempts.item(name, uuid):
                     raise BackupError(f"the backup process exited with code {code}")
 
-    def _remaining_vms(self, job: BackupTargetJob) -> dict[str, Any]:
+    def _remaining_vms(self, job: BackupTargetJob) -> dict[str, VmRecord]:
         """Return the records, by reference, of the VMs that this job has yet to back up.
 
         The job covers the VMs in `job.vms`, or the schedule's VMs if that is empty. A VM is omitted
@@ -236,14 +237,12 @@ class BackupWorker:
         """
         uuids = {*filter(None, job.vms.split(","))}
         refs = (
-            {*self.client.call("VM_backup.get_scheduled_VMs", self.schedule)}
-            if not uuids
-            else set()
+            {*api(self.client).VM_backup.get_scheduled_VMs(self.schedule)} if not uuids else set()
         )
         backed_up = {backup.vm for backup in self.target.backups() if backup.task == job.id}
         return {
             ref: vm
-            for ref, vm in self.client.call("VM.get_all_records").items()
+            for ref, vm in api(self.client).VM.get_all_records().items()
             if (ref in refs or vm["uuid"] in uuids) and vm["uuid"] not in backed_up
         }
 
@@ -260,7 +259,7 @@ class BackupWorker:
         expired = expired_backups(self.target, listing, retention, trusts_clock=True)
         expired = deletable_backups(self.target, listing, expired)
         self._records.report_unreadable()
-        if self.client.call("pool.get_retention_hold", *self.client.call("pool.get_all")):
+        if api(self.client).pool.get_retention_hold(api(self.client).pool.get_all()[0]):
             return
         problems: list[Problem] = []
         postponed = set[str]()
@@ -294,19 +293,19 @@ class BackupWorker:
         """
         client, task = self.client, job.task
         owner = OwningJob(JobPurpose.RESTORE, task.removeprefix(REF_PREFIX))
-        result = str(client.call("task.get_result", task))
+        result = api(client).task.get_result(task)
         if not result:
             remove_job_objects(client, owner)
             try:
                 result = f"<value>{self._restore_vm(job, owner)}</value>"
             except PartialRestore as partial_restore:
                 # The task fails, but the VM remains.
-                client.call("VM.release_from_job", partial_restore.vm)
+                api(client).VM.release_from_job(partial_restore.vm)
                 raise
             # The VM is complete. Storing the result prevents a restarted job from creating a second
             # VM.
-            client.call("task.set_result", task, result)
-        client.call("VM.release_from_job", result.removeprefix("<value>").removesuffix("</value>"))
+            api(client).task.set_result(task, result)
+        api(client).VM.release_from_job(result.removeprefix("<value>").removesuffix("</value>"))
         return result
 
     def _restore_vm(self, job: BackupTargetJob, owner: OwningJob) -> str:
@@ -419,7 +418,8 @@ class BackupWorker:
         progress, failures = TaskProgress(self.client, job.task, len(vms)), list[str]()
         self.target.assert_available()
         for result in scrub_each(self.target, vms, RateLimit(SCRUB_RATE), self.client):
-            name = known.get(result.vm, {}).get("name_label") or result.vm or self.target.name
+            name = known[result.vm]["name_label"] if result.vm in known else ""
+            name = name or result.vm or self.target.name
             if result.damage:
                 failures.append(f"{name}: {describe_damage(result.damage)}")
             if result.error:
@@ -430,7 +430,7 @@ class BackupWorker:
                 report_problems(self.client, [Problem(text=failures[-1], vm=result.vm)])
                 continue
             self._update_records(result.vm)
-            self.client.call("VM_backup.report_scrub", result.vm, self.schedule)
+            api(self.client).VM_backup.report_scrub(result.vm, self.schedule)
             progress.advance(result.vm, 1.0)
         if failures:
             raise BackupError(abbreviate(failures, "; "))

@@ -5,7 +5,7 @@ it. Each request is executed once, under a task. A failure raises an alert and i
 """
 
 import time
-from typing import Any, Final
+from typing import Final
 
 from shared.xenapi.jobs import (
     PLANNED_FAILOVER,
@@ -19,15 +19,13 @@ from vmpool.backup.restore.verify import BootCriteria
 from vmpool.backup.site.failover import open_failover
 from vmpool.backup.site.test_failover import boot_replica
 from vmpool.client.alerts import describe_error
+from vmpool.client.api import VmRecord, api, task_api
 from vmpool.client.errors import ClientError, Interrupted
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
-from vmpool.client.tasks import run_task
 
 FAILURE_CODE: Final = "SITE_JOB_FAILED"
 PROGRESS_STEPS: Final = 4
-
-Record = dict[str, Any]
 
 
 def run_failover_job(client: PoolClient, job: FailoverJob) -> None:
@@ -39,10 +37,10 @@ def run_failover_job(client: PoolClient, job: FailoverJob) -> None:
         Interrupted: The job was interrupted. The task's status is not set.
         ClientError: The job has failed.
     """
-    record = client.call("VM.get_record", job.vm)
+    record = api(client).VM.get_record(job.vm)
     name, is_test = record["name_label"], job.action == TEST_FAILOVER
     description = f"Test failover of {name}" if is_test else f"Failing over {name}"
-    task = str(client.call("task.begin_job", job.id, description))
+    task = api(client).task.begin_job(job.id, description)
     progress = TaskProgress(client, task, PROGRESS_STEPS)
     try:
         if is_test:
@@ -61,12 +59,12 @@ def run_failover_job(client: PoolClient, job: FailoverJob) -> None:
     except Interrupted:
         raise
     except ClientError as error:
-        client.call(
-            "task.set_error_info", task, [FAILURE_CODE, f"{name}: {describe_error(client, error)}"]
+        api(client).task.set_error_info(
+            task, [FAILURE_CODE, f"{name}: {describe_error(client, error)}"]
         )
-        client.call("task.set_status", task, "failure")
+        api(client).task.set_status(task, "failure")
         raise
-    client.call("task.set_status", task, "success")
+    api(client).task.set_status(task, "success")
     time.sleep(job.delay_s)
 
 
@@ -74,7 +72,7 @@ def _fail_over(
     client: PoolClient,
     progress: Progress,
     vm: str,
-    record: Record,
+    record: VmRecord,
     time_prefix: str,
     *,
     is_lost: bool,
@@ -89,6 +87,6 @@ def _fail_over(
     if source:  # Otherwise an interrupted run has already completed this step.
         with open_failover(client, progress, source, is_lost=is_lost) as failover:
             failover.run(vm, time_prefix)
-    if client.call("VM.get_power_state", vm) == "Halted":
+    if api(client).VM.get_power_state(vm) == "Halted":
         progress_label = f"Starting {record['name_label']}"
-        run_task(client, progress, "VM.start", vm, False, False, label=progress_label)
+        task_api(client, progress, progress_label).VM.start(vm, False, False)

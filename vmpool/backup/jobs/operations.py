@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import JobPurpose, SnapshotPurpose
@@ -16,6 +16,7 @@ from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.run import copy_vm
 from vmpool.backup.transfer.snapshots import working_snapshot_of
 from vmpool.client.alerts import BACKUP_VERIFIED, AlertingBatch, create_alert
+from vmpool.client.api import VmRecord, api
 from vmpool.client.errors import NotFound, wrap_os_error
 from vmpool.client.lookup import find
 from vmpool.client.output.sizes import format_size
@@ -56,7 +57,7 @@ def back_up(
 
 def has_backup_snapshots(client: PoolClient) -> bool:
     """Return whether any VM has a backup's working snapshot, for any target."""
-    snapshots = client.call("VM.get_all_records_where", 'field "is_a_snapshot" = "true"')
+    snapshots = api(client).VM.get_all_records_where('field "is_a_snapshot" = "true"')
     marks = map(working_snapshot_of, snapshots.values())
     return any(each is not None and each.purpose is SnapshotPurpose.BACKUP for each in marks)
 
@@ -64,7 +65,7 @@ def has_backup_snapshots(client: PoolClient) -> bool:
 def back_up_each(
     attempts: AlertingBatch,
     target: BackupTarget,
-    vms: Mapping[str, Mapping[str, Any]],
+    vms: Mapping[str, VmRecord],
     on_created: Callable[[Backup], None],
     *,
     task: str = "",
@@ -155,7 +156,9 @@ def backups_to_test(
     return found if vms else target.untested_backups()
 
 
-def find_named_vms(client: PoolClient, attempts: AlertingBatch, names: list[str]) -> dict[str, Any]:
+def find_named_vms(
+    client: PoolClient, attempts: AlertingBatch, names: list[str]
+) -> dict[str, VmRecord]:
     """Return the records of the VMs with these names, by reference.
 
     A VM that is not found is reported as a failed attempt, and does not affect the others.
@@ -164,11 +167,11 @@ def find_named_vms(client: PoolClient, attempts: AlertingBatch, names: list[str]
     for name in names:
         with attempts.item(name):
             ref = find(client, "VM", name)
-            found[ref] = client.call("VM.get_record", ref)
+            found[ref] = api(client).VM.get_record(ref)
     return found
 
 
-def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, Any]:
+def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, VmRecord]:
     """Return the records, by reference, of all VMs or of those with one of `tags`.
 
     Templates, snapshots, control domains and the temporary VMs of boot tests are excluded.
@@ -178,14 +181,14 @@ def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, Any]:
     """
     found = {
         ref: vm
-        for ref, vm in client.call("VM.get_all_records").items()
+        for ref, vm in api(client).VM.get_all_records().items()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
         and vm["job"].get("purpose") != JobPurpose.BOOT_TEST
         and (not tags or not set(tags).isdisjoint(vm["tags"]))
     }
     if not found:
         raise NotFound(f"no VM has the tag {' or '.join(tags)}" if tags else "there are no VMs")
-    return dict(sorted(found.items(), key=lambda item: str(item[1]["name_label"])))
+    return dict(sorted(found.items(), key=lambda item: item[1]["name_label"]))
 
 
 def select_backup(

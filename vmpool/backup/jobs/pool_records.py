@@ -8,7 +8,7 @@ outdated listing thus cannot hide a new backup.
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from vmpool.backup.store.listing import Item, Listing, Problem, vm_name_of
 from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.client.alerts import PRIORITY_WARNING, create_alert
+from vmpool.client.api import VmBackupRecord, api
 from vmpool.client.errors import ApiError
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import PoolClient
@@ -38,7 +39,9 @@ ALERTS_MAX: Final = 20
 REPEAT_INTERVAL: Final = timedelta(hours=20)
 # With a priority of up to 4, the all-clear reaches the recipients of the original alert.
 CLEARED_PRIORITY: Final = 4
-_EMPTY_RECORD: Final[dict[str, Any]] = {"name_label": "", "backups": {}, "details": {}}
+_EMPTY_RECORD: Final = VmBackupRecord(
+    VM_uuid="", schedule="", name_label="", backups={}, details={}
+)
 
 
 class _Alert(NamedTuple):
@@ -57,10 +60,10 @@ class PoolRecords:
     target: BackupTarget
     schedule: str
 
-    def fetch(self, vm: str = "*") -> dict[str, Any]:
+    def fetch(self, vm: str = "*") -> dict[str, VmBackupRecord]:
         """Return the schedule's records of all VMs, or of one, keyed by the VM's UUID."""
         field, value = ("schedule", self.schedule) if vm == "*" else ("VM_uuid", vm)
-        found = self.client.call("VM_backup.get_all_records_where", f'field "{field}" = "{value}"')
+        found = api(self.client).VM_backup.get_all_records_where(f'field "{field}" = "{value}"')
         return {x["VM_uuid"]: x for x in found.values() if x["schedule"] == self.schedule}
 
     def update(self, vm: str = "*", deleted: Collection[str] = ()) -> None:
@@ -92,7 +95,7 @@ class PoolRecords:
                 return
 
     def _update_vm(
-        self, vm: str, record: dict[str, Any], listing: Listing, deleted: Collection[str]
+        self, vm: str, record: VmBackupRecord, listing: Listing, deleted: Collection[str]
     ) -> bool:
         """Update the VM_backup `record` of the VM with this UUID, and return whether it changed.
 
@@ -132,7 +135,7 @@ class PoolRecords:
         report_problems(self.client, (Problem(text=item.error, vm=vm) for item in items))
         if any(x.damage for x in old) and not any(x.damage for x in points):
             self._report_cleared(vm, name or vm)
-        self.client.call("VM_backup.introduce", vm, name, states, self.schedule, details)
+        api(self.client).VM_backup.introduce(vm, name, states, self.schedule, details)
         return True
 
     def _report_cleared(self, vm: str, name: str) -> None:
@@ -140,7 +143,7 @@ class PoolRecords:
 
         No alert is raised if another schedule still has a damaged backup of the VM.
         """
-        found = self.client.call("VM_backup.get_all_records_where", f'field "VM_uuid" = "{vm}"')
+        found = api(self.client).VM_backup.get_all_records_where(f'field "VM_uuid" = "{vm}"')
         others = (x for x in found.values() if x["schedule"] != self.schedule)
         if not any(point.damage for record in others for point in restore_points_of(record)):
             text = f"{name}: the damaged backups were deleted or repaired."
@@ -222,7 +225,7 @@ def _report_daily(client: PoolClient, name: str, alerts: Sequence[_Alert]) -> No
         return
     now = datetime.now(UTC)
     earliest, latest = (now - REPEAT_INTERVAL).isoformat(), (now + REPEAT_INTERVAL).isoformat()
-    raised = client.call("message.get_all_records_where", f'field "name" = "{name}"').values()
+    raised = api(client).message.get_all_records_where(f'field "name" = "{name}"').values()
     recent = [x["body"] for x in raised if earliest < to_iso_date(x["timestamp"]) < latest]
     due = [x for x in alerts if not any(body.startswith(x.subject) for body in recent)]
     for alert in due[:ALERTS_MAX]:

@@ -4,10 +4,10 @@ An unreachable remote pool is treated like any other failure. The next attempt i
 pool raises an alert once the replica is overdue.
 """
 
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from shared.settings.definitions import SITE_REPLICATION_RATE
 from shared.xenapi.jobs import FailoverJob, JobStatus, SiteReplicationJob
@@ -19,6 +19,7 @@ from vmpool.backup.site.handover import hand_over
 from vmpool.backup.site.replication import SiteReplicator
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.client.alerts import PRIORITY_WARNING, create_alert, describe_error
+from vmpool.client.api import api
 from vmpool.client.errors import ClientError
 from vmpool.client.job_queue import find_job, list_jobs, run_and_report
 from vmpool.client.output.dates import to_iso_date
@@ -45,14 +46,18 @@ def run_due_site_jobs(target: Target, *, retries_failed: bool) -> None:
     Raises:
         ClientError: The local pool is unreachable.
     """
-    with open_client(target, response_timeout_s=RESPONSE_TIMEOUT_S) as client:
+    with _open_client(target) as client:
         queue = [job.id for job in list_jobs(client) if _is_due(job, retries_failed=retries_failed)]
     for job_id in queue:
         # Fetch the job again, because a user may have changed it while earlier jobs ran.
-        with open_client(target, response_timeout_s=RESPONSE_TIMEOUT_S) as client:
+        with _open_client(target) as client:
             job = find_job(client, job_id)
         if isinstance(job, SiteJob):
             run_and_report(target, job, run_site_job)
+
+
+def _open_client(target: Target) -> AbstractContextManager[PoolClient]:
+    return open_client(target, response_timeout_s=RESPONSE_TIMEOUT_S)
 
 
 def _is_due(job: object, *, retries_failed: bool) -> bool:
@@ -69,7 +74,7 @@ def run_site_job(target: Target, job: SiteJob) -> None:
     Raises:
         ClientError: The job has failed or was interrupted.
     """
-    with open_client(target, response_timeout_s=RESPONSE_TIMEOUT_S) as local:
+    with _open_client(target) as local:
         try:
             if isinstance(job, FailoverJob):
                 run_failover_job(local, job)
@@ -88,8 +93,8 @@ def _replicate(target: Target, local: PoolClient, job: SiteReplicationJob) -> No
     If the other pool has requested a switchover, the VM is handed over instead. `local` is a client
     of the pool at `target`, which runs the VM. A clock skew between the pools raises an alert.
     """
-    site, report_status = lookup_site(local, job.pool), partial(_report_status, target, job.vm)
-    with open_client(site.target, response_timeout_s=RESPONSE_TIMEOUT_S) as remote:
+    site = lookup_site(local, job.pool)
+    with _open_client(site.target) as remote:
         replicator = SiteReplicator(
             local=local,
             remote=remote,
@@ -100,7 +105,7 @@ def _replicate(target: Target, local: PoolClient, job: SiteReplicationJob) -> No
             takes_over=job.takes_over,
             in_parts=job.has_failed,
             rate_limit=RateLimit(SITE_REPLICATION_RATE, count_sharers=_count_running_replications),
-            report_progress=partial(report_status, ""),
+            report_progress=partial(_report_progress, target, job.vm),
         )
         try:
             if job.is_awaited:
@@ -110,18 +115,16 @@ def _replicate(target: Target, local: PoolClient, job: SiteReplicationJob) -> No
         finally:
             if replicator.saved_resume_points:
                 # Progress was saved, so reset the backoff for the next attempt.
-                report_status("", job.progress)
+                _report_progress(target, job.vm, job.progress)
             with suppress(ClientError):
                 _report_clock_skew(local, job.pool, replicator.skew)
     # A replica with an omission is repeated even if the VM is halted, because the next one may be
     # able to include the missing part.
-    report_status(
-        replicator.omission,
-        "",
-        timestamp,
-        replicator.sent_bytes,
-        -1 if replicator.omission else job.halted_incarnation,
-    )
+    incarnation = -1 if replicator.omission else job.halted_incarnation
+    with suppress(ClientError), _open_client(target) as client:
+        api(client).VM.report_site_replica(
+            job.vm, replicator.omission, "", timestamp, replicator.sent_bytes, incarnation
+        )
 
 
 def _count_running_replications(client: PoolClient) -> int:
@@ -130,17 +133,13 @@ def _count_running_replications(client: PoolClient) -> int:
     return sum(isinstance(job, SiteReplicationJob) for job in running) or 1
 
 
-def _report_status(target: Target, vm: str, *arguments: Any) -> None:
-    """Report the progress or completion of a VM's site replication to the pool at `target`.
+def _report_progress(target: Target, vm: str, text: str) -> None:
+    """Report the progress of a VM's site replication to the pool at `target`.
 
-    `arguments` are the parameters of `VM.report_site_replica` after the VM's reference. The call
-    uses a new session, and errors are ignored.
+    The call uses a new session, and errors are ignored.
     """
-    with (
-        suppress(ClientError),
-        open_client(target, response_timeout_s=RESPONSE_TIMEOUT_S) as client,
-    ):
-        client.call("VM.report_site_replica", vm, *arguments)
+    with suppress(ClientError), _open_client(target) as client:
+        api(client).VM.report_site_replica(vm, "", text)
 
 
 def _report_clock_skew(client: PoolClient, remote_name: str, skew: ClockSkew) -> None:
@@ -150,7 +149,7 @@ def _report_clock_skew(client: PoolClient, remote_name: str, skew: ClockSkew) ->
     """
     if skew.ahead:
         now = pool_time(client)
-        recent = client.call("message.get_since", format_iso(now - CLOCK_ALERT_INTERVAL)).values()
+        recent = api(client).message.get_since(format_iso(now - CLOCK_ALERT_INTERVAL)).values()
         raised = (
             x
             for x in recent

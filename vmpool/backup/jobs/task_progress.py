@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from vmpool.client.api import api
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress
 
@@ -35,4 +36,4 @@ class TaskProgress(StepProgress):
     def _report(self, fraction: float) -> None:
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
             self._reported_at = time.monotonic()
-            self._client.call("task.set_progress", self._task, fraction)
+            api(self._client).task.set_progress(self._task, fraction)

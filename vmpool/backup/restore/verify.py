@@ -24,13 +24,13 @@ from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.restore.vm import restore
 from vmpool.backup.store.description import Backup, PassedBootTest
 from vmpool.backup.store.directory import Store
+from vmpool.client.api import NewNetwork, api, task_api
 from vmpool.client.disks import destroy_with_disks
 from vmpool.client.errors import ApiError, OperationError
 from vmpool.client.lookup import TEXT_CONSOLE, consoles_of
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress
 from vmpool.client.retry import is_leader_unavailable
-from vmpool.client.tasks import run_task
 
 # The text that Linux prints on its text console when it has booted.
 DEFAULT_PATTERN: Final = "login:"
@@ -91,7 +91,7 @@ def run_boot_test(
             job=job,
         )
         progress_label = f"Starting a copy of {backup.name}"
-        run_task(client, progress, "VM.start", vm, False, False, label=progress_label)
+        task_api(client, progress, progress_label).VM.start(vm, False, False)
         progress.notify(f"Waiting for the copy of {backup.name} to boot")
         evidence = wait_for_boot(
             client, vm, pattern, ports if backup.vifs else (), criteria.timeout_s
@@ -143,14 +143,14 @@ def create_isolated_network(client: PoolClient, job: OwningJob) -> str:
 
     The network belongs to `job`, for `remove_job_objects`.
     """
-    record = {
+    record: NewNetwork = {
         "name_label": "backup check",
         "name_description": "Temporary isolated network for a boot test",
         "MTU": 1500,
         "other_config": {},
         "tags": [],
     }
-    return str(client.call("network.create_for_job", record, job.purpose.value, job.id))
+    return api(client).network.create_for_job(record, job.purpose.value, job.id)
 
 
 def remove_job_objects(client: PoolClient, job: OwningJob) -> None:
@@ -159,23 +159,24 @@ def remove_job_objects(client: PoolClient, job: OwningJob) -> None:
     The VMs' `blocked_operations` are cleared, and running VMs are powered off first. An object that
     is in use is left for the job's next run, so that no user can make the cleanup fail.
     """
-
-    def owned_records(class_name: str) -> dict[str, Any]:
-        records: dict[str, Any] = client.call(f"{class_name}.get_all_records")
-        return {ref: x for ref, x in records.items() if x["job"] == encode_state(job)}
-
-    for vm, record in owned_records("VM").items():
+    owner = encode_state(job)
+    for vm, record in api(client).VM.get_all_records().items():
+        if record["job"] != owner:
+            continue
         with _ignore_in_use_or_gone():
             if record["blocked_operations"]:
-                client.call("VM.set_blocked_operations", vm, {})
-            if client.call("VM.get_power_state", vm) != "Halted":
-                client.call("VM.hard_shutdown", vm)
+                api(client).VM.set_blocked_operations(vm, {})
+            if api(client).VM.get_power_state(vm) != "Halted":
+                api(client).VM.hard_shutdown(vm)
             destroy_with_disks(client, [vm])
-    for class_name, users in (("VDI", "VBDs"), ("network", "VIFs")):
-        for ref, record in owned_records(class_name).items():
-            if not record[users]:
-                with _ignore_in_use_or_gone():
-                    client.call(f"{class_name}.destroy", ref)
+    for ref, disk in api(client).VDI.get_all_records().items():
+        if disk["job"] == owner and not disk["VBDs"]:
+            with _ignore_in_use_or_gone():
+                api(client).VDI.destroy(ref)
+    for ref, network in api(client).network.get_all_records().items():
+        if network["job"] == owner and not network["VIFs"]:
+            with _ignore_in_use_or_gone():
+                api(client).network.destroy(ref)
 
 
 @contextmanager
@@ -207,12 +208,12 @@ def wait_for_boot(
     deadline, text = time.monotonic() + timeout_s, b""
     with _text_console(client, vm) as console:
         while time.monotonic() < deadline:
-            if (state := client.call("VM.get_power_state", vm)) != "Running":
+            if (state := api(client).VM.get_power_state(vm)) != "Running":
                 raise BackupError(
                     f"the test VM started, but its power state then changed to {state}"
                 )
-            metrics = client.call("VM.get_guest_metrics", vm)
-            if metrics != NULL and client.call("VM_guest_metrics.get_PV_drivers_detected", metrics):
+            metrics = api(client).VM.get_guest_metrics(vm)
+            if metrics != NULL and api(client).VM_guest_metrics.get_PV_drivers_detected(metrics):
                 return "its guest agent responded"
             text = (text + _read_console(console))[-CONSOLE_BYTES_MAX:]
             if found := expected.search(text):
@@ -238,7 +239,7 @@ def _is_port_open(client: PoolClient, vm: str, port: int) -> bool:
     The result is False if the VM has no such data source, like a simulated guest.
     """
     try:
-        return bool(client.call("VM.query_data_source", vm, f"tcp_port_{port}"))
+        return bool(api(client).VM.query_data_source(vm, f"tcp_port_{port}"))
     except ApiError as api_error:
         # A simulated guest has no network.
         if api_error.code != "INVALID_VALUE":

@@ -1,9 +1,9 @@
 """Restores a backup as a new VM, and destroys the new objects if the restore fails."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from shared.backup.managed_state import OwningJob
 from shared.storage.disk_images import RAW
@@ -25,6 +25,7 @@ from vmpool.backup.store.damage import (
 from vmpool.backup.store.description import Backup, Disk
 from vmpool.backup.store.directory import Store
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
+from vmpool.client.api import Fields, ImportMode, StringMap, api
 from vmpool.client.disks import provisional_disk, restore_tpm
 from vmpool.client.errors import ApiError, ClientError
 from vmpool.client.interfaces import disconnect_vifs
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 
 # Limits the bad ranges of one disk in an error message, which may be stored in the event log.
 RANGES_LISTED_MAX: Final = 100
+
+# A VM, its VBDs, its VIFs, and the identities of their networks.
+_ImportRecords = tuple[Fields, list[Fields], list[Fields], dict[str, StringMap]]
 
 
 class PartialRestore(BackupError):
@@ -90,7 +94,7 @@ def restore(
     name = name or (
         f"{backup.name} restored" if find_by_uuid(client, "VM", backup.vm) else backup.name
     )
-    rollback, disks = list[tuple[str, str]](), dict[str, str]()
+    rollback, disks = list[Callable[[], None]](), dict[str, str]()
     salvaged: list[tuple[CheckedDisk, int]] = []
 
     def restore_disk(disk: Disk, new_monitor: MonitorFactory) -> None:
@@ -99,7 +103,7 @@ def restore(
         disks[disk.vdi], size = _import_disk(
             client, checked, new_monitor, name=label, sr=sr, job=job, force=force
         )
-        rollback.append(("VDI.destroy", disks[disk.vdi]))
+        rollback.append(partial(api(client).VDI.destroy, disks[disk.vdi]))
         if checked.error:
             salvaged.append((checked, size))
 
@@ -111,8 +115,8 @@ def restore(
         transfer_disks(client, progress, f"Restoring {backup.name}", jobs)
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
         records = _build_import_records(backup, name, network=network, disks=disks)
-        vm = _import_record(client, *records, backup.pool or pool_uuid(client), job=job)
-        rollback.append(("VM.destroy", vm))
+        vm = _import_record(client, records, backup.pool or pool_uuid(client), job=job)
+        rollback.append(partial(api(client).VM.destroy, vm))
         if is_disconnected:
             disconnect_vifs(client, vm)
         _restore_tpm(client, progress, vm, backup)
@@ -134,20 +138,20 @@ def _restore_tpm(client: PoolClient, progress: Progress, vm: str, backup: Backup
 
 @contextmanager
 def _rollback_on_failure(
-    client: PoolClient, backup: Backup, rollback: list[tuple[str, str]]
+    client: PoolClient, backup: Backup, rollback: list[Callable[[], None]]
 ) -> Iterator[None]:
     """On an exception, destroy the created objects, and raise an alert about any damage.
 
-    `rollback` lists the API method that destroys each object, with the object's reference. Errors
-    of the rollback are ignored, and the original exception is re-raised.
+    `rollback` has a function that destroys each object. Errors of the rollback are ignored, and the
+    original exception is re-raised.
     """
     try:
         yield
     except BaseException as error:
         client.disconnect()
-        for destroy, ref in reversed(rollback):
+        for destroy in reversed(rollback):
             with suppress(ClientError):
-                client.call(destroy, ref)
+                destroy()
         if isinstance(error, DamagedBackup):
             with suppress(ClientError):
                 report_damage(client, backup.vm, backup.name, error.damage)
@@ -165,7 +169,7 @@ def _description_damage(store: Store, backup: Backup) -> list[Damage]:
 
 def _build_import_records(
     backup: Backup, name: str, *, network: str, disks: dict[str, str]
-) -> tuple[Any, ...]:
+) -> _ImportRecords:
     """Return the records of the VM, its VBDs, VIFs and networks for `VM.import_record`.
 
     A VBD whose disk is not in `disks` gets a null VDI.
@@ -200,15 +204,17 @@ def _partial_restore_error(
     return PartialRestore(" ".join([*lines, "Check the VM before you use it."]), vm, bad)
 
 
-def _import_record(client: PoolClient, *records: Any, job: OwningJob | None) -> str:
+def _import_record(
+    client: PoolClient, records: _ImportRecords, pool: str, *, job: OwningJob | None
+) -> str:
     """Call `VM.import_record`, and return the new VM's reference.
 
     Raises:
         BackupError: The pool has no network for one of the VIFs.
     """
-    mode = "check" if job and job.purpose is JobPurpose.BOOT_TEST else "restore"
+    mode: ImportMode = "check" if job and job.purpose is JobPurpose.BOOT_TEST else "restore"
     try:
-        return str(client.call("VM.import_record", *records, mode, job.id if job else ""))
+        return api(client).VM.import_record(*records, pool, mode, job.id if job else "")
     except ApiError as api_error:
         if api_error.description[:2] != ["INVALID_VALUE", "network"]:
             raise

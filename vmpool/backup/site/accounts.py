@@ -6,6 +6,7 @@ The masters store the credentials outside the event log, which contains only the
 from dataclasses import dataclass
 
 from vmpool.backup.errors import SiteObjectNotFound
+from vmpool.client.api import api
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.settings import Target
 
@@ -31,7 +32,7 @@ def lookup_site(client: PoolClient, name: str) -> Site:
     Raises:
         SiteObjectNotFound: This pool has no complete account for that pool.
     """
-    account = client.call("pool.get_site_account", name)
+    account = api(client).pool.get_site_account(name)
     if not all(account.get(part) for part in ("server", "user", "password", "known_as")):
         raise SiteObjectNotFound(
             f"this pool has no account in pool {name}. Add one with `vmpool site add`"

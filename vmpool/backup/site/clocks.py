@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from vmpool.client.api import api
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.output.sizes import format_span
 from vmpool.client.pool_client import PoolClient
@@ -20,10 +21,10 @@ def pool_time(client: PoolClient) -> datetime:
 
     If the pool has no hosts, the result is this machine's time.
     """
-    hosts = client.call("host.get_all")
+    hosts = api(client).host.get_all()
     if not hosts:  # Without hosts, no job can be due, so the exact time does not matter.
         return datetime.now(UTC)
-    return datetime.fromisoformat(to_iso_date(client.call("host.get_servertime", hosts[0])))
+    return datetime.fromisoformat(to_iso_date(api(client).host.get_servertime(hosts[0])))
 
 
 def format_iso(timestamp: datetime) -> str:

@@ -23,18 +23,23 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from vmpool.backup.errors import SiteError
 from vmpool.backup.site.accounts import lookup_site
-from vmpool.backup.site.replication import held_replica, last_replica, replica_timestamp
+from vmpool.backup.site.replication import (
+    held_replica,
+    interval_and_retention,
+    last_replica,
+    replica_timestamp,
+)
 from vmpool.backup.transfer.snapshots import disks_by_device
 from vmpool.client.alerts import PRIORITY_INFO, PRIORITY_WARNING, create_alert
+from vmpool.client.api import VmRecord, api, task_api
 from vmpool.client.errors import Unreachable
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import Progress
-from vmpool.client.tasks import run_task
 
 FAILED_OVER: Final = "VM_FAILED_OVER"
 # After this time, the primary pool counts as unreachable. Only a user can declare it lost.
@@ -92,22 +97,21 @@ class Failover:
         It yields None while it waits for the primary pool. The caller sleeps for
         HANDOVER_POLL_INTERVAL_S after each None, and can advance other failovers in between.
         """
-        record = self.local.call("VM.get_record", vm)
-        policy = self.local.call("VM.get_site_replication", vm)
+        record = api(self.local).VM.get_record(vm)
+        policy = api(self.local).VM.get_site_replication(vm)
         # Select and retain the replica first, so that the replicas from the switchover cannot
         # displace it.
         chosen = last_replica(self.local, vm, time_prefix) if time_prefix else None
         if chosen:
-            self.local.call("VM.retain_replica", chosen["ref"], CHOSEN_REPLICA_RETENTION_S)
+            api(self.local).VM.retain_replica(chosen["ref"], CHOSEN_REPLICA_RETENTION_S)
         if self.remote is not None:
             yield from self._request_handover(self.remote, record)
         replica = chosen or last_replica(self.local, vm)
         progress_label = f"Reverting to {replica['name_label']}"
-        run_task(self.local, self.progress, "VM.revert", replica["ref"], label=progress_label)
-        self.local.call("VM.promote_replica", vm)
+        task_api(self.local, self.progress, progress_label).VM.revert(replica["ref"])
+        api(self.local).VM.promote_replica(vm)
         # Reverse the direction of replication, for a later failback.
-        every_s, keep = int(policy.get("every", "0")), policy.get("keep", "1").split(",")
-        self.local.call("VM.replicate_to_pool", vm, self.source, every_s, keep)
+        api(self.local).VM.replicate_to_pool(vm, self.source, *interval_and_retention(policy))
         self._wait_for_merges(vm)
         timestamp = replica_timestamp(replica)
         loss_note = "" if self.remote else f"; later changes remain in pool {self.source}"
@@ -134,12 +138,12 @@ class Failover:
         while layers and time.monotonic() < deadline:
             if (vdi := layers[-1]) == NULL:
                 layers.pop()
-            elif self.local.call("VDI.get_current_operations", vdi):
+            elif api(self.local).VDI.get_current_operations(vdi):
                 time.sleep(MERGE_POLL_INTERVAL_S)
             else:
-                layers[-1] = self.local.call("VDI.get_parent", vdi)
+                layers[-1] = api(self.local).VDI.get_parent(vdi)
 
-    def _request_handover(self, remote: PoolClient, record: dict[str, Any]) -> Iterator[None]:
+    def _request_handover(self, remote: PoolClient, record: VmRecord) -> Iterator[None]:
         """Request a switchover, and yield until the primary pool's VM has become a replica.
 
         The request is repeated in every iteration, because it expires. Nothing is requested if the
@@ -153,7 +157,7 @@ class Failover:
         changed_at = time.monotonic()
         # The loop is skipped if an interrupted failover completed the hand-over, or the VM is gone.
         while vm and not held_replica(remote, vm).source:
-            policy = remote.call("VM.get_site_replication", vm)
+            policy = api(remote).VM.get_site_replication(vm)
             if last_status and "error" in policy:
                 raise SiteError(f"{self.source}: {policy['error']}")
             if {**policy, "handover_until": ""} != last_status:
@@ -165,7 +169,7 @@ class Failover:
                     f"pool {self.source} makes no progress with the switchover. Check that "
                     "vmpool-machine is running there"
                 )
-            remote.call("VM.switch_over", vm)
+            api(remote).VM.switch_over(vm)
             yield
 
 

@@ -33,9 +33,9 @@ from vmpool.backup.errors import SiteError
 from vmpool.backup.site.clocks import format_iso, pool_time
 from vmpool.backup.site.replication import SiteReplicator, ensure_replica_vm, replicas_of
 from vmpool.backup.transfer.snapshots import working_snapshot_of
+from vmpool.client.api import api, task_api
 from vmpool.client.disks import destroy_with_disks, snapshots_of
 from vmpool.client.errors import ClientError
-from vmpool.client.tasks import run_task
 
 START_OPERATIONS: Final = ("start", "start_on")
 
@@ -52,25 +52,25 @@ def hand_over(replicator: SiteReplicator, *, has_failed_over: bool) -> None:
         ClientError: The hand-over failed. A VM that was shut down remains halted.
     """
     local, vm, progress = replicator.local, replicator.vm, replicator.progress
-    name = local.call("VM.get_name_label", vm)
+    name = api(local).VM.get_name_label(vm)
     with _block_starts(replicator):
         if has_failed_over:
             _snapshot_diverged_vm(replicator, name)
         else:
-            if local.call("VM.get_power_state", vm) != "Halted":
+            if api(local).VM.get_power_state(vm) != "Halted":
                 # Replicate while the VM is running, so that the downtime covers only the last
                 # changes.
                 replicator.run()
                 assert_handover_requested(replicator)
                 progress_label = f"Shutting down {name}"
-                run_task(local, progress, "VM.clean_shutdown", vm, label=progress_label)
+                task_api(local, progress, progress_label).VM.clean_shutdown(vm)
             replicator.run_final()
         replicator.mark_base_as_replica()
         if common := replicas_of(local, vm):
             progress_label = f"Reverting to {common[0]['name_label']}"
-            run_task(local, progress, "VM.revert", common[0]["ref"], label=progress_label)
+            task_api(local, progress, progress_label).VM.revert(common[0]["ref"])
         ensure_replica_vm(
-            local, local.call("VM.get_record", vm), replicator.remote_name, takes_over=True
+            local, api(local).VM.get_record(vm), replicator.remote_name, takes_over=True
         )
 
 
@@ -80,7 +80,7 @@ def assert_handover_requested(replicator: SiteReplicator) -> None:
     Raises:
         SiteError: The request has expired.
     """
-    policy = replicator.local.call("VM.get_site_replication", replicator.vm)
+    policy = api(replicator.local).VM.get_site_replication(replicator.vm)
     if policy.get("handover_until", "") < format_iso(pool_time(replicator.local)):
         raise SiteError(
             f"pool {replicator.remote_name} is no longer waiting for the VM, so the switchover was "
@@ -96,21 +96,21 @@ def _block_starts(replicator: SiteReplicator) -> Iterator[None]:
     success, the VM remains blocked.
     """
     local, vm = replicator.local, replicator.vm
-    blocked = local.call("VM.get_blocked_operations", vm)
+    blocked = api(local).VM.get_blocked_operations(vm)
     other_blocks = {
         key: text
         for key, text in blocked.items()
         if decode_start_block(text) is not StartBlock.HANDOVER
     }
     reason = handover_block_reason(replicator.remote_name)
-    local.call(
-        "VM.set_blocked_operations", vm, {**other_blocks, **dict.fromkeys(START_OPERATIONS, reason)}
+    api(local).VM.set_blocked_operations(
+        vm, {**other_blocks, **dict.fromkeys(START_OPERATIONS, reason)}
     )
     try:
         yield
     except ClientError:
         with suppress(ClientError):
-            local.call("VM.set_blocked_operations", vm, other_blocks)
+            api(local).VM.set_blocked_operations(vm, other_blocks)
         raise
 
 
@@ -124,14 +124,12 @@ def _snapshot_diverged_vm(replicator: SiteReplicator, name: str) -> None:
         SiteError: The VM is not halted.
     """
     local, vm = replicator.local, replicator.vm
-    if local.call("VM.get_power_state", vm) != "Halted":
+    if api(local).VM.get_power_state(vm) != "Halted":
         raise SiteError(
             f"{name} is running in both pools. Shut down the instance that you do not want to keep"
         )
     label = f"{name} until {format_time(pool_time(local), seconds=True)}"
-    run_task(
-        local, replicator.progress, "VM.snapshot", vm, label, [], label=f"Saving snapshot {label}"
-    )
+    task_api(local, replicator.progress, f"Saving snapshot {label}").VM.snapshot(vm, label, [])
     for snapshot in snapshots_of(local, vm):
         working = working_snapshot_of(snapshot)
         if working is not None and working.state is SnapshotState.INCOMPLETE:

@@ -23,7 +23,7 @@ Safety:
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -43,14 +43,15 @@ from vmpool.backup.transfer.parallel import MonitorFactory
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.run import CONTENT_MISMATCH, Mode, copy_vm, resumable_snapshots
 from vmpool.backup.transfer.snapshots import (
-    Record,
+    AttachedDisk,
     Snapshot,
     SnapshotDisk,
     disks_by_device,
     json_fields,
     working_snapshot_of,
 )
-from vmpool.client.disks import restore_tpm, snapshots_of
+from vmpool.client.api import StringMap, VifRecord, VmRecord, api
+from vmpool.client.disks import SnapshotRecord, restore_tpm, snapshots_of
 from vmpool.client.errors import ApiError
 from vmpool.client.interfaces import matching_network
 from vmpool.client.lookup import find_by_uuid
@@ -68,14 +69,14 @@ REPORT_INTERVAL_S: Final = 60.0
 
 def held_replica(client: PoolClient, vm: str) -> HeldReplica:
     """Return a VM's state as a replica. Its `source` is empty unless the VM is a replica."""
-    return decode_state(client.call("VM.get_held_replica", vm), HeldReplica) or HeldReplica()
+    return decode_state(api(client).VM.get_held_replica(vm), HeldReplica) or HeldReplica()
 
 
-def _replica_state(record: Record) -> HeldReplica:
+def _replica_state(record: VmRecord) -> HeldReplica:
     return decode_state(record["held_replica"], HeldReplica) or HeldReplica()
 
 
-def replica_timestamp(record: Record) -> str:
+def replica_timestamp(record: VmRecord) -> str:
     """Return the time that a complete replica represents, in ISO 8601 format."""
     return format_iso(_replica_state(record).snapshot_time)
 
@@ -84,8 +85,13 @@ def stored_resume_points(client: PoolClient, vm: str) -> dict[str, ResumePoint]:
     """Return the resume points of the disks of a replica or a complete replica, by `userdevice`."""
     return {
         device: decode_state(fields, ResumePoint) or NO_RESUME_POINT
-        for device, fields in client.call("VM.get_resume_points", vm).items()
+        for device, fields in api(client).VM.get_resume_points(vm).items()
     }
+
+
+def interval_and_retention(policy: StringMap) -> tuple[int, list[int]]:
+    """Return `every` and `keep` for `VM.replicate_to_pool`, given a VM's `site_replication`."""
+    return int(policy.get("every", "0")), [int(x) for x in policy.get("keep", "1").split(",")]
 
 
 def _reported_content(api_error: ApiError) -> str:
@@ -93,13 +99,13 @@ def _reported_content(api_error: ApiError) -> str:
     return api_error.description[-1] if api_error.code == CONTENT_MISMATCH else ""
 
 
-def replicas_of(client: PoolClient, vm: str) -> list[Record]:
+def replicas_of(client: PoolClient, vm: str) -> list[SnapshotRecord]:
     """Return the snapshot records of a VM's complete replicas, the newest first."""
     found = [x for x in snapshots_of(client, vm) if _replica_state(x).copied]
     return sorted(found, key=lambda record: _replica_state(record).number, reverse=True)
 
 
-def last_replica(client: PoolClient, vm: str, time_prefix: str = "") -> Record:
+def last_replica(client: PoolClient, vm: str, time_prefix: str = "") -> SnapshotRecord:
     """Return the record of the newest complete replica whose timestamp has `time_prefix`.
 
     Raises:
@@ -108,12 +114,12 @@ def last_replica(client: PoolClient, vm: str, time_prefix: str = "") -> Record:
     for replica in replicas_of(client, vm):
         if replica_timestamp(replica).startswith(time_prefix):
             return replica
-    name = client.call("VM.get_name_label", vm)
+    name = api(client).VM.get_name_label(vm)
     raise SiteObjectNotFound(f"there is no complete replica of {name} {time_prefix}".rstrip())
 
 
 def ensure_replica_vm(
-    client: PoolClient, record: Record, source: str, *, takes_over: bool = False
+    client: PoolClient, record: VmRecord, source: str, *, takes_over: bool = False
 ) -> str:
     """Create or update the unstartable replica VM for a VM record, and return its reference.
 
@@ -129,8 +135,15 @@ def ensure_replica_vm(
         "suspend_SR": NULL,
         "power_state": "Halted",
     }
-    client.call("VM.prepare_replica", record["uuid"], settings, source, takes_over)
+    api(client).VM.prepare_replica(record["uuid"], settings, source, takes_over)
     return find_by_uuid(client, "VM", record["uuid"])
+
+
+def _has_same_settings(vif: Mapping[str, object], other: Mapping[str, object]) -> bool:
+    """Compare the settings that both VIF records have. A pool of another version may lack some."""
+    from pool_master.core.state.network import VifConfig
+
+    return all(vif[x] == other[x] for x in VifConfig.__struct_fields__ if x in vif and x in other)
 
 
 @dataclass(slots=True)
@@ -174,7 +187,7 @@ class SiteReplicator:
     # and stored resume points by `userdevice`.
     _snapshot: Snapshot = field(init=False)
     _replica: str = ""
-    _disks: dict[str, Record] = field(default_factory=dict)
+    _disks: dict[str, AttachedDisk] = field(default_factory=dict)
     _resume_points: dict[str, ResumePoint] = field(default_factory=dict)
 
     def run(self) -> str:
@@ -192,7 +205,7 @@ class SiteReplicator:
         # After a failure, report progress immediately, so that users see that the transfer has
         # resumed.
         self._report_at = time.monotonic() + (0.0 if self.in_parts else FIRST_REPORT_DELAY_S)
-        record = self.local.call("VM.get_record", self.vm)
+        record = api(self.local).VM.get_record(self.vm)
         replica = find_by_uuid(self.remote, "VM", record["uuid"])
         if replica and not held_replica(self.remote, replica).source:
             self._request_role_reversal(replica, record)
@@ -219,9 +232,10 @@ class SiteReplicator:
         """
         self._snapshot, self.skew = snapshot, ClockSkew.measure(self.local, self.remote)
         replica = self._replica = ensure_replica_vm(self.remote, snapshot.vm, self.local_name)
-        policy = self.local.call("VM.get_site_replication", self.vm)
-        every_s, keep = int(policy.get("every", "0")), policy.get("keep", "1").split(",")
-        self.remote.call("VM.replicate_to_pool", replica, self.local_name, every_s, keep)
+        policy = api(self.local).VM.get_site_replication(self.vm)
+        api(self.remote).VM.replicate_to_pool(
+            replica, self.local_name, *interval_and_retention(policy)
+        )
         disk_settings = {
             disk.device: {
                 "name": disk.vdi["name_label"],
@@ -231,16 +245,17 @@ class SiteReplicator:
             }
             for disk in snapshot.disks
         }
-        self.remote.call("VM.set_replica_disks", replica, disk_settings)
+        api(self.remote).VM.set_replica_disks(replica, disk_settings)
         self._resume_points = stored_resume_points(
             self.remote, replica
         ) or self._failback_resume_points(held_replica(self.remote, replica).copied)
         self._disks = disks_by_device(self.remote, replica)
         for disk in snapshot.disks:
             vbd = self._disks[disk.device]
-            for name in ("mode", "other_config"):
-                if vbd[name] != disk.vbd[name]:
-                    self.remote.call(f"VBD.set_{name}", vbd["ref"], disk.vbd[name])
+            if vbd["mode"] != disk.vbd["mode"]:
+                api(self.remote).VBD.set_mode(vbd["ref"], disk.vbd["mode"])
+            if vbd["other_config"] != disk.vbd["other_config"]:
+                api(self.remote).VBD.set_other_config(vbd["ref"], disk.vbd["other_config"])
 
     def resume_point(self, disk: SnapshotDisk) -> ResumePoint:
         """Return the resume point that the remote VM has for a disk, or NO_RESUME_POINT."""
@@ -272,8 +287,8 @@ class SiteReplicator:
         self._copy_vifs()
         self._copy_vtpm()
         as_of = self.skew.to_remote_time(snapshot.taken_at)
-        self.remote.call(
-            "VM.complete_replica", self._replica, snapshot.uuid, as_of, snapshot.quiescence.value
+        api(self.remote).VM.complete_replica(
+            self._replica, snapshot.uuid, as_of, snapshot.quiescence.value
         )
         return snapshot.taken_at
 
@@ -292,7 +307,7 @@ class SiteReplicator:
                 points = stored_resume_points(self.local, snapshot["ref"])
                 return {
                     device: ResumePoint(
-                        base=self.local.call("VDI.get_uuid", vbd["VDI"]),
+                        base=api(self.local).VDI.get_uuid(vbd["VDI"]),
                         base_name="" if is_local else points[device].base,
                     )
                     for device, vbd in disks_by_device(self.local, snapshot["ref"]).items()
@@ -303,7 +318,7 @@ class SiteReplicator:
     def _save_resume_point(self, disk: SnapshotDisk, point: ResumePoint) -> None:
         """Store a disk's resume point with the remote VM, and increment `saved_resume_points`."""
         members = point.base, point.base_name, point.partial_disk, point.offset
-        self.remote.call("VM.set_resume_point", self._replica, disk.device, *members)
+        api(self.remote).VM.set_resume_point(self._replica, disk.device, *members)
         self._resume_points[disk.device] = point
         self.saved_resume_points += 1
 
@@ -382,26 +397,22 @@ class SiteReplicator:
         Remote VIFs that differ, or that the snapshot lacks, are destroyed. Exemptions from the
         frame filter are not copied.
         """
-        from pool_master.core.state.network import VifConfig
-
-        replica, missing_vifs = self._replica, {}
+        replica, missing_vifs = self._replica, dict[str, VifRecord]()
         for vif in self._snapshot.vifs:
             old = self._snapshot.networks[vif["network"]]
             network = matching_network(self.remote, old, f"pool {self.remote_name}")
-            missing_vifs[vif["device"]] = {**json_fields(vif), "VM": replica, "network": network}
+            missing_vifs[vif["device"]] = {**vif, "VM": replica, "network": network}
             # Each pool decides on its own exemptions from the frame filter.
             missing_vifs[vif["device"]].pop("frame_filter_exempt", None)
-        for ref in self.remote.call("VM.get_VIFs", replica):
-            vif = self.remote.call("VIF.get_record", ref)
+        for ref in api(self.remote).VM.get_VIFs(replica):
+            vif = api(self.remote).VIF.get_record(ref)
             desired = missing_vifs.get(vif["device"])
-            # A pool of another version may lack some settings.
-            settings = [x for x in VifConfig.__struct_fields__ if x in vif and x in (desired or ())]
-            if desired and all(desired[name] == vif[name] for name in settings):
+            if desired and _has_same_settings(vif, desired):
                 del missing_vifs[vif["device"]]
             else:
-                self.remote.call("VIF.destroy", ref)
+                api(self.remote).VIF.destroy(ref)
         for vif in missing_vifs.values():
-            self.remote.call("VIF.create", vif)
+            api(self.remote).VIF.create(vif)
 
     def _copy_vtpm(self) -> None:
         """Copy the VM's TPM state to the remote VM, or set `omission` if that is unsupported.
@@ -410,8 +421,8 @@ class SiteReplicator:
         If the VM has no TPM, any VTPM of the remote VM is destroyed.
         """
         if self._snapshot.vtpm is None:
-            for old in self.remote.call("VM.get_VTPMs", self._replica):
-                self.remote.call("VTPM.destroy", old)
+            for old in api(self.remote).VM.get_VTPMs(self._replica):
+                api(self.remote).VTPM.destroy(old)
         elif not restore_tpm(self.remote, self._replica, self._snapshot.vtpm):
             self.omission = (
                 f"replicated without its TPM, which no host of pool {self.remote_name} supports"
@@ -419,7 +430,7 @@ class SiteReplicator:
 
     # --- failback
 
-    def _request_role_reversal(self, vm: str, record: Record) -> None:
+    def _request_role_reversal(self, vm: str, record: VmRecord) -> None:
         """Ask the remote pool to turn its own instance of the VM into a replica, if allowed.
 
         The request requires `takes_over` and a halted remote VM.
@@ -439,7 +450,7 @@ class SiteReplicator:
                 "pool once the VM here is shut down. To keep the VM here instead, shut it down "
                 "in the other pool, and enable its replication here again"
             )
-        if self.remote.call("VM.get_power_state", vm) != "Halted":
+        if api(self.remote).VM.get_power_state(vm) != "Halted":
             if record["power_state"] == "Halted":
                 raise SiteError(
                     f"{name} is running in pool {self.remote_name}, and is halted here. To keep the "
@@ -449,7 +460,7 @@ class SiteReplicator:
                 f"{name} is also running in pool {self.remote_name}. Shut down the instance that you do "
                 "not want to keep; its disks will be saved as a snapshot"
             )
-        self.remote.call("VM.switch_over", vm, True)
+        api(self.remote).VM.switch_over(vm, True)
         raise SiteError(
             f"pool {self.remote_name} was asked to turn its instance of {name} into a replica of "
             "this VM"
@@ -464,4 +475,4 @@ class SiteReplicator:
         """
         for snapshot in snapshots_of(self.local, self.vm):
             if working_snapshot_of(snapshot) == self.working_snapshot:
-                self.local.call("VM.convert_to_replica", snapshot["ref"])
+                api(self.local).VM.convert_to_replica(snapshot["ref"])

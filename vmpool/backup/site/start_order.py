@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
-from typing import Any
 
 from shared.limits.ranges import DELAY_RANGE
 from shared.settings.definitions import NEEDS
@@ -21,10 +20,9 @@ from shared.xenapi.jobs import (
 )
 from shared.xenapi.vm_keys import FOLDER, IN_FOLDER, IN_GROUP, WITH_TAG
 from vmpool.backup.site.failover import HANDOVER_POLL_INTERVAL_S
+from vmpool.client.api import VmRecord, api
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
-
-Record = dict[str, Any]
 
 
 @dataclass(slots=True, eq=False)
@@ -41,7 +39,7 @@ class _Entry:
     """
 
     ref: str
-    record: Record
+    record: VmRecord
     lane: tuple[str, frozenset[str]]
     rank: tuple[bool, int]
     dependencies: "list[_Entry]" = field(default_factory=list)
@@ -56,8 +54,8 @@ class _Entry:
 def run_in_start_order(
     client: PoolClient,
     progress: Progress,
-    vms: list[tuple[str, Record]],
-    fail_over: Callable[[str, Record], Iterator[None]],
+    vms: list[tuple[str, VmRecord]],
+    fail_over: Callable[[str, VmRecord], Iterator[None]],
 ) -> None:
     """Run the generator `fail_over` to completion for each VM, in the VMs' start order.
 
@@ -106,14 +104,14 @@ def _may_begin(entry: _Entry, entries: list[_Entry], waited_s: float) -> bool:
     return len(running) < (1 if waited_s < SAME_ORDER_WAIT_S_MAX else CONCURRENT_FAILOVERS_MAX)
 
 
-def _build_entries(client: PoolClient, vms: list[tuple[str, Record]]) -> list[_Entry]:
+def _build_entries(client: PoolClient, vms: list[tuple[str, VmRecord]]) -> list[_Entry]:
     """Return the VMs in start order: negative orders last, and none before its dependencies.
 
     A VM's rank is raised to that of its dependencies. Dependencies on VMs outside `vms` are
     ignored, and the VMs of a cycle lose their dependencies.
     """
-    subjects = client.call("subject.get_all_records").values()
-    granted_scopes = frozenset(x for subject in subjects for x in subject.get("scope", ()))
+    subjects = api(client).subject.get_all_records().values()
+    granted_scopes = frozenset(x for subject in subjects for x in subject["scope"])
     by_uuid = {}
     for ref, record in vms:
         order, scope = (
@@ -145,9 +143,9 @@ def _sort_removing_cycles(graph: dict[_Entry, list[_Entry]]) -> list[_Entry]:
             graph.update({entry: [] for entry in cycle.args[1]})
 
 
-def _scope_selectors(client: PoolClient, record: Record) -> Iterator[str]:
+def _scope_selectors(client: PoolClient, record: VmRecord) -> Iterator[str]:
     """Yield each scope selector that matches a VM: its tags, groups and enclosing folders."""
     yield from (WITH_TAG + tag for tag in record["tags"])
-    yield from (IN_GROUP + client.call("VM_group.get_uuid", x) for x in record.get("groups", ()))
+    yield from (IN_GROUP + api(client).VM_group.get_uuid(x) for x in record["groups"])
     parts = [part for part in record["other_config"].get(FOLDER, "").split("/") if part]
     yield from (f"{IN_FOLDER}/{'/'.join(parts[: depth + 1])}" for depth in range(len(parts)))

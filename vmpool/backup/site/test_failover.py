@@ -7,7 +7,7 @@ The clone is deleted afterwards, or by the next test if the process is killed.
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Final
 
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import JobPurpose
@@ -19,12 +19,11 @@ from vmpool.backup.restore.verify import (
     wait_for_boot,
 )
 from vmpool.backup.site.replication import last_replica, replica_timestamp
-from vmpool.backup.transfer.snapshots import json_fields
 from vmpool.client.alerts import create_alert
-from vmpool.client.disks import restore_tpm
+from vmpool.client.api import api, task_api
+from vmpool.client.disks import SnapshotRecord, restore_tpm
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Notice, Progress
-from vmpool.client.tasks import run_task
 
 TEST_PASSED: Final = "VM_TEST_FAILOVER_PASSED"
 
@@ -35,7 +34,7 @@ def boot_replica(
     vm: str,
     criteria: BootCriteria,
     time_prefix: str = "",
-) -> dict[str, Any]:
+) -> dict[str, str | int]:
     """Boot a clone of a VM's replica, raise an informational alert, and return the result.
 
     The clone runs in an isolated network, and is destroyed afterwards.
@@ -51,20 +50,18 @@ def boot_replica(
     Raises:
         ClientError: The clone could not be started, or did not boot in time.
     """
-    record = client.call("VM.get_record", vm)
+    record = api(client).VM.get_record(vm)
     name = record["name_label"]
     pattern, ports = resolve_boot_criteria(record["other_config"], criteria.expected, criteria.port)
     replica, started_at = last_replica(client, vm, time_prefix), time.monotonic()
     timestamp = replica_timestamp(replica)
     job = OwningJob(JobPurpose.BOOT_TEST, record["uuid"])
     with _temporary_clone(client, progress, replica, f"{name} (test failover)", job) as clone:
-        for vtpm in client.call("VM.get_VTPMs", vm):
-            restore_tpm(client, clone, client.call("VTPM.get_contents", vtpm))
-        run_task(
-            client, progress, "VM.start", clone, False, False, label=f"Starting a replica of {name}"
-        )
+        for vtpm in api(client).VM.get_VTPMs(vm):
+            restore_tpm(client, clone, api(client).VTPM.get_contents(vtpm))
+        task_api(client, progress, f"Starting a replica of {name}").VM.start(clone, False, False)
         progress.notify(f"Waiting for the replica of {name} to boot")
-        has_network = bool(client.call("VM.get_VIFs", clone))
+        has_network = bool(api(client).VM.get_VIFs(clone))
         evidence = wait_for_boot(
             client, clone, pattern, ports if has_network else (), criteria.timeout_s
         )
@@ -85,7 +82,7 @@ def boot_replica(
 
 @contextmanager
 def _temporary_clone(
-    client: PoolClient, progress: Progress, replica: dict[str, Any], name: str, job: OwningJob
+    client: PoolClient, progress: Progress, replica: SnapshotRecord, name: str, job: OwningJob
 ) -> Iterator[str]:
     """Clone a replica into an isolated network, yield its reference, and then destroy it.
 
@@ -94,22 +91,15 @@ def _temporary_clone(
     """
     remove_job_objects(client, job)
     try:
-        task = run_task(
-            client,
-            progress,
-            "VM.clone_replica",
-            replica["ref"],
-            name,
-            label=f"Cloning {replica['name_label']}",
-        )
-        clone = task.value
-        client.call("VM.set_is_a_template", clone, False)
-        vifs = client.call("VM.get_VIFs", clone)
+        progress_label = f"Cloning {replica['name_label']}"
+        clone = task_api(client, progress, progress_label).VM.clone_replica(replica["ref"], name)
+        api(client).VM.set_is_a_template(clone, False)
+        vifs = api(client).VM.get_VIFs(clone)
         network = create_isolated_network(client, job) if vifs else ""
         for ref in vifs:
-            vif = json_fields(client.call("VIF.get_record", ref))
-            client.call("VIF.destroy", ref)
-            client.call("VIF.create", {**vif, "network": network})
+            vif = api(client).VIF.get_record(ref)
+            api(client).VIF.destroy(ref)
+            api(client).VIF.create({**vif, "network": network})
         yield clone
     finally:
         client.disconnect()

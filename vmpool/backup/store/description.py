@@ -11,6 +11,7 @@ from shared.backup.restore_points import SEQUENCE_MAX
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.transfer.snapshots import Snapshot, json_fields
+from vmpool.client.api import api
 from vmpool.client.lookup import pool_uuid
 from vmpool.client.pool_client import NULL, PoolClient
 
@@ -53,8 +54,8 @@ class PassedBootTest(Struct, frozen=True, kw_only=True):
 class Backup(Struct, frozen=True, kw_only=True):
     """The description of a backup, as stored in backup.json.
 
-    The records have XenAPI's fields. A VBD's `VDI` is a disk UUID, and a VIF's `network` is a key
-    of `networks`.
+    The records have the XenAPI fields of the build that wrote them, so they are not typed like the
+    API's records. A VBD's `VDI` is a disk UUID, and a VIF's `network` is a key of `networks`.
 
     Attributes:
         vm: The VM's UUID.
@@ -145,7 +146,7 @@ def describe_backup(
     """
     disks, vbds = [], []
     for disk in snapshot.disks:
-        vdi = client.call("VDI.get_uuid", disk.vdi["snapshot_of"])
+        vdi = api(client).VDI.get_uuid(disk.vdi["snapshot_of"])
         disks.append(Disk(vdi=vdi, name=disk.vdi["name_label"], size=disk.size, snapshot=disk.uuid))
         vbds.append({**disk.vbd, "VDI": vdi})
     vbds += [{**vbd, "VDI": NULL, "empty": True} for vbd in snapshot.drives]

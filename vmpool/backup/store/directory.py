@@ -97,6 +97,7 @@ from vmpool.backup.transfer.parallel import MonitorFactory
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.run import Mode
 from vmpool.backup.transfer.snapshots import Snapshot, SnapshotDisk
+from vmpool.client.api import api
 from vmpool.client.errors import OperationError, wrap_os_error
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Notice, Progress
@@ -683,7 +684,7 @@ class DirectoryWriter:
         the Unix time, like a hybrid logical clock. That orders the backup relative to targets that
         the pool does not currently know. The number is capped at SEQUENCE_MAX.
         """
-        records = self._client.call("VM_backup.get_all_records_where", f'field "VM_uuid" = "{vm}"')
+        records = api(self._client).VM_backup.get_all_records_where(f'field "VM_uuid" = "{vm}"')
         known = [
             point.sequence for record in records.values() for point in restore_points_of(record)
         ]
@@ -745,4 +746,4 @@ def _encode_description(backup: Backup) -> bytes:
 
 def _is_thick(client: PoolClient, disk: SnapshotDisk) -> bool:
     """Return whether a disk is in an SR whose volumes are thick-provisioned."""
-    return type_or_default(client.call("SR.get_type", disk.vdi["SR"])).is_thick
+    return type_or_default(api(client).SR.get_type(disk.vdi["SR"])).is_thick

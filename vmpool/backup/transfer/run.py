@@ -38,6 +38,7 @@ from vmpool.backup.transfer.snapshots import (
     take_snapshot,
     wait_for_snapshot,
 )
+from vmpool.client.api import api
 from vmpool.client.disks import destroy_with_disks
 from vmpool.client.errors import ApiError, ClientError
 from vmpool.client.pool_client import PoolClient
@@ -128,7 +129,7 @@ def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co
         transfer_disks(client, progress, progress_label, jobs, rate_limit=writer.rate_limit)
         result = writer.complete()
     if writer.mode is Mode.RESUMABLE:
-        client.call("VM.complete_working_snapshot", ref)
+        api(client).VM.complete_working_snapshot(ref)
     try:
         _delete_working_snapshots(
             client, vm, writer.working_snapshot, keep=[] if writer.mode is Mode.FULL else [ref]
@@ -174,7 +175,7 @@ def _working_snapshot(
             else take_snapshot(client, progress, vm, _incomplete(writer.working_snapshot))
         )
         return
-    before = client.call("VM.get_snapshots", vm)
+    before = api(client).VM.get_snapshots(vm)
     try:
         yield take_snapshot(client, progress, vm, writer.working_snapshot)
     except BaseException:

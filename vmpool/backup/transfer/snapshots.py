@@ -1,19 +1,29 @@
 """Takes, finds and describes the working snapshots from which VMs are transferred."""
 
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from shared.backup.managed_state import WorkingSnapshot, decode_state
 from shared.xenapi.enums import Quiescence, SnapshotState
 from vmpool.backup.errors import BackupError
+from vmpool.client.api import (
+    Fields,
+    NetworkRecord,
+    VbdRecord,
+    VdiRecord,
+    VifRecord,
+    VmRecord,
+    api,
+    task_api,
+)
 from vmpool.client.disks import snapshots_of
 from vmpool.client.errors import ApiError
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress
-from vmpool.client.tasks import run_task
 
 # A guest may take a minute to freeze its file systems, and another minute to thaw them.
 SNAPSHOT_TIMEOUT_S: Final = 180.0
@@ -22,7 +32,11 @@ BUSY: Final = "OTHER_OPERATION_IN_PROGRESS"
 HOST_OFFLINE: Final = "HOST_OFFLINE"
 POLL_INTERVAL_S: Final = 0.5
 
-Record = dict[str, Any]
+
+class AttachedDisk(VbdRecord):
+    """The record of a VBD that has a disk, with the VBD's reference."""
+
+    ref: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,13 +45,13 @@ class SnapshotDisk:
 
     uuid: str
     size: int
-    vdi: Record
-    vbd: Record
+    vdi: VdiRecord
+    vbd: VbdRecord
 
     @property
     def device(self) -> str:
         """The disk's position in the VM (the VBD's `userdevice`)."""
-        return str(self.vbd["userdevice"])
+        return self.vbd["userdevice"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,11 +71,11 @@ class Snapshot:
 
     uuid: str
     taken_at: str
-    vm: Record
+    vm: VmRecord
     disks: tuple[SnapshotDisk, ...]
-    drives: tuple[Record, ...]
-    vifs: tuple[Record, ...]
-    networks: dict[str, Record]
+    drives: tuple[VbdRecord, ...]
+    vifs: tuple[VifRecord, ...]
+    networks: dict[str, NetworkRecord]
     vtpm: str | None
     quiescence: Quiescence
 
@@ -75,13 +89,13 @@ def take_snapshot(client: PoolClient, progress: Progress, vm: str, working: Work
     Raises:
         ApiError: The VM is still busy, or the pool rejected the snapshot for another reason.
     """
-    progress_label = f"Snapshotting {client.call('VM.get_name_label', vm)}"
+    progress_label = f"Snapshotting {api(client).VM.get_name_label(vm)}"
     arguments = working.purpose.value, working.target, working.state is SnapshotState.INCOMPLETE
     deadline, was_offline = time.monotonic() + SNAPSHOT_TIMEOUT_S, False
     while True:
         try:
-            task = run_task(
-                client, progress, "VM.create_working_snapshot", vm, *arguments, label=progress_label
+            return task_api(client, progress, progress_label).VM.create_working_snapshot(
+                vm, *arguments
             )
         except ApiError as api_error:
             if api_error.code == HOST_OFFLINE and not was_offline:
@@ -89,8 +103,6 @@ def take_snapshot(client: PoolClient, progress: Progress, vm: str, working: Work
             elif api_error.code != BUSY or time.monotonic() > deadline:
                 raise
             time.sleep(POLL_INTERVAL_S)
-        else:
-            return task.value
 
 
 def wait_for_snapshot(client: PoolClient, vm: str) -> None:
@@ -99,7 +111,7 @@ def wait_for_snapshot(client: PoolClient, vm: str) -> None:
     A timeout is not an error.
     """
     deadline = time.monotonic() + SNAPSHOT_TIMEOUT_S
-    current_operations = partial(client.call, "VM.get_current_operations", vm)
+    current_operations = partial(api(client).VM.get_current_operations, vm)
     while "snapshot" in current_operations().values() and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)
 
@@ -111,39 +123,39 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         BackupError: The pool is deleting the snapshot, so some of its disks may be missing.
     """
     record, snapshot_record = (
-        client.call("VM.get_record", vm),
-        client.call("VM.get_record", snapshot),
+        api(client).VM.get_record(vm),
+        api(client).VM.get_record(snapshot),
     )
-    vbds = [client.call("VBD.get_record", ref) for ref in snapshot_record["VBDs"]]
+    vbds = [api(client).VBD.get_record(ref) for ref in snapshot_record["VBDs"]]
     disks = []
     for vbd in filter(_is_disk, vbds):
-        vdi = client.call("VDI.get_record", vbd["VDI"])
+        vdi = api(client).VDI.get_record(vbd["VDI"])
         disks.append(
             SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
         )
     # This check must follow the reading of the disks. The pool marks a working snapshot before it
     # deletes the snapshot's first disk.
-    working = working_snapshot_of(client.call("VM.get_record", snapshot))
+    working = working_snapshot_of(api(client).VM.get_record(snapshot))
     if working is not None and working.state is SnapshotState.DELETING:
         raise BackupError(
             f"{record['name_label']} was not transferred, because its backups or replication were "
             "turned off"
         )
-    vifs = tuple(client.call("VIF.get_record", ref) for ref in record["VIFs"])
+    vifs = tuple(api(client).VIF.get_record(ref) for ref in record["VIFs"])
     return Snapshot(
         uuid=snapshot_record["uuid"],
         taken_at=to_iso_date(snapshot_record["snapshot_time"]),
         vm=record,
-        quiescence=Quiescence(snapshot_record.get("snapshot_quiescence", Quiescence.UNKNOWN)),
+        quiescence=Quiescence(snapshot_record["snapshot_quiescence"]),
         disks=tuple(disks),
         drives=tuple(vbd for vbd in vbds if vbd["type"] == "CD"),
         vifs=vifs,
-        networks={x["network"]: client.call("network.get_record", x["network"]) for x in vifs},
-        vtpm=next((client.call("VTPM.get_contents", ref) for ref in record["VTPMs"]), None),
+        networks={x["network"]: api(client).network.get_record(x["network"]) for x in vifs},
+        vtpm=next((api(client).VTPM.get_contents(ref) for ref in record["VTPMs"]), None),
     )
 
 
-def working_snapshot_of(record: Record) -> WorkingSnapshot | None:
+def working_snapshot_of(record: VmRecord) -> WorkingSnapshot | None:
     """Return the owner and state of a working snapshot, or None for any other VM record."""
     return decode_state(record["working_snapshot"], WorkingSnapshot)
 
@@ -153,22 +165,24 @@ def find_working_snapshots(client: PoolClient, vm: str, *wanted: WorkingSnapshot
     return [each["ref"] for each in snapshots_of(client, vm) if working_snapshot_of(each) in wanted]
 
 
-def disks_by_device(client: PoolClient, vm: str) -> dict[str, Record]:
+def disks_by_device(client: PoolClient, vm: str) -> dict[str, AttachedDisk]:
     """Return the VBD records of a VM's disks by `userdevice`, with the reference as `ref`."""
-    vbds = [{**client.call("VBD.get_record", x), "ref": x} for x in client.call("VM.get_VBDs", vm)]
+    vbds: list[AttachedDisk] = [
+        {**api(client).VBD.get_record(x), "ref": x} for x in api(client).VM.get_VBDs(vm)
+    ]
     return {vbd["userdevice"]: vbd for vbd in filter(_is_disk, vbds)}
 
 
-def _is_disk(vbd: Record) -> bool:
-    return bool(vbd["type"] == "Disk" and vbd["VDI"] != NULL)
+def _is_disk(vbd: VbdRecord) -> bool:
+    return vbd["type"] == "Disk" and vbd["VDI"] != NULL
 
 
 def srs_of(client: PoolClient, vm: str) -> set[str]:
     """Return the references of the SRs that contain a VM's disks."""
-    return {client.call("VDI.get_SR", vbd["VDI"]) for vbd in disks_by_device(client, vm).values()}
+    return {api(client).VDI.get_SR(vbd["VDI"]) for vbd in disks_by_device(client, vm).values()}
 
 
-def json_fields(record: Record) -> Record:
+def json_fields(record: Mapping[str, object]) -> Fields:
     """Return a record without its timestamps and other values that are not JSON types.
 
     No object is created with a timestamp, so a restore or a replica does not need these values.

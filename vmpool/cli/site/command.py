@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -16,6 +16,7 @@ from vmpool.backup.site.failover import RESPONSE_TIMEOUT_S, Failover, open_failo
 from vmpool.backup.site.start_order import run_in_start_order
 from vmpool.backup.site.test_failover import boot_replica
 from vmpool.client.alerts import AlertingBatch
+from vmpool.client.api import VmRecord
 from vmpool.client.batch import Batch
 from vmpool.client.errors import ClientError, NotFound, UsageError
 from vmpool.client.lookup import find
@@ -77,7 +78,7 @@ def failover(
         replicas = select_replicas(attempts, terminal, vms or [], tag or [], select_all=select_all)
         sources: dict[str, Failover | ClientError] = {}
 
-        def steps(ref: str, record: dict[str, Any]) -> Iterator[None]:
+        def steps(ref: str, record: VmRecord) -> Iterator[None]:
             name, source = record["name_label"], record["held_replica"]["source"]
             if source not in sources:
                 # An unreachable pool is tried only once, and only its own VMs fail.
@@ -250,7 +251,7 @@ def select_replicas(
     tags: list[str],
     *,
     select_all: bool,
-) -> list[tuple[str, dict[str, Any]]]:
+) -> list[tuple[str, VmRecord]]:
     """Return the reference and record of each replica that the arguments select.
 
     A replica of another pool's VM is selected if it is in `names`, has one of `tags`, or

@@ -6,7 +6,7 @@ status, and fail over to a replica.
 
 import time
 from datetime import UTC, datetime
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 from rich.text import Text
@@ -21,7 +21,7 @@ from vmpool.cli.vm.replication_edits import (
     target_site,
 )
 from vmpool.client.confirmation import confirm
-from vmpool.client.disks import disks_of, snapshots_of
+from vmpool.client.disks import SnapshotRecord, disks_of, snapshots_of
 from vmpool.client.errors import ApiError, Interrupted, NotFound, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, YesFlag, pool_session
@@ -42,7 +42,7 @@ _EVERY_HELP: Final = (
 _UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3_600}
 
 
-def replicas_of(client: PoolClient, vm: str) -> list[dict[str, Any]]:
+def replicas_of(client: PoolClient, vm: str) -> list[SnapshotRecord]:
     """Return the records of a VM's replicas in this pool, newest first, with a `ref` key.
 
     A replica is a snapshot whose `replicates` is set. If that field has another snapshot's UUID,
@@ -56,14 +56,14 @@ def replicas_of(client: PoolClient, vm: str) -> list[dict[str, Any]]:
     return sorted(found, key=lambda record: str(record["snapshot_time"]), reverse=True)
 
 
-def _has_snapshots(client: PoolClient, vm: dict[str, Any]) -> bool:
+def _has_snapshots(client: PoolClient, vm: SnapshotRecord) -> bool:
     """Return whether any disk of a VM record is a snapshot VDI."""
     vbds = [client.call("VBD.get_record", vbd) for vbd in vm["VBDs"]]
     disks = [vbd["VDI"] for vbd in vbds if vbd["type"] == "Disk" and vbd["VDI"] != NULL]
     return any(client.call("VDI.get_is_a_snapshot", disk) for disk in disks)
 
 
-def replica_time(replica: dict[str, Any]) -> str:
+def replica_time(replica: SnapshotRecord) -> str:
     """Return the time of a replica's snapshot in ISO 8601 (UTC)."""
     from vmpool.client.output.dates import to_iso_date
 

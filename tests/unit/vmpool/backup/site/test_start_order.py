@@ -33,7 +33,7 @@ class Site:
         """Fail over VMs with these settings, and return when each has started."""
         started = {}
 
-        def fail_over(name: str, record: dict[str, Any]) -> Iterator[None]:
+        def fail_over(name: str, record: Any) -> Iterator[None]:
             while self.now < record.get("shutdown_s", 0):
                 yield
             started[name] = self.now
@@ -43,10 +43,13 @@ class Site:
             "order": "0",
             "start_delay": "0",
             "tags": [],
+            "groups": [],
             "other_config": {},
             "held_replica": {},
         }
-        records = [(name, {**plain, "uuid": derive(name, "VM"), **x}) for name, x in vms.items()]
+        records: list[Any] = [
+            (name, {**plain, "uuid": derive(name, "VM"), **x}) for name, x in vms.items()
+        ]
         client = cast("PoolClient", self)
         start_order.run_in_start_order(client, BackgroundProgress(), records, fail_over)
         return started

@@ -20,7 +20,7 @@ def taken_after(codes: list[str], monkeypatch: pytest.MonkeyPatch) -> str:
             raise ApiError([codes.pop(0)])
         return SimpleNamespace(value="snapshot")
 
-    monkeypatch.setattr(snapshots, "run_task", run_task)
+    monkeypatch.setattr("vmpool.client.api.run_task", run_task)
     monkeypatch.setattr(snapshots, "POLL_INTERVAL_S", 0.0)
     client: Any = SimpleNamespace(call=lambda *_: "web")
     working = WorkingSnapshot(SnapshotPurpose.BACKUP, "store")
