@@ -42,6 +42,7 @@ from pool_master.core.rules.internal_errors import (
 )
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.schema.datamodel import shell_call
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import AnyOperation, HostOperationRecord, Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
@@ -79,17 +80,26 @@ class DeclareDead:
 EPOCHS_SKIPPED: Final = 1_000_000
 
 
-def decide_lease_lost(pool: Pool, host: HostRef, evidence: str) -> list[ev.Event]:
+def decide_lease_lost(
+    pool: Pool, host: HostRef, evidence: str, *, silence_us: int | None = None
+) -> list[ev.Event]:
     """Return the events that declare a host dead after it has certainly self-fenced.
 
     Guests that are exempt from self-fencing are recorded as survivors, which may still be running.
-    `evidence` is a text for the event log.
+    `evidence` and `silence_us` are the fields of `HostDeclaredDead`.
     """
-    return decide_host_lost(pool, host, evidence, survivors=survivors_on(pool, host))
+    return decide_host_lost(
+        pool, host, evidence, survivors=survivors_on(pool, host), silence_us=silence_us
+    )
 
 
 def decide_host_lost(
-    pool: Pool, host: HostRef, evidence: str, *, survivors: tuple[VmRef, ...] = ()
+    pool: Pool,
+    host: HostRef,
+    evidence: str,
+    *,
+    survivors: tuple[VmRef, ...] = (),
+    silence_us: int | None = None,
 ) -> list[ev.Event]:
     """Return the events that declare a host dead, and end or reassign its operations.
 
@@ -103,13 +113,18 @@ def decide_host_lost(
         evidence: the proof that the guests have stopped, as text for the event log.
         survivors: the VMs that may still run on the host. Operations on these VMs and their disks
             wait for the host.
+        silence_us: the time since the host's last lease, if the expiry of that lease is the proof.
     """
     if not pool.may_run_guests(host):
         return []
     skipped = EPOCHS_SKIPPED if host in pool.unconfirmed_hosts else 0
     events: list[ev.Event] = [
         ev.HostDeclaredDead(
-            host=host, evidence=evidence, survivors=survivors, epochs_skipped=skipped
+            host=host,
+            evidence=evidence,
+            silence_us=silence_us,
+            survivors=survivors,
+            epochs_skipped=skipped,
         )
     ]
     decided: set[TaskRef] = set()
@@ -190,10 +205,15 @@ def decide_power_fenced(
     """
     draft = Draft(pool, context)
     draft.add(*decide_host_dead(draft.pool, ref, evidence))
-    reason = f"the pool has cut the power of {pool.hosts[ref].name_label}"
     for vm in _residents(draft.pool, ref):
         if not is_bound(draft.pool, vm) and (ends := _reset_if_safe(draft.pool, vm)):
-            draft.add(*ends, ev.VmRestartScheduled(vm=vm.ref, reason=reason, is_unconditional=True))
+            restart = ev.VmRestartScheduled(
+                vm=vm.ref,
+                cause=RestartCause.HOST_POWER_FENCED,
+                failed_host_name=pool.hosts[ref].name_label,
+                is_unconditional=True,
+            )
+            draft.add(*ends, restart)
     return draft.events
 
 

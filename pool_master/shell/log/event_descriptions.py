@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from pool_master.core.schema.units import describe_offset, format_size
+from pool_master.core.state.ha.restart import RestartCause, describe_restart
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import UTC_NAME, format_clock
 
@@ -141,7 +142,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "FailoverForecastFailed": "the failover forecast failed: {error}",
     "VmDowntimeChanged": "the downtime of the protected VM {vm} was updated",
     "VmGuestAlertsChanged": "the active alerts about the guest of {vm} were updated",
-    "VmRestartScheduled": "a restart of {vm} was scheduled: {reason}",
+    "VmRestartScheduled": "a restart of {vm} was scheduled: {cause}",
     "VmRestartMemoryReserved": "the memory reservation for the restart of {vm} changed",
     "VmRestartAttempted": "{vm} is being restarted on {host}",
     "VmRestartWaitLimited": "the restart of {vm} got a deadline after a long wait for other VMs",
@@ -433,6 +434,9 @@ def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> 
         words["place"] = _Word(_host_phrase(detail, name_of))
     if event_type in {"VbdCreated", "VifCreated"}:
         words["vm"] = _Word(name_of(detail["config"]["VM"]))
+    if event_type == "VmRestartScheduled" and detail.get("cause") in set(RestartCause):
+        host, obstacle = detail.get("failed_host_name", ""), detail.get("obstacle", "")
+        words["cause"] = _Word(describe_restart(RestartCause(detail["cause"]), host, obstacle))
     if event_type in _ACCESS_EVENTS:
         words |= {key: _Word(text) for key, text in _access_words(detail, name_of).items()}
     words |= {key: _Word(text) for key, text in _computed_words(event_type, detail).items()}
