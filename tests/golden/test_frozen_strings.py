@@ -136,6 +136,6 @@ def test_web_ui_does_not_recognise_working_snapshots_by_name() -> None:
 
 
 def test_web_ui_selects_reasons_by_topic() -> None:
-    selections = re.findall(r"<Expla\w+ .*\btopics=\{\[(.*)\]\}", web_ui_source())
+    selections = re.findall(r"\btopics=\{\[(.*?)\]\}", web_ui_source(), re.DOTALL)
     topics = {topic for each in selections for topic in re.findall(r'["`]([\w ]+)["`:]', each)}
     assert topics == {topic.value for topic in Topic}
