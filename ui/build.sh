@@ -19,9 +19,7 @@ command -v npm >/dev/null || {
 npm ci --ignore-scripts --prefer-offline --no-fund --no-audit --loglevel=error
 node_modules/.bin/tsc
 rm -rf "$OUT"
-# Code splitting moves lazily loaded modules, such as consoles and charts, into separate files.
-node_modules/.bin/esbuild src/main.tsx src/main.css --bundle --minify --splitting --format=esm --target=es2022 --legal-comments=none \
-    --chunk-names='[name]-[hash]' --loader:.woff2=file --log-level=warning --outdir="$OUT"
+node bundle.js "$OUT"
 # Add preload links, so that the browser fetches the imports of main.js in parallel with main.js.
 readonly SCRIPT='<script type="module"'
 {

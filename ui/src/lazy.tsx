@@ -1,7 +1,4 @@
 // Lazy loading of components, which keeps the initial download small.
-//
-// Each lazily loaded module imports main.tsx, which has already run by then. esbuild writes one chunk for each set of
-// modules that share code, so it would otherwise split the initial download into dozens of files that compress badly.
 
 import { signal, type Signal } from "@preact/signals";
 import type { ComponentType } from "preact";

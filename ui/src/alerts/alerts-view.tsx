@@ -1,6 +1,5 @@
 // The Alerts view: the active alerts, most urgent first, and the resolved alerts.
 
-import "../main"; // see lazy.tsx
 import { pastRecords } from "../api/live";
 import type { Alert } from "../api/records";
 import { isPermitted } from "../api/role";

@@ -1,6 +1,5 @@
 // The Backups view: the backup schedules, followed by each VM's restore points.
 
-import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import { runAndReport } from "../api/tasks";

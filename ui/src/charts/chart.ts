@@ -1,6 +1,5 @@
 // Draws one chart with uPlot, in the colours of the web UI.
 
-import "../main"; // see lazy.tsx
 import uPlot from "uplot";
 import { formatAxis } from "../time";
 

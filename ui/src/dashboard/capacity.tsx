@@ -5,14 +5,12 @@ import { records } from "../api/live";
 import type { Master } from "../api/records";
 import { Icon, type IconName } from "../icon";
 import { lazy } from "../lazy";
-import { loadOf } from "../model/load";
+import { cpuUsage, loadOf, sum } from "../model/load";
 import { formatBytes, hasFailed, hosts, isJoining, pluralize } from "../model/view";
 import { Bar, formatPercent, SeverityIcon, usageSeverity } from "../severity";
 
 const HostTrend = lazy(async () => (await import("./trends")).HostTrend);
 const StorageTrend = lazy(async () => (await import("./trends")).StorageTrend);
-
-export const sum = (values: number[]) => values.reduce((total, value) => total + value, 0);
 
 export function Capacity({
   masters,
@@ -95,16 +93,6 @@ export function Capacity({
 function describeQuorum(masters: Master[]): string {
   if (masters.length < 2) return masters.length ? "Quorum: 1 master, no redundancy" : "";
   return `Quorum: ${masters.filter(({ state }) => state !== "unreachable").length} of ${masters.length} masters`;
-}
-
-/** Return the mean CPU usage of the hosts for which `usageOf` has a value, weighted by their numbers of CPUs. */
-export function cpuUsage(usageOf: (uuid: string) => number | undefined): number | undefined {
-  const known = hosts.value
-    .map((host) => [usageOf(host.uuid), Number(host.cpu_info.cpu_count ?? 1)])
-    .filter(([usage]) => usage !== undefined);
-  return known.length
-    ? sum(known.map(([usage, cpus]) => usage! * cpus!)) / sum(known.map(([, cpus]) => cpus!))
-    : undefined;
 }
 
 /** A tile shows a `figure`, or a `usage` from 0 to 1, which gets a severity icon if it is high. */

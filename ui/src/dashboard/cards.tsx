@@ -1,6 +1,5 @@
 // The lower part of the dashboard: hosts, busiest VMs, protection and tasks.
 
-import "../main"; // see lazy.tsx
 import { pastRecords, records } from "../api/live";
 import { isInProgress } from "../api/tasks";
 import { Card, EmptyState } from "../card";

@@ -1,6 +1,5 @@
 // The first-run checklist, which the dashboard shows until the pool has a VM.
 
-import "../main"; // see lazy.tsx
 import { pastRecords, records } from "../api/live";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";

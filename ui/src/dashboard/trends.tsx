@@ -1,14 +1,13 @@
 // The trends of the capacity tiles. CPU and memory come from the hosts' metrics, and storage from the event log.
 
-import "../main"; // see lazy.tsx
 import { fetchMetrics, type Metrics } from "../api/metrics";
 import type { Sr } from "../api/records";
 import { fetchEventsOfType, type LogEvent } from "../history/log";
+import { cpuUsage, sum } from "../model/load";
 import { hosts } from "../model/view";
 import { Bar, formatPercent, usageSeverity } from "../severity";
 import { formatMoment } from "../time";
 import { useQuery } from "../use-query";
-import { cpuUsage, sum } from "./capacity";
 
 /** With more hosts than this, the trends use one sample per minute, which keeps the responses small. */
 const FINE_HOSTS_MAX = 16;

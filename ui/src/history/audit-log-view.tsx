@@ -1,6 +1,5 @@
 // The Audit log view, with filters for user, category, outcome and date. The filters are part of the URL.
 
-import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { Checkbox, Options, type Option } from "../form";

@@ -1,6 +1,5 @@
 // The timeline: a slider over the event log, buttons that step through events, and the changes since the selected time.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { useMemo } from "preact/hooks";
 import { pastRecords } from "../api/live";

@@ -1,6 +1,5 @@
 // Shows the command that joins a new host to the pool.
 
-import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { pool } from "../model/view";

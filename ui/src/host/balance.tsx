@@ -1,6 +1,5 @@
 // The overloaded hosts, each with the migration that load balancing recommends.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
 import type { Ref } from "../api/records";

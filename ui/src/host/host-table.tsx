@@ -1,6 +1,5 @@
 // The table of hosts.
 
-import "../main"; // see lazy.tsx
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { Badge, Meter } from "../severity";

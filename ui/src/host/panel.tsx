@@ -1,6 +1,5 @@
 // The host panel: status, performance, actions, and the preview of a failure or evacuation.
 
-import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { isPermitted, permissionError } from "../api/role";

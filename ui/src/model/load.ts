@@ -3,7 +3,7 @@
 import { computed, signal } from "@preact/signals";
 import { pastRecords } from "../api/live";
 import { fetchMetrics } from "../api/metrics";
-import { guests } from "./view";
+import { guests, hosts } from "./view";
 
 const POLL_INTERVAL_MS = 5_000;
 const SAMPLE_WINDOW_S = 20;
@@ -18,6 +18,18 @@ const loads = signal<ReadonlyMap<string, number>>(new Map());
  */
 export function loadOf(uuid: string): number | undefined {
   return pastRecords.value ? undefined : loads.value.get(uuid);
+}
+
+export const sum = (values: number[]) => values.reduce((total, value) => total + value, 0);
+
+/** Return the mean CPU usage of the hosts for which `usageOf` has a value, weighted by their numbers of CPUs. */
+export function cpuUsage(usageOf: (uuid: string) => number | undefined): number | undefined {
+  const known = hosts.value
+    .map((host) => [usageOf(host.uuid), Number(host.cpu_info.cpu_count ?? 1)])
+    .filter(([usage]) => usage !== undefined);
+  return known.length
+    ? sum(known.map(([usage, cpus]) => usage! * cpus!)) / sum(known.map(([, cpus]) => cpus!))
+    : undefined;
 }
 
 /** Whether the CPU usage of VMs is polled, too. */

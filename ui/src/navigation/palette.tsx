@@ -1,6 +1,5 @@
 // The command palette (Ctrl+K): finds views, objects and actions by name.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { pastRecords, records, watchDetails } from "../api/live";

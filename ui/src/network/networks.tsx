@@ -1,6 +1,5 @@
 // The Networks view: each network with its hosts and VMs, and a dialog to add a network.
 
-import "../main"; // see lazy.tsx
 import { computed, useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";

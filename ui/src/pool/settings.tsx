@@ -1,6 +1,5 @@
 // The Pool view: general properties, high availability, software, settings, masters and notifications.
 
-import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import type { Master } from "../api/records";

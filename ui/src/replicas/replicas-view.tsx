@@ -1,6 +1,5 @@
 // The Replicas view: the replication of this pool's VMs, and the remote pools with the replicas that they have sent.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails } from "../api/live";

@@ -1,6 +1,5 @@
 // The storage panel: the disks, usage and actions of one SR.
 
-import "../main"; // see lazy.tsx
 import { records } from "../api/live";
 import type { Pbd, Ref, Sr, Vm } from "../api/records";
 import { permissionError } from "../api/role";

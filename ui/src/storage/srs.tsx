@@ -1,6 +1,5 @@
 // The Storage view: the SRs with their usage and connected hosts, all disks, and the dialogs to import files and add storage.
 
-import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails, records } from "../api/live";
 import type { Sr } from "../api/records";

@@ -1,6 +1,5 @@
 // The Tasks view: running and recent tasks, and the job queue of the leader's machine.
 
-import "../main"; // see lazy.tsx
 import { useMemo } from "preact/hooks";
 import { errorMessageForCode } from "../api/errors";
 import { pastRecords, records } from "../api/live";

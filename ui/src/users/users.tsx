@@ -1,6 +1,5 @@
 // Users, groups and API tokens, and their roles.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { pastRecords, records, watchDetails } from "../api/live";

@@ -2,7 +2,6 @@
 //
 // The URL contains the search, tag, sort order and columns, so that a view can be bookmarked and shared.
 
-import "../main"; // see lazy.tsx
 import { computed } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords } from "../api/live";

@@ -1,6 +1,5 @@
 // The New VM dialog.
 
-import "../main"; // see lazy.tsx
 import { useSignal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails, records } from "../api/live";

@@ -1,6 +1,5 @@
 // The VM panel: status, actions and tabs.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { hasDetails, records } from "../api/live";
 import { isPermitted } from "../api/role";
