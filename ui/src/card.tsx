@@ -56,7 +56,11 @@ export const NoMatches = () => (
   <EmptyState
     icon="search"
     title="No matches"
-    action={<button onClick={() => updateRoute({ search: "", tag: "" })}>Clear filter</button>}
+    action={
+      <button type="button" onClick={() => updateRoute({ search: "", tag: "" })}>
+        Clear filter
+      </button>
+    }
   >
     No entry matches the filter.
   </EmptyState>

@@ -100,10 +100,10 @@ function Dialog({
     // The user may close the dialog while the action runs.
     await options.run(input).then(
       () => close(input),
-      (error) =>
-        dialog.current?.open
-          ? (failure.value = errorMessage(error))
-          : reportError(options.title, error),
+      (error) => {
+        if (dialog.current?.open) failure.value = errorMessage(error);
+        else reportError(options.title, error);
+      },
     );
     isBusy.value = false;
   }
@@ -115,14 +115,21 @@ function Dialog({
       aria-labelledby="dialog-title"
       onClose={() => close(null)}
     >
-      <form onSubmit={(event) => (event.preventDefault(), void confirm())}>
+      <form
+        onSubmit={(event) => {
+          event.preventDefault();
+          void confirm();
+        }}
+      >
         <h2>
           {options.isDestructive && <SeverityIcon tone="warning" />}
           <span id="dialog-title">{options.title}</span>
         </h2>
         {options.detail && <div>{options.detail}</div>}
         {options.text && (
+          // biome-ignore lint/a11y/noLabelWithoutControl: each branch has an input
           <label>
+            {" "}
             {options.text.label}
             {options.text.isSecret ? (
               <input
@@ -179,7 +186,7 @@ function Dialog({
               {isBusy.value ? "Close" : "Cancel"}
             </button>
           )}
-          <button class={options.isDestructive ? "primary danger" : "primary"}>
+          <button type="submit" class={options.isDestructive ? "primary danger" : "primary"}>
             {isBusy.value && <Icon name="spinner" />}
             {options.confirmLabel}
           </button>

@@ -66,7 +66,10 @@ function clear(scope: Element): void {
 
 addEventListener(
   "submit",
-  (event) => clear((lastSubmitted = event.target as HTMLFormElement)),
+  (event) => {
+    lastSubmitted = event.target as HTMLFormElement;
+    clear(lastSubmitted);
+  },
   true,
 );
 addEventListener(

@@ -42,7 +42,9 @@ export function FormDialog({
   children,
 }: Props) {
   const isOpen = useSignal(false);
-  const close = () => void (isOpen.value = false);
+  const close = () => {
+    isOpen.value = false;
+  };
   const button = { disabled: !!pastRecords.value, onClick: () => (isOpen.value = true) };
   return (
     <>
@@ -50,7 +52,7 @@ export function FormDialog({
         {icon && isCompact ? (
           <IconButton icon={icon} label={label} {...button} />
         ) : (
-          <button class={isPrimary ? "primary" : undefined} {...button}>
+          <button type="button" class={isPrimary ? "primary" : undefined} {...button}>
             {icon && <Icon name={icon} />}
             {label}…
           </button>

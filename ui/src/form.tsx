@@ -45,7 +45,9 @@ export function useFormAction() {
     text.value = "";
     const form = submittedForm();
     await action
-      .catch((error) => showFieldError(form, error) || (text.value = errorMessage(error)))
+      .catch((error) => {
+        if (!showFieldError(form, error)) text.value = errorMessage(error);
+      })
       .finally(() => (isBusy.value = false));
   }
 
@@ -97,7 +99,7 @@ export function EditForm({
         <button type="button" onClick={onDone}>
           Cancel
         </button>
-        <button class="primary">
+        <button type="submit" class="primary">
           {isBusy && <Icon name="spinner" />}
           {saveLabel}
         </button>

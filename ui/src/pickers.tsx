@@ -33,7 +33,10 @@ export function FileField({
         type="file"
         multiple
         {...input}
-        onChange={(event) => ((files.value = [...event.currentTarget.files!]), onChoice?.())}
+        onChange={(event) => {
+          files.value = [...event.currentTarget.files!];
+          onChoice?.();
+        }}
       />
     </label>
   );
@@ -87,16 +90,19 @@ export function DateField({ label, value, onPick }: DateProps & { label: string 
         aria-label={label}
         placeholder="YYYY-MM-DD"
         value={typed.value.value === value ? typed.value.text : value}
-        onInput={({ currentTarget: { value: text } }) => (
-          (typed.value = { text, value: text === "" || DATE.test(text) ? text : value }),
-          enter(text)
-        )}
+        onInput={({ currentTarget: { value: text } }) => {
+          typed.value = { text, value: text === "" || DATE.test(text) ? text : value };
+          enter(text);
+        }}
       />
       <Menu label="Calendar" icon="calendar">
         <Calendar
           key={value}
           value={value}
-          onPick={(date) => ((typed.value = { text: date, value: date }), onPick(date))}
+          onPick={(date) => {
+            typed.value = { text: date, value: date };
+            onPick(date);
+          }}
         />
       </Menu>
     </span>
@@ -113,9 +119,10 @@ function Calendar({ value, onPick }: DateProps) {
     { length: 7 * WEEKS_SHOWN },
     (_, index) => new Date(month.getFullYear(), month.getMonth(), firstMonday + index),
   );
-  const move = (months: number) => (event: Event) => (
-    event.stopPropagation(), (offset.value += months)
-  ); // the menu stays open
+  const move = (months: number) => (event: Event) => {
+    event.stopPropagation(); // the menu stays open
+    offset.value += months;
+  };
   return (
     <div class="calendar">
       <IconButton icon="previous" label="Previous month" onClick={move(-1)} />
@@ -128,6 +135,7 @@ function Calendar({ value, onPick }: DateProps) {
       ))}
       {days.map((day) => (
         <button
+          type="button"
           key={dateText(day)}
           class={day.getMonth() === month.getMonth() ? undefined : "outside"}
           aria-label={formatDayHeading(day)}
@@ -138,7 +146,7 @@ function Calendar({ value, onPick }: DateProps) {
           {day.getDate()}
         </button>
       ))}
-      <button class="any-date" onClick={() => onPick("")}>
+      <button type="button" class="any-date" onClick={() => onPick("")}>
         Any date
       </button>
     </div>

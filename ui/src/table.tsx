@@ -486,7 +486,10 @@ function Heading<Row>({
       aria-sort={direction}
     >
       {column.value ? (
-        <button onClick={() => updateRoute({ order: `${table}.${column.label}.${next}` })}>
+        <button
+          type="button"
+          onClick={() => updateRoute({ order: `${table}.${column.label}.${next}` })}
+        >
           {column.label}
           {direction && <Icon name={direction} />}
         </button>
@@ -529,7 +532,9 @@ function Footer({ shown, total, onMore }: { shown: number; total?: number; onMor
         {formatCount(shown)}
         {total && ` of ${formatCount(total)}`} shown
       </span>
-      <button onClick={onMore}>Show more</button>
+      <button type="button" onClick={onMore}>
+        Show more
+      </button>
     </div>
   );
 }
@@ -553,6 +558,7 @@ function SelectionBar<Row>({
         : undefined;
     return (
       <button
+        type="button"
         key={action.label}
         class={action.isDestructive ? "danger" : ""}
         disabled={eligible.length === 0}
@@ -588,6 +594,9 @@ export const forEachRow =
           `Stopped after ${failures} failures`,
           `${rows.length - index} of the selected rows are unchanged.`,
         );
-      await operate(row).catch((error) => ((failures += 1), onFailure(row, error)));
+      await operate(row).catch((error) => {
+        failures += 1;
+        onFailure(row, error);
+      });
     }
   };

@@ -14,10 +14,11 @@ const ZONE: Options = { timeZoneName: "short" };
  */
 function formatter(options: Options): (moment: Date) => string {
   let cached: Intl.DateTimeFormat | undefined;
-  return (moment) =>
-    Number.isNaN(moment.getTime())
-      ? ""
-      : (cached ??= new Intl.DateTimeFormat(undefined, options)).format(moment);
+  return (moment) => {
+    if (Number.isNaN(moment.getTime())) return "";
+    cached ??= new Intl.DateTimeFormat(undefined, options);
+    return cached.format(moment);
+  };
 }
 
 /** Return a function that formats a date with a time and its zone. It omits the current year. */

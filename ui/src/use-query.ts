@@ -22,7 +22,9 @@ export function useQuery<Result>(
     let isCurrent = true;
     const refresh = () =>
       void query().then(
-        (response) => isCurrent && (result.value = response),
+        (response) => {
+          if (isCurrent) result.value = response;
+        },
         () => undefined,
       );
     refresh();

@@ -106,7 +106,12 @@ export function AlertActions({ alerts }: { alerts: Alert[] }) {
 
 export function RemedyButton({ label, to, action, method = "" }: Remedy) {
   return action ? (
-    <button disabled={!isPermitted(method)} title={permissionError(method)} onClick={action}>
+    <button
+      type="button"
+      disabled={!isPermitted(method)}
+      title={permissionError(method)}
+      onClick={action}
+    >
       {label}
     </button>
   ) : (

@@ -101,7 +101,10 @@ function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
   return (
-    <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>
+    <button
+      type="button"
+      onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}
+    >
       Dismiss all
     </button>
   );

@@ -43,9 +43,8 @@ export function Notifications() {
   function submit(values: FormValues, form: HTMLFormElement, close: () => void) {
     perform("Save notification settings", async () => {
       await save(values);
-      form
-        .querySelectorAll<HTMLInputElement>("[data-secret]")
-        .forEach((field) => (field.value = ""));
+      for (const field of form.querySelectorAll<HTMLInputElement>("[data-secret]"))
+        field.value = "";
       if (values.has("test"))
         outcome.value = await call<Record<string, string>>("pool.send_test_alert");
       else close();
@@ -106,10 +105,10 @@ export function Notifications() {
           </details>
           {outcome.value && <TestResult outcome={outcome.value} />}
           <div class="buttons reversed">
-            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>
+            <button type="submit" class="primary" disabled={!!pastRecords.value || isBusy.value}>
               Save
             </button>
-            <button name="test" disabled={!!pastRecords.value || isBusy.value}>
+            <button type="submit" name="test" disabled={!!pastRecords.value || isBusy.value}>
               Save and send test
             </button>
             {hasWebhook && (

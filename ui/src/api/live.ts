@@ -97,14 +97,16 @@ export const watchPool = () => watch(OVERVIEW_CLASSES);
 /** Whether all records of the detail classes have been loaded once. */
 export const hasDetails = signal(false);
 
-let detailWatchers: Promise<never[]> | undefined;
+let isWatchingDetails = false;
 
 /**
  * Start watching the detail classes (disks, networks and so on) and the VM metrics, once
  * `initialLoad` has resolved. Later calls have no effect.
  */
 export function watchDetails(): void {
-  detailWatchers ??= initialLoad.promise.then(() =>
+  if (isWatchingDetails) return;
+  isWatchingDetails = true;
+  void initialLoad.promise.then(() =>
     Promise.all([watch(DETAIL_CLASSES), watch(METRICS_CLASSES, METRICS_POLL_INTERVAL_MS)]),
   );
 }
@@ -189,7 +191,10 @@ export async function loadHistoricalRecords(session: Ref, abortSignal: AbortSign
   const { token, loadRemaining } = await loadTables(
     tables,
     ALL_CLASSES,
-    (...call) => (abortSignal.throwIfAborted(), callInSession(session, ...call)),
+    (...call) => {
+      abortSignal.throwIfAborted();
+      return callInSession(session, ...call);
+    },
     priorityRefs,
   );
   return {

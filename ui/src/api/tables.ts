@@ -105,11 +105,16 @@ function buildTable(records: Snapshot[], name: ClassName): Map<Ref, Snapshot> {
  */
 function decodeRecords(tables: Result["tables"], name: ClassName): Snapshot[] {
   const { ref: refs, ...columns } = tables[name]!;
-  const records = refs.map((ref): any => (name === "vm" ? { __proto__: EMPTY_VM, ref } : { ref }));
+  const records = refs.map(
+    (ref): Record<string, unknown> => (name === "vm" ? { __proto__: EMPTY_VM, ref } : { ref }),
+  );
   // Filling the records column by column is several times faster in browsers.
   for (const [field, values] of Object.entries(columns))
-    records.forEach((record, row) => (record[field] = values[row]));
-  return name === "vm" ? records.map(withDisplayName) : records;
+    records.forEach((record, row) => {
+      record[field] = values[row];
+    });
+  const decoded = records as unknown as Snapshot[];
+  return name === "vm" ? decoded.map(withDisplayName) : decoded;
 }
 
 /** Replace a blank VM name with the VM's UUID, in place, and return the VM. */

@@ -40,7 +40,9 @@ export async function upload(
   for (let attempt = 1; ; attempt++) {
     const leader = server.peek();
     let isLost = false;
-    const unsubscribe = connection.subscribe((state) => void (isLost ||= state === "lost"));
+    const unsubscribe = connection.subscribe((state) => {
+      isLost ||= state === "lost";
+    });
     try {
       return await uploadOnce(title, path, query, body);
     } catch (error) {

@@ -337,7 +337,7 @@ async function post<T>(
   params: unknown[],
   deadline: Deadline = AbortSignal.timeout(REQUEST_TIMEOUT_MS),
 ): Promise<T> {
-  let reply;
+  let reply: { result?: unknown; error?: { message: string; data?: string[] } };
   try {
     const response = await fetch(`${server.peek()}/jsonrpc`, {
       method: "POST",

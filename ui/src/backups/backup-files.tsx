@@ -62,7 +62,10 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
     ).catch(() => null);
     const listing = response?.ok ? await response.json() : null;
     if (request.peek() !== number) return; // a newer request has replaced this one
-    if (listing) return void (entries.value = listing);
+    if (listing) {
+      entries.value = listing;
+      return;
+    }
     const [code = "", ...rest] = ((await response?.text()) ?? "").trim().split(" ");
     problem.value = response
       ? errorMessageForCode(code, [rest.join(" ")])

@@ -262,7 +262,9 @@ export function ScheduleForm({
           </button>
         )}
         {cancel}
-        <button class="primary">Save</button>
+        <button type="submit" class="primary">
+          Save
+        </button>
       </div>
     </form>
   );

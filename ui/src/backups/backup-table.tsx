@@ -64,12 +64,13 @@ const schedules = (): [string, Schedule][] => Object.entries(pool.value?.backup_
  */
 const rows = computed<Row[]>(() => {
   const orphaned = new Map(backupsByVm.value);
-  const result: Row[] = guests.value.map(
-    (vm) => (
-      orphaned.delete(vm.uuid),
-      { uuid: vm.uuid, name_label: vm.name_label, vm, day: lastBackupDate(vm.uuid) }
-    ),
-  );
+  const result: Row[] = guests.value.map((vm) => ({
+    uuid: vm.uuid,
+    name_label: vm.name_label,
+    vm,
+    day: lastBackupDate(vm.uuid),
+  }));
+  for (const { uuid } of result) orphaned.delete(uuid);
   for (const [uuid, [backup]] of orphaned)
     result.push({ uuid, name_label: backup!.name_label, day: lastBackupDate(uuid) });
   if (orphaned.size > 0) result.sort(byName); // existing VMs are already sorted by name
@@ -178,6 +179,8 @@ function Timeline({ row }: { row: Row }) {
       aria-label={`${points.length} restore points in ${TIMELINE_DAYS} days`}
     >
       {points.toReversed().map((point) => (
+        // biome-ignore lint/a11y/useKeyWithClickEvents: the list of restore points serves the keyboard
+        // biome-ignore lint/a11y/noStaticElementInteractions: the list of restore points serves the keyboard
         <span
           key={keyOf(point)}
           class={`is-${stateOf(point).tone ?? "neutral"}${keyOf(point) === keyOf(selected) ? " selected" : ""}`}
@@ -389,6 +392,7 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
 
   const backUpButton = (
     <button
+      type="button"
       aria-label={`Back up ${name}`}
       disabled={isPast || !vm || !isPermitted("VM_backup.run")}
       title={permissionError("VM_backup.run")}
@@ -410,6 +414,7 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
       )}
       <RequirePermission method="VM_backup.restore">
         <button
+          type="button"
           disabled={isPast}
           aria-label={`Restore ${name}`}
           onClick={() => void restore(point)}
@@ -421,11 +426,12 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
         <Menu label={`More actions for ${name}`} icon="more">
           {backUpButton}
           <RequirePermission method="VM_backup.restore">
-            <button onClick={() => (isBrowsing.value = true)}>
+            <button type="button" onClick={() => (isBrowsing.value = true)}>
               <Icon name="files" />
               Restore files…
             </button>
             <button
+              type="button"
               disabled={!isLastOfItsSchedule}
               title={isLastOfItsSchedule ? "" : "Only the latest backup can be tested."}
               onClick={() =>
@@ -436,6 +442,7 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
               Test boot
             </button>
             <button
+              type="button"
               title="A pinned backup is exempt from retention."
               onClick={() =>
                 void runAndReport(
@@ -450,7 +457,7 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
               {pin} backup
             </button>
             {point.damage && (
-              <button class="danger" onClick={() => void remove(point)}>
+              <button type="button" class="danger" onClick={() => void remove(point)}>
                 <Icon name="delete" />
                 Delete backup…
               </button>

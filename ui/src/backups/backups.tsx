@@ -90,6 +90,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
       <div class="actions">
         <RequirePermission method="pool.set_backup_schedule">
           <button
+            type="button"
             disabled={!!pastRecords.value}
             aria-label={`Back up now${scheduleName}`}
             onClick={() => void runAndReport("Back up", "VM_backup.run", [], name)}
@@ -97,6 +98,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
             Back up now
           </button>
           <button
+            type="button"
             disabled={!!pastRecords.value}
             aria-label={`Scrub${scheduleName}`}
             title="Read all backups and verify their checksums."

@@ -40,6 +40,7 @@ export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
         <div class="segments" role="group" aria-label="Time range">
           {TIME_RANGES.map((each) => (
             <button
+              type="button"
               key={each.label}
               aria-pressed={each === range.value}
               onClick={() => (range.value = each)}

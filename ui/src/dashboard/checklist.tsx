@@ -109,6 +109,7 @@ export function Checklist() {
               )}
               {step.action && (
                 <button
+                  type="button"
                   class={style}
                   disabled={!!pastRecords.value || !isPermitted(step.action.method)}
                   onClick={step.action.run}

@@ -56,7 +56,10 @@ export function useAuditLog(
   const { value: controller } = useSignal(new AbortController());
 
   useEffect(() => {
-    if (!isPermitted("event.get_log")) return void (events.value = []);
+    if (!isPermitted("event.get_log")) {
+      events.value = [];
+      return;
+    }
     void watchEvents(filter, controller.signal, (page) => {
       const isFirst = !events.peek();
       events.value = [...(events.peek() ?? []), ...significantEvents(page, withReads)];
@@ -111,7 +114,11 @@ export function AuditLog({ filter }: { filter: Filter }) {
   return (
     <>
       <EventList events={events} />
-      {onLoadMore && <button onClick={onLoadMore}>Load more</button>}
+      {onLoadMore && (
+        <button type="button" onClick={onLoadMore}>
+          Load more
+        </button>
+      )}
     </>
   );
 }
@@ -147,6 +154,7 @@ export function MomentButton({
   const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
   return (
     <button
+      type="button"
       class="moment"
       disabled={!isPermitted("session.create_historical")}
       title={

@@ -37,7 +37,8 @@ effect(() => void loadMoment(selectedMoment.value));
 
 async function loadMoment(moment: string): Promise<void> {
   loadController.abort();
-  const { signal: abortSignal } = (loadController = new AbortController());
+  loadController = new AbortController();
+  const abortSignal = loadController.signal;
   if (!moment) {
     pastRecords.value = null;
     lastEvent.value = null;

@@ -102,7 +102,7 @@ export function Timeline() {
             Viewing the past (read-only)
           </Badge>
         )}
-        <button class="primary" onClick={returnToPresent}>
+        <button type="button" class="primary" onClick={returnToPresent}>
           Return to present
         </button>
       </div>
@@ -144,7 +144,7 @@ function MomentSummary({ event }: { event: LogEvent }) {
           ))}
         </ul>
       </details>
-      <button class="quiet" onClick={() => void shareLink()}>
+      <button type="button" class="quiet" onClick={() => void shareLink()}>
         Share…
       </button>
     </div>

@@ -70,7 +70,7 @@ export function Recommendations() {
   const actions = (row: Recommendation) =>
     row.VM &&
     isPermitted(APPLY) && (
-      <button disabled={isApplying.value} onClick={() => void apply(row)}>
+      <button type="button" disabled={isApplying.value} onClick={() => void apply(row)}>
         Apply
       </button>
     );

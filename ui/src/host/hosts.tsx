@@ -135,7 +135,11 @@ function AddHost() {
       import("./add-host").then(({ addHost }) => addHost()),
     );
   return (
-    <button disabled={!!pastRecords.value || !isPermitted("pool.create_join_token")} onClick={add}>
+    <button
+      type="button"
+      disabled={!!pastRecords.value || !isPermitted("pool.create_join_token")}
+      onClick={add}
+    >
       <Icon name="add" />
       Add host…
     </button>
@@ -293,7 +297,7 @@ function Shortcut({ vm }: { vm: Vm }) {
     ? () => navigate({ vm: vm.uuid, tab: "console" })
     : () => void performAction(vm, action);
   return (
-    <button class="shortcut" aria-label={label} title={label} onClick={onClick}>
+    <button type="button" class="shortcut" aria-label={label} title={label} onClick={onClick}>
       <Icon name={isRunning ? "console" : "start"} />
     </button>
   );

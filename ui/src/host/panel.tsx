@@ -41,7 +41,12 @@ const TABS: Record<string, Tab<{ host: HostView }>> = {
 };
 
 export function HostPanel({ host }: { host: HostView }) {
-  useEffect(() => () => void (plan.value = null), []);
+  useEffect(
+    () => () => {
+      plan.value = null;
+    },
+    [],
+  );
   return (
     <Panel
       name={host.name_label}
@@ -69,13 +74,17 @@ export function HostPanel({ host }: { host: HostView }) {
 function Actions({ host }: { host: HostView }) {
   const name = host.name_label;
   // The plan is shown on the Overview tab.
-  const showPlan = (kind: Plan["kind"]) => (updateRoute({ tab: "" }), void computePlan(kind, host));
+  const showPlan = (kind: Plan["kind"]) => {
+    updateRoute({ tab: "" });
+    void computePlan(kind, host);
+  };
   const isEvacuating = Object.values(host.current_operations).includes("evacuate");
   return (
     <>
       <RequirePermission method="host.disable">
         {!host.enabled && (
           <button
+            type="button"
             class="primary"
             disabled={isEvacuating}
             title={isEvacuating ? "The host is still being evacuated." : ""}
@@ -85,10 +94,13 @@ function Actions({ host }: { host: HostView }) {
           </button>
         )}
         {host.live && (
-          <button onClick={() => showPlan("evacuate")}>{EVACUATION_ACTIONS.evacuate.label}…</button>
+          <button type="button" onClick={() => showPlan("evacuate")}>
+            {EVACUATION_ACTIONS.evacuate.label}…
+          </button>
         )}
         {(!host.live || host.is_unresponsive) && (
           <button
+            type="button"
             class="danger"
             onClick={() => reportFailure(`Declare ${name} dead`, confirmDeclareDead(host))}
           >
@@ -98,6 +110,7 @@ function Actions({ host }: { host: HostView }) {
       </RequirePermission>
       <Menu label="More">
         <button
+          type="button"
           title="Show where the VMs would restart if this host failed. Nothing is changed."
           onClick={() => showPlan("failure")}
         >
@@ -108,6 +121,7 @@ function Actions({ host }: { host: HostView }) {
         <RequirePermission method="host.disable">
           {host.enabled && (
             <button
+              type="button"
               title="Prevent new VMs from starting on this host. Running VMs keep running."
               onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}
             >
@@ -117,12 +131,12 @@ function Actions({ host }: { host: HostView }) {
           )}
           {host.live &&
             (["reboot", "shutdown"] as const).map((kind) => (
-              <button key={kind} onClick={() => showPlan(kind)}>
+              <button type="button" key={kind} onClick={() => showPlan(kind)}>
                 <Icon name={kind === "reboot" ? kind : "power"} />
                 {EVACUATION_ACTIONS[kind].label}…
               </button>
             ))}
-          <button class="danger" onClick={() => showPlan("removal")}>
+          <button type="button" class="danger" onClick={() => showPlan("removal")}>
             <Icon name="delete" />
             Remove…
           </button>
@@ -214,7 +228,9 @@ function Overview({ host }: { host: HostView }) {
 function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
   const { kind, unplaced } = shown;
   const name = host.name_label;
-  const close = () => void (plan.value = null);
+  const close = () => {
+    plan.value = null;
+  };
   if (kind === "failure") {
     return (
       <section class="plan" aria-label={`Failover preview for ${name}`}>
@@ -226,7 +242,11 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
   }
   const action = kind === "removal" ? undefined : EVACUATION_ACTIONS[kind];
   const title = `${action?.label ?? "Remove"} ${name}`;
-  const cancel = <button onClick={close}>Cancel</button>;
+  const cancel = (
+    <button type="button" onClick={close}>
+      Cancel
+    </button>
+  );
   return (
     <Modal title={title} isConfirmation onClose={close}>
       <section class="stack" aria-label={title}>
@@ -237,12 +257,14 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
             <div class="buttons">
               {cancel}
               <button
+                type="button"
                 class="primary"
                 disabled={unplaced.length > 0}
                 title={unplaced.length > 0 ? "Some VMs cannot be migrated." : ""}
-                onClick={() => (
-                  close(), void runAndReport(title, action.method, host.ref, ...action.parameters)
-                )}
+                onClick={() => {
+                  close();
+                  void runAndReport(title, action.method, host.ref, ...action.parameters);
+                }}
               >
                 {action.label} now
               </button>

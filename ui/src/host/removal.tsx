@@ -58,6 +58,7 @@ export function Removal({
       <div class="buttons">
         {cancel}
         <button
+          type="button"
           class="primary danger"
           disabled={blocker !== ""}
           title={blocker && `Cannot remove: ${blocker}.`}
@@ -147,6 +148,7 @@ export function RemovalProgress({ host: { ref, name_label: name } }: { host: Hos
       </p>
       <RequirePermission method="task.cancel">
         <button
+          type="button"
           disabled={!task.allowed_operations.includes("cancel")}
           onClick={() => void callAndReport("Cancel removal", "task.cancel", task.ref)}
         >

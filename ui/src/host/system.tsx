@@ -89,7 +89,7 @@ function Diagnostics({ host }: { host: HostView }) {
     <section aria-label={`Diagnostics for ${host.name_label}`}>
       <div class="section-heading">
         <h3>Diagnostics</h3>
-        <button disabled={isRunning} onClick={runDiagnostics}>
+        <button type="button" disabled={isRunning} onClick={runDiagnostics}>
           <Icon name="reboot" />
           Run again
         </button>

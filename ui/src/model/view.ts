@@ -180,7 +180,9 @@ export const openVm = computed(() => route.value.vm);
 export const selectedVm = computed(() =>
   openVm.value ? guests.value.find((vm) => vm.uuid === openVm.value) : undefined,
 );
-effect(() => void (priorityVm.value = selectedVm.value?.ref));
+effect(() => {
+  priorityVm.value = selectedVm.value?.ref;
+});
 export const selectedSr = computed(() =>
   [...records.sr.value.values()].find((sr) => sr.uuid === route.value.sr),
 );

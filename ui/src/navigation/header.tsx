@@ -40,6 +40,7 @@ export function Header() {
   }, [name, label]);
 
   return (
+    // biome-ignore lint/a11y/noStaticElementInteractions: it handles the keys of the controls inside
     <header onKeyDown={(event) => event.key === "Escape" && closeRail()}>
       <div class="top-bar">
         <IconButton
@@ -53,6 +54,7 @@ export function Header() {
         <AlertCount />
         <Search />
         <button
+          type="button"
           class="quiet optional"
           aria-keyshortcuts="Control+K Meta+K"
           onClick={() => (isPaletteOpen.value = true)}
@@ -60,14 +62,19 @@ export function Header() {
           Commands <kbd aria-hidden="true">{PALETTE_KEYS}</kbd>
         </button>
         <button
+          type="button"
           aria-pressed={isTimelineOpen.value}
           disabled={!isPermitted("session.create_historical")}
-          onClick={() => (isTimelineOpen.value ? returnToPresent() : (isTimelineOpen.value = true))}
+          onClick={() => {
+            if (isTimelineOpen.value) returnToPresent();
+            else isTimelineOpen.value = true;
+          }}
         >
           <Icon name="history" />
           <span class="label">History</span>
         </button>
         <button
+          type="button"
           class="primary"
           disabled={!!pastRecords.value || !isPermitted("VM.clone")}
           onClick={() => (isCreating.value = true)}
@@ -77,7 +84,7 @@ export function Header() {
         </button>
       </div>
       {connection.value === "lost" && <ConnectionLost />}
-      {isRailOpen.value && <div class="rail-backdrop" onClick={closeRail} />}
+      {isRailOpen.value && <div class="rail-backdrop" aria-hidden="true" onClick={closeRail} />}
       <div class={isRailOpen.value ? "rail open" : "rail"}>
         <div class="brand">
           <Logo />

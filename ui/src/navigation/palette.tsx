@@ -94,13 +94,19 @@ function findCommands(text: string): Command[] {
 }
 
 export function Palette() {
-  const close = () => void (isPaletteOpen.value = false);
+  const close = () => {
+    isPaletteOpen.value = false;
+  };
   const dialog = useDialog(close);
   const text = useSignal("");
   const position = useSignal(0);
   const commands = findCommands(text.value);
   const active = Math.min(position.value, commands.length - 1);
-  const run = (command?: Command) => command && (close(), command.run());
+  const run = (command?: Command) => {
+    if (!command) return;
+    close();
+    command.run();
+  };
   useEffect(watchDetails, []);
 
   function handleKey(event: KeyboardEvent) {
@@ -112,6 +118,7 @@ export function Palette() {
   }
 
   return (
+    // biome-ignore lint/a11y/useKeyWithClickEvents: Escape closes a dialog, too
     <dialog
       ref={dialog}
       class="palette"
@@ -129,16 +136,23 @@ export function Palette() {
           aria-activedescendant={active < 0 ? undefined : `command-${active}`}
           placeholder="Go to a view, VM or host, or run an action"
           autocomplete="off"
-          onInput={(event) => ((text.value = event.currentTarget.value), (position.value = 0))}
+          onInput={(event) => {
+            text.value = event.currentTarget.value;
+            position.value = 0;
+          }}
           onKeyDown={handleKey}
         />
         <kbd aria-hidden="true">Esc</kbd>
       </div>
+      {/* biome-ignore lint/a11y/noNoninteractiveElementToInteractiveRole: ARIA allows a list to be a listbox */}
       <ul id="commands" role="listbox" aria-label="Results">
         {commands.map((command, index) => (
+          // biome-ignore lint/a11y/useKeyWithClickEvents: the input keeps the focus and handles the keys
+          // biome-ignore lint/a11y/useFocusableInteractive: the input keeps the focus and handles the keys
           <li
             key={index}
             id={`command-${index}`}
+            // biome-ignore lint/a11y/noNoninteractiveElementToInteractiveRole: ARIA allows a list item to be an option
             role="option"
             aria-selected={index === active}
             onPointerMove={() => (position.value = index)}

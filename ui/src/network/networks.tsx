@@ -184,6 +184,7 @@ function RetryButtons({ network, pifs }: { network: Network; pifs: Pif[] }) {
     <div class="actions">
       {disconnected.map(({ host, pif }) => (
         <button
+          type="button"
           key={pif.ref}
           disabled={!!pastRecords.value || !isPermitted("PIF.plug")}
           title={permissionError("PIF.plug")}
@@ -373,7 +374,7 @@ function NewNetwork({ close, cancel }: FormControls) {
       />
       <div class="buttons">
         {cancel}
-        <button class="primary" disabled={isBusy.value}>
+        <button type="submit" class="primary" disabled={isBusy.value}>
           Add
         </button>
       </div>

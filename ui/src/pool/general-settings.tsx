@@ -112,7 +112,9 @@ export function SettingField({ setting }: { setting: Setting }) {
   const [title, unit] = titleOf(setting);
   const value = shownValue(setting);
   return (
+    // biome-ignore lint/a11y/noLabelWithoutControl: each branch has a control
     <label class="wide">
+      {" "}
       <span title={`Key for the CLI: ${key}`}>
         {title}
         {unit && ` (${unit})`}
@@ -193,7 +195,7 @@ export function GeneralSettings() {
           ))}
           <div class="buttons">
             {cancel}
-            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>
+            <button type="submit" class="primary" disabled={!!pastRecords.value || isBusy.value}>
               Save
             </button>
           </div>

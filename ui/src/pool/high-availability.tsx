@@ -110,13 +110,17 @@ function HaActions({
       {!pastRecords.value && (isEnabled || unprotected.length > 0) && (
         <Menu label="More" icon="more">
           {unprotected.length > 0 && (
-            <button onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}>
+            <button
+              type="button"
+              onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}
+            >
               <Icon name="protection" />
               Protect all VMs
             </button>
           )}
           {isEnabled && isPaused && (
             <button
+              type="button"
               onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}
             >
               <Icon name="start" />
@@ -124,13 +128,17 @@ function HaActions({
             </button>
           )}
           {isEnabled && !isPaused && (
-            <button onClick={() => reportFailure("Pause high availability", pauseHa())}>
+            <button
+              type="button"
+              onClick={() => reportFailure("Pause high availability", pauseHa())}
+            >
               <Icon name="pause" />
               Pause for 1 hour…
             </button>
           )}
           {isEnabled && (
             <button
+              type="button"
               class="danger"
               onClick={() => reportFailure("Disable high availability", disableHa())}
             >

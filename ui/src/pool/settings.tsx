@@ -59,7 +59,11 @@ function General() {
       />
       <div class="actions">
         <RequirePermission method="pool.set_name_label">
-          <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>
+          <button
+            type="button"
+            disabled={!!pastRecords.value}
+            onClick={() => void rename("pool", pool.value!)}
+          >
             Rename…
           </button>
         </RequirePermission>
@@ -103,6 +107,7 @@ function RemoveMasterButton({ name }: { name: string }) {
   return (
     <RequirePermission method="pool.eject_machine">
       <button
+        type="button"
         class="danger"
         aria-label={`Remove ${name}`}
         disabled={!!pastRecords.value || machine!.needed !== ""}

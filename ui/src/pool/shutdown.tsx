@@ -23,6 +23,7 @@ export function Shutdown() {
   return (
     <RequirePermission method="host.shutdown">
       <button
+        type="button"
         class="danger"
         disabled={
           !!pastRecords.value || !guests.value.every(isFullyLoaded) || progress.value !== ""

@@ -150,6 +150,7 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
       </ol>
       <div class="actions">
         <button
+          type="button"
           disabled={!!pastRecords.value}
           onClick={() => reportFailure("Preview migrations", preview())}
         >
@@ -190,11 +191,11 @@ function UpdateProgress({
       <RequirePermission method="pool.set_software_update">
         <div class="actions">
           {error && (
-            <button class="primary" onClick={() => set(target)}>
+            <button type="button" class="primary" onClick={() => set(target)}>
               Resume update
             </button>
           )}
-          <button disabled={!!pastRecords.value} onClick={() => set({})}>
+          <button type="button" disabled={!!pastRecords.value} onClick={() => set({})}>
             Cancel update
           </button>
         </div>

@@ -73,7 +73,7 @@ export function EditTimeZone() {
           </p>
           <div class="buttons">
             {cancel}
-            <button class="primary" disabled={!!pastRecords.value}>
+            <button type="submit" class="primary" disabled={!!pastRecords.value}>
               Save
             </button>
           </div>

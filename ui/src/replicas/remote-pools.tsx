@@ -177,6 +177,7 @@ function DisconnectButton({ name }: { name: string }) {
   return (
     <RequirePermission method="pool.set_site_account">
       <button
+        type="button"
         class="danger"
         disabled={!!pastRecords.value}
         aria-label={`Disconnect ${name}`}
@@ -228,7 +229,9 @@ function PairingForms() {
             />
             <div class="buttons">
               {cancel}
-              <button class="primary">Invite</button>
+              <button type="submit" class="primary">
+                Invite
+              </button>
             </div>
           </form>
         )}
@@ -253,7 +256,9 @@ function PairingForms() {
             </label>
             <div class="buttons">
               {cancel}
-              <button class="primary">Connect</button>
+              <button type="submit" class="primary">
+                Connect
+              </button>
             </div>
           </form>
         )}

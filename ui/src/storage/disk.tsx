@@ -23,6 +23,7 @@ export function DiskActions({ vdi }: { vdi: Vdi }) {
   return (
     <>
       <button
+        type="button"
         disabled={!canGrow}
         title={canGrow ? "" : "The disk cannot be resized now."}
         aria-label={`Resize ${name}`}

@@ -284,7 +284,11 @@ export function NewSr({ close, cancel }: FormControls) {
       )}
       <div class="buttons">
         {cancel}
-        <button class="primary" disabled={isBusy.value || (!!kind.lunType && !lun.value)}>
+        <button
+          type="submit"
+          class="primary"
+          disabled={isBusy.value || (!!kind.lunType && !lun.value)}
+        >
           {isBusy.value ? "Connecting…" : "Add"}
         </button>
       </div>

@@ -72,6 +72,7 @@ function Actions({ sr }: { sr: Sr }) {
   const [first, ...others] = disconnectedHosts(sr);
   const connectButton = (host: HostView, style?: string) => (
     <button
+      type="button"
       key={host.ref}
       class={style}
       onClick={() => reportFailure(`Connect ${host.name_label}`, connect(sr, host.ref))}
@@ -81,7 +82,10 @@ function Actions({ sr }: { sr: Sr }) {
     </button>
   );
   const rescanButton = (
-    <button onClick={() => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref)}>
+    <button
+      type="button"
+      onClick={() => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref)}
+    >
       <Icon name="reboot" />
       Rescan
     </button>
@@ -94,6 +98,7 @@ function Actions({ sr }: { sr: Sr }) {
         {first && rescanButton}
         {!isIsoLibrary(sr) && sr.ref !== pool.value?.default_SR && (
           <button
+            type="button"
             onClick={() =>
               void callAndReport(
                 `Set ${sr.name_label} as default`,
@@ -107,12 +112,13 @@ function Actions({ sr }: { sr: Sr }) {
             Set as default
           </button>
         )}
-        <button onClick={() => void rename("SR", sr)}>
+        <button type="button" onClick={() => void rename("SR", sr)}>
           <Icon name="edit" />
           Rename
         </button>
         <hr />
         <button
+          type="button"
           class="danger"
           onClick={() => reportFailure(`Disconnect ${sr.name_label}`, forget(sr))}
         >

@@ -69,7 +69,10 @@ export function ImportForm({ close, cancel }: FormControls) {
     <Form
       aria-label="Import files"
       onValues={submit}
-      onDragOver={(event) => (event.preventDefault(), (isDragOver.value = true))}
+      onDragOver={(event) => {
+        event.preventDefault();
+        isDragOver.value = true;
+      }}
       onDragLeave={() => (isDragOver.value = false)}
       onDrop={drop}
     >
@@ -93,7 +96,9 @@ export function ImportForm({ close, cancel }: FormControls) {
       />
       <div class="buttons">
         {cancel}
-        <button class="primary">Import</button>
+        <button type="submit" class="primary">
+          Import
+        </button>
       </div>
     </Form>
   );
@@ -113,7 +118,10 @@ export function ImportStatus() {
           Imported: {imported.value.join(", ")}.{" "}
           <a
             href={location.hash}
-            onClick={(event) => (event.preventDefault(), (isCreating.value = true))}
+            onClick={(event) => {
+              event.preventDefault();
+              isCreating.value = true;
+            }}
           >
             Create VM
           </a>

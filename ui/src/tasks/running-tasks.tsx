@@ -75,6 +75,7 @@ export function TaskRow({ task }: { task: Task }) {
       <span>{name}</span>
       <progress aria-label={name} value={task.progress || undefined} />
       <button
+        type="button"
         aria-label={`Cancel ${name}`}
         disabled={!!pastRecords.value || !task.allowed_operations.includes("cancel")}
         onClick={() => void callAndReport(`Cancel ${name}`, "task.cancel", task.ref)}

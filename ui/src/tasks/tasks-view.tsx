@@ -153,6 +153,7 @@ function TaskTable() {
         canCancel(task) &&
         !pastRecords.value && (
           <button
+            type="button"
             aria-label={`Cancel ${task.title}`}
             onClick={() => void callAndReport(`Cancel ${task.title}`, "task.cancel", task.ref)}
           >
@@ -229,6 +230,7 @@ function JobQueue() {
       actions={(job) =>
         cancellableTaskOf(job) && (
           <button
+            type="button"
             aria-label={`Cancel ${job.name}`}
             disabled={!isPermitted("task.cancel")}
             onClick={() => void reportFailure(`Cancel ${job.name}`, cancelJob(job))}

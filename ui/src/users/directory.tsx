@@ -84,12 +84,16 @@ export function Directory() {
             <DirectoryForm
               saved={settings}
               cancel={cancel}
-              onSaved={() => ((changeCount.value += 1), close())}
+              onSaved={() => {
+                changeCount.value += 1;
+                close();
+              }}
             />
           )}
         </FormDialog>
         {type && (
           <button
+            type="button"
             class="danger"
             onClick={() => void reportFailure("Disable the LDAP directory", disable())}
           >
@@ -204,7 +208,7 @@ function DirectoryForm({
       <div class="buttons">
         {errorAlert}
         {cancel}
-        <button class="primary" disabled={isBusy}>
+        <button type="submit" class="primary" disabled={isBusy}>
           {isBusy ? "Testing…" : "Test and save"}
         </button>
       </div>

@@ -130,7 +130,7 @@ export function LoginDialog() {
           />
           {prompt.field}
           {errorAlert}
-          <button class="primary" disabled={isBusy}>
+          <button type="submit" class="primary" disabled={isBusy}>
             Log in
           </button>
           {hasSso.value && (

@@ -66,7 +66,10 @@ export function ScopeFields({ scope }: { scope: string[] }) {
           ["", scope.length > 0 ? "nothing" : "entire pool"],
           ...Object.entries(KINDS).map(([value, text]): Option => [value, `VMs ${text}…`]),
         ]}
-        onPick={(value) => ((kind.value = value as Kind), (name.value = ""))}
+        onPick={(value) => {
+          kind.value = value as Kind;
+          name.value = "";
+        }}
       />
       {kind.value === "group" && (
         <Select

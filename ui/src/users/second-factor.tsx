@@ -107,11 +107,11 @@ export function EnrolSteps({
       <button type="button" onClick={onCancel}>
         Cancel
       </button>
-      <button class="primary" disabled={isBusy}>
+      <button type="submit" class="primary" disabled={isBusy}>
         {confirmLabel}
       </button>
       {!secret.value && prompt.field && (
-        <button class="danger" name="disable" value="yes" disabled={isBusy}>
+        <button type="submit" class="danger" name="disable" value="yes" disabled={isBusy}>
           Disable
         </button>
       )}
@@ -129,7 +129,7 @@ export function EnrolSteps({
         <pre aria-label="Recovery codes" role="group">
           {codes.value.join("\n")}
         </pre>
-        <button class="primary" autofocus>
+        <button type="submit" class="primary" autofocus>
           Done
         </button>
       </Form>
@@ -193,7 +193,9 @@ export interface Secret {
 
 export function EnrolDialog() {
   const dialog = useRef<HTMLDialogElement>(null);
-  const close = () => void (isEnrolling.value = false);
+  const close = () => {
+    isEnrolling.value = false;
+  };
   useEffect(() => dialog.current?.showModal(), []);
   return (
     <dialog ref={dialog} aria-labelledby="enrol-title" onClose={close}>

@@ -113,7 +113,11 @@ function Authentication() {
         <FormDialog label="Change password" method="session.change_password">
           {(close, cancel) => <PasswordForm close={close} cancel={cancel} />}
         </FormDialog>
-        <button disabled={!!pastRecords.value} onClick={() => (isEnrolling.value = true)}>
+        <button
+          type="button"
+          disabled={!!pastRecords.value}
+          onClick={() => (isEnrolling.value = true)}
+        >
           Two-factor authentication…
         </button>
       </div>
@@ -145,10 +149,10 @@ function TotpPolicy() {
     <Checkbox
       checked={pool.totp_required}
       disabled={!!pastRecords.value}
-      onClick={(event) => (
-        event.preventDefault(),
-        reportFailure("Set the two-factor policy", change(pool.ref, !pool.totp_required))
-      )}
+      onClick={(event) => {
+        event.preventDefault();
+        reportFailure("Set the two-factor policy", change(pool.ref, !pool.totp_required));
+      }}
     >
       Require two-factor authentication
     </Checkbox>
@@ -225,7 +229,9 @@ function ScopeForm({ subject, close, cancel }: { subject: Subject } & FormContro
       <ScopeFields scope={subject.scope} />
       <div class="buttons">
         {cancel}
-        <button class="primary">Save</button>
+        <button type="submit" class="primary">
+          Save
+        </button>
       </div>
     </Form>
   );
@@ -276,13 +282,13 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
           checked={subject.is_service_account}
           disabled={isPast}
           aria-label={`Service account: ${name}`}
-          onClick={(event) => (
-            event.preventDefault(),
+          onClick={(event) => {
+            event.preventDefault();
             reportFailure(
               `Service account: ${name}`,
               call("subject.set_is_service_account", subject.ref, !subject.is_service_account),
-            )
-          )}
+            );
+          }}
         >
           <span class="detail">Service account</span>
         </Checkbox>
@@ -400,7 +406,9 @@ function PasswordForm({ close, cancel }: FormControls) {
       {prompt.field}
       <div class="buttons">
         {cancel}
-        <button class="primary">Change</button>
+        <button type="submit" class="primary">
+          Change
+        </button>
       </div>
     </Form>
   );
@@ -461,7 +469,9 @@ function NewUser({ roles, close, cancel }: { roles: Roles } & FormControls) {
       {SCOPED_ROLES.includes(selectedRole.value) && <ScopeFields scope={[]} />}
       <div class="buttons">
         {cancel}
-        <button class="primary">Add</button>
+        <button type="submit" class="primary">
+          Add
+        </button>
       </div>
     </Form>
   );

@@ -117,7 +117,10 @@ function layoutFor(width: number): Layout {
   const hasAction = width >= WITH_ACTION_PX_MIN;
   let space = width - NAME_PX_MIN - (hasAction ? ACTION_PX : 0);
   const columns = requestedColumns()
-    .filter((id) => (space -= COLUMNS[id]!.px) >= 0)
+    .filter((id) => {
+      space -= COLUMNS[id]!.px;
+      return space >= 0;
+    })
     .map((id) => ({ id, px: COLUMNS[id]!.px }));
   space =
     width -

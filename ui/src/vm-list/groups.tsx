@@ -79,7 +79,9 @@ export function AddGroup() {
           />
           <div class="buttons">
             {cancel}
-            <button class="primary">Add</button>
+            <button type="submit" class="primary">
+              Add
+            </button>
           </div>
         </Form>
       )}

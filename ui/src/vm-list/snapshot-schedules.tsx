@@ -112,6 +112,7 @@ function Actions({ vmss }: { vmss: Vmss }) {
   return (
     <RequirePermission method="VMSS.destroy">
       <button
+        type="button"
         disabled={!!pastRecords.value || membersOf(vmss).length === 0}
         onClick={() => void runAndReport(`Run schedule ${name}`, "VMSS.snapshot_now", vmss.ref)}
       >
@@ -268,7 +269,9 @@ function ScheduleForm({
       </Checkbox>
       <div class="buttons">
         {children}
-        <button class="primary">Save</button>
+        <button type="submit" class="primary">
+          Save
+        </button>
       </div>
     </Form>
   );

@@ -52,6 +52,7 @@ function Actions({ template: { ref, name_label: name } }: { template: Vm }) {
   return (
     <RequirePermission method="VM.set_is_a_template">
       <button
+        type="button"
         disabled={!!pastRecords.value}
         aria-label={`Convert ${name} to VM`}
         onClick={() =>

@@ -89,6 +89,7 @@ function NoVms() {
         title="No VMs yet"
         action={
           <button
+            type="button"
             class="primary"
             disabled={!!pastRecords.value || !isPermitted("VM.clone")}
             onClick={() => (isCreating.value = true)}

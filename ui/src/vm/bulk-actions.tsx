@@ -155,6 +155,7 @@ export function BulkActions() {
       return (
         eligible.length > 0 && (
           <button
+            type="button"
             key={action.label}
             class={action.isDestructive ? "danger" : ""}
             onClick={() => void performBulkAction(action, eligible)}
@@ -171,12 +172,13 @@ export function BulkActions() {
   const menuItems = [
     ...renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS]),
     isPermitted("VM.snapshot") && (
-      <button key="snapshot" onClick={() => void snapshot(vms)}>
+      <button type="button" key="snapshot" onClick={() => void snapshot(vms)}>
         Snapshot
       </button>
     ),
     isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && (
       <button
+        type="button"
         key="protect"
         title="Restart these VMs on another host if their host fails"
         onClick={() => void protect(unprotected)}
@@ -186,7 +188,7 @@ export function BulkActions() {
     ),
     ...renderButtons(FORCED_ACTIONS),
     deletable.length > 0 && (
-      <button key="delete" class="danger" onClick={() => void remove(deletable)}>
+      <button type="button" key="delete" class="danger" onClick={() => void remove(deletable)}>
         Delete{" "}
         {deletable.length < vms.length && (
           <span class="count">{formatCount(deletable.length)}</span>
@@ -203,7 +205,11 @@ export function BulkActions() {
           {eligibleVms("pool_migrate").length > 0 && (
             <Migrate vms={vms.filter((vm) => vm.resident_on !== NULL_REF)} />
           )}
-          {isPermitted("VM.add_tags") && <button onClick={() => void tag(vms)}>Tag</button>}
+          {isPermitted("VM.add_tags") && (
+            <button type="button" onClick={() => void tag(vms)}>
+              Tag
+            </button>
+          )}
           {menuItems.some(Boolean) && <Menu label="More">{menuItems}</Menu>}
           <IconButton
             icon="close"
@@ -245,7 +251,11 @@ function Result({ outcome: { title, total, finished, failures } }: { outcome: Bu
           {title}: {formatCount(finished - failures.length)} of {formatCount(total)} done
           {failures.length > 0 && `, ${formatCount(failures.length)} failed`}
         </span>
-        {isFinished && <button onClick={() => (outcome.value = null)}>Close</button>}
+        {isFinished && (
+          <button type="button" onClick={() => (outcome.value = null)}>
+            Close
+          </button>
+        )}
       </p>
       <ul>
         {failures.slice(0, FAILURES_SHOWN).map(({ name, reason }) => (

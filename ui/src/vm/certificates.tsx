@@ -24,6 +24,7 @@ export function Certificates({ vm }: { vm: Vm }) {
       )}{" "}
       {!pastRecords.value && isPermitted(METHOD) && (
         <button
+          type="button"
           onClick={() =>
             reportFailure(
               `Update certificates of ${vm.name_label}`,

@@ -24,13 +24,16 @@ export function ConsoleLog({ vm }: { vm: string }) {
   return (
     <>
       {text.value && (
+        // biome-ignore lint/a11y/noNoninteractiveTabindex: the keyboard must be able to scroll the log
         <pre class="console-log" ref={frame} tabIndex={0} role="region" aria-label="Console log">
           {text.value}
         </pre>
       )}
       {text.value === "" && <p class="detail">No host has stored serial output of this VM.</p>}
       <div class="actions">
-        <button onClick={load}>Refresh</button>
+        <button type="button" onClick={load}>
+          Refresh
+        </button>
       </div>
     </>
   );

@@ -58,6 +58,7 @@ export function Console({ vm }: { vm: Vm }) {
         <div class="segments" role="group" aria-label="Console type">
           {consoles.map(({ protocol }) => (
             <button
+              type="button"
               key={protocol}
               aria-pressed={protocol === shown.protocol}
               onClick={() => (preferred.value = protocol)}
@@ -92,8 +93,9 @@ const isOtherModifierDown = ({ key, ctrlKey, altKey }: KeyboardEvent) =>
 function releaseKeyHandlers(release: () => void) {
   let isReleasing = false;
   return {
-    onKeyDownCapture: (event: KeyboardEvent) =>
-      void (isReleasing = isOtherModifierDown(event) === true),
+    onKeyDownCapture: (event: KeyboardEvent) => {
+      isReleasing = isOtherModifierDown(event) === true;
+    },
     onKeyUpCapture(event: KeyboardEvent) {
       if (isReleasing && isOtherModifierDown(event) === false) setTimeout(release); // after the guest has received the key release
     },
@@ -115,7 +117,10 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
     const viewerModule = await KINDS[console.protocol].load().catch(() => undefined);
     const hasLog = viewerModule && console.protocol === "vt100" && !vm.is_control_domain;
     const earlierOutput = hasLog ? await fetchConsoleLog(vm.ref).catch(() => "") : "";
-    if (!viewerModule) return void (state.value = "refused");
+    if (!viewerModule) {
+      state.value = "refused";
+      return;
+    }
     const address = `${server.peek().replace("http", "ws")}/console`;
     const parameters = new URLSearchParams({
       ref: console.ref,
@@ -145,21 +150,32 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
           </span>
         )}
         {(state.value === "refused" || state.value === "ended") && (
-          <button class="primary" onClick={() => (viewer.value?.close(), void connect())}>
+          <button
+            type="button"
+            class="primary"
+            onClick={() => {
+              viewer.value?.close();
+              void connect();
+            }}
+          >
             Reconnect
           </button>
         )}
         {viewer.value?.sendCtrlAltDel && (
-          <button onClick={() => viewer.value?.sendCtrlAltDel?.()}>Ctrl+Alt+Del</button>
+          <button type="button" onClick={() => viewer.value?.sendCtrlAltDel?.()}>
+            Ctrl+Alt+Del
+          </button>
         )}
         {viewer.value?.openKeyboard && (
-          <button class="for-touch" onClick={() => viewer.value?.openKeyboard?.()}>
+          <button type="button" class="for-touch" onClick={() => viewer.value?.openKeyboard?.()}>
             Keyboard
           </button>
         )}
         {/* iPhones support full screen only for videos. */}
         {document.fullscreenEnabled && (
-          <button onClick={() => void frame.current?.requestFullscreen()}>Full screen</button>
+          <button type="button" onClick={() => void frame.current?.requestFullscreen()}>
+            Full screen
+          </button>
         )}
         {state.value === "open" && (
           <span class="detail">Press Ctrl+Alt to release the keyboard.</span>

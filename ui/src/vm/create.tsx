@@ -121,7 +121,7 @@ export function CreateVm() {
           <button type="button" onClick={() => (isCreating.value = false)}>
             Cancel
           </button>
-          <button class="primary" disabled={isBusy}>
+          <button type="submit" class="primary" disabled={isBusy}>
             {isBusy ? "Creating…" : "Create"}
           </button>
         </div>

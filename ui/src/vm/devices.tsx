@@ -102,6 +102,7 @@ function Disk({ vbd }: { vbd: Vbd }) {
       <div class="actions">
         {vdi && <DiskActions vdi={vdi} />}
         <button
+          type="button"
           disabled={!!disabledReason}
           title={disabledReason}
           aria-label={`Remove ${name}`}
@@ -128,7 +129,7 @@ function NewDisk({ vm, close, cancel }: { vm: Vm } & FormControls) {
       <div class="buttons">
         {errorAlert}
         {cancel}
-        <button class="primary" disabled={isBusy}>
+        <button type="submit" class="primary" disabled={isBusy}>
           Add
         </button>
       </div>
@@ -187,6 +188,7 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
       </div>
       <div class="actions">
         <button
+          type="button"
           disabled={!!pastRecords.value}
           aria-label={`${toggle} interface ${vif.device}`}
           onClick={() =>
@@ -199,6 +201,7 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
           {toggle}
         </button>
         <button
+          type="button"
           disabled={!!disabledReason}
           title={disabledReason}
           aria-label={`Remove interface ${vif.device}`}
@@ -226,7 +229,7 @@ function NewInterface({ vm, close, cancel }: { vm: Vm } & FormControls) {
       <div class="buttons">
         {errorAlert}
         {cancel}
-        <button class="primary" disabled={isBusy}>
+        <button type="submit" class="primary" disabled={isBusy}>
           Add
         </button>
       </div>

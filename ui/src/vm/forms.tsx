@@ -24,7 +24,9 @@ const FORMS = {
 
 /** The form that is open, if any. */
 export const openForm = signal<keyof typeof FORMS | null>(null);
-const close = () => void (openForm.value = null);
+const close = () => {
+  openForm.value = null;
+};
 
 export function VmFormDialog({ vm }: { vm: Vm }) {
   useEffect(() => close, []);

@@ -25,6 +25,7 @@ export function HardwareVersion({ vm }: { vm: Vm }) {
       {version}{" "}
       {isUpgradable && (
         <button
+          type="button"
           onClick={() => reportFailure(`Upgrade the hardware of ${vm.name_label}`, upgrade(vm))}
         >
           Upgrade hardware

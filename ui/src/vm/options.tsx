@@ -115,14 +115,14 @@ const SECTIONS: Record<string, VmOption[]> = {
 const OPTIONS = Object.values(SECTIONS).flat();
 
 /** Return an option's value in a record. An unset option with choices has the first choice. */
-function valueOf({ name, choices = {} }: VmOption, record: VmRecord): string {
+function optionValue({ name, choices = {} }: VmOption, record: VmRecord): string {
   const [field, key] = name.split(":") as [string, string?];
   const value = key ? (record[field] as Record<string, string>)[key] : record[field];
   return String(value ?? "") || (Object.keys(choices)[0] ?? "");
 }
 
 function textOf(option: VmOption, record: VmRecord): string {
-  const value = valueOf(option, record);
+  const value = optionValue(option, record);
   return option.choices?.[value] ?? (value || (option.placeholder ?? ""));
 }
 
@@ -149,7 +149,7 @@ export const Pending = ({ children }: { children: ComponentChildren }) => (
 );
 
 const isPending = (option: VmOption, current: VmRecord, booted = current) =>
-  !option.isImmediate && valueOf(option, booted) !== valueOf(option, current);
+  !option.isImmediate && optionValue(option, booted) !== optionValue(option, current);
 
 export const hasPendingOptions = (current: VmRecord, booted?: VmRecord): boolean =>
   OPTIONS.some((option) => isPending(option, current, booted));
@@ -160,7 +160,7 @@ export function optionProperties(
   booted = current,
 ): Record<string, ComponentChildren> {
   const isDefault = (option: VmOption) =>
-    ["", "0", Object.keys(option.choices ?? {})[0]].includes(valueOf(option, current));
+    ["", "0", Object.keys(option.choices ?? {})[0]].includes(optionValue(option, current));
   return Object.fromEntries(
     OPTIONS.map((option) => {
       if (isPending(option, current, booted))
@@ -178,7 +178,7 @@ export function optionProperties(
 export function OptionFields({ record }: { record: VmRecord }) {
   const renderField = (option: VmOption) => {
     const { name, label, choices, placeholder } = option;
-    const value = valueOf(option, record);
+    const value = optionValue(option, record);
     if (!choices)
       return (
         <Field
@@ -222,7 +222,7 @@ export function OptionFields({ record }: { record: VmRecord }) {
 /** Save the options whose form values differ from `original`. Each map is read again and replaced in one call. */
 export async function saveOptions(vm: Ref, original: VmRecord, form: FormValues): Promise<void> {
   const changed = OPTIONS.map((option) => option.name).filter(
-    (name, index) => form.has(name) && form.text(name) !== valueOf(OPTIONS[index]!, original),
+    (name, index) => form.has(name) && form.text(name) !== optionValue(OPTIONS[index]!, original),
   );
   for (const [field, names] of Map.groupBy(changed, (name) => name.split(":")[0]!)) {
     if (names[0] === field) {

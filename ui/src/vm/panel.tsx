@@ -108,6 +108,7 @@ function Actions({ vm }: { vm: Vm }) {
       {renderButtons(COMMON_ACTIONS.slice(0, 1))}
       <Menu label="More">
         <button
+          type="button"
           disabled={!isFullyLoaded(vm) || !isPermitted("VM.set_name_label")}
           onClick={() => (openForm.value = "settings")}
         >

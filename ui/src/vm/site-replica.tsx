@@ -93,6 +93,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
           ))}
         </select>
         <button
+          type="button"
           disabled={!!pastRecords.value}
           aria-label={`Fail over ${name}`}
           onClick={() => reportFailure(`Fail over ${name}`, failOver([vm], replicaTime, older))}
@@ -100,6 +101,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
           Fail over…
         </button>
         <button
+          type="button"
           disabled={!!pastRecords.value}
           aria-label={`Test failover of ${name}`}
           title="Boot a clone of this replica in an isolated network."
@@ -122,6 +124,7 @@ export function FailoverAllButton({ vms }: { vms: Vm[] }) {
   return (
     <RequirePermission method="VM.request_failover">
       <button
+        type="button"
         disabled={!!pastRecords.value}
         onClick={() => reportFailure("Fail over all", failOver(vms, ""))}
       >

@@ -29,7 +29,8 @@ export function createTouchKeyboard(frame: HTMLElement, screen: RFB): HTMLElemen
   field.autocapitalize = "off";
   field.autocomplete = "off";
   field.spellcheck = false;
-  let typed = (field.value = PADDING);
+  field.value = PADDING;
+  let typed = PADDING;
 
   // Autocorrection can replace whole words, so compare the old and the new content.
   field.addEventListener("input", () => {
