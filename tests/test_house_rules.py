@@ -22,6 +22,7 @@ PACKAGES: Final = ("pool_master", "host_agent", "vmpool", "shared", "deploy", "b
 FILE_LINES_USUAL: Final = 450
 FUNCTION_LINES_MAX: Final = 50
 PACKAGE_MODULES_MAX: Final = 30
+LINE_COLUMNS_MAX: Final = 125  # the same as ruff's max-line-length
 
 # Matches paths that exist only on a developer's own machine.
 FORBIDDEN: Final = re.compile(
@@ -103,6 +104,17 @@ def test_no_package_has_too_many_modules() -> None:
     modules = [*python_files(*(x for x in PACKAGES if x != "tests")), *ROOT.glob("ui/src/**/*.ts*")]
     counts = Counter(name_of(path.parent) for path in modules if path.name != "__init__.py")
     assert {name: count for name, count in counts.items() if count > PACKAGE_MODULES_MAX} == {}
+
+
+def test_no_line_of_the_web_ui_is_too_long() -> None:
+    """The formatter does not wrap strings and comments. Only a data URL cannot be split."""
+    found = [
+        f"{name_of(path)}:{number}"
+        for path in (*ROOT.glob("ui/src/**/*.ts*"), *ROOT.glob("ui/src/**/*.css"))
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
+        if len(line) > LINE_COLUMNS_MAX and 'url("data:' not in line
+    ]
+    assert found == []
 
 
 def test_each_directory_of_unit_tests_mirrors_a_package() -> None:

@@ -63,7 +63,9 @@ export async function confirmAdoption(pool: string, name: string, time: string):
   );
   if (!Number(expiring)) return;
   await call("pool.set_backup_schedule", pool, { time: "" }, name);
-  const detail = `The schedule's next run will delete ${expiring} of the ${restore_points} backups in the target. If you cancel, it runs only on demand and deletes none.`;
+  const detail =
+    `The schedule's next run will delete ${expiring} of the ${restore_points} backups in the ` +
+    "target. If you cancel, it runs only on demand and deletes none.";
   if (
     await showDialog({
       title: "Apply retention to existing backups",

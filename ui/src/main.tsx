@@ -1,4 +1,5 @@
-// The entry point of the web UI: login, event subscription and layout. All views except the dashboard and Hosts are loaded lazily.
+// The entry point of the web UI: login, event subscription and layout. All views except the
+// dashboard and Hosts are loaded lazily.
 
 import { computed, effect } from "@preact/signals";
 import { render } from "preact";

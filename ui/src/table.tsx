@@ -51,7 +51,10 @@ export interface BulkAction<Row> {
   label: string;
   /** The API method that the action calls, for the permission check. */
   method: string;
-  /** Runs the action. It either rejects, or calls `onFailure` for each row that fails, which shows the error below that row. */
+  /**
+   * Runs the action. It either rejects, or calls `onFailure` for each row that fails, which shows
+   * the error below that row.
+   */
   run: (rows: Row[], onFailure: (row: Row, error: unknown) => void) => Promise<unknown>;
   /** Returns whether the action is possible for a row. Other selected rows are skipped. */
   appliesTo?: (row: Row) => boolean;
@@ -282,7 +285,10 @@ function setSelected(
   keys.value = next;
 }
 
-/** Return the ref for a table's frame, and signals for its scroll position and height. It is measured only if `width` is given. */
+/**
+ * Return the ref for a table's frame, and signals for its scroll position and height. It is
+ * measured only if `width` is given.
+ */
 function useViewport(width?: Signal<number>) {
   const frame = useRef<HTMLDivElement>(null);
   const [top, height] = [useSignal(0), useSignal(0)];

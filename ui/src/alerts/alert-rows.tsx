@@ -80,7 +80,10 @@ export function AlertRow({ alerts }: { alerts: Alert[] }) {
   );
 }
 
-/** The remedy for a group of identical alerts and, with permission, a button that dismisses them. The history has neither. */
+/**
+ * The remedy for a group of identical alerts and, with permission, a button that dismisses them.
+ * The history has neither.
+ */
 export function AlertActions({ alerts }: { alerts: Alert[] }) {
   if (pastRecords.value) return null;
   const dismiss = () =>

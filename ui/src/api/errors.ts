@@ -46,7 +46,8 @@ const ERROR_MESSAGES: Record<string, string> = {
     "Not enough storage space: {0:size} is required, but only {1:size} is available above the reserve. Free up space.",
   SR_HAS_NO_PBDS: "No available host is connected to {0}.",
   SR_SUSPEND_SPACE_INSUFFICIENT:
-    "Not enough storage space to save the memory: {1:size} is required, but only {2:size} is available above the reserve. Free up space.",
+    "Not enough storage space to save the memory: {1:size} is required, but only {2:size} is " +
+    "available above the reserve. Free up space.",
   SUBJECT_ALREADY_EXISTS: "A user, group or token with this name already exists.",
   SR_UUID_EXISTS: "This storage is already part of the pool.",
   TASK_CANCELLED: "The task was cancelled.",

@@ -203,8 +203,10 @@ type Deadline = AbortSignal & { key?: string };
 const newKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 /** The API methods that are safe to retry: tasks, reads and idempotent setters. Other methods should run as tasks. */
-const RETRYABLE =
-  /^Async|\.(get|set|add_tags|add_to_other|remove_from|assert|retrieve|ha_compute|probe|create_historical|enable$|disable$|pause_ha|cancel$)/;
+const RETRYABLE = new RegExp(
+  "^Async|\\.(get|set|add_tags|add_to_other|remove_from|assert|retrieve|ha_compute|probe|" +
+    "create_historical|enable$|disable$|pause_ha|cancel$)",
+);
 
 /**
  * Return whether a call can be retried after `error`. True if the master was not the leader

@@ -85,7 +85,9 @@ export function ScheduleForm({
     if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName)))
       return;
     if (saved.target && changes.target) {
-      const detail = `${await describeRemainingBackups()} The retention also applies to backups that already exist in the new target.`;
+      const detail =
+        `${await describeRemainingBackups()} The retention also applies to backups that ` +
+        "already exist in the new target.";
       if (!(await showDialog({ title: "Change backup target", detail, confirmLabel: "Change" })))
         return;
     }
@@ -104,7 +106,10 @@ export function ScheduleForm({
       {},
       name,
     );
-    return `The backups in ${saved.target} remain (${restore_points} known), but the pool no longer lists or prunes them. The working snapshots are deleted.`;
+    return (
+      `The backups in ${saved.target} remain (${restore_points} known), but the pool no longer ` +
+      "lists or prunes them. The working snapshots are deleted."
+    );
   }
 
   async function deleteSchedule() {

@@ -164,7 +164,10 @@ function Name({ row }: { row: Row }) {
   );
 }
 
-/** One mark per restore point of the last TIMELINE_DAYS. A click selects it; the list next to it does the same by keyboard. */
+/**
+ * One mark per restore point of the last TIMELINE_DAYS. A click selects it; the list next to it
+ * does the same by keyboard.
+ */
 function Timeline({ row }: { row: Row }) {
   const now = shownTime.value?.getTime() ?? Date.now();
   const position = ({ made }: RestorePoint) =>
@@ -368,7 +371,9 @@ function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
     };
     const input = await showDialog({
       title: `Restore ${name}`,
-      detail: `The backup of ${formatBackupTime(made)} is restored as ${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`,
+      detail:
+        `The backup of ${formatBackupTime(made)} is restored as ` +
+        `${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`,
       confirmLabel: "Restore",
       text,
       choice,

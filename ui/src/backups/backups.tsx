@@ -168,5 +168,6 @@ function describeSchedule({
   const interval =
     hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";
   const when = time ? `${interval} ${time} ${time_zone}` : "On demand only";
-  return `${when}, to ${target}: ${selection}. Retention: ${retained.map(([count, unit]) => `${count} ${unit}`).join(", ")}.`;
+  const retention = retained.map(([count, unit]) => `${count} ${unit}`).join(", ");
+  return `${when}, to ${target}: ${selection}. Retention: ${retention}.`;
 }

@@ -21,6 +21,14 @@ export function Capacity({
 }) {
   const live = hosts.value.filter((host) => host.live);
   const available = live.filter((host) => !host.is_unresponsive);
+  const toneOf = (host: (typeof available)[number]) =>
+    available.includes(host)
+      ? "good"
+      : hasFailed(host)
+        ? "critical"
+        : isJoining(host)
+          ? "info"
+          : "warning";
   const [used, total] = [
     sum(live.map((host) => host.memoryUsed)),
     sum(live.map((host) => host.memoryTotal)),
@@ -44,10 +52,7 @@ export function Capacity({
       >
         <div class="bar">
           {hosts.value.map((host) => (
-            <span
-              key={host.ref}
-              class={`grow is-${available.includes(host) ? "good" : hasFailed(host) ? "critical" : isJoining(host) ? "info" : "warning"}`}
-            />
+            <span key={host.ref} class={`grow is-${toneOf(host)}`} />
           ))}
         </div>
       </Tile>

@@ -36,7 +36,10 @@ export function Cards() {
   );
 }
 
-/** The first hosts, beginning with those that are not available. In a larger pool, the busiest follow, and joining hosts are last. */
+/**
+ * The first hosts, beginning with those that are not available. In a larger pool, the busiest
+ * follow, and joining hosts are last.
+ */
 function Hosts() {
   const rank = (host: HostView) =>
     isJoining(host) ? 2 : Number(host.live && !host.is_unresponsive);

@@ -1,6 +1,7 @@
 // The pool's overall status, and the problems that need attention, most urgent first.
 //
-// Problems come from the active alerts and from the pool's current state, so dismissing an alert does not hide a failed host.
+// Problems come from the active alerts and from the pool's current state, so dismissing an alert
+// does not hide a failed host.
 
 import { records } from "../api/live";
 import type { Master } from "../api/records";

@@ -272,7 +272,10 @@ export function EventSummary({ events }: { events: LogEvent[] }) {
 const isRequest = ({ type, outcome }: LogEvent) =>
   type === "OperationAccepted" || outcome === "requested";
 
-/** Group the events of each action. Neighbours are merged if they belong to one command, or are repetitions or setting changes by one actor. */
+/**
+ * Group the events of each action. Neighbours are merged if they belong to one command, or are
+ * repetitions or setting changes by one actor.
+ */
 function groupEvents(events: LogEvent[]): LogEvent[][] {
   const groups: LogEvent[][] = [];
   for (const action of Map.groupBy(events, (event) => event.action).values()) {

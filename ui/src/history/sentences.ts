@@ -36,7 +36,10 @@ export const isSetting = (event: LogEvent) =>
 
 export const capitalize = (text: string): string => text.charAt(0).toUpperCase() + text.slice(1);
 
-/** Reword "FIELD of OBJECT was ..." and "FIELD:KEY of OBJECT was ...". A sentence about a map may have several such parts. */
+/**
+ * Reword "FIELD of OBJECT was ..." and "FIELD:KEY of OBJECT was ...". A sentence about a map may
+ * have several such parts.
+ */
 function describeSetting(sentence: string): string {
   const field = /^\w+/.exec(sentence)?.[0] ?? "";
   const label = FIELD_LABELS[field] ?? field.replaceAll("_", " ");

@@ -4,7 +4,10 @@ import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { pool } from "../model/view";
 
-/** Show a join command. Only a pool created by `vmpool pool init` tracks its machines and can admit new ones; other pools get a notice. */
+/**
+ * Show a join command. Only a pool created by `vmpool pool init` tracks its machines and can admit
+ * new ones; other pools get a notice.
+ */
 export async function addHost(): Promise<void> {
   if (Object.keys(pool.value?.machines ?? {}).length === 0) {
     const detail = (

@@ -34,7 +34,8 @@ function describeOutcome(
     ? `${downtime_s} s${is_boot_assumed === "true" ? " (boot time assumed)" : ""}`
     : "Stays down";
   if (!risk || !downtime_s) return downtime;
-  return `${downtime}, ${risk === "stays-down" ? "stays down" : "misses its RTO"}${risk_case === hostName ? "" : ` in case ${risk_case}`}`;
+  const consequence = risk === "stays-down" ? "stays down" : "misses its RTO";
+  return `${downtime}, ${consequence}${risk_case === hostName ? "" : ` in case ${risk_case}`}`;
 }
 
 /** The predicted downtime of each restartable VM of a host, with the date of the forecast. */

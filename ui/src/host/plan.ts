@@ -117,8 +117,10 @@ async function fetchRemovalImpact({
     ({ name }) => name !== machine.name && !isMaster(others[name]),
   );
   const warning = hasSuccessor
-    ? "This machine is a master and stores the event log. Another machine will take over that role. Keep this machine powered on until the removal has finished."
-    : "This machine is a master and stores the event log. No other machine can take over that role. Until a new machine joins, the pool cannot make changes while another master is down.";
+    ? "This machine is a master and stores the event log. Another machine will take over that " +
+      "role. Keep this machine powered on until the removal has finished."
+    : "This machine is a master and stores the event log. No other machine can take over that " +
+      "role. Until a new machine joins, the pool cannot make changes while another master is down.";
   return { needed, warning };
 }
 
@@ -132,7 +134,10 @@ async function fetchHaBlocker(host: Ref): Promise<string> {
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
     if (error.code === "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN")
-      return "not all protected VMs could be restarted if another host failed. Protect fewer VMs or disable high availability";
+      return (
+        "not all protected VMs could be restarted if another host failed. Protect fewer VMs or " +
+        "disable high availability"
+      );
   }
   return ""; // VMs that cannot be migrated are listed separately
 }
@@ -166,7 +171,9 @@ export async function confirmDeclareDead(
   const affected = vms.length
     ? `These VMs can then start on other hosts: ${vms.map((vm) => vm.name_label).join(", ")}. `
     : "";
-  const detail = `${affected}Make sure that the machine is powered off. If it is still running, its VMs would run twice (split brain) and corrupt their disks.`;
+  const detail =
+    `${affected}Make sure that the machine is powered off. If it is still running, its VMs ` +
+    "would run twice (split brain) and corrupt their disks.";
   const result = await showDialog({
     title,
     detail,
@@ -199,7 +206,8 @@ const RESTART_PROBLEMS: Record<string, string> = {
     "The free memory is reserved for protected VMs, in case another host fails.",
   HOST_NOT_ENOUGH_FREE_MEMORY: "No host has enough free memory.",
   OPERATION_BLOCKED:
-    "The start operation is blocked, so high availability does not restart the VM. Remove start from its blocked operations.",
+    "The start operation is blocked, so high availability does not restart the VM. Remove " +
+    "start from its blocked operations.",
 };
 
 /** Return where each VM of a host would restart if the host failed, or why it would not. */
@@ -214,7 +222,8 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
         RESTART_PROBLEMS[error_code ?? ""] ??
         "No other host can run this VM. Select the VM and click Explain for details.";
       const delay = awaits_confirmation
-        ? ", but only after you declare its current host dead, because the pool cannot fence that host without a working fence agent"
+        ? ", but only after you declare its current host dead, because the pool cannot fence " +
+          "that host without a working fence agent"
         : "";
       return [vm, { host, reason: host ? `${reason ?? ""}${delay}` : problem }];
     }),

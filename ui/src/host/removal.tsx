@@ -91,7 +91,8 @@ async function removeMachine(host: HostView): Promise<void> {
  */
 export async function removeMasterOnlyMachine(uuid: string, name: string): Promise<void> {
   const detail =
-    "This machine runs a master but no VMs. Until another machine joins, the pool becomes unavailable if one more master fails.";
+    "This machine runs a master but no VMs. Until another machine joins, the pool becomes " +
+    "unavailable if one more master fails.";
   if (
     !(await showDialog({
       title: `Remove ${name} from the pool`,

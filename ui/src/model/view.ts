@@ -208,7 +208,10 @@ const persistentQuery = computed(() => encodeRoute(persistentPart(route.value)))
 export function linkTo(to: Route): string {
   const overridesPersistent = PERSISTENT_PARAMETERS.some((name) => name in to);
   const reset = "view" in to ? Object.fromEntries(VIEW_PARAMETERS.map((name) => [name, ""])) : {};
-  return `#${(overridesPersistent ? encodeRoute({ ...persistentPart(route.value), ...reset, ...to }) : persistentQuery.value + encodeRoute(to)).slice(1)}`;
+  const encoded = overridesPersistent
+    ? encodeRoute({ ...persistentPart(route.value), ...reset, ...to })
+    : persistentQuery.value + encodeRoute(to);
+  return `#${encoded.slice(1)}`;
 }
 
 /** Go to a route and add a browser history entry. `navigate({})` closes the open panel. */
@@ -312,7 +315,8 @@ export function formatBytes(bytes: number, { isPrecise = false } = {}): string {
     bytes /= 1024;
     unit += 1;
   }
-  return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? 1 : 0))}\u00a0${UNITS[unit]}`; // a no-break space keeps the number with its unit
+  // A no-break space keeps the number with its unit.
+  return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? 1 : 0))}\u00a0${UNITS[unit]}`;
 }
 
 const DURATIONS = [

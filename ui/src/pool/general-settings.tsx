@@ -76,7 +76,10 @@ const PERCENT_MINIMUMS: Record<string, number> = { "balance-above": 50, "ha-stor
 const scale = (text: string, factor: number) =>
   text && String(Number((Number(text) * factor).toPrecision(12)));
 
-/** Return the value of a setting's field. A text field shows the default of a setting that is not set; a list has an option for it. */
+/**
+ * Return the value of a setting's field. A text field shows the default of a setting that is not
+ * set; a list has an option for it.
+ */
 function shownValue({ key, choices, default: defaultValue }: Setting): string {
   const value = pool.value?.other_config[key] || (choices.length > 0 ? "" : defaultValue);
   return key === SUMMARY_AT

@@ -79,7 +79,12 @@ export function HighAvailability() {
       {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, tolerated)} />}
       <Explanation
         of={ref}
-        stateKey={`${isEnabled} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`}
+        stateKey={[
+          isEnabled,
+          ha_overcommitted,
+          ha_paused_until,
+          hosts.value.map(({ live, enabled }) => live && enabled),
+        ].join(" ")}
         topics={["high_availability"]}
       />
     </Card>

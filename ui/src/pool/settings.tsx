@@ -85,10 +85,16 @@ const masterAlertCount = () =>
  */
 function describeQuorum(count: number, unreachable: string[], removed: string[]): string {
   if (removed.length > 0)
-    return `${removed.join(" and ")} left the pool. Until another machine joins, the pool becomes unavailable if one more master fails.`;
+    return (
+      `${removed.join(" and ")} left the pool. Until another machine joins, the pool becomes ` +
+      "unavailable if one more master fails."
+    );
   if (unreachable.length > 0) {
     const names = unreachable.join(" and ");
-    return `${names} ${unreachable.length === 1 ? "is" : "are"} not responding. Check power and network. Until this is fixed, the pool becomes unavailable if another master fails.`;
+    return (
+      `${names} ${unreachable.length === 1 ? "is" : "are"} not responding. Check power and ` +
+      "network. Until this is fixed, the pool becomes unavailable if another master fails."
+    );
   }
   return count < 3
     ? "Three masters are required to tolerate the failure of one."

@@ -71,7 +71,9 @@ async function shutDownAll(onProgress: (progress: string) => void): Promise<void
   const vms = runningVms();
   const blockers = vms.filter((vm) => !vm.allowed_operations.includes("clean_shutdown"));
   if (blockers.length > 0) {
-    const detail = `These VMs cannot shut down now: ${formatNames(blockers)}. They are paused, busy, blocked or on an unreachable host. Resolve this or power them off, and try again.`;
+    const detail =
+      `These VMs cannot shut down now: ${formatNames(blockers)}. They are paused, busy, ` +
+      "blocked or on an unreachable host. Resolve this or power them off, and try again.";
     return void (await showDialog({
       title: "Pool not shut down",
       detail,
@@ -101,7 +103,8 @@ function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[
       <p>
         {vms.length === 0
           ? "No VMs are running."
-          : `${pluralize(vms.length, "VM")} will be shut down first. If any VM fails to shut down, all hosts stay on. After the hosts are powered on again, these VMs must be started manually:`}
+          : `${pluralize(vms.length, "VM")} will be shut down first. If any VM fails to shut ` +
+            "down, all hosts stay on. After the hosts are powered on again, these VMs must be started manually:"}
       </p>
       <AffectedVms vms={vms} />
       {tiebreakers.length > 0 && (

@@ -66,7 +66,10 @@ async function invite(own: string, other: string, hours: number): Promise<void> 
     await call("subject.add_to_other_config", subject, MIN_RETENTION_KEY, String(hours));
   }
   const invitation: Invitation = { name: own, account };
-  const detail = `Copy this invitation and paste it into the web UI of ${other}, under Replicas > Remote pools. It is shown only once. Anyone who has it can send replicas to this pool and request the VMs that are replicated to that pool. To revoke it, remove its token under Users.`;
+  const detail =
+    `Copy this invitation and paste it into the web UI of ${other}, under Replicas > Remote ` +
+    "pools. It is shown only once. Anyone who has it can send replicas to this pool and " +
+    "request the VMs that are replicated to that pool. To revoke it, remove its token under Users.";
   await showDialog({
     title: `Invitation for ${other}`,
     detail,
@@ -154,7 +157,8 @@ function DisconnectButton({ name }: { name: string }) {
   async function disconnect() {
     const replicated = replicatedTo(name);
     const detail = replicated.length
-      ? `${pluralize(replicated.length, "VM")} will no longer be replicated, and their working snapshots will be deleted. Existing replicas in ${name} are kept.`
+      ? `${pluralize(replicated.length, "VM")} will no longer be replicated, and their working ` +
+        `snapshots will be deleted. Existing replicas in ${name} are kept.`
       : `Existing replicas in ${name} are kept.`;
     if (
       !(await showDialog({

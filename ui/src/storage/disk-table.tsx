@@ -110,7 +110,8 @@ async function deleteUnattached(
       isNotice: true,
     }));
   const kept = deletable.length < disks.length ? " Attached disks are kept." : "";
-  const detail = `All data on these disks will be lost: ${formatNames(deletable.map((vdi) => ({ name_label: diskName(vdi) })))}.${kept}`;
+  const names = formatNames(deletable.map((vdi) => ({ name_label: diskName(vdi) })));
+  const detail = `All data on these disks will be lost: ${names}.${kept}`;
   if (
     !(await showDialog({
       title: `Delete ${pluralize(deletable.length, "disk")}`,

@@ -50,7 +50,9 @@ async function resize(vdi: Vdi, name: string): Promise<void> {
   const currentGib = vdi.virtual_size / GIB;
   await showDialog({
     title: `Resize ${name}`,
-    detail: `The current size is ${formatBytes(vdi.virtual_size)}. Disks can only grow. Afterwards, extend the partition and file system in the guest.`,
+    detail:
+      `The current size is ${formatBytes(vdi.virtual_size)}. Disks can only grow. Afterwards, ` +
+      "extend the partition and file system in the guest.",
     confirmLabel: "Resize",
     text: {
       label: "New size (GiB)",

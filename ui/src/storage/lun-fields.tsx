@@ -28,7 +28,9 @@ interface Props {
 const ISCSI_FIELDS = ["target", "chapuser", "chappassword"];
 
 function lunOption({ extra_info: lun }: ProbeResult): Option {
-  const text = `LUN ${lun.LUNid}: ${formatBytes(Number(lun.size))}, ${lun.content}, ${lun.vendor} ${lun.model} (${lun.SCSIid})`;
+  const text =
+    `LUN ${lun.LUNid}: ${formatBytes(Number(lun.size))}, ${lun.content}, ${lun.vendor} ` +
+    `${lun.model} (${lun.SCSIid})`;
   return [lun.SCSIid!, text, lun.use === "none"];
 }
 

@@ -119,7 +119,10 @@ async function create(
   return true;
 }
 
-/** Ask before a device or a LUN with data is erased. Returns the device configuration to use, or null if the user cancels. */
+/**
+ * Ask before a device or a LUN with data is erased. Returns the device configuration to use, or
+ * null if the user cancels.
+ */
 async function confirmErase(
   name: string,
   config: Location["config"],
@@ -153,7 +156,8 @@ async function confirmErase(
 /** Ask before an existing SR is reattached. Returns the device configuration to use, or null if the user cancels. */
 async function confirmReattach(config: Location["config"], found: ProbeResult) {
   const detail =
-    "This location contains storage that was disconnected from a pool. Its disks can be reused. Make sure that no other pool uses it, or VMs would corrupt each other's disks.";
+    "This location contains storage that was disconnected from a pool. Its disks can be " +
+    "reused. Make sure that no other pool uses it, or VMs would corrupt each other's disks.";
   const choice =
     Number(found.extra_info.keys) > 0
       ? {

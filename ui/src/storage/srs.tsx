@@ -1,4 +1,5 @@
-// The Storage view: the SRs with their usage and connected hosts, all disks, and the dialogs to import files and add storage.
+// The Storage view: the SRs with their usage and connected hosts, all disks, and the dialogs to
+// import files and add storage.
 
 import { useEffect } from "preact/hooks";
 import { watchDetails, records } from "../api/live";

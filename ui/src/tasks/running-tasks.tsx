@@ -31,7 +31,10 @@ const CLASS_LABELS: Record<string, string> = {
   subject: "User",
 };
 
-/** Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to "VM: start". Other task names are returned unchanged. */
+/**
+ * Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to
+ * "VM: start". Other task names are returned unchanged.
+ */
 function describeMethod(method: string): string {
   const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
   return kind

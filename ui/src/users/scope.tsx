@@ -24,7 +24,11 @@ const usedTags = () =>
 function describeSelector(selector: string): string {
   const kind = selector.slice(0, selector.indexOf(":")) as Kind;
   const name = selector.slice(kind.length + 1);
-  return `${KINDS[kind]} ${kind === "group" ? (groups().find(({ uuid }) => uuid === name)?.name_label ?? "(deleted)") : name}`;
+  const label =
+    kind === "group"
+      ? (groups().find(({ uuid }) => uuid === name)?.name_label ?? "(deleted)")
+      : name;
+  return `${KINDS[kind]} ${label}`;
 }
 
 export const describeScope = (scope: string[]): string =>

@@ -41,7 +41,10 @@ const NAME_CONTROLS_PX = 100;
 /** The name column's maximum share of the width, so that one long name does not displace the other columns. */
 const NAME_SHARE_MAX = 0.4;
 
-/** The columns, keyed by their names in the URL parameter "columns". If space is limited, earlier columns take precedence. */
+/**
+ * The columns, keyed by their names in the URL parameter "columns". If space is limited, earlier
+ * columns take precedence.
+ */
 export const COLUMNS: Record<string, Column> = {
   host: { label: "Host", px: 90, text: (vm) => nameOf(vm.resident_on) },
   cpu: {

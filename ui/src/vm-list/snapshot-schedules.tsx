@@ -40,7 +40,9 @@ export function describeSchedule(vmss: Vmss): string {
     vmss.frequency === "hourly"
       ? `hourly at ${timeOf(vmss).slice(2)}`
       : `${days} at ${timeOf(vmss)}`;
-  return `${when} ${vmss.time_zone}${vmss.type === "checkpoint" ? ", with memory" : ""}, keeps ${vmss.retained_snapshots}${vmss.enabled ? "" : "; disabled"}`;
+  const memory = vmss.type === "checkpoint" ? ", with memory" : "";
+  const state = vmss.enabled ? "" : "; disabled";
+  return `${when} ${vmss.time_zone}${memory}, keeps ${vmss.retained_snapshots}${state}`;
 }
 
 const membersOf = (vmss: Vmss) => guests.value.filter((vm) => vm.snapshot_schedule === vmss.ref);

@@ -44,7 +44,8 @@ async function confirmUpdate(vm: Vm): Promise<void> {
     title: `Update the Secure Boot certificates of ${vm.name_label}`,
     detail:
       "Microsoft's certificates of 2023 are added at the next start. A reboot inside the guest is not sufficient. " +
-      "BitLocker may then ask for its recovery key, and so may other disk encryption that uses the TPM. Suspend BitLocker first, or have the key ready.",
+      "BitLocker may then ask for its recovery key, and so may other disk encryption that " +
+      "uses the TPM. Suspend BitLocker first, or have the key ready.",
     confirmLabel: "Schedule update",
   });
   if (confirmed) await call(METHOD, vm.ref, true);

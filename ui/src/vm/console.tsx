@@ -37,7 +37,8 @@ export const ConsoleLogTab = ({ vm }: { vm: Vm }) =>
   );
 
 export function Console({ vm }: { vm: Vm }) {
-  const preferred = useSignal<ConsoleRecord["protocol"]>(vm.is_control_domain ? "vt100" : "rfb"); // a host console shows only text
+  // A host console shows only text.
+  const preferred = useSignal<ConsoleRecord["protocol"]>(vm.is_control_domain ? "vt100" : "rfb");
   const consoles = vm.consoles.flatMap((ref) => records.console.value.get(ref) ?? []);
   const drives = vm.VBDs.flatMap((ref) => records.vbd.value.get(ref) ?? []).filter(
     (vbd) => vbd.type === "CD",
@@ -97,7 +98,8 @@ function releaseKeyHandlers(release: () => void) {
       isReleasing = isOtherModifierDown(event) === true;
     },
     onKeyUpCapture(event: KeyboardEvent) {
-      if (isReleasing && isOtherModifierDown(event) === false) setTimeout(release); // after the guest has received the key release
+      // After the guest has received the key release.
+      if (isReleasing && isOtherModifierDown(event) === false) setTimeout(release);
     },
   };
 }

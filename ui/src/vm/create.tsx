@@ -168,7 +168,8 @@ function Source({ selected }: { selected: Signal<string> }) {
           </button>
         </span>
       </label>
-      {/* Networks are loaded together with disks and every pool has one, so their presence means that loading has finished. */}
+      {/* Networks are loaded together with disks and every pool has one, so their presence means
+          that loading has finished. */}
       {isos().length + images().length === 0 && records.network.value.size > 0 && (
         <p class="detail">
           No installation media are available.{" "}
@@ -215,7 +216,10 @@ function StorageSelect({ source }: { source: Ref }) {
   );
 }
 
-/** Return the VDIs that users provide. Snapshots, base images, missing disks and the pool's own data, such as suspend images, are excluded. */
+/**
+ * Return the VDIs that users provide. Snapshots, base images, missing disks and the pool's own
+ * data, such as suspend images, are excluded.
+ */
 const media = () =>
   [...records.vdi.value.values()].filter(
     (vdi) =>

@@ -38,7 +38,8 @@ export function HardwareVersion({ vm }: { vm: Vm }) {
 async function upgrade(vm: Vm): Promise<void> {
   const title = `Upgrade the hardware of ${vm.name_label}`;
   const detail =
-    "At its next start, the VM gets the devices of a new VM, including a USB tablet, a random number generator, a watchdog, multiqueue NICs and disk serial numbers. " +
+    "At its next start, the VM gets the devices of a new VM, including a USB tablet, a " +
+    "random number generator, a watchdog, multiqueue NICs and disk serial numbers. " +
     "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier snapshot.";
   if (!(await showDialog({ title, detail, confirmLabel: "Upgrade" }))) return;
   if (KEY in vm.platform) await call("VM.remove_from_platform", vm.ref, KEY);

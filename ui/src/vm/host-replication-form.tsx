@@ -37,7 +37,8 @@ export function HostReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
 
   async function stopReplication() {
     const detail =
-      "The working snapshots are deleted. The last replica remains as a snapshot, but the VM no longer fails over automatically.";
+      "The working snapshots are deleted. The last replica remains as a snapshot, but the VM " +
+      "no longer fails over automatically.";
     const choice = { label: "Also delete the last replica", value: false };
     const input = await showDialog({
       title: `Stop replication of ${vm.name_label}`,

@@ -168,7 +168,8 @@ async function clone(vm: Vm): Promise<void> {
 
 async function convertToTemplate(vm: Vm): Promise<void> {
   const detail =
-    "A template cannot be started; “New VM” creates VMs from it. Templates are listed in the VMs view, where you can convert them back.";
+    "A template cannot be started; “New VM” creates VMs from it. Templates are listed in the " +
+    "VMs view, where you can convert them back.";
   if (
     !(await showDialog({
       title: `Convert ${vm.name_label} to template`,

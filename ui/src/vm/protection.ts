@@ -12,7 +12,10 @@ export const RECENT_BACKUP_HOURS = 48;
 export const isReplicatedToHost = ({ replication }: Vm) =>
   !["", "off", "ending"].includes(replication.state ?? "");
 
-/** Return a VM's protection. A protected VM has none from HA while HA is disabled, and a replica counts once it is complete. */
+/**
+ * Return a VM's protection. A protected VM has none from HA while HA is disabled, and a replica
+ * counts once it is complete.
+ */
 export function protectionOf(vm: Vm): {
   hasHa: boolean;
   hasReplica: boolean;

@@ -183,7 +183,8 @@ const StatusList = ({ replicas }: { replicas: ReplicaStatus[] }) => (
         {status.isLate && ", overdue"}
         {status.error && `. ${status.error}`}
         {status.fullCopySide &&
-          `. Each sync starts with a full copy within ${status.fullCopySide === "own" ? "the VM's" : "the replica's"} SR, because its disks are raw`}
+          ". Each sync starts with a full copy within " +
+            `${status.fullCopySide === "own" ? "the VM's" : "the replica's"} SR, because its disks are raw`}
       </span>
     ))}
   </>
@@ -193,7 +194,8 @@ const ROWS_MAX = 5;
 const POLL_INTERVAL_MS = 30_000;
 
 /**
- * One entry of VM.get_all_protection_statuses: a location that holds replicas or backups of a VM. Without `location`, the VM has none.
+ * One entry of VM.get_all_protection_statuses: a location that holds replicas or backups of a VM.
+ * Without `location`, the VM has none.
  */
 type ProtectionEntry = Record<"name_label" | "uuid", string> &
   Partial<Record<"location" | "snapshot_time" | "next" | "is_overdue" | "size" | "error", string>>;

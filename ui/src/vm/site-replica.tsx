@@ -60,7 +60,10 @@ function describeRequest(request: string, source: string): string {
   if (request.startsWith("test-failover")) return "A test failover is in progress.";
   if (request.startsWith("unplanned-failover"))
     return "The VM will start in this pool within seconds.";
-  return `The VM will start in this pool after ${source} has shut it down and sent the remaining changes. If it does not shut down, power it off there.`;
+  return (
+    `The VM will start in this pool after ${source} has shut it down and sent the remaining ` +
+    "changes. If it does not shut down, power it off there."
+  );
 }
 
 export function SiteReplica({ vm }: { vm: Vm }) {

@@ -41,7 +41,9 @@ export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
   }
 
   async function stopReplication() {
-    const detail = `No further replicas are created. The replicas in ${site} remain, and the working snapshot here is deleted.`;
+    const detail =
+      `No further replicas are created. The replicas in ${site} remain, and the working ` +
+      "snapshot here is deleted.";
     return (
       !!(await showDialog({
         title: `Stop replication of ${vm.name_label}`,
