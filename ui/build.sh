@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Builds the web UI from ui/src into pool_master/ui, from where the masters serve it. Requires npm.
 #
+# The build fails if the formatter, the linter or the type checker finds a fault.
+#
 # The output is committed, so that vmpool can be installed without npm. sources.sha256 records the
 # checksums of its sources. tests/linters/test_web_ui_build.py repeats the build and compares the
 # results.
@@ -17,6 +19,7 @@ command -v npm >/dev/null || {
 # Download only the files in package-lock.json. Install scripts and npx could download other files
 # without a hash check.
 npm ci --ignore-scripts --prefer-offline --no-fund --no-audit --loglevel=error
+node_modules/.bin/biome ci --error-on-warnings
 node_modules/.bin/tsc
 rm -rf "$OUT"
 node bundle.js "$OUT"

@@ -1,4 +1,7 @@
-"""The committed web UI is exactly what its sources and its locked dependencies produce."""
+"""The committed web UI is exactly what its sources and its locked dependencies produce.
+
+The build also runs the formatter, the linter and the type checker, and fails on their findings.
+"""
 
 import os
 import re
@@ -23,7 +26,7 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.skipif(shutil.which("npm") is None and not os.environ.get("CI"), reason="needs npm")
-def test_a_new_build_of_the_web_ui_equals_the_committed_build(tmp_path: Path) -> None:
+def test_the_web_ui_passes_its_linters_and_equals_the_committed_build(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "ui", tmp_path / "ui", ignore=shutil.ignore_patterns("node_modules"))
     done = run_program([tmp_path / "ui/build.sh"], timeout_s=BUILD_TIMEOUT_S)
     if done.returncode and not os.environ.get("CI") and (code := UNREACHABLE.search(done.stderr)):
