@@ -6,7 +6,7 @@ import type { Master } from "../api/records";
 import { Icon, type IconName } from "../icon";
 import { lazy } from "../lazy";
 import { cpuUsage, loadOf, sum } from "../model/load";
-import { formatBytes, hasFailed, hosts, isJoining, pluralize } from "../model/view";
+import { formatBytes, hasFailed, type HostView, hosts, isJoining, pluralize } from "../model/view";
 import { Bar, formatPercent, SeverityIcon, usageSeverity } from "../severity";
 
 const HostTrend = lazy(async () => (await import("./trends")).HostTrend);
@@ -21,7 +21,7 @@ export function Capacity({
 }) {
   const live = hosts.value.filter((host) => host.live);
   const available = live.filter((host) => !host.is_unresponsive);
-  const toneOf = (host: (typeof available)[number]) =>
+  const toneOf = (host: HostView) =>
     available.includes(host)
       ? "good"
       : hasFailed(host)
