@@ -108,7 +108,7 @@ FURTHER_VIEWS: Final = (
     ("link", "Serial log", "aside [aria-current] >> text=Serial log"),
     ("link", "Console", ".xterm-rows"),
     ("link", "Close", "[aria-label='Host host1']"),
-    ("link", "Table", "table[aria-label='Hosts']"),
+    ("link", "List", "table[aria-label='Hosts']"),
     ("link", "VMs", "th >> text=read aloud"),
     ("link", "Groups", "text=Add group…"),
     ("link", "Snapshot schedules", "text=Add schedule…"),
