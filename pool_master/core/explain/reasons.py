@@ -41,7 +41,7 @@ from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.state.alert import Alert
-from pool_master.core.state.ha.restart import HELD_BACK, Restart
+from pool_master.core.state.ha.restart import HELD_BACK_TEXT, Restart
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
@@ -127,14 +127,16 @@ def reasons_of(
 
 def _power_state_reason(pool: Pool, vm: Vm) -> Reason:
     name, host = vm.config.name_label, pool.hosts.get(vm.resident_on)
-    state = f"{name} is {vm.power_state}" + (f" on {host.name_label}" if host else "")
+    short_state = f"{vm.power_state}" + (f" on {host.name_label}" if host else "")
+    state = f"{name} is {short_state}"
     if host and not pool.is_reachable(host.ref):
-        state = f"{name} was {vm.power_state} on {host.name_label}, which is not available"
+        state, short_state = f"{name} was {short_state}, which is not available", ""
     return Reason(
         state,
         _interrupted_start(pool, vm) or _vm_advice(pool, vm),
         last_transitions(vm.ref),
         has_history=True,
+        short_state=short_state,
     )
 
 
@@ -196,8 +198,8 @@ def _backup_reason(pool: Pool, uuid: str, name: str, schedule: str) -> Reason:
     last = latest_backup_name(known, datetime_from_us(pool.time_us))
     suffix = f" under the schedule {schedule}" if schedule else ""
     state = f"{name} has no {'usable ' if known else ''}backup{suffix}"
-    if last:
-        created = datetime.strptime(last, RESTORE_POINT_FORMAT).replace(tzinfo=UTC)
+    created = datetime.strptime(last, RESTORE_POINT_FORMAT).replace(tzinfo=UTC) if last else None
+    if created:
         state = f"The last backup of {name}{suffix} is from {format_time(created)}"
     failures = (
         alert
@@ -214,6 +216,8 @@ def _backup_reason(pool: Pool, uuid: str, name: str, schedule: str) -> Reason:
         alert_selector(failure),
         related=(*alert_selector(late), _schedule_change(schedule)),
         topic=Topic.BACKUP,
+        short_state=f"Last backup{suffix}" if created else "",
+        short_state_time=created,
     )
 
 
@@ -288,8 +292,8 @@ def _restart_status(pool: Pool, vm: Vm, restart: Restart) -> str:
         return "All restart attempts have failed. Remove the cause, and then start the VM."
     if error := restart_error(vm):
         return f"The pool does not restart it, because its start is refused with {error.code}."
-    if restart.decoded_reason.is_held_back:
-        return f"Its restart is held back: {HELD_BACK}."
+    if restart.is_held_back:
+        return f"Its restart is held back: {HELD_BACK_TEXT}."
     if restart.is_locked:
         return f"Its restart is {restart.lock_wait}, and is retried every few seconds."
     cause = cause_of(pool, vm, datetime_from_us(pool.time_us)) if is_protected(vm) else UNKNOWN

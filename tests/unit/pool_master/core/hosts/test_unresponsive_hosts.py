@@ -19,12 +19,13 @@ from pool_master.core.log.ha_events import (
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.storage.scans import decide_scans, reassign_scans
 from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import HostOperationRecord
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.nbd import plan_export
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import CommandSucceeded
-from shared.xenapi.host_status import HostStatus
+from shared.xenapi.host_status import HostState, HostStatus
 from shared.xenapi.refs import HostRef
 from tests.support.controllers import run_until_stable
 from tests.support.facts import (
@@ -133,7 +134,7 @@ def test_restarts_and_evacuations_avoid_the_host(avoided: HostRef, chosen: HostR
 
 
 def test_a_restart_that_was_planned_on_the_host_goes_elsewhere() -> None:
-    due = ev.VmRestartScheduled(vm=VM, reason="its host was lost", host=HOST)
+    due = ev.VmRestartScheduled(vm=VM, cause=RestartCause.HOST_DEAD, host=HOST)
     example = given(*a_pool(), ENABLED, vm_created(**PROTECTED), due, *marked(HOST))
     run_until_stable(example, decide_restarts)
     assert busy_hosts(example) == [HOST_2]
@@ -216,7 +217,7 @@ def test_only_live_hosts_are_marked(end: Callable[..., ev.Event]) -> None:
 def status(*facts: ev.Event, silent: tuple[HostRef, ...] = (HOST,)) -> str:
     example = given(*a_pool(3), *facts, *marked(HOST))
     now = datetime_from_us(example.now_us)
-    return host_statuses(example.pool, dict.fromkeys(silent, 41.2), now)[HOST].encode()
+    return host_statuses(example.pool, dict.fromkeys(silent, 41.2), now)[HOST].text
 
 
 def test_the_status_counts_down_to_the_failover() -> None:
@@ -250,7 +251,7 @@ def test_a_marked_host_that_sends_heartbeats_is_recovering() -> None:
 @pytest.mark.parametrize("ref", [HOST, VM, POOL], ids=["host", "VM", "pool"])
 def test_the_reasons_include_the_status(ref: str) -> None:
     example = given(*a_pool(), *running(), *marked(HOST))
-    reasons = reasons_of(example.pool, ref, {HOST: HostStatus("unresponsive", 42)})
+    reasons = reasons_of(example.pool, ref, {HOST: HostStatus(HostState.UNRESPONSIVE, 42)})
     assert f"{example.host().name_label} is unresponsive" in [x.stable_state for x in reasons]
     assert f"{example.host().name_label} is unresponsive, failover in 42 s" in [
         reason.state for reason in reasons
