@@ -1,6 +1,5 @@
 // The Alerts view: the active alerts, most urgent first, and the resolved alerts.
 
-import "../main"; // see lazy.tsx
 import { pastRecords } from "../api/live";
 import type { Alert } from "../api/records";
 import { isPermitted } from "../api/role";
@@ -102,7 +101,10 @@ function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
   return (
-    <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>
+    <button
+      type="button"
+      onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}
+    >
       Dismiss all
     </button>
   );

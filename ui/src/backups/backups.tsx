@@ -1,6 +1,5 @@
 // The Backups view: the backup schedules, followed by each VM's restore points.
 
-import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import { runAndReport } from "../api/tasks";
@@ -91,6 +90,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
       <div class="actions">
         <RequirePermission method="pool.set_backup_schedule">
           <button
+            type="button"
             disabled={!!pastRecords.value}
             aria-label={`Back up now${scheduleName}`}
             onClick={() => void runAndReport("Back up", "VM_backup.run", [], name)}
@@ -98,6 +98,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
             Back up now
           </button>
           <button
+            type="button"
             disabled={!!pastRecords.value}
             aria-label={`Scrub${scheduleName}`}
             title="Read all backups and verify their checksums."
@@ -167,5 +168,6 @@ function describeSchedule({
   const interval =
     hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";
   const when = time ? `${interval} ${time} ${time_zone}` : "On demand only";
-  return `${when}, to ${target}: ${selection}. Retention: ${retained.map(([count, unit]) => `${count} ${unit}`).join(", ")}.`;
+  const retention = retained.map(([count, unit]) => `${count} ${unit}`).join(", ");
+  return `${when}, to ${target}: ${selection}. Retention: ${retention}.`;
 }

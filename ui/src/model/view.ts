@@ -180,7 +180,9 @@ export const openVm = computed(() => route.value.vm);
 export const selectedVm = computed(() =>
   openVm.value ? guests.value.find((vm) => vm.uuid === openVm.value) : undefined,
 );
-effect(() => void (priorityVm.value = selectedVm.value?.ref));
+effect(() => {
+  priorityVm.value = selectedVm.value?.ref;
+});
 export const selectedSr = computed(() =>
   [...records.sr.value.values()].find((sr) => sr.uuid === route.value.sr),
 );
@@ -206,7 +208,10 @@ const persistentQuery = computed(() => encodeRoute(persistentPart(route.value)))
 export function linkTo(to: Route): string {
   const overridesPersistent = PERSISTENT_PARAMETERS.some((name) => name in to);
   const reset = "view" in to ? Object.fromEntries(VIEW_PARAMETERS.map((name) => [name, ""])) : {};
-  return `#${(overridesPersistent ? encodeRoute({ ...persistentPart(route.value), ...reset, ...to }) : persistentQuery.value + encodeRoute(to)).slice(1)}`;
+  const encoded = overridesPersistent
+    ? encodeRoute({ ...persistentPart(route.value), ...reset, ...to })
+    : persistentQuery.value + encodeRoute(to);
+  return `#${encoded.slice(1)}`;
 }
 
 /** Go to a route and add a browser history entry. `navigate({})` closes the open panel. */
@@ -310,7 +315,8 @@ export function formatBytes(bytes: number, { isPrecise = false } = {}): string {
     bytes /= 1024;
     unit += 1;
   }
-  return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? 1 : 0))}\u00a0${UNITS[unit]}`; // a no-break space keeps the number with its unit
+  // A no-break space keeps the number with its unit.
+  return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? 1 : 0))}\u00a0${UNITS[unit]}`;
 }
 
 const DURATIONS = [

@@ -79,7 +79,12 @@ export function HighAvailability() {
       {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, tolerated)} />}
       <Explanation
         of={ref}
-        stateKey={`${isEnabled} ${ha_overcommitted} ${ha_paused_until} ${hosts.value.map(({ live, enabled }) => live && enabled).join()}`}
+        stateKey={[
+          isEnabled,
+          ha_overcommitted,
+          ha_paused_until,
+          hosts.value.map(({ live, enabled }) => live && enabled),
+        ].join(" ")}
         topics={["high_availability"]}
       />
     </Card>
@@ -110,13 +115,17 @@ function HaActions({
       {!pastRecords.value && (isEnabled || unprotected.length > 0) && (
         <Menu label="More" icon="more">
           {unprotected.length > 0 && (
-            <button onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}>
+            <button
+              type="button"
+              onClick={() => reportFailure("Protect all VMs", protectAll(unprotected))}
+            >
               <Icon name="protection" />
               Protect all VMs
             </button>
           )}
           {isEnabled && isPaused && (
             <button
+              type="button"
               onClick={() => reportFailure("Resume high availability", call("pool.pause_ha", 0))}
             >
               <Icon name="start" />
@@ -124,13 +133,17 @@ function HaActions({
             </button>
           )}
           {isEnabled && !isPaused && (
-            <button onClick={() => reportFailure("Pause high availability", pauseHa())}>
+            <button
+              type="button"
+              onClick={() => reportFailure("Pause high availability", pauseHa())}
+            >
               <Icon name="pause" />
               Pause for 1 hour…
             </button>
           )}
           {isEnabled && (
             <button
+              type="button"
               class="danger"
               onClick={() => reportFailure("Disable high availability", disableHa())}
             >

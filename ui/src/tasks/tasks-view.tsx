@@ -1,6 +1,5 @@
 // The Tasks view: running and recent tasks, and the job queue of the leader's machine.
 
-import "../main"; // see lazy.tsx
 import { useMemo } from "preact/hooks";
 import { errorMessageForCode } from "../api/errors";
 import { pastRecords, records } from "../api/live";
@@ -154,6 +153,7 @@ function TaskTable() {
         canCancel(task) &&
         !pastRecords.value && (
           <button
+            type="button"
             aria-label={`Cancel ${task.title}`}
             onClick={() => void callAndReport(`Cancel ${task.title}`, "task.cancel", task.ref)}
           >
@@ -230,6 +230,7 @@ function JobQueue() {
       actions={(job) =>
         cancellableTaskOf(job) && (
           <button
+            type="button"
             aria-label={`Cancel ${job.name}`}
             disabled={!isPermitted("task.cancel")}
             onClick={() => void reportFailure(`Cancel ${job.name}`, cancelJob(job))}

@@ -40,7 +40,9 @@ export function describeSchedule(vmss: Vmss): string {
     vmss.frequency === "hourly"
       ? `hourly at ${timeOf(vmss).slice(2)}`
       : `${days} at ${timeOf(vmss)}`;
-  return `${when} ${vmss.time_zone}${vmss.type === "checkpoint" ? ", with memory" : ""}, keeps ${vmss.retained_snapshots}${vmss.enabled ? "" : "; disabled"}`;
+  const memory = vmss.type === "checkpoint" ? ", with memory" : "";
+  const state = vmss.enabled ? "" : "; disabled";
+  return `${when} ${vmss.time_zone}${memory}, keeps ${vmss.retained_snapshots}${state}`;
 }
 
 const membersOf = (vmss: Vmss) => guests.value.filter((vm) => vm.snapshot_schedule === vmss.ref);
@@ -112,6 +114,7 @@ function Actions({ vmss }: { vmss: Vmss }) {
   return (
     <RequirePermission method="VMSS.destroy">
       <button
+        type="button"
         disabled={!!pastRecords.value || membersOf(vmss).length === 0}
         onClick={() => void runAndReport(`Run schedule ${name}`, "VMSS.snapshot_now", vmss.ref)}
       >
@@ -268,7 +271,9 @@ function ScheduleForm({
       </Checkbox>
       <div class="buttons">
         {children}
-        <button class="primary">Save</button>
+        <button type="submit" class="primary">
+          Save
+        </button>
       </div>
     </Form>
   );
