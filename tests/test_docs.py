@@ -18,14 +18,10 @@ import pool_master.config
 from docs import generate
 from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
-from pool_master.core.apply import alerts, sr_access_alerts
-from pool_master.shell.leader import floods, log_check
-from pool_master.shell.log import foreign_messages
 from pool_master.shell.process.nats_server import find_binary
 from shared.protocol.package_versions import is_prerelease
 from tests.support.pool import running_pool
 from tests.test_house_rules import text_files
-from vmpool.machine.log_store import monitor as store_keeper
 
 ROOT = Path(__file__).parents[1]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
@@ -144,21 +140,6 @@ def test_every_method_of_a_vm_operation_documents_operation_blocked() -> None:
     }
     assert len(guarded) > 30
     assert [name for name, errors in guarded.items() if "OPERATION_BLOCKED" not in errors] == []
-
-
-def test_every_alert_is_documented() -> None:
-    decided = "".join(Path(x.__file__ or "").read_text("utf-8") for x in (alerts, sr_access_alerts))
-    sent = {
-        log_check.ALERT,
-        foreign_messages.ALERT,
-        floods.ALERT,
-        store_keeper.DAMAGED,
-        store_keeper.REPAIRED,
-        *re.findall(r'"([A-Z]+(?:_[A-Z]+)+)"', decided),
-    }
-    page = (ROOT / "docs" / "reference" / "alerts.md").read_text()
-    assert len(sent) > 15
-    assert [name for name in sorted(sent) if f"`{name}`" not in page] == []
 
 
 def test_the_changelog_has_this_version() -> None:

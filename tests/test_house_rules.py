@@ -15,6 +15,7 @@ from typing import Final
 import pytest
 
 from pool_master.core.log.events import EVENT_TYPES
+from shared.alerts.catalog import ALERT_TYPES
 from tests.golden.write import path_of
 
 ROOT: Final = Path(__file__).parent.parent
@@ -136,6 +137,21 @@ def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
 )
 def test_a_decision_on_the_name_of_an_sr_type_is_recognized(source: str) -> None:
     assert SR_TYPE_TEST.search(source)
+
+
+def test_only_the_catalog_spells_the_name_of_an_alert() -> None:
+    """A misspelled or renamed alert would silently match nothing (ADR 102)."""
+    # XenAPI has error codes with the same names.
+    names = "|".join(x for x in ALERT_TYPES if x not in {"INTERNAL_ERROR", "UNSAFE_IMAGE"})
+    literal = re.compile(rf"""["'`](?:{names})\b(?!`)""")
+    products = python_files("pool_master", "host_agent", "vmpool", "shared")
+    found = [
+        f"{name_of(path)}: {name}"
+        for path in (*products, *ROOT.glob("ui/src/**/*.ts*"))
+        if name_of(path.with_suffix("")) not in {"shared/alerts/catalog", "ui/src/alerts/catalog"}
+        for name in literal.findall(LONG_STRING.sub("", path.read_text(encoding="utf-8")))
+    ]
+    assert found == []
 
 
 def is_unordered(node: ast.expr) -> bool:

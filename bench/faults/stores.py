@@ -18,7 +18,7 @@ from tests.support.cluster import HOST, PASSWORD, USER, RunningCluster
 from vmpool.client.settings import Target
 from vmpool.machine.config.machine_files import CA_FILE
 from vmpool.machine.log_store.files import StoreScanner
-from vmpool.machine.log_store.local_store import create_alert
+from vmpool.machine.log_store.local_store import MachineAlerts
 from vmpool.machine.log_store.monitor import RepairMethod, StoreMonitor
 from vmpool.machine.log_store.restore import ReplicaRestore, last_replica_position
 from vmpool.machine.log_store.resync import QUARANTINE_DIRECTORY, PeerResync
@@ -65,9 +65,6 @@ class LogStores:
             is_insecure=False,
         )
 
-        async def send_alert(alert: str, text: str) -> None:
-            await asyncio.to_thread(create_alert, target, alert, text, name)
-
         async with AsyncExitStack() as stack:
             bus = await stack.enter_async_context(
                 connect_in_background(
@@ -97,7 +94,12 @@ class LogStores:
                 )
             scanner = self._scanners[server]
             await StoreMonitor(
-                name, scanner, bus, TOPICS, repair_method=repair_method, send_alert=send_alert
+                name,
+                scanner,
+                bus,
+                TOPICS,
+                repair_method=repair_method,
+                pool_alerts=MachineAlerts(lambda: target, name),
             ).run()
 
     def damage(self, server: str, how: str) -> Callable[[], object]:

@@ -139,7 +139,7 @@ def add_incidents(xenapi: Any, directory: Path) -> None:
     schedule = xenapi.pool.get_backup_schedule(pool)
     uuid = xenapi.VM.get_uuid(replicated)
     xenapi.pool.set_backup_schedule(pool, {**schedule, "VMs": f"{schedule['VMs']},{uuid}"})
-    xenapi.message.create("VM_DISK_ERROR", 1, "VM", uuid, "The disk of printing has I/O errors.")
+    xenapi.message.create("DISK_FAILED", 1, "VM", uuid, "The disk of printing has I/O errors.")
 
 
 def fill_with_some(xenapi: Any) -> None:
@@ -235,13 +235,13 @@ def create_users(xenapi: Any, names: list[str]) -> None:
 
 
 def create_alerts(xenapi: Any, count: int, vm: str) -> None:
-    """Create `count` VM_CRASHED alerts and one VM_DISK_ERROR alert about a VM."""
+    """Create `count` VM_CRASHED alerts and one custom alert about a VM."""
     uuid = xenapi.VM.get_uuid(vm)
     for number in range(count):
         body = f"The guest of {NAMES[number % 4]} crashed and was restarted."
         xenapi.message.create("VM_CRASHED", 2 + number % 2, "VM", uuid, body)
     advice = "A disk is read-only. Run `vmpool vdi list` to find it."
-    xenapi.message.create("VM_DISK_ERROR", 3, "VM", uuid, advice)
+    xenapi.message.create("DISK_FAILED", 3, "VM", uuid, advice)
 
 
 def create_backup_records(xenapi: Any, vms: list[str]) -> None:

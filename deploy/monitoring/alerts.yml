@@ -9,6 +9,19 @@ groups:
         annotations:
           summary: The pool has no leader, so no changes are possible
           description: VMs keep running. Check `vmpool master list`, and that a quorum of the nats-servers is reachable.
+      - alert: VmpoolCriticalAlert
+        expr: sum by (name) (vmpool_alerts_active{priority=~"1|2"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The pool has {{ $value }} active {{ $labels.name }} alerts
+          description: "Run `vmpool alert list --active` for the details."
+      - alert: VmpoolWarningAlert
+        expr: sum by (name) (vmpool_alerts_active{priority="3"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The pool has {{ $value }} active {{ $labels.name }} alerts
+          description: "Run `vmpool alert list --active` for the details."
       - alert: VmpoolLogDamaged
         expr: vmpool_log_findings > 0
         for: 5m

@@ -196,6 +196,14 @@ class ImportMode(StrEnum):
     CHECK = "check"
 
 
+class AlertStatus(StrEnum):
+    """Whether an alert needs attention (vmpool extension)."""
+
+    ACTIVE = "active"
+    RESOLVED = "resolved"
+    INFORMATIONAL = "informational"
+
+
 class BackupState(StrEnum):
     """The result of the boot check of a backup (vmpool extension)."""
 

@@ -13,13 +13,10 @@ from msgspec import Struct
 
 from shared.xenapi.refs import NULL_NETWORK, NULL_SR
 
-# The actions that can be requested for a replica of another pool's VM, and the alert codes for
-# their failure.
+# The actions that can be requested for a replica of another pool's VM.
 PLANNED_FAILOVER: Final = "planned-failover"
 UNPLANNED_FAILOVER: Final = "unplanned-failover"
 TEST_FAILOVER: Final = "test-failover"
-SITE_FAILOVER_FAILED: Final = "VM_SITE_FAILOVER_FAILED"
-TEST_FAILOVER_FAILED: Final = "VM_TEST_FAILOVER_FAILED"
 # The longest time for which a failover waits for VMs with a lower `order`. It exceeds the longest
 # `start_delay`, so that a database can fail over and boot before its application starts.
 FAILOVER_WAIT_S_MAX: Final = 900

@@ -14,7 +14,8 @@ __all__ = ["small"]
 
 def merge_alerts(xenapi: Any, sr: str) -> list[str]:
     uuid, alerts = xenapi.SR.get_uuid(sr), xenapi.message.get_all_records().values()
-    return [x["body"] for x in alerts if (x["name"], x["obj_uuid"]) == ("DISK_MERGE_FAILED", uuid)]
+    wanted = "DISK_MERGE_FAILED", uuid, "active"
+    return [x["body"] for x in alerts if (x["name"], x["obj_uuid"], x["status"]) == wanted]
 
 
 def test_a_merge_waits_until_it_fits_above_the_reserve(
@@ -46,7 +47,7 @@ def test_a_merge_waits_until_it_fits_above_the_reserve(
         xenapi.SR.scan(sr)
 
         until(lambda: len(xenapi.SR.get_VDIs(sr)) == 3, what="the images are merged")
-        assert merge_alerts(xenapi, sr) == []
+        until(lambda: not merge_alerts(xenapi, sr), what="the alert is resolved")
         xenapi.VM.hard_shutdown(vm)
         assert does(directory / xenapi.VDI.get_location(disk), "read -P 2 12M 12M")
         xenapi.VM.destroy(vm)

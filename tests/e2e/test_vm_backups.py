@@ -18,7 +18,6 @@ from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.settings.definitions import RESTORES
 from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH
-from shared.xenapi.vm_keys import BACKUP_FAILED
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
 from tests.e2e.test_update import target_of
@@ -331,7 +330,7 @@ def test_a_change_of_the_master_after_a_backup_neither_repeats_it_nor_makes_it_a
             away()
 
     monkeypatch.setattr(run, "destroy_with_disks", away)
-    attempts = AlertingBatch(client, progress, BACKUP_FAILED)
+    attempts = AlertingBatch(client, progress, "VM_BACKUP_FAILED")
     back_up_each(attempts, store, {vm: client.call("VM.get_record", vm)}, tell)
 
     assert (store.backups() * 2, attempts.failed) == (told, [])

@@ -15,7 +15,7 @@ from host_agent.shell.images.chains import SR_MARKER
 from pool_master.core.api.alerts.notifications import web_ui_url
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
-from shared.xenapi.enums import MessageClass
+from shared.xenapi.enums import AlertStatus, MessageClass
 from shared.xenapi.refs import MessageRef
 from shared.xenapi.vm_keys import REPLICATES
 from tests.e2e.conftest import MakeVm
@@ -428,6 +428,7 @@ def test_an_alert_links_to_the_view_that_resolves_it(
     alert("VM_CRASHED", "VM", vm, "alarmed is halted: it crashed.")
     alert("HOST_WITHOUT_KVM", "Host", host, "host2 has no KVM.")
     alert("LOG_DAMAGED", "Pool", of_pool, "its copy of the log is damaged", "host3")
+    xenapi.message.resolve("LOG_DAMAGED", of_pool, "host3")
     alert("STALE_DOMAIN_REMOVAL_FAILED", "Host", host, "host2 could not remove an old domain.")
     alert("VM_BACKUP_OVERDUE", "Pool", of_pool, "No backup was made.")
     alert("HA_POOL_DROP_IN_PLAN_EXISTS_FOR", "Pool", of_pool, "If another host fails now")
@@ -442,6 +443,9 @@ def test_an_alert_links_to_the_view_that_resolves_it(
 
     for text, way, place in ways:
         page.get_by_role("link", name="Alerts", exact=True).click()
+        if text != "alarmed is halted":
+            # The pool does not have these problems, so the leader resolves their alerts.
+            page.get_by_role("link", name=re.compile("^Resolved")).click()
         said = page.get_by_role("row").filter(has_text=text)
         said.get_by_role("link", name=way).press("Enter")
         page.wait_for_url(f"**{place}**")
@@ -458,7 +462,9 @@ def test_the_url_in_a_mail_opens_the_subject_of_the_alert(
     }
     leader = Pool(master_url=simulated_pool.server)
     for (cls, uuid), name in about.items():
-        alert = Alert(ref=MessageRef(""), uuid="", name="", cls=cls, obj_uuid=uuid)
+        alert = Alert(
+            ref=MessageRef(""), uuid="", name="", cls=cls, obj_uuid=uuid, status=AlertStatus.ACTIVE
+        )
         page.goto(web_ui_url(leader, alert))
         page.get_by_role("complementary", name=name).wait_for()
 
@@ -467,6 +473,7 @@ def test_the_response_of_a_guest_agent_resolves_the_alert_about_its_silence(
     page: Any, xenapi: Any, alert: Any
 ) -> None:
     vm = halted_vm(xenapi, "silent")
+    xenapi.VM.start(vm, False, False)
     uuid = xenapi.VM.get_uuid(vm)
     alert("VM_GUEST_AGENT_UNRESPONSIVE", "VM", uuid, "silent may hang")
     page.get_by_role("link", name=re.compile(r"^\d+ alerts?$")).click()
@@ -475,6 +482,7 @@ def test_the_response_of_a_guest_agent_resolves_the_alert_about_its_silence(
     alert("VM_GUEST_AGENT_RECOVERED", "VM", uuid, "silent responds again")
     alerts.filter(has_text="silent may hang").wait_for(state="hidden")
     assert not alerts.filter(has_text="silent responds again").is_visible()
+    xenapi.VM.hard_shutdown(vm)
     xenapi.VM.destroy(vm)
 
 

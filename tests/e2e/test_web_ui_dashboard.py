@@ -22,7 +22,7 @@ def test_the_dashboard_lists_the_most_urgent_problem_first_and_names_unprotected
     uuid = xenapi.VM.get_uuid(make_vm("a bare VM"))
     alerts = [
         xenapi.message.create("VM_CRASHED", 2, "VM", uuid, "It crashed. Run `dmesg` in it."),
-        xenapi.message.create("VM_DISK_ERROR", 3, "VM", uuid, "Its disk failed."),
+        xenapi.message.create("UNSAFE_IMAGE", 3, "VM", uuid, "Its disk failed."),
     ]
     open_view(page, "Dashboard")
     status = region(page, "Pool status")

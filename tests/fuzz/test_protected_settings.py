@@ -15,7 +15,6 @@ from pool_master.core.rules.access.protected_settings import (
     ProtectedSetting,
     protected_settings,
 )
-from pool_master.core.rules.copying.adjustments import SETTINGS_ADJUSTED
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, Kind, Parameter
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.core.schema.marshal import constructor_type
@@ -128,7 +127,7 @@ def protect(teams: Teams, vm: str) -> dict[str, Any]:
 
 def reported(teams: Teams, vm: str) -> str:
     """Return the text of the messages about a VM's adjusted settings."""
-    about = SETTINGS_ADJUSTED, teams.pool.record("VM", vm)["uuid"]
+    about = "VM_SETTINGS_ADJUSTED", teams.pool.record("VM", vm)["uuid"]
     alerts = teams.pool.records("message").values()
     return " ".join(x["body"] for x in alerts if (x["name"], x["obj_uuid"]) == about)
 

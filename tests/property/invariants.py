@@ -18,7 +18,6 @@ from pool_master.core.rules.allowed.vm_operations import (
     operation_error,
 )
 from pool_master.core.rules.capacity.placement import committed_resources, cpu_used, memory_needed
-from pool_master.core.rules.internal_errors import ALERT
 from pool_master.core.state.arguments import Revert
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
 from pool_master.core.state.storage import StorageOperationRecord
@@ -59,7 +58,7 @@ class CheckedPool(PoolInMiniature):
 
     @invariant()
     def no_decision_has_failed(self) -> None:
-        told = [alert.body for alert in self.pool.alerts.values() if alert.name == ALERT]
+        told = [alert.body for alert in self.pool.alerts.values() if alert.name == "INTERNAL_ERROR"]
         assert not told
 
     @invariant()

@@ -7,7 +7,6 @@ from typing import Any, cast
 
 import pytest
 
-from pool_master.core.recovery.clock import HOLD_BEGUN, HOLD_ENDED, MACHINE_CORRECTED, MACHINE_WRONG
 from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.replica import LogReplica
 from shared.protocol.codec import datetime_from_us
@@ -71,7 +70,7 @@ def test_the_pool_follows_all_clocks_away_and_back(world: SteppedWorld, skew: ti
     set_clocks(world, timedelta())
     world.wait(SETTLE_S)
     assert abs(pool_offset(world)) < timedelta(seconds=5)
-    assert (hold(world), clock_alerts(world)) == ("", [HOLD_BEGUN, HOLD_ENDED])
+    assert (hold(world), clock_alerts(world)) == ("", ["POOL_CLOCK_SUSPECT", "POOL_CLOCK_OK"])
 
 
 def test_a_confirmation_immediately_after_a_jump_ends_the_hold(world: SteppedWorld) -> None:
@@ -107,18 +106,18 @@ def test_a_leader_that_disagrees_with_the_others_holds_retention(world: SteppedW
 
     leader(world).skew -= timedelta(minutes=2)
     world.wait(SETTLE_S)
-    assert (hold(world), clock_alerts(world)) == ("", [HOLD_BEGUN, HOLD_ENDED])
+    assert (hold(world), clock_alerts(world)) == ("", ["POOL_CLOCK_SUSPECT", "POOL_CLOCK_OK"])
 
 
 def test_one_wrong_machine_is_reported_and_does_not_hold_retention(world: SteppedWorld) -> None:
     standby = next(x for x in world.cluster.masters if x is not leader(world))
     standby.skew += MONTH
     world.wait(SETTLE_S)
-    assert (hold(world), clock_alerts(world)) == ("", [MACHINE_WRONG])
+    assert (hold(world), clock_alerts(world)) == ("", ["HOST_CLOCK_SKEW"])
 
     standby.skew -= MONTH
     world.wait(SETTLE_S)
-    assert clock_alerts(world) == [MACHINE_WRONG, MACHINE_CORRECTED]
+    assert clock_alerts(world) == ["HOST_CLOCK_SKEW", "HOST_CLOCK_OK"]
 
 
 def test_a_search_by_time_ignores_later_events_with_an_earlier_date(world: SteppedWorld) -> None:

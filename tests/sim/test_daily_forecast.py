@@ -42,6 +42,6 @@ def test_seven_quiet_days_raise_no_alert_and_a_harmful_change_raises_one() -> No
     db = Incident(example.pool).vm("db").ref
     example.record([ev.FieldSet(object_class="VM", ref=db, field="start_delay", value=20)])
     for _ in range(2):
-        assert next_day(example) == [daily.AT_RISK]
+        assert next_day(example) == ["HA_FORECAST_AT_RISK"]
     example.record([ev.FieldSet(object_class="VM", ref=db, field="start_delay", value=0)])
-    assert next_day(example) == [daily.AT_RISK, daily.NO_RISK]
+    assert next_day(example) == ["HA_FORECAST_AT_RISK", "HA_FORECAST_OK"]

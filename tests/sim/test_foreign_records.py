@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from pool_master.shell.log.foreign_messages import ALERT
 from vmpool.simulator.runs.stepped import SteppedWorld
 from vmpool.simulator.world.cluster import MasterNode
 
@@ -33,7 +32,9 @@ def plant(world: SteppedWorld, count: int = 1) -> None:
 
 
 def alerts(master: MasterNode) -> list[str]:
-    return [alert.body for alert in master.pool.alerts.values() if alert.name == ALERT]
+    return [
+        alert.body for alert in master.pool.alerts.values() if alert.name == "LOG_FOREIGN_RECORD"
+    ]
 
 
 def test_leader_continues_after_foreign_records_and_reports_them(

@@ -2,8 +2,10 @@
 
 from collections.abc import Callable
 
+from pool_master.core.alerts.resolution import decide_resolved_alerts
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from shared.protocol.codec import datetime_from_us
@@ -41,3 +43,9 @@ def run_until_stable(
 def alerts(example: Example, name: str) -> list[str]:
     """Return the bodies of the pool's alerts that have this name."""
     return [alert.body for alert in example.pool.alerts.values() if alert.name == name]
+
+
+def active_alerts(example: Example, name: str = "") -> list[Alert]:
+    """Let the leader resolve alerts, and return the active ones, or those with this name."""
+    example.record(decide_resolved_alerts(example.pool, context_of(example)), MASTER)
+    return [x for x in example.pool.alerts.values() if x.is_active and name in {"", x.name}]

@@ -1,4 +1,4 @@
-"""Records the outcome of backup and replication operations as alerts in the pool.
+"""Records the outcomes of operations that run outside the master as alerts in the pool.
 
 The event log also records who created each alert, and when.
 """
@@ -6,52 +6,54 @@ The event log also records who created each alert, and when.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
 
-from shared.xenapi.vm_keys import BACKUP_FAILED, backup_schedule_label
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
+from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.client.errors import ApiError, ClientError, Interrupted, OperationError
 from vmpool.client.lookup import pool_uuid
 from vmpool.client.output.advice import explain
 from vmpool.client.pool_client import PoolClient, add_names
 from vmpool.client.progress import Notice, Progress
 
-BACKUPS_COPIED: Final = "VM_BACKUPS_COPIED"
-BACKUP_VERIFIED: Final = "VM_BACKUP_BOOT_TEST_PASSED"
-BACKUP_NOT_VERIFIED: Final = "VM_BACKUP_BOOT_TEST_FAILED"
-PRIORITY_INFO, PRIORITY_WARNING = 5, 3
-
 
 def create_alert(
     client: PoolClient,
-    message: str,
+    alert_type: AlertType,
     text: str,
     *,
     vm: str = "",
     about: str = "",
-    priority: int = PRIORITY_INFO,
+    priority: int | None = None,
 ) -> None:
     """Create an alert about a VM, or about the pool if no VM is given or it no longer exists.
 
     Args:
-        message: The alert code.
         vm: The VM's UUID.
         about: The alert's `about` field. For an alert about the pool, it defaults to `vm`.
+        priority: Overrides the priority of the type.
     """
+    name, priority = alert_type.name, priority or alert_type.priority
     if vm:
         try:
-            client.call("message.create", message, priority, "VM", vm, text, about)
+            client.call("message.create", name, priority, "VM", vm, text, about)
         except ApiError as refusal:
             if refusal.code != "UUID_INVALID":
                 raise
         else:
             return
-    client.call("message.create", message, priority, "Pool", pool_uuid(client), text, about or vm)
+    client.call("message.create", name, priority, "Pool", pool_uuid(client), text, about or vm)
+
+
+def resolve_alert(client: PoolClient, alert_type: AlertType, about: str) -> None:
+    """Resolve the pool's active alerts of this type with this `about` field, if there are any."""
+    client.call("message.resolve", alert_type.name, pool_uuid(client), about)
 
 
 def alert_schedule_failure(client: PoolClient, schedule: str, reason: object) -> None:
-    """Create a BACKUP_FAILED warning with `reason` for the named backup schedule."""
+    """Create a VM_BACKUP_FAILED warning with `reason` for the named backup schedule."""
     text = f"{backup_schedule_label(schedule)}: {reason}"
-    create_alert(client, BACKUP_FAILED, text, about=schedule, priority=PRIORITY_WARNING)
+    create_alert(client, catalog.VM_BACKUP_FAILED, text, about=schedule)
 
 
 def describe_error(client: PoolClient, error: ClientError) -> str:
@@ -69,12 +71,12 @@ def describe_error(client: PoolClient, error: ClientError) -> str:
 class AlertingBatch:
     """Runs an operation on several VMs. A failure creates an alert, and the others continue.
 
-    `message` is the alert code, and `failed` collects the names of the VMs that failed.
+    `alert_type` is the alert to raise, and `failed` collects the names of the VMs that failed.
     """
 
     client: PoolClient
     progress: Progress
-    message: str
+    alert_type: AlertType
     # For failures that do not concern one VM: the prefix of the text, and the alert's `about`
     # field.
     subject: str = ""
@@ -102,9 +104,7 @@ class AlertingBatch:
             text = f"{subject}: {reason}" if subject else reason
             # Any later success for the VM resolves its alert, whichever schedule it belongs to.
             about = "" if vm else self.about
-            create_alert(
-                self.client, self.message, text, vm=vm, about=about, priority=PRIORITY_WARNING
-            )
+            create_alert(self.client, self.alert_type, text, vm=vm, about=about)
             if not name:
                 raise
             self.progress.notify(text, Notice.ERROR)

@@ -153,3 +153,8 @@ def consoles_of(client: PoolClient, vm: str) -> dict[str, str]:
     """Return the URLs of a VM's consoles, by protocol."""
     records = [client.call("console.get_record", ref) for ref in client.call("VM.get_consoles", vm)]
     return {record["protocol"]: record["location"] for record in records}
+
+
+def active_alerts(client: PoolClient) -> list[dict[str, Any]]:
+    """Return the records of the active alerts, oldest first."""
+    return [*client.call("message.get_all_records_where", 'field "status" = "active"').values()]

@@ -1,9 +1,6 @@
 """Derives alerts from other events, so that these alerts take no space in the event log.
 
-Alert names, classes and priorities follow XenAPI (XenAPI reference 5.8). An alert's reference is
-derived from its event, so it is the same on every master. Above ALERTS_MAX the oldest alerts are
-deleted, informational ones first, so that many VM starts and stops cannot displace the alert about
-a failed host.
+shared/alerts declares the alerts, and alert_store.py stores them.
 
 The functions in `ALERTS` see the pool as it was before the event. They return None if the event
 causes no alert.
@@ -11,11 +8,9 @@ causes no alert.
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import lru_cache
-from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from pool_master.core.apply.applies import applies
+from pool_master.core.apply.alert_store import AlertSpec, MaybeAlert
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
     FenceDeviceFailed,
@@ -34,12 +29,10 @@ from pool_master.core.log.storage_events import (
     SrOvercommitChanged,
     VdiChainMeasured,
 )
-from pool_master.core.rules.alerts import alerts_of, last_alert
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.storage.disks import LAYERS_MAX
 from pool_master.core.rules.storage.merges import (
-    CHAIN_TOO_DEEP,
-    MERGE_FAILED,
     disk_name,
     failure_text,
     retried_image,
@@ -47,88 +40,45 @@ from pool_master.core.rules.storage.merges import (
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.units import format_size
 from pool_master.core.state import arguments as args
-from pool_master.core.state.alert import (
-    ALERTS_MAX,
-    Alert,
-    AlertNotificationSent,
-    AlertNotificationStarted,
-    AlertRaised,
-    AlertsDismissed,
-)
 from pool_master.core.state.host import is_emulating
-from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
+from shared.alerts.alert_type import CRITICAL, NOTE, ROUTINE, AlertType
 from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import VTPM_STATE
 from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.errors import PifConfigurationError, SrBackendFailure, UnsafeImage
-from shared.xenapi.refs import REF_PREFIX, HostRef, MessageRef, PifRef, VmRef
+from shared.xenapi.refs import HostRef, PifRef, VmRef
 from shared.xenapi.vm_keys import REPLICATES
 
-# The priority of alerts that need no action.
-INFORMATION_PRIORITY: Final = 5
 # The maximum number of VM names in one list of an alert.
 LISTED_VMS_MAX: Final = 5
-# A guest can cause at most this many alerts of one kind per period, and no more are retained. A
-# further alert updates the newest one, and no notification is sent for it.
-GUEST_ALERTS_MAX: Final = 5
-GUEST_ALERT_PERIOD: Final = timedelta(days=1)
-_REPEATED: Final = " This has happened repeatedly; the audit log has the events."
 _LOG_HINT: Final = ". `vmpool vm console VM --log` shows its last output"
 # The `about` of a guest-caused alert whose name is also used for a user's operation.
 GUEST: Final = "guest"
-FAILED_LOGINS: Final = "FAILED_LOGIN_ATTEMPTS"
 FAILED_LOGINS_THRESHOLD: Final = 10
-# Alerts about a network or an SR that a host cannot use.
-NO_NETWORK: Final = "PIF_PLUG_FAILED"
-NO_STORAGE: Final = "PBD_PLUG_FAILED_ON_SERVER_START"
-OVERCOMMITTED: Final = "SR_OVERCOMMITTED"
-FENCE_DEVICE_FAILED: Final = "FENCE_DEVICE_FAILED"
-FENCE_DEVICE_MISWIRED: Final = "FENCE_DEVICE_MISWIRED"
+# The end of the `about` of a multipath alert if no path is left.
+ALL_PATHS: Final = "/all"
 _STOPPED: Final = "was stopped as requested, with no guests on it"
 RESUMING: Final = frozenset(operations_with(Trait.RESTORES))
-
-
-class AlertSpec(NamedTuple):
-    """The content of an alert that has not been stored yet.
-
-    `about` distinguishes alerts with the same name and object. With `is_deduplicated`, a repetition
-    only updates the text of the existing alert. With `is_by_guest`, the alert is rate-limited by
-    GUEST_ALERTS_MAX.
-    """
-
-    name: str
-    priority: int
-    cls: MessageClass
-    obj_uuid: str
-    body: str
-    about: str = ""
-    is_deduplicated: bool = False
-    is_by_guest: bool = False
-
-
-# None if the event causes no alert.
-MaybeAlert = AlertSpec | None
 
 
 def _host_lost_alert(pool: Pool, event: ev.HostDeclaredDead) -> MaybeAlert:
     if not pool.may_run_guests(event.host):
         return None
     if _is_leaving(pool, event.host):
-        return _host_alert(
-            pool, event.host, "HOST_STOPPED", INFORMATION_PRIORITY, "has left the pool"
-        )
+        return _host_alert(pool, event.host, catalog.HOST_STOPPED, "has left the pool")
     if event.survivors:
         return _unreachable_alert(pool, event.host, event.evidence, event.survivors)
     if pool.hosts[event.host].has_planned_stop:
-        return _host_alert(pool, event.host, "HOST_STOPPED", INFORMATION_PRIORITY, _STOPPED)
+        return _host_alert(pool, event.host, catalog.HOST_STOPPED, _STOPPED)
     text = f"was declared dead: {event.evidence}{_describe_affected_vms(pool, event.host)}"
-    return _host_alert(pool, event.host, "HA_HOST_FAILED", 3, text)
+    return _host_alert(pool, event.host, catalog.HA_HOST_FAILED, text)
 
 
 def _describe_affected_vms(pool: Pool, host: HostRef) -> str:
@@ -186,7 +136,7 @@ def _unreachable_alert(
             f"that the machine is powered off, then run `vmpool host declare-dead {name} --reason "
             "WHY`"
         )
-    return _host_alert(pool, host, "HA_HOST_FAILED", 3, text)
+    return _host_alert(pool, host, catalog.HA_HOST_FAILED, text)
 
 
 def _host_alive_alert(pool: Pool, event: ev.HostBecameLive) -> MaybeAlert:
@@ -194,11 +144,13 @@ def _host_alive_alert(pool: Pool, event: ev.HostBecameLive) -> MaybeAlert:
     if host is None or pool.is_reachable(host.ref) or not host.has_been_live:
         return None
     if host.pending_power_action is not None:
-        return _host_alert(pool, host.ref, "HOST_REACHABLE", INFORMATION_PRIORITY, "is back")
+        return _host_alert(pool, host.ref, catalog.HOST_REACHABLE, "is back")._replace(
+            priority=ROUTINE
+        )
     if pool.may_run_guests(host.ref):
-        return _host_alert(pool, host.ref, "HOST_REACHABLE", 4, "responds again")
+        return _host_alert(pool, host.ref, catalog.HOST_REACHABLE, "responds again")
     return _host_alert(
-        pool, host.ref, "HA_HOST_WAS_FENCED", 4, "is live again after it was declared dead"
+        pool, host.ref, catalog.HA_HOST_WAS_FENCED, "is live again after it was declared dead"
     )
 
 
@@ -213,26 +165,28 @@ def _missing_kvm_alert(pool: Pool, event: ev.HostPropertiesChanged) -> MaybeAler
     text = (
         "has no KVM, so its guests run ten times slower. Run `vmpool doctor` on the host for advice"
     )
-    return _host_alert(pool, host.ref, "HOST_WITHOUT_KVM", 3, text)
+    return _host_alert(pool, host.ref, catalog.HOST_WITHOUT_KVM, text)
 
 
 def _fence_device_alert(pool: Pool, event: FenceDeviceFailed) -> MaybeAlert:
     if event.host not in pool.hosts:
         return None
     if event.is_miswired:
-        name = FENCE_DEVICE_MISWIRED
+        alert_type = catalog.FENCE_DEVICE_MISWIRED
         text = (
             "is running, but its fence device reports that the power is off. The device probably"
             " controls another machine, so the pool does not use it. Correct the host's entry in"
             " the fence file on all masters"
         )
     else:
-        name = FENCE_DEVICE_FAILED
+        alert_type = catalog.FENCE_DEVICE_FAILED
         text = (
             "has a fence device that does not report the power status. The pool does not use the"
             " device until it works again. Search the leader's log for `fencing.failed`"
         )
-    return _host_fault_alert(pool, event.host, name, "", f"{text}; see docs/how-to/fence-agents.md")
+    return _host_fault_alert(
+        pool, event.host, alert_type, "", f"{text}; see docs/how-to/fence-agents.md"
+    )
 
 
 def _stale_domain_alert(pool: Pool, event: ev.StaleDomainRemovalFailed) -> MaybeAlert:
@@ -249,23 +203,25 @@ def _stale_domain_alert(pool: Pool, event: ev.StaleDomainRemovalFailed) -> Maybe
         "docs/how-to/runbook/domain-kept.md"
     )
     about = f"{event.vm_uuid}.{event.incarnation}"
-    return _host_fault_alert(pool, event.host, "STALE_DOMAIN_REMOVAL_FAILED", about, text)
+    return _host_fault_alert(pool, event.host, catalog.STALE_DOMAIN_REMOVAL_FAILED, about, text)
 
 
-def _host_fault_alert(pool: Pool, ref: HostRef, name: str, about: str, text: str) -> AlertSpec:
-    """Return a deduplicated alert of priority 3 for a host failure that recurs with every retry.
+def _host_fault_alert(
+    pool: Pool, ref: HostRef, alert_type: AlertType, about: str, text: str
+) -> AlertSpec:
+    """Return a deduplicated alert for a host failure that recurs with every retry.
 
-    `name` is the alert's name, and `about` identifies the affected part of the host. `text`
+    `about` identifies the affected part of the host. `text`
     continues a sentence that begins with the host's name.
     """
-    spec = _host_alert(pool, ref, name, 3, text)
+    spec = _host_alert(pool, ref, alert_type, text)
     return spec._replace(about=about, is_deduplicated=True)
 
 
-def _host_alert(pool: Pool, ref: HostRef, name: str, priority: int, text: str) -> AlertSpec:
+def _host_alert(pool: Pool, ref: HostRef, alert_type: AlertType, text: str) -> AlertSpec:
     """Return an alert about a host. `text` continues a sentence that begins with the host's name."""
     host = pool.hosts[ref]
-    return AlertSpec(name, priority, MessageClass.HOST, host.uuid, f"{host.name_label} {text}.")
+    return AlertSpec(alert_type, MessageClass.HOST, host.uuid, f"{host.name_label} {text}.")
 
 
 def _vm_started_alert(pool: Pool, event: ev.VmStarted) -> MaybeAlert:
@@ -280,7 +236,7 @@ def _vm_started_alert(pool: Pool, event: ev.VmStarted) -> MaybeAlert:
         return None
     where = f"on {_host_name(pool, event.host)}"
     if vm.power_state is not PowerState.HALTED:
-        return _vm_alert(pool, vm.ref, "VM_REBOOTED", INFORMATION_PRIORITY, f"was rebooted {where}")
+        return _vm_alert(pool, vm.ref, catalog.VM_REBOOTED, f"was rebooted {where}")
     restart = pool.restarts.get(vm.ref)
     if restart is not None and restart.attempts:
         text = f"was restarted {where}: {restart.reason}"
@@ -290,7 +246,7 @@ def _vm_started_alert(pool: Pool, event: ev.VmStarted) -> MaybeAlert:
         # A start is owned by a host only if it follows the host's report that the guest stopped.
         tasks = (pool.tasks.get(task) for task in vm.current_operations)
         is_by_guest = any(task and task.owner.kind is ev.ActorKind.HOST for task in tasks)
-    spec = _vm_alert(pool, vm.ref, "VM_STARTED", INFORMATION_PRIORITY, text)
+    spec = _vm_alert(pool, vm.ref, catalog.VM_STARTED, text)
     return spec._replace(about=GUEST, is_by_guest=True) if is_by_guest else spec
 
 
@@ -299,13 +255,14 @@ def _vm_halted_alert(pool: Pool, event: ev.VmHalted) -> MaybeAlert:
     if vm is None or vm.power_state is PowerState.HALTED:
         return None
     if event.is_crash:
-        return _guest_alert(pool, vm.ref, "VM_CRASHED", 2, f"is halted: {event.reason}{_LOG_HINT}")
+        return _guest_alert(
+            pool, vm.ref, catalog.VM_CRASHED, f"is halted: {event.reason}{_LOG_HINT}"
+        )
+    spec = _vm_alert(pool, vm.ref, catalog.VM_SHUTDOWN, f"is halted: {event.reason}")
     # A guest that stopped while its host was unreachable was not shut down on purpose.
-    priority = INFORMATION_PRIORITY if pool.is_reachable(vm.resident_on) else 4
-    spec = _vm_alert(pool, vm.ref, "VM_SHUTDOWN", priority, f"is halted: {event.reason}")
-    is_by_guest = (
-        priority == INFORMATION_PRIORITY and event.incarnation_left and not vm.current_operations
-    )
+    if not pool.is_reachable(vm.resident_on):
+        return spec._replace(priority=NOTE)
+    is_by_guest = event.incarnation_left and not vm.current_operations
     return spec._replace(about=GUEST, is_by_guest=True) if is_by_guest else spec
 
 
@@ -314,20 +271,20 @@ def _vm_paused_alert(pool: Pool, event: ev.VmPaused) -> MaybeAlert:
         return None
     if event.is_crash:
         text = "is paused: the guest crashed, and its memory is preserved" + _LOG_HINT
-        return _guest_alert(pool, event.vm, "VM_CRASHED", 2, text)
+        return _guest_alert(pool, event.vm, catalog.VM_CRASHED, text)
     if event.disk_error:
         text = f"is paused until its storage works again: {event.disk_error}"
-        return _guest_alert(pool, event.vm, "VM_DISK_ERROR", 2, text)._replace(
+        return _guest_alert(pool, event.vm, catalog.VM_DISK_ERROR, text)._replace(
             about=event.disk_error
         )
-    return _vm_alert(pool, event.vm, "VM_PAUSED", INFORMATION_PRIORITY, "is paused")
+    return _vm_alert(pool, event.vm, catalog.VM_PAUSED, "is paused")
 
 
 def _vm_unpaused_alert(pool: Pool, event: ev.VmUnpaused) -> MaybeAlert:
     vm = pool.vms.get(event.vm)
     if vm is None or not RESUMING.isdisjoint(vm.current_operations.values()):
         return None  # The last step of a resume, which has its own alert.
-    spec = _vm_alert(pool, vm.ref, "VM_UNPAUSED", INFORMATION_PRIORITY, "was unpaused")
+    spec = _vm_alert(pool, vm.ref, catalog.VM_UNPAUSED, "was unpaused")
     # Without an operation in flight, the host has resumed the guest after a disk error.
     return spec if vm.current_operations else spec._replace(about=GUEST, is_by_guest=True)
 
@@ -335,9 +292,7 @@ def _vm_unpaused_alert(pool: Pool, event: ev.VmUnpaused) -> MaybeAlert:
 def _guest_rebooted_alert(pool: Pool, event: ev.VmRebooted) -> MaybeAlert:
     if event.vm not in pool.vms:
         return None
-    spec = _guest_alert(
-        pool, event.vm, "VM_REBOOTED", INFORMATION_PRIORITY, "was rebooted from inside the guest"
-    )
+    spec = _guest_alert(pool, event.vm, catalog.VM_REBOOTED, "was rebooted from inside the guest")
     return spec._replace(about=GUEST)
 
 
@@ -345,24 +300,24 @@ def _vm_moved_alert(pool: Pool, event: ev.VmMigrated | ev.VmResumed) -> MaybeAle
     if event.vm not in pool.vms:
         return None
     is_resumed = isinstance(event, ev.VmResumed)
-    name, done = ("VM_RESUMED", "resumed on") if is_resumed else ("VM_MIGRATED", "migrated to")
+    alert_type, done = (
+        (catalog.VM_RESUMED, "resumed on") if is_resumed else (catalog.VM_MIGRATED, "migrated to")
+    )
     text = f"was {done} {_host_name(pool, event.host)}"
-    return _vm_alert(pool, event.vm, name, INFORMATION_PRIORITY, text)
+    return _vm_alert(pool, event.vm, alert_type, text)
 
 
-def _fixed_vm_alert(name: str, text: str) -> Callable[[Pool, Any], MaybeAlert]:
+def _fixed_vm_alert(alert_type: AlertType, text: str) -> Callable[[Pool, Any], MaybeAlert]:
     """Return a function that builds an informational alert with a fixed text for an event's VM."""
     return lambda pool, event: (
-        _vm_alert(pool, event.vm, name, INFORMATION_PRIORITY, text)
-        if event.vm in pool.vms
-        else None
+        _vm_alert(pool, event.vm, alert_type, text) if event.vm in pool.vms else None
     )
 
 
-def _fixed_guest_alert(name: str, priority: int, text: str) -> Callable[[Pool, Any], MaybeAlert]:
+def _fixed_guest_alert(alert_type: AlertType, text: str) -> Callable[[Pool, Any], MaybeAlert]:
     """Return a function that builds a rate-limited alert with a fixed text for an event's VM."""
     return lambda pool, event: (
-        _guest_alert(pool, event.vm, name, priority, text) if event.vm in pool.vms else None
+        _guest_alert(pool, event.vm, alert_type, text) if event.vm in pool.vms else None
     )
 
 
@@ -375,7 +330,7 @@ def _snapshot_alert(pool: Pool, event: ev.VmCreated) -> MaybeAlert:
     requested = WorkingSnapshot.decode(name)
     is_for_backup = requested is not None and requested.purpose is SnapshotPurpose.BACKUP
     text = "was snapshotted for its backup" if is_for_backup else f"was snapshotted as {name}"
-    return _vm_alert(pool, event.snapshot_of, "VM_SNAPSHOTTED", INFORMATION_PRIORITY, text)
+    return _vm_alert(pool, event.snapshot_of, catalog.VM_SNAPSHOTTED, text)
 
 
 def _is_replication_snapshot(vm: Vm, event: ev.VmCreated) -> bool:
@@ -391,7 +346,7 @@ def _restart_failed_alert(pool: Pool, event: ev.VmRestartAbandoned) -> MaybeAler
     if event.vm not in pool.vms:
         return None
     text = f"could not be restarted: {' '.join(event.error_info)}"
-    return _vm_alert(pool, event.vm, "HA_PROTECTED_VM_RESTART_FAILED", 2, text)
+    return _vm_alert(pool, event.vm, catalog.HA_PROTECTED_VM_RESTART_FAILED, text)
 
 
 def _task_failed_alert(pool: Pool, event: ev.TaskFailed) -> MaybeAlert:
@@ -406,7 +361,9 @@ def _task_failed_alert(pool: Pool, event: ev.TaskFailed) -> MaybeAlert:
             text = f"{image} was not opened: {why}. See docs/how-to/runbook/unsafe-image.md."
         case _ if merged_image := retried_image(pool, pool.operations.get(event.task)):
             text = failure_text(pool, merged_image, event.error_info)
-            return _image_alert(pool, merged_image, MERGE_FAILED, text) if text else None
+            return (
+                _image_alert(pool, merged_image, catalog.DISK_MERGE_FAILED, text) if text else None
+            )
         case (SrBackendFailure.code, *_, why):
             return _sr_attach_alert(pool, pool.operations.get(event.task), why)
         case (code, _, why, _) if code.startswith(f"{SrBackendFailure.code}_"):
@@ -420,13 +377,13 @@ def _task_failed_alert(pool: Pool, event: ev.TaskFailed) -> MaybeAlert:
         about = MessageClass.VM, pool.vms[operation.vm].uuid
     elif isinstance(operation, StorageOperationRecord) and operation.sr in pool.srs:
         about = MessageClass.SR, pool.srs[operation.sr].uuid
-    return AlertSpec("UNSAFE_IMAGE", 2, *about, text, image, is_deduplicated=True)
+    return AlertSpec(catalog.UNSAFE_IMAGE, *about, text, image, is_deduplicated=True)
 
 
-def _image_alert(pool: Pool, image: Vdi, name: str, text: str) -> AlertSpec:
+def _image_alert(pool: Pool, image: Vdi, alert_type: AlertType, text: str) -> AlertSpec:
     """Return a deduplicated alert about an image, attached to the image's SR."""
     sr = pool.srs[image.config.SR]
-    return AlertSpec(name, 3, MessageClass.SR, sr.uuid, text, image.uuid, is_deduplicated=True)
+    return AlertSpec(alert_type, MessageClass.SR, sr.uuid, text, image.uuid, is_deduplicated=True)
 
 
 def _deep_chain_alert(pool: Pool, event: VdiChainMeasured) -> MaybeAlert:
@@ -438,7 +395,7 @@ def _deep_chain_alert(pool: Pool, event: VdiChainMeasured) -> MaybeAlert:
         f" with {LAYERS_MAX} images or more, snapshots are full copies. Delete snapshots that you no"
         " longer need, or see docs/how-to/runbook/disk-chains.md."
     )
-    return _image_alert(pool, disk, CHAIN_TOO_DEEP, text)
+    return _image_alert(pool, disk, catalog.DISK_CHAIN_TOO_DEEP, text)
 
 
 def _sr_attach_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:
@@ -461,7 +418,9 @@ def _sr_attach_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:
     text = f"cannot use {name}: {why.rstrip('. ')}. After fixing the cause, {advice}"
     # An SR that the pool could not create gets a new UUID with each attempt.
     about = name if new else pool.srs[operation.sr].uuid
-    return _host_fault_alert(pool, operation.host, NO_STORAGE, about, text)
+    return _host_fault_alert(
+        pool, operation.host, catalog.PBD_PLUG_FAILED_ON_SERVER_START, about, text
+    )
 
 
 def _plug_obstacle_alert(pool: Pool, event: PbdPlugScheduled) -> MaybeAlert:
@@ -470,7 +429,7 @@ def _plug_obstacle_alert(pool: Pool, event: PbdPlugScheduled) -> MaybeAlert:
         return None
     sr = pool.srs[pbd.SR]
     text = f"cannot use {sr.name_label}. {event.obstacle}. It then connects automatically"
-    return _host_fault_alert(pool, pbd.host, NO_STORAGE, sr.uuid, text)
+    return _host_fault_alert(pool, pbd.host, catalog.PBD_PLUG_FAILED_ON_SERVER_START, sr.uuid, text)
 
 
 def _has_host_and_sr(pool: Pool, pbd: Pbd) -> bool:
@@ -487,20 +446,26 @@ def _paths_alert(pool: Pool, event: PbdPathsChanged) -> MaybeAlert:
         return None
     sr, working = pool.srs[pbd.SR], sum(event.paths.values())
     down = [name for name, is_up in event.paths.items() if not is_up]
-    about, worked = sr.uuid, sum(pbd.paths.values())
+    about, worked, priority = sr.uuid, sum(pbd.paths.values()), None
+    # A path that has vanished from the list is known only from its alert.
+    host_uuid = pool.hosts[pbd.host].uuid
+    was_degraded = worked < len(pbd.paths) or active_alert(
+        pool, catalog.MULTIPATH_PERIODIC_ALERT, host_uuid, about
+    )
     if working < worked or any(pbd.paths.get(name, True) for name in down):
-        name, priority = "MULTIPATH_PERIODIC_ALERT", 3
+        alert_type = catalog.MULTIPATH_PERIODIC_ALERT
         text = f"has {working} of {max(len(event.paths), worked)} paths to {sr.name_label}"
         text += f". These paths have failed: {join_truncated(down, LISTED_VMS_MAX)}" if down else ""
         if not working:
-            about, priority = f"{sr.uuid}/all", 2
+            about, priority = sr.uuid + ALL_PATHS, CRITICAL
             text += ". Its guests with disks in this SR pause until a path returns"
-    elif not down and working > worked and worked < len(pbd.paths):
-        name, priority = "MULTIPATH_RESTORED", 4
+    elif not down and working > worked and was_degraded:
+        alert_type = catalog.MULTIPATH_RESTORED
         text = f"has all {working} paths to {sr.name_label} again"
     else:
         return None
-    return _host_alert(pool, pbd.host, name, priority, text)._replace(about=about, is_by_guest=True)
+    spec = _host_alert(pool, pbd.host, alert_type, text)
+    return spec._replace(about=about, priority=priority, is_by_guest=True)
 
 
 def _pif_plug_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:
@@ -516,21 +481,7 @@ def _pif_plug_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:
         f"cannot connect VMs to {name}: {why.rstrip('. ')}. After fixing the cause, run "
         f"`vmpool network plug '{name}'`"
     )
-    return _host_fault_alert(pool, pif.host, NO_NETWORK, network.uuid, text)
-
-
-def clear_host_alerts(pool: Pool, ref: HostRef, alert_name: str, *abouts: str) -> Touched:
-    """Delete a host's alerts about a resolved fault, so that a recurrence raises a new alert.
-
-    Args:
-        alert_name: the name of the alerts, such as NO_STORAGE.
-        abouts: the `about` values of the alerts to delete.
-    """
-    host = pool.hosts.get(ref)
-    resolved = [
-        x.ref for about in abouts if host for x in alerts_of(pool, alert_name, host.uuid, about)
-    ]
-    return [touched for alert in resolved for touched in pool.drop("message", alert)]
+    return _host_fault_alert(pool, pif.host, catalog.PIF_PLUG_FAILED, network.uuid, text)
 
 
 def _host_name(pool: Pool, ref: HostRef) -> str:
@@ -538,19 +489,19 @@ def _host_name(pool: Pool, ref: HostRef) -> str:
     return "a removed host" if host is None else host.name_label
 
 
-def _vm_alert(pool: Pool, ref: VmRef, name: str, priority: int, text: str) -> AlertSpec:
+def _vm_alert(pool: Pool, ref: VmRef, alert_type: AlertType, text: str) -> AlertSpec:
     """Return an alert about a VM. `text` continues a sentence that begins with the VM's name."""
     vm = pool.vms[ref]
-    return AlertSpec(name, priority, MessageClass.VM, vm.uuid, f"{vm.config.name_label} {text}.")
+    return AlertSpec(alert_type, MessageClass.VM, vm.uuid, f"{vm.config.name_label} {text}.")
 
 
-def _guest_alert(pool: Pool, ref: VmRef, name: str, priority: int, text: str) -> AlertSpec:
+def _guest_alert(pool: Pool, ref: VmRef, alert_type: AlertType, text: str) -> AlertSpec:
     """Return a VM alert that is rate-limited, because the guest can cause it repeatedly."""
-    return _vm_alert(pool, ref, name, priority, text)._replace(is_by_guest=True)
+    return _vm_alert(pool, ref, alert_type, text)._replace(is_by_guest=True)
 
 
-def _pool_alert(pool: Pool, name: str, priority: int, text: str) -> AlertSpec:
-    return AlertSpec(name, priority, MessageClass.POOL, pool.record.uuid, text)
+def _pool_alert(pool: Pool, alert_type: AlertType, text: str) -> AlertSpec:
+    return AlertSpec(alert_type, MessageClass.POOL, pool.record.uuid, text)
 
 
 def _failover_plan_alert(pool: Pool, event: ev.FailoverPlanned) -> MaybeAlert:
@@ -564,10 +515,10 @@ def _failover_plan_alert(pool: Pool, event: ev.FailoverPlanned) -> MaybeAlert:
         f"{wanted}). `vmpool ha plan --kill HOST` shows which VMs do not fit."
     )
     if event.is_overcommitted and not record.ha_overcommitted:
-        return _pool_alert(pool, "HA_POOL_OVERCOMMITTED", 3, text)
+        return _pool_alert(pool, catalog.HA_POOL_OVERCOMMITTED, text)
     # The plan never covers more failures than the setting, so it also drops when that is lowered.
     if count < record.ha_plan_exists_for and count != wanted:
-        return _pool_alert(pool, "HA_POOL_DROP_IN_PLAN_EXISTS_FOR", 3, text)
+        return _pool_alert(pool, catalog.HA_POOL_DROP_IN_PLAN_EXISTS_FOR, text)
     return None
 
 
@@ -580,7 +531,7 @@ def _sr_overcommit_alert(pool: Pool, event: SrOvercommitChanged) -> MaybeAlert:
         f"is {format_size(sr.physical_size)}. When the SR is full, VMs that write to it are "
         f"paused. `vmpool sr usage '{sr.name_label}'` shows what uses the space."
     )
-    return AlertSpec(OVERCOMMITTED, 3, MessageClass.SR, sr.uuid, text)
+    return AlertSpec(catalog.SR_OVERCOMMITTED, MessageClass.SR, sr.uuid, text)
 
 
 def _ha_pause_alert(pool: Pool, event: HaPaused) -> MaybeAlert:
@@ -589,20 +540,23 @@ def _ha_pause_alert(pool: Pool, event: HaPaused) -> MaybeAlert:
         return None
     until = format_time(datetime_from_us(event.until_us))
     if event.until_us == 0:
-        name, text = "HA_PAUSE_ENDED", "High availability is active again for all protected VMs."
+        alert_type, text = (
+            catalog.HA_PAUSE_ENDED,
+            "High availability is active again for all protected VMs.",
+        )
     elif event.is_ending:
-        name = "HA_PAUSE_EXPIRING"
+        alert_type = catalog.HA_PAUSE_EXPIRING
         text = (
             f"The pause of high availability ends at {until}. To extend it, run `vmpool ha "
             "pause --for 1h`."
         )
     else:
-        name = "HA_PAUSED"
+        alert_type = catalog.HA_PAUSED
         text = (
             f"High availability is paused until {until}. VMs are not restarted on another host if "
             "their host fails."
         )
-    return _pool_alert(pool, name, 3 if event.until_us else 4, text)
+    return _pool_alert(pool, alert_type, text)
 
 
 def _hosts_awaited_alert(pool: Pool, event: RestartStormProtectionChanged) -> MaybeAlert:
@@ -615,14 +569,14 @@ def _hosts_awaited_alert(pool: Pool, event: RestartStormProtectionChanged) -> Ma
         "VMs are restarted when enough of these hosts are live again. If a machine is powered "
         "off, run `vmpool host declare-dead HOST --reason WHY`."
     )
-    return _pool_alert(pool, "HA_RESTARTS_AWAIT_HOSTS", 2, text)
+    return _pool_alert(pool, catalog.HA_RESTARTS_AWAIT_HOSTS, text)
 
 
 def _new_leader_alert(pool: Pool, event: ev.MasterElected) -> MaybeAlert:
     if not pool.pools or pool.master in {"", event.master}:
         return None
     text = f"{event.master} has replaced {pool.master} as the leader."
-    return _pool_alert(pool, "POOL_MASTER_TRANSITION", 4, text)
+    return _pool_alert(pool, catalog.POOL_MASTER_TRANSITION, text)
 
 
 def _pool_restored_alert(pool: Pool, event: ev.PoolRestored) -> MaybeAlert:
@@ -635,7 +589,7 @@ def _pool_restored_alert(pool: Pool, event: ev.PoolRestored) -> MaybeAlert:
         f"reported their guests: {names}. If a host does not return, see "
         "docs/how-to/runbook/restore.md."
     )
-    return _pool_alert(pool, "POOL_RESTORED", 2, text)
+    return _pool_alert(pool, catalog.POOL_RESTORED, text)
 
 
 def _failed_logins_alert(pool: Pool, event: ev.LoginFailed) -> MaybeAlert:
@@ -645,7 +599,11 @@ def _failed_logins_alert(pool: Pool, event: ev.LoginFailed) -> MaybeAlert:
     a user who mistypes a password should not be exposed to all readers of alerts.
     """
     now, hour = datetime_from_us(pool.time_us), timedelta(hours=1)
-    ages = (abs(now - x.timestamp) for x in pool.alerts.values() if x.name == FAILED_LOGINS)
+    ages = (
+        abs(now - x.timestamp)
+        for x in pool.alerts.values()
+        if x.name == catalog.FAILED_LOGIN_ATTEMPTS.name
+    )
     failures = max(event.count, event.total)
     if failures < FAILED_LOGINS_THRESHOLD or not pool.pools or any(age < hour for age in ages):
         return None
@@ -654,7 +612,7 @@ def _failed_logins_alert(pool: Pool, event: ev.LoginFailed) -> MaybeAlert:
         "password-guessing attack. `vmpool audit --type LoginFailed` shows the address and the "
         "user names."
     )
-    return _pool_alert(pool, FAILED_LOGINS, 3, text)
+    return _pool_alert(pool, catalog.FAILED_LOGIN_ATTEMPTS, text)
 
 
 ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
@@ -671,17 +629,16 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
     ev.VmUnpaused: _vm_unpaused_alert,
     ev.VmRebooted: _guest_rebooted_alert,
     VmWatchdogExpired: _fixed_guest_alert(
-        "VM_WATCHDOG_RESET", 2, f"hung, and was reset by its watchdog{_LOG_HINT}"
+        catalog.VM_WATCHDOG_RESET, f"hung, and was reset by its watchdog{_LOG_HINT}"
     ),
     VmGuestAgentUnresponsive: _fixed_guest_alert(
-        "VM_GUEST_AGENT_UNRESPONSIVE",
-        3,
+        catalog.VM_GUEST_AGENT_UNRESPONSIVE,
         "may hang: its guest agent has not responded for several minutes. Check its console",
     ),
     VmGuestAgentResponsive: _fixed_guest_alert(
-        "VM_GUEST_AGENT_RECOVERED", 4, "responds again through its guest agent"
+        catalog.VM_GUEST_AGENT_RECOVERED, "responds again through its guest agent"
     ),
-    ev.VmSuspended: _fixed_vm_alert("VM_SUSPENDED", "is suspended"),
+    ev.VmSuspended: _fixed_vm_alert(catalog.VM_SUSPENDED, "is suspended"),
     ev.VmResumed: _vm_moved_alert,
     ev.VmMigrated: _vm_moved_alert,
     ev.VmRestartAbandoned: _restart_failed_alert,
@@ -697,116 +654,3 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
     ev.PoolRestored: _pool_restored_alert,
     ev.LoginFailed: _failed_logins_alert,
 }
-
-
-def raise_alert(pool: Pool, recorded: ev.RecordedEvent, spec: AlertSpec) -> Touched:
-    """Store the alert that an event causes, applying deduplication and the rate limit for guests.
-
-    `spec` was built from the state before the event. A duplicate only updates the text of the
-    existing alert. At GUEST_ALERTS_MAX, a guest's alert replaces the oldest of its kind if that has
-    reached the age GUEST_ALERT_PERIOD, and otherwise updates the newest. Above ALERTS_MAX, old
-    alerts are evicted.
-    """
-    name, priority, cls, obj_uuid, body, about, is_deduplicated, is_by_guest = spec
-    if is_deduplicated and (known := last_alert(pool, name, obj_uuid, about)):
-        return pool.put(with_changes(known, body=body))
-    now = datetime_from_us(recorded.time_us)
-    earlier = [*alerts_of(pool, name, obj_uuid, about)] if is_by_guest else []
-    dropped: Touched = []
-    if len(earlier) >= GUEST_ALERTS_MAX:
-        if now - earlier[0].timestamp < GUEST_ALERT_PERIOD:
-            return pool.put(with_changes(earlier[-1], body=body + _REPEATED, timestamp=now))
-        dropped = pool.drop("message", earlier[0].ref)
-    uuid = _alert_uuid(recorded, obj_uuid)
-    alert = Alert(
-        ref=MessageRef(REF_PREFIX + uuid),
-        uuid=uuid,
-        name=name,
-        priority=priority,
-        cls=cls,
-        obj_uuid=obj_uuid,
-        timestamp=now,
-        body=body,
-        about=about,
-    )
-    return dropped + put_alert(pool, alert)
-
-
-def _alert_uuid(recorded: ev.RecordedEvent, obj_uuid: str) -> str:
-    """Return a version 8 UUID (RFC 9562) that is unique to the event.
-
-    Replay creates many of these UUIDs, so this avoids hashing and number formatting.
-    """
-    last = recorded.sequence.to_bytes(6).hex()
-    return f"{obj_uuid[:8]}-{_term_digits(recorded.term)}-{last}"
-
-
-@lru_cache(maxsize=8)
-def _term_digits(term: int) -> str:
-    """Return the three middle groups of an alert's UUID, which encode the term."""
-    digits = f"{term & 0xFFFFFFF:07x}"
-    return f"{digits[:4]}-8{digits[4:]}-8000"
-
-
-def put_alert(pool: Pool, alert: Alert) -> Touched:
-    """Store an alert, and evict old alerts if there are more than ALERTS_MAX."""
-    touched = pool.put(alert)
-    if len(pool.alerts) > ALERTS_MAX:
-        for ref in _alerts_to_evict(pool):
-            touched += pool.drop("message", ref)
-    return touched
-
-
-def _alerts_to_evict(pool: Pool) -> list[MessageRef]:
-    """Return the oldest informational alerts, or the single oldest alert if there are none.
-
-    Informational alerts are evicted in batches of up to a tenth of ALERTS_MAX. Finding the first
-    entry of a dict becomes slower and slower if the first entry is removed every time.
-    """
-    informational = (
-        alert.ref for alert in pool.alerts.values() if alert.priority >= INFORMATION_PRIORITY
-    )
-    return list(islice(informational, max(1, ALERTS_MAX // 10))) or [next(iter(pool.alerts))]
-
-
-@applies
-def _(pool: Pool, event: AlertRaised, recorded: ev.RecordedEvent) -> Touched:
-    alert = Alert(
-        ref=event.message,
-        uuid=event.uuid,
-        name=event.name,
-        priority=event.priority,
-        cls=event.object_class,
-        obj_uuid=event.obj_uuid,
-        timestamp=datetime_from_us(recorded.time_us),
-        body=event.body,
-        about=event.about,
-    )
-    return put_alert(pool, alert)
-
-
-@applies
-def _(pool: Pool, event: AlertsDismissed, _recorded: ev.RecordedEvent) -> Touched:
-    return [touched for ref in event.messages for touched in pool.drop("message", ref)]
-
-
-@applies
-def _(pool: Pool, event: AlertNotificationStarted, _recorded: ev.RecordedEvent) -> Touched:
-    for record in list(pool.pools.values()):
-        pool.put(
-            with_changes(record, alerts_due={**record.alerts_due, event.channel: event.sequence})
-        )
-    return []
-
-
-@applies
-def _(pool: Pool, event: AlertNotificationSent, _recorded: ev.RecordedEvent) -> Touched:
-    days = {event.channel: event.day} if event.day else {}
-    for record in list(pool.pools.values()):
-        sent = with_changes(
-            record,
-            alerts_sent={**record.alerts_sent, event.channel: event.sequence},
-            summaries_sent={**record.summaries_sent, **days},
-        )
-        pool.put(sent)
-    return []

@@ -5,11 +5,6 @@ The HA events cover its settings, the failover plan and forecast, fence devices 
 
 from typing import Final
 
-from pool_master.core.apply.alerts import (
-    FENCE_DEVICE_FAILED,
-    FENCE_DEVICE_MISWIRED,
-    clear_host_alerts,
-)
 from pool_master.core.apply.applies import applies, applies_placement_neutral
 from pool_master.core.apply.host import mark_host_confirmed, touched_by_liveness
 from pool_master.core.log import events as ev
@@ -18,6 +13,7 @@ from pool_master.core.log.ha_events import (
     FailoverForecastFailed,
     FailoverForecastRequested,
     FenceDeviceFailed,
+    FenceDeviceRemoved,
     FenceDeviceVerified,
     HaPaused,
     HaTimeoutSet,
@@ -34,7 +30,6 @@ from pool_master.core.state.pool import Pool, StaleDomain, Touched, stale_key
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.forecast.summary import ForecastSummary
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fencing_exemptions import ALL_VMS
@@ -77,11 +72,6 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
         return []
     for restart in [x for x in pool.restarts.values() if not x.is_unconditional]:
         del pool.restarts[restart.vm]
-    # The risks and failures are retained, so that a later forecast can end their alerts.
-    before = pool.record.forecast
-    forecast = ForecastState(
-        summary=ForecastSummary(risks=before.summary.risks), failures=before.failures
-    )
     return _update_pool_record(
         pool,
         event.pool,
@@ -92,7 +82,7 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
         ha_restarts_held_until=EPOCH,
         ha_paused_until=EPOCH,
         ha_awaited_hosts=(),
-        forecast=NO_FORECAST if forecast == NO_FORECAST else forecast,
+        forecast=NO_FORECAST,
     )
 
 
@@ -165,8 +155,13 @@ def _(pool: Pool, event: HostBootAccepted, _recorded: ev.RecordedEvent, host: Ho
 @applies_placement_neutral
 def _(pool: Pool, event: FenceDeviceVerified, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     pool.put(with_changes(host, trusted_fence_device=event.fingerprint, failed_fence_device=""))
-    resolved = clear_host_alerts(pool, host.ref, FENCE_DEVICE_FAILED, "")
-    return resolved + clear_host_alerts(pool, host.ref, FENCE_DEVICE_MISWIRED, "")
+    return []
+
+
+@applies_placement_neutral
+def _(pool: Pool, _event: FenceDeviceRemoved, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+    pool.put(with_changes(host, trusted_fence_device="", failed_fence_device=""))
+    return []
 
 
 @applies_placement_neutral

@@ -1,6 +1,5 @@
 """Applies events about networks, PIFs and VIFs."""
 
-from pool_master.core.apply.alerts import NO_NETWORK, clear_host_alerts
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.state_keys import new_object_state
 from pool_master.core.log import network_events as nev
@@ -55,9 +54,6 @@ def _(pool: Pool, event: nev.PifIntroduced, recorded: RecordedEvent) -> Touched:
         # The replaced PIF moves to the end of its network's and host's lists, and keeps its VLANs
         # and bonds.
         touched = pool.drop("PIF", known.ref, is_replaced=True)
-        network = pool.networks.get(known.network)
-        if network and event.is_attached and not known.currently_attached:
-            touched += clear_host_alerts(pool, known.host, NO_NETWORK, network.uuid)
     pif, *owners = pool.put(new)
     return [*touched, pif, *pool.put(metrics), *owners]
 

@@ -3,9 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from pool_master.core.apply.alerts import clear_host_alerts
 from pool_master.core.apply.applies import applies, applies_placement_neutral
-from pool_master.core.apply.sr_access_alerts import HOST_FENCED
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.state.pool import Pool, Touched
@@ -21,11 +19,10 @@ def _(pool: Pool, event: aev.SrKeyIssued, _recorded: RecordedEvent) -> Touched:
         _store(pool, event.sr_uuid, (*pool.sr_access.get(event.sr_uuid, ()), new))
     changes = {"key": event.key, "state": KeyState.VALID, "is_registering": bool(event.key)}
     _update(pool, event, lambda _: changes)
-    touched = clear_host_alerts(pool, event.host, HOST_FENCED, event.sr_uuid)
     sr = pool.srs.get(SrRef(pool.uuids.get(("SR", event.sr_uuid), "")))
     if sr is not None and sr.lacks_reservations == bool(event.key):
-        touched += pool.put(with_changes(sr, lacks_reservations=not event.key))
-    return touched
+        return pool.put(with_changes(sr, lacks_reservations=not event.key))
+    return []
 
 
 @applies_placement_neutral
@@ -36,11 +33,8 @@ def _(pool: Pool, event: aev.SrRegistrationEnded, _recorded: RecordedEvent) -> T
 @applies
 def _(pool: Pool, event: aev.SrKeyRevoked | aev.SrHostFenced, _recorded: RecordedEvent) -> Touched:
     state = KeyState.FENCED if isinstance(event, aev.SrHostFenced) else KeyState.REVOKED
-    access = _find(pool, event)
-    # Without keys, the alert asks for the confirmation that this event records.
-    is_confirmed = state is KeyState.FENCED and access is not None and not access.key
     _update(pool, event, lambda _: {"state": state})
-    return clear_host_alerts(pool, event.host, HOST_FENCED, event.sr_uuid) if is_confirmed else []
+    return []
 
 
 @applies

@@ -3,17 +3,15 @@
 from collections.abc import Callable
 from typing import Any, Final
 
-from pool_master.core.apply.alerts import AlertSpec, MaybeAlert
+from pool_master.core.apply.alert_store import AlertSpec, MaybeAlert
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.storage_events import SrCreated
 from pool_master.core.rules.storage.sr_access import access_of, lacks_reservations
 from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
+from shared.alerts.alert_type import CRITICAL
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import SrRef
-
-HOST_FENCED: Final = "SR_HOST_FENCED"
-KEYS_LOST: Final = "SR_RESERVATION_LOST"
-NO_RESERVATIONS: Final = "SR_WITHOUT_RESERVATIONS"
 
 
 def _fencing_alert(pool: Pool, event: aev.SrKeyRevoked) -> MaybeAlert:
@@ -39,9 +37,9 @@ def _fencing_alert(pool: Pool, event: aev.SrKeyRevoked) -> MaybeAlert:
             f"{name} may still write to the SR {sr}, and {event.reason}. {cause}. Make sure that "
             f"the machine is powered off, then run `vmpool host declare-dead {name} --reason WHY`."
         )
-    priority = 3 if is_preempted else 2
-    alert = AlertSpec(HOST_FENCED, priority, MessageClass.HOST, host.uuid, text, event.sr_uuid)
-    return alert._replace(is_deduplicated=True)
+    priority = None if is_preempted else CRITICAL
+    alert = AlertSpec(catalog.SR_HOST_FENCED, MessageClass.HOST, host.uuid, text, event.sr_uuid)
+    return alert._replace(is_deduplicated=True, priority=priority)
 
 
 def _key_alert(pool: Pool, event: aev.SrKeyIssued) -> MaybeAlert:
@@ -56,7 +54,9 @@ def _key_alert(pool: Pool, event: aev.SrKeyIssued) -> MaybeAlert:
         "registered again. Check that the array retains reservations over a restart, and that no "
         "other system uses the LUN."
     )
-    alert = AlertSpec(KEYS_LOST, 2, MessageClass.SR, sr.uuid, text, is_deduplicated=True)
+    alert = AlertSpec(
+        catalog.SR_RESERVATION_LOST, MessageClass.SR, sr.uuid, text, is_deduplicated=True
+    )
     return alert if event.was_lost else None
 
 
@@ -71,7 +71,9 @@ def _no_reservations_alert(uuid: str, name: str) -> AlertSpec:
         "on this SR restart only when a fence agent or `vmpool host declare-dead` has confirmed "
         "that the host is off."
     )
-    return AlertSpec(NO_RESERVATIONS, 3, MessageClass.SR, uuid, text, is_deduplicated=True)
+    return AlertSpec(
+        catalog.SR_WITHOUT_RESERVATIONS, MessageClass.SR, uuid, text, is_deduplicated=True
+    )
 
 
 def _sr_name(pool: Pool, uuid: str) -> str:

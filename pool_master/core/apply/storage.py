@@ -3,7 +3,6 @@
 from datetime import timedelta
 from typing import Final
 
-from pool_master.core.apply.alerts import NO_STORAGE, OVERCOMMITTED, clear_host_alerts
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.plugging import (
     mark_written,
@@ -15,9 +14,7 @@ from pool_master.core.apply.sr_access import forget_sr_access
 from pool_master.core.apply.state_keys import method_of, new_object_state
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent
-from pool_master.core.rules.alerts import alerts_of
 from pool_master.core.rules.storage.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
-from pool_master.core.rules.storage.merges import CHAIN_TOO_DEEP, MERGE_FAILED
 from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
 from pool_master.core.rules.storage.sr_access import lacks_reservations
 from pool_master.core.rules.storage.unknown_disks import mark_changed_during_scan
@@ -53,9 +50,7 @@ def _(pool: Pool, event: ev.SrMeasured, _recorded: RecordedEvent, sr: Sr) -> Tou
 
 @applies
 def _(pool: Pool, event: ev.SrOvercommitChanged, _recorded: RecordedEvent, sr: Sr) -> Touched:
-    over = [] if event.is_overcommitted else list(alerts_of(pool, OVERCOMMITTED, sr.uuid))
-    touched = [touched for alert in over for touched in pool.drop("message", alert.ref)]
-    return touched + pool.put(with_changes(sr, is_overcommitted=event.is_overcommitted))
+    return pool.put(with_changes(sr, is_overcommitted=event.is_overcommitted))
 
 
 @applies
@@ -105,8 +100,6 @@ def _(
     pbd = with_changes(pbd, plug_due=EPOCH, plug_failures=0, plug_obstacle="")
     pbd = pbd if is_attached or not pbd.paths else _with_paths(pbd, {})
     touched = pool.put(with_changes(pbd, currently_attached=is_attached))
-    if is_attached and (sr := pool.srs.get(pbd.SR)):
-        touched += clear_host_alerts(pool, pbd.host, NO_STORAGE, sr.uuid, sr.name_label)
     for vm in pool.residents_of(pbd.host):
         touched += pluggable_vbds(pool, pool.linked_refs("VM.VBDs", vm))
     return touched
@@ -155,7 +148,10 @@ def _(pool: Pool, event: ev.VdiCreated, recorded: RecordedEvent) -> Touched:
     # The pull that lacked space is replaced by a commit of the snapshot's base.
     base = pool.vdis.get(event.parent) if event.is_temporary else None
     vdi = new_object_state(pool, vdi, recorded)
-    return pool.put(vdi) + ([] if base is None else _forget_retry(pool, base.parent))
+    touched = pool.put(vdi)
+    if base is not None:
+        _forget_retry(pool, base.parent)
+    return touched
 
 
 @applies
@@ -174,19 +170,19 @@ def _(pool: Pool, event: ev.VdiRebased, _recorded: RecordedEvent, vdi: Vdi) -> T
         is_pristine=not (event.is_found or event.location),
     )
     # An image that lacked space for its commit may have been merged in the other direction.
-    return pool.put(rebased) + _forget_retry(pool, vdi.ref)
+    touched = pool.put(rebased)
+    _forget_retry(pool, vdi.ref)
+    return touched
 
 
-def _forget_retry(pool: Pool, ref: VdiRef) -> Touched:
-    """Clear an image's record of failed merges (`merge_retry`), and delete the alert about them.
+def _forget_retry(pool: Pool, ref: VdiRef) -> None:
+    """Clear an image's record of failed merges (`merge_retry`).
 
     This is called after the image's chain has changed.
     """
     image = pool.vdis.get(ref)
-    if image is None or image.merge_retry is None:
-        return []
-    pool.put(with_changes(image, merge_retry=None))
-    return _drop_alerts(pool, MERGE_FAILED, image)
+    if image is not None and image.merge_retry is not None:
+        pool.put(with_changes(image, merge_retry=None))
 
 
 def _end_merge_pause(pool: Pool, gone: Vdi) -> None:
@@ -199,15 +195,10 @@ def _end_merge_pause(pool: Pool, gone: Vdi) -> None:
             pool.put(with_changes(image, merge_retry=with_changes(retry, ended_at=EPOCH)))
 
 
-def _drop_alerts(pool: Pool, name: str, vdi: Vdi) -> Touched:
-    resolved = [x.ref for x in pool.alerts.values() if (x.name, x.about) == (name, vdi.uuid)]
-    return [touched for ref in resolved for touched in pool.drop("message", ref)]
-
-
 @applies
 def _(pool: Pool, event: ev.VdiChainMeasured, _recorded: RecordedEvent, vdi: Vdi) -> Touched:
     pool.put(with_changes(vdi, is_deep=event.is_deep))
-    return [] if event.is_deep else _drop_alerts(pool, CHAIN_TOO_DEEP, vdi)
+    return []
 
 
 @applies
@@ -262,15 +253,14 @@ def _(pool: Pool, event: ev.VdiDestroyed | ev.VdiForgotten, _recorded: RecordedE
 def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
     """Delete a disk, its crash dump and its VBDs. CD drives are emptied instead of deleted.
 
-    The disk's merge and chain alerts are deleted, a VM's `suspend_VDI` that refers to it is
-    cleared, and interrupted merges of its backing images may resume. An unknown disk is ignored.
+    A VM's `suspend_VDI` that refers to it is cleared, and interrupted merges of its backing images
+    may resume. An unknown disk is ignored.
     """
     deleted = pool.vdis.get(ref)
     if deleted is None:
         return []
     _end_merge_pause(pool, deleted)
-    touched = _forget_retry(pool, ref) + pool.drop("VDI", ref)
-    touched += _drop_alerts(pool, CHAIN_TOO_DEEP, deleted) if deleted.is_deep else []
+    touched = pool.drop("VDI", ref)
     mark_changed_during_scan(pool, deleted.config.SR, deleted.location)
     vm = pool.vms.get(deleted.image_of)
     if vm is not None and vm.suspend_VDI == ref:

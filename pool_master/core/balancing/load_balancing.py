@@ -42,14 +42,13 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.protocol.codec import datetime_to_us
 from shared.settings.definitions import BALANCE
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed, VmMigrateFailed
 
-OVERLOADED: Final = "HOST_OVERLOADED"
-ENDED: Final = "HOST_OVERLOAD_ENDED"
-PRIORITIES: Final = {OVERLOADED: 3, ENDED: 4}
 # An overload that the pool cannot act on yet is reported after this time.
 DELAYED_ALERT_US: Final = 60 * MINUTE_US
 # A migration for load is cancelled after the base time, plus the time for the VM's memory. At
@@ -117,7 +116,7 @@ def _track_load(
     state = f"is {_percent(pool, host)} % busy" if is_watched else "is no longer monitored for load"
     text = f"The overload of {host.name_label} has ended: the host {state}."
     ended = _load_changed(pool, host, is_busy=False, is_alerted=False)
-    return [ended, _alert(context, host, ENDED, text)]
+    return [ended, _alert(context, host, catalog.HOST_OVERLOAD_ENDED, text)]
 
 
 def _relieve(pool: Pool, context: Context, host: Host, *, is_automatic: bool) -> list[ev.Event]:
@@ -158,7 +157,7 @@ def _report(pool: Pool, context: Context, host: Host, detail: str) -> list[ev.Ev
         return []
     text = f"{describe_overload(pool, host, datetime_to_us(context.now))}. {detail}"
     alerted = _load_changed(pool, host, is_busy=True, is_alerted=True)
-    return [alerted, _alert(context, host, OVERLOADED, text)]
+    return [alerted, _alert(context, host, catalog.HOST_OVERLOADED, text)]
 
 
 def describe_overload(pool: Pool, host: Host, now_us: int) -> str:
@@ -176,11 +175,9 @@ def _load_changed(pool: Pool, host: Host, *, is_busy: bool, is_alerted: bool) ->
     return HostLoadChanged(host=host.ref, percent=percent, is_busy=is_busy, is_alerted=is_alerted)
 
 
-def _alert(context: Context, host: Host, name: str, text: str) -> ev.Event:
-    identity = f"{context.command_id}/{name}/{host.uuid}"
-    return new_alert_event(
-        identity, name, text, priority=PRIORITIES[name], cls=MessageClass.HOST, obj_uuid=host.uuid
-    )
+def _alert(context: Context, host: Host, alert_type: AlertType, text: str) -> ev.Event:
+    identity = f"{context.command_id}/{alert_type}/{host.uuid}"
+    return new_alert_event(identity, alert_type, text, cls=MessageClass.HOST, obj_uuid=host.uuid)
 
 
 def migration_timeout_s(vm: Vm) -> int:

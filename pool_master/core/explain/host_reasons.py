@@ -2,9 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from pool_master.core.apply.alerts import NO_NETWORK, NO_STORAGE
 from pool_master.core.explain.reason_types import EventSelector, Reason, Topic, last_events
-from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.capacity.load import host_load, is_overloaded
 from pool_master.core.rules.networks.pifs import pif_ids, pif_on
 from pool_master.core.rules.storage.disks import pbd_of
@@ -12,6 +11,8 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.xenapi.host_status import RECOVERING, UNRESPONSIVE, HostStatus
 from shared.xenapi.refs import HostRef
 
@@ -143,7 +144,7 @@ def sr_disconnection_reasons(pool: Pool, sr: Sr, host: Host) -> Iterator[Reason]
     pbd = pbd_of(pool, sr.ref, host.ref)
     if (pbd is None and not sr.shared) or (pbd is not None and pbd.currently_attached):
         return
-    last_error = _last_error(pool, host, NO_STORAGE, sr.uuid)
+    last_error = _last_error(pool, host, catalog.PBD_PLUG_FAILED_ON_SERVER_START, sr.uuid)
     advice = (
         f"VMs with disks in this SR cannot run on the host. {last_error}Fix the cause, and then "
         f"reconnect the SR (vmpool sr plug {sr.name_label!r})."
@@ -165,7 +166,7 @@ def network_disconnection_reasons(pool: Pool, network: Network, host: Host) -> I
     name, bridge = network.config.name_label, network.config.bridge
     trunk = pool.networks.get(network.uplink.trunk) if network.uplink else None
     ref, _ = pif_ids(pool, host.ref, bridge)
-    last_error = _last_error(pool, host, NO_NETWORK, network.uuid)
+    last_error = _last_error(pool, host, catalog.PIF_PLUG_FAILED, network.uuid)
     if pif is not None and network.uplink is not None:
         remedy = "To connect it, click “Retry” for this network in the web UI."
     elif trunk is not None:
@@ -186,10 +187,10 @@ def network_disconnection_reasons(pool: Pool, network: Network, host: Host) -> I
     )
 
 
-def _last_error(pool: Pool, host: Host, alert_name: str, about: str) -> str:
-    """Return a sentence that quotes the host's last alert named `alert_name`, or "" if none.
+def _last_error(pool: Pool, host: Host, alert_type: AlertType, about: str) -> str:
+    """Return a sentence that quotes the host's active alert of this type, or "" if none.
 
     `about` is the UUID of the SR or network that the alert must concern.
     """
-    alert = last_alert(pool, alert_name, host.uuid, about)
+    alert = active_alert(pool, alert_type, host.uuid, about)
     return f"The last attempt failed: {alert.body.rstrip('.')}. " if alert else ""

@@ -29,7 +29,6 @@ from pool_master.core.explain.reason_types import (
 from pool_master.core.ha.planner import is_protected
 from pool_master.core.protection.backup.schedules import HOURS_PER_DAY, latest_backup_name
 from pool_master.core.protection.status import (
-    REPLICATION_LATE_ALERT,
     active_replications,
     describe_location,
     destination_pool,
@@ -51,17 +50,14 @@ from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.working_snapshots import is_in_backup_schedule
+from shared.alerts import catalog
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import PowerState, VbdMode, VbdType
 from shared.xenapi.errors import HandleInvalid
 from shared.xenapi.host_status import HostStatus
 from shared.xenapi.refs import HostRef, VbdRef
-from shared.xenapi.vm_keys import (
-    BACKUP_FAILED,
-    BACKUP_LATE,
-    RESTORE_POINT_FORMAT,
-)
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 
 REASONS_MAX: Final = 50
 # The classes whose objects can be explained.
@@ -182,7 +178,9 @@ def _replication_problems(pool: Pool, vm: Vm) -> Iterator[Reason]:
             f"The replica of {vm.config.name_label} {location} {status}",
             failure_advice if replication.error else delay_advice,
             alert_selector(
-                last_alert(pool, REPLICATION_LATE_ALERT, vm.uuid, destination_pool(replication))
+                last_alert(
+                    pool, catalog.VM_REPLICATION_OVERDUE, vm.uuid, destination_pool(replication)
+                )
             ),
             related=last_events(vm.ref, f"Vm{'' if is_in_pool else 'Site'}ReplicationOrdered"),
         )
@@ -200,12 +198,12 @@ def _backup_reason(pool: Pool, uuid: str, name: str, schedule: str) -> Reason:
     failures = (
         alert
         for alert in pool.alerts.values()
-        if alert.name == BACKUP_FAILED
+        if alert.name == catalog.VM_BACKUP_FAILED.name
         and alert.obj_uuid in {uuid, pool.record.uuid}
         and f"{alert.timestamp:{RESTORE_POINT_FORMAT}}" > last
     )
     failure = max(failures, key=lambda alert: alert.timestamp, default=None)
-    late = last_alert(pool, BACKUP_LATE, pool.record.uuid, schedule)
+    late = last_alert(pool, catalog.VM_BACKUP_OVERDUE, pool.record.uuid, schedule)
     return Reason(
         state,
         _backup_advice(pool, uuid, schedule, failure),

@@ -4,8 +4,9 @@ The forecast is an entry of the job queue, and its result is one `FailoverForeca
 The leader compares the VMs at risk with those of the previous result, and raises at most one alert
 about the difference. That alert concerns the pool, so scoped roles cannot read its names (I32).
 
-Safety: only a result can end a risk. A run that fails, skips the VM's case, or never starts leaves
-the known risks as they are. A run that fails or never starts also raises an alert.
+Safety: while HA is enabled, only a result can end a risk. A run that fails, skips the VM's case, or
+never starts leaves the known risks as they are. A run that fails or never starts also raises an
+alert.
 """
 
 from collections.abc import Iterator
@@ -31,6 +32,8 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.forecast.summary import (
     PREDICTIONS_MAX,
     PROBLEM_CHARACTERS_MAX,
@@ -47,13 +50,6 @@ from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.jobs import ForecastJob
 from shared.xenapi.refs import derive
-
-AT_RISK: Final = "HA_FORECAST_AT_RISK"
-IMPROVED: Final = "HA_FORECAST_IMPROVED"
-NO_RISK: Final = "HA_FORECAST_OK"
-FAILED: Final = "HA_FORECAST_FAILED"
-WORKS: Final = "HA_FORECAST_RECOVERED"
-PRIORITIES: Final = {AT_RISK: 3, IMPROVED: 4, NO_RISK: 4, FAILED: 3, WORKS: 4}
 
 INTERVAL: Final = timedelta(days=1)
 # Only the first of several consecutive failures is retried this early.
@@ -201,7 +197,14 @@ def end_forecast(pool: Pool, context: Context, *, error: str, result: str = "") 
     ref, has_failed = pool.record.ref, pool.record.forecast.failures > 0
     if summary is not None and not error:
         if has_failed:
-            events.append(_alert(pool, context, WORKS, "The daily failover forecast works again."))
+            events.append(
+                _alert(
+                    pool,
+                    context,
+                    catalog.HA_FORECAST_RECOVERED,
+                    "The daily failover forecast works again.",
+                )
+            )
         return [FailoverForecastCompleted(pool=ref, summary=summary), *events]
     error = error[:PROBLEM_CHARACTERS_MAX]
     if not has_failed:
@@ -209,7 +212,7 @@ def end_forecast(pool: Pool, context: Context, *, error: str, result: str = "") 
             f"The daily failover forecast has failed: {error.rstrip('.')}. Until it works again, "
             "a change that puts a protected VM at risk may go unnoticed."
         )
-        events.append(_alert(pool, context, FAILED, text))
+        events.append(_alert(pool, context, catalog.HA_FORECAST_FAILED, text))
     return [FailoverForecastFailed(pool=ref, error=error, summary=summary), *events]
 
 
@@ -283,8 +286,14 @@ def _risk_alert(
         sentences.append(f"Still at risk: {join_truncated(remaining, LISTED_VMS_MAX)}.")
     if after:
         sentences.append("`vmpool ha forecast` gives the reasons.")
-    name = AT_RISK if worse else IMPROVED if after else NO_RISK
-    return [_alert(pool, context, name, f"Failover forecast: {' '.join(sentences)}")]
+    alert_type = (
+        catalog.HA_FORECAST_AT_RISK
+        if worse
+        else catalog.HA_FORECAST_IMPROVED
+        if after
+        else catalog.HA_FORECAST_OK
+    )
+    return [_alert(pool, context, alert_type, f"Failover forecast: {' '.join(sentences)}")]
 
 
 def _describe_risks(risks: dict[str, CaseOutcome], names: dict[str, str]) -> Iterator[str]:
@@ -299,12 +308,11 @@ def _describe_risks(risks: dict[str, CaseOutcome], names: dict[str, str]) -> Ite
             yield f"These protected VMs would {outcome}: {join_truncated(listed, LISTED_VMS_MAX)}."
 
 
-def _alert(pool: Pool, context: Context, name: str, text: str) -> Event:
+def _alert(pool: Pool, context: Context, alert_type: AlertType, text: str) -> Event:
     return new_alert_event(
-        f"{context.command_id}/{name}",
-        name,
+        f"{context.command_id}/{alert_type}",
+        alert_type,
         text,
-        priority=PRIORITIES[name],
         cls=MessageClass.POOL,
         obj_uuid=pool.record.uuid,
     )

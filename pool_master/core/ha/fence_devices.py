@@ -15,7 +15,11 @@ running again.
 
 from pool_master.core.ha.bindings import is_bound
 from pool_master.core.log.events import Event
-from pool_master.core.log.ha_events import FenceDeviceFailed, FenceDeviceVerified
+from pool_master.core.log.ha_events import (
+    FenceDeviceFailed,
+    FenceDeviceRemoved,
+    FenceDeviceVerified,
+)
 from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -53,6 +57,12 @@ def decide_device_failed(
     if host.failed_fence_device == fingerprint and not is_newly_miswired:
         return []
     return [FenceDeviceFailed(host=ref, fingerprint=fingerprint, is_miswired=is_miswired)]
+
+
+def decide_device_removed(pool: Pool, ref: HostRef) -> list[Event]:
+    """Return the event that forgets the failed device of a host that no longer has one."""
+    host = pool.hosts.get(ref)
+    return [FenceDeviceRemoved(host=ref)] if host and host.failed_fence_device else []
 
 
 def needs_power_status(pool: Pool, host: Host) -> bool:

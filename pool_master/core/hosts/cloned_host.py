@@ -3,19 +3,15 @@
 The machine is either a clone, or a replacement that has not rejoined the pool.
 """
 
-from typing import Final
-
 from pool_master.core.log.events import Event
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
 from shared.limits.names import is_server
 from shared.protocol.messages import LeaseRequest
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
-
-ALERT: Final = "HOST_CLONE_DETECTED"
-PRIORITY: Final = 2
 
 
 def clone_alert(pool: Pool, ref: HostRef, request: LeaseRequest) -> list[Event]:
@@ -29,7 +25,7 @@ def clone_alert(pool: Pool, ref: HostRef, request: LeaseRequest) -> list[Event]:
         return []
     name, clone_address = host.name_label, request.peer_address
     clone_address = clone_address if is_server(clone_address) else "another address"
-    if last_alert(pool, ALERT, host.uuid, clone_address):
+    if last_alert(pool, catalog.HOST_CLONE_DETECTED, host.uuid, clone_address):
         return []
     body = (
         f"The machine at {clone_address} has a copy of the disk of {name} ({host.address}), so no VMs are "
@@ -38,13 +34,12 @@ def clone_alert(pool: Pool, ref: HostRef, request: LeaseRequest) -> list[Event]:
         f"the original machine. If the machine is {name} itself, with a new mainboard or on new "
         "hardware, run `vmpool pool rejoin` on it."
     )
-    identity = f"{ALERT}/{pool.sequence}/{host.uuid}"
+    identity = f"{catalog.HOST_CLONE_DETECTED}/{pool.sequence}/{host.uuid}"
     return [
         new_alert_event(
             identity,
-            ALERT,
+            catalog.HOST_CLONE_DETECTED,
             body,
-            priority=PRIORITY,
             cls=MessageClass.HOST,
             obj_uuid=host.uuid,
             about=clone_address,

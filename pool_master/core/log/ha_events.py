@@ -174,6 +174,12 @@ class FenceDeviceVerified(Event, frozen=True, kw_only=True):
     fingerprint: str
 
 
+class FenceDeviceRemoved(Event, frozen=True, kw_only=True):
+    """The leader's configuration no longer has the fence device of this host, which had failed."""
+
+    host: HostRef
+
+
 class FenceDeviceFailed(Event, frozen=True, kw_only=True):
     """The host's fence device failed its checks, and is not trusted.
 

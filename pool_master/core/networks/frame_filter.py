@@ -10,6 +10,7 @@ from pool_master.core.rules.networks.vifs import INTERNAL_NETWORKS, vifs_of
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
 from shared.limits.names import is_guest_address
 from shared.protocol.requests.frame_filter import FRAME_FILTER, FilterPolicy, FilterReport, GuestNic
 from shared.storage.luns import lun_address
@@ -17,8 +18,6 @@ from shared.storage.sr_locations import host_and_port, nfs_share_of, rbd_access
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 
-ALERT: Final = "VM_EXEMPTED_FROM_FRAME_FILTER"
-PRIORITY: Final = 3
 # Limits for one host's report, which is untrusted and is sent on to all other hosts.
 ATTACHMENTS_MAX: Final = 32
 ADDRESSES_MAX: Final = 32
@@ -139,10 +138,14 @@ def decide_exemptions(pool: Pool, host: HostRef, serving_vms: Mapping[str, str])
             " VM to keep this address. If the VM is not that server, shut it down and clear"
             " frame_filter_allowed on its VIFs."
         )
-        identity = f"{ALERT}/{pool.sequence}/{vm.uuid}"
+        identity = f"{catalog.VM_EXEMPTED_FROM_FRAME_FILTER}/{pool.sequence}/{vm.uuid}"
         events.append(
             new_alert_event(
-                identity, ALERT, body, priority=PRIORITY, cls=MessageClass.VM, obj_uuid=vm.uuid
+                identity,
+                catalog.VM_EXEMPTED_FROM_FRAME_FILTER,
+                body,
+                cls=MessageClass.VM,
+                obj_uuid=vm.uuid,
             )
         )
     return events

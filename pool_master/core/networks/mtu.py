@@ -9,18 +9,17 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.alerts import alerts_of
+from pool_master.core.rules.alerts import alerts_of, resolve
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.networks.pifs import bridge_mtus
-from pool_master.core.state.alert import AlertsDismissed, new_alert_event
+from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
 from shared.limits.ranges import MTU_RANGE
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import HostRef
 
-MTU_MISMATCH: Final = "NETWORK_MTU_MISMATCH"
-PRIORITY: Final = 3
 HOSTS_LISTED_MAX: Final = 10
 
 
@@ -46,10 +45,9 @@ def decide_mtu(pool: Pool, reported: nev.PifIntroduced, context: Context) -> lis
 def _update_alert(
     pool: Pool, network: Network, mtus: dict[HostRef, int], context: Context
 ) -> list[ev.Event]:
-    """Return the events that delete the network's old alert, and raise one if `mtus` differ."""
+    """Return the events that resolve the network's old alert, and raise one if `mtus` differ."""
     pool_uuid = pool.record.uuid
-    outdated = tuple(x.ref for x in alerts_of(pool, MTU_MISMATCH, pool_uuid, network.uuid))
-    events: list[ev.Event] = [AlertsDismissed(messages=outdated)] if outdated else []
+    events = resolve(alerts_of(pool, catalog.NETWORK_MTU_MISMATCH, pool_uuid, network.uuid))
     if min(mtus.values()) == max(mtus.values()):
         return events
     by_mtu = sorted((mtu, pool.hosts[host].name_label) for host, mtu in mtus.items())
@@ -62,9 +60,8 @@ def _update_alert(
     )
     raised = new_alert_event(
         f"{context.command_id}/{network.uuid}",
-        MTU_MISMATCH,
+        catalog.NETWORK_MTU_MISMATCH,
         text,
-        priority=PRIORITY,
         cls=MessageClass.POOL,
         obj_uuid=pool_uuid,
         about=network.uuid,

@@ -7,7 +7,7 @@ module decides that a replica is overdue, and the decision is recorded in the ev
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from pool_master.core.apply.backup import vm_backup_ref
 from pool_master.core.log import events as ev
@@ -30,12 +30,11 @@ from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.working_snapshots import is_in_backup_schedule
+from shared.alerts import catalog
 from shared.backup.restore_points import RestorePoint, last_usable
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.xenapi.enums import MessageClass, Quiescence
 from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
-
-REPLICATION_LATE_ALERT: Final = "VM_REPLICATION_OVERDUE"
 
 
 class CopyStatus(NamedTuple):
@@ -203,9 +202,8 @@ def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
         events.append(
             new_alert_event(
                 f"{context.command_id}/{vm.ref}/late {place}",
-                REPLICATION_LATE_ALERT,
+                catalog.VM_REPLICATION_OVERDUE,
                 f"{text}. Reason: {reason}" if reason else text,
-                priority=3,
                 cls=MessageClass.VM,
                 obj_uuid=vm.uuid,
                 about=destination_pool(replication),

@@ -5,80 +5,80 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.state.alert import Alert, new_alert_event
 from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
+from shared.alerts.alert_type import CRITICAL, WARNING
 from shared.protocol.cleanups import CleanupChanged, CleanupKind
 from shared.protocol.guest_limits import printable
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef
 
-OVERDUE: Final = "CLEANUP_OVERDUE"
-ENDED: Final = "CLEANUP_ENDED"
-_ENDED_PRIORITY: Final = 4
 # A periodic job can cause the same failure every minute.
 _REPEAT_INTERVAL: Final = timedelta(hours=1)
 # For each kind: the alert's priority, the step, and the consequence with advice.
 _ALERTS: Final = {
     CleanupKind.THAW: (
-        2,
+        CRITICAL,
         "thaw the file systems of {vm} after a snapshot",
         "They may still be frozen, so that the guest cannot write. The host keeps trying. Check "
         "the guest agent and its freeze hook, or restart the VM.",
     ),
     CleanupKind.SWITCH_DISKS: (
-        2,
+        CRITICAL,
         "switch {vm} to its new disk images after a failed snapshot",
         "Its merges and migrations will fail. Shut the VM down and start it again.",
     ),
     CleanupKind.ABORT_MIRROR: (
-        3,
+        WARNING,
         "stop copying a disk of {vm} after a failed move",
         "The copy may keep its space until the VM is shut down.",
     ),
     CleanupKind.REVOKE_ACCESS: (
-        3,
+        WARNING,
         "restore the AppArmor profile of {vm} after a merge or a copy",
         "Its snapshots, hot-plugs and migrations may fail. The host keeps trying. Check that the "
         "host's /etc is writable and has free space.",
     ),
     CleanupKind.SAVE_VTPM: (
-        2,
+        CRITICAL,
         "save the TPM state of {vm}",
         "Another host would start the VM with older state. The host keeps trying. Check the "
         "storage.",
     ),
     CleanupKind.DELETE_VTPM: (
-        3,
+        WARNING,
         "delete the TPM state of {vm} after its migration",
         "Delete the VM's files in this host's vtpm_directory, unless the VM has returned.",
     ),
     CleanupKind.RELEASE_VOLUMES: (
-        3,
+        WARNING,
         "release its unused volumes on shared LUNs",
         "Other hosts cannot use them. The host keeps trying. Check its paths to the storage.",
     ),
     CleanupKind.END_WRITES: (
-        3,
+        WARNING,
         "give up its write access to a snapshot's volume in {sr}",
         "Other hosts may be unable to read the snapshot until its VM is shut down or migrated.",
     ),
     CleanupKind.DISCONNECT_SR: (
-        3,
+        WARNING,
         "disconnect from {sr}",
         "The share or LUN is still connected. Plug and unplug the SR again, or reboot the host.",
     ),
     CleanupKind.DISCARD_IMPORT: (
-        3,
+        WARNING,
         "discard the data of a failed import in {sr}",
         "If the disk still exists, delete it or import it again.",
     ),
     CleanupKind.DELETE_STAGING: (
-        3,
+        WARNING,
         "delete the temporary files of an import",
         "They still occupy space. Delete their directory.",
     ),
     CleanupKind.MIGRATION_FIREWALL: (
-        3,
+        WARNING,
         "update the firewall of its migration ports",
         "The ports may be open to other machines. The host keeps trying. Check that nftables "
         "works.",
@@ -102,7 +102,7 @@ def decide_cleanup_alert(
             return []
         cls, uuid = MessageClass.VM, vm.uuid
     about = printable(f"{cleanup.kind} {cleanup.vm_uuid or cleanup.sr_uuid}".strip())
-    if not _is_news(report, _open_alert(pool, uuid, about), context):
+    if not _is_news(report, active_alert(pool, catalog.CLEANUP_OVERDUE, uuid, about), context):
         return []
     sr = pool.srs.get(SrRef(pool.uuids.get(("SR", cleanup.sr_uuid), "")))
     priority, template, advice = _ALERTS[cleanup.kind]
@@ -111,20 +111,25 @@ def decide_cleanup_alert(
         sr="an SR" if sr is None else sr.name_label,
     )
     if report.is_overdue:
-        name, text = OVERDUE, f"could not {step}: {printable(report.error)}. {advice}"
+        alert_type, text = (
+            catalog.CLEANUP_OVERDUE,
+            f"could not {step}: {printable(report.error)}. {advice}",
+        )
     else:
-        name, text, priority = ENDED, f"no longer needs to {step}.", _ENDED_PRIORITY
+        alert_type, text = catalog.CLEANUP_ENDED, f"no longer needs to {step}."
+        priority = alert_type.priority
     body = f"{reporter.name_label} {text}"
     return [
         new_alert_event(
-            context.command_id, name, body, priority=priority, cls=cls, obj_uuid=uuid, about=about
+            context.command_id,
+            alert_type,
+            body,
+            priority=priority,
+            cls=cls,
+            obj_uuid=uuid,
+            about=about,
         )
     ]
-
-
-def _open_alert(pool: Pool, uuid: str, about: str) -> Alert | None:
-    alerts = [x for x in pool.alerts.values() if (x.obj_uuid, x.about) == (uuid, about)]
-    return alerts[-1] if alerts and alerts[-1].name == OVERDUE else None
 
 
 def _is_news(report: CleanupChanged, open_alert: Alert | None, context: Context) -> bool:

@@ -10,14 +10,15 @@ import re
 from collections.abc import Mapping
 from typing import Final, assert_never
 
-from pool_master.core.apply.alerts import INFORMATION_PRIORITY
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmGuestAgentResponsive, VmGuestAgentUnresponsive
+from pool_master.core.rules.alerts import active_alerts, resolve
 from pool_master.core.rules.hardware.virtual_hardware import lacks_certificates
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
 from shared.protocol.guest_limits import sanitize
 from shared.protocol.messages import (
     DomainObservation,
@@ -51,7 +52,11 @@ def decide_guest_report(
     if vm is None or vm.resident_on != host:
         return []
     if isinstance(report, StorageStalled):
-        return [_storage_stall_alert(vm, ", ".join(report.mounts), context)]
+        # Each report has all stalled mounts, so it replaces the earlier ones.
+        earlier = (
+            x for x in active_alerts(pool, catalog.VM_STORAGE_STALLED) if x.obj_uuid == vm.uuid
+        )
+        return [*resolve(earlier), _storage_stall_alert(vm, ", ".join(report.mounts), context)]
     if vm.incarnation != report.incarnation:
         return []
     match report:
@@ -109,9 +114,8 @@ def decide_thaw_alert(
     return [
         new_alert_event(
             context.command_id,
-            "HA_GUESTS_RESUMED",
+            catalog.HA_GUESTS_RESUMED,
             text,
-            priority=2,
             cls=MessageClass.HOST,
             obj_uuid=pool.hosts[host].uuid,
         )
@@ -127,9 +131,8 @@ def _storage_stall_alert(vm: Vm, mounts: str, context: Context) -> ev.Event:
     )
     return new_alert_event(
         context.command_id,
-        "VM_STORAGE_STALLED" if mounts else "VM_STORAGE_RECOVERED",
+        catalog.VM_STORAGE_STALLED if mounts else catalog.VM_STORAGE_RECOVERED,
         f"{vm.config.name_label or vm.uuid} {text}.",
-        priority=2 if mounts else INFORMATION_PRIORITY,
         cls=MessageClass.VM,
         obj_uuid=vm.uuid,
         about=mounts,

@@ -50,6 +50,7 @@ from pool_master.core.vm.hardware_identity import record_observed
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.fields import matching_fields, struct_from
 from shared.protocol.messages import (
+    VTPM_STATE,
     DomainChange,
     DomainChanged,
     DomainObservation,
@@ -258,6 +259,7 @@ def reconcile_inventory(
         if known is None or not _is_current_domain(known, host, observed):
             drift = partial(_reconcile_unexpected_domain, pool, host, observed, context)
             events += contain_errors(pool, _error_subject(pool, host, observed), drift)
+    events += _forget_vanished_domains(pool, host, inventory)
     if not pool.is_reachable(host):
         events.append(ev.HostBecameLive(host=host))
         events += delete_unused_memory_images(pool, context.command_id, returned_host=host)
@@ -270,6 +272,26 @@ def reconcile_inventory(
     if is_back:
         events += decide_configured_storage(pool, host, inventory.storages, context)
     return events
+
+
+def _forget_vanished_domains(pool: Pool, host: HostRef, inventory: HostInventory) -> list[ev.Event]:
+    """Return an event for each domain that the host failed to remove, but no longer has.
+
+    An operator or a reboot has removed such a domain.
+    """
+    unremoved = pool.hosts[host].unremoved_domains
+    if not unremoved:
+        return []
+    present = {stale_key(host, x.vm_uuid, x.incarnation) for x in inventory.domains}
+    vanished = (
+        key.split("/") for key in unremoved if key not in present and key not in pool.stale_domains
+    )
+    return [
+        ev.StaleDomainRemoved(host=host, vm_uuid=vm_uuid, incarnation=int(incarnation))
+        for _, vm_uuid, incarnation in vanished
+        # An inventory does not list TPM state.
+        if int(incarnation) != VTPM_STATE
+    ]
 
 
 def _error_subject(pool: Pool, host: HostRef, observed: DomainObservation) -> str:

@@ -27,16 +27,12 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.clock import ClockComparison, ClockStatus, ClockSteps
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.settings.definitions import LOST_DISK_RETENTION, REPLICA_RETENTION
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed
-
-HOLD_BEGUN: Final = "POOL_CLOCK_SUSPECT"
-HOLD_ENDED: Final = "POOL_CLOCK_OK"
-MACHINE_WRONG: Final = "HOST_CLOCK_SKEW"
-MACHINE_CORRECTED: Final = "HOST_CLOCK_OK"
-_PRIORITIES: Final = {HOLD_BEGUN: 2, MACHINE_WRONG: 3, HOLD_ENDED: 4, MACHINE_CORRECTED: 4}
 
 REMINDER_INTERVAL: Final = timedelta(days=1)
 # An idle leader writes an event this often, so that a gap in the log means downtime or a step.
@@ -136,10 +132,10 @@ def decide_comparison(pool: Pool, context: Context, comparison: ClockComparison)
             f"The clock of {name} is {describe_offset(new[name])}, compared with the other"
             f" machines. Correct it, and check time synchronization with `vmpool doctor` on {name}."
         )
-        events.append(_alert(pool, context, MACHINE_WRONG, text, about=name))
+        events.append(_alert(pool, context, catalog.HOST_CLOCK_SKEW, text, about=name))
     for name in (x for x in old if x not in new):
         text = f"The clock of {name} is no longer the one that differs from the other machines."
-        events.append(_alert(pool, context, MACHINE_CORRECTED, text, about=name))
+        events.append(_alert(pool, context, catalog.HOST_CLOCK_OK, text, about=name))
     return events
 
 
@@ -164,11 +160,11 @@ def _change_status(pool: Pool, context: Context, status: ClockStatus) -> list[ev
     is_reported = status.alerted_at != EPOCH
     if reason and not (is_reported and context.now - status.alerted_at < REMINDER_INTERVAL):
         status = with_changes(status, alerted_at=context.now)
-        alerts.append(_alert(pool, context, HOLD_BEGUN, reason))
+        alerts.append(_alert(pool, context, catalog.POOL_CLOCK_SUSPECT, reason))
     elif is_reported and not reason:
         status = with_changes(status, alerted_at=EPOCH)
         text = "The leader's clock is considered correct again, and retention has resumed."
-        alerts.append(_alert(pool, context, HOLD_ENDED, text))
+        alerts.append(_alert(pool, context, catalog.POOL_CLOCK_OK, text))
     return [] if status == pool.record.clock else [ClockStatusChanged(status=status), *alerts]
 
 
@@ -208,12 +204,13 @@ def _adjust_retention_periods(pool: Pool, now: datetime, skipped: timedelta) -> 
                 yield change_replica(vm, kept_until=until)
 
 
-def _alert(pool: Pool, context: Context, name: str, text: str, *, about: str = "") -> ev.Event:
+def _alert(
+    pool: Pool, context: Context, alert_type: AlertType, text: str, *, about: str = ""
+) -> ev.Event:
     return new_alert_event(
-        f"{context.command_id}/{name}/{about}",
-        name,
+        f"{context.command_id}/{alert_type}/{about}",
+        alert_type,
         text,
-        priority=_PRIORITIES[name],
         cls=MessageClass.POOL,
         obj_uuid=pool.record.uuid,
         about=about,

@@ -40,12 +40,11 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import MessageClass
 
-DOWN: Final = "HA_PROTECTED_VM_DOWN"
-ENDED: Final = "HA_PROTECTED_VM_DOWNTIME_ENDED"
-PRIORITIES: Final = {DOWN: 2, ENDED: 4}
 ALERT_DELAY: Final = timedelta(seconds=30)
 # For causes that normally end without an operator. It outlasts the locks of an NFS server (90 s).
 TRANSIENT_ALERT_DELAY: Final = timedelta(minutes=2)
@@ -68,7 +67,8 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
         return []
     draft, queue = Draft(pool, context), RestartQueue(pool)
     recent = (
-        x.name == DOWN and abs(context.now - x.timestamp) < REPEAT_INTERVAL
+        x.name == catalog.HA_PROTECTED_VM_DOWN.name
+        and abs(context.now - x.timestamp) < REPEAT_INTERVAL
         for x in pool.alerts.values()
     )
     quota = ALERTS_PER_INTERVAL_MAX - sum(recent)
@@ -138,7 +138,10 @@ def _report_downtime(vm: Vm, downtime: Downtime, cause: Cause, context: Context)
     reported = with_changes(
         downtime, alerts=downtime.alerts + 1, alerted_at=context.now, cause=str(cause.key)
     )
-    return [_alert(vm, DOWN, text, context), VmDowntimeChanged(vm=vm.ref, downtime=reported)]
+    return [
+        _alert(vm, catalog.HA_PROTECTED_VM_DOWN, text, context),
+        VmDowntimeChanged(vm=vm.ref, downtime=reported),
+    ]
 
 
 def _end_downtime(pool: Pool, vm: Vm, downtime: Downtime, context: Context) -> list[Event]:
@@ -148,19 +151,25 @@ def _end_downtime(pool: Pool, vm: Vm, downtime: Downtime, context: Context) -> l
     host maintenance gets a last HA_PROTECTED_VM_DOWN alert instead.
     """
     if is_abandoned(pool, vm, downtime):
-        return [_alert(vm, DOWN, ABANDONED, context), VmDowntimeChanged(vm=vm.ref)]
+        return [
+            _alert(vm, catalog.HA_PROTECTED_VM_DOWN, ABANDONED, context),
+            VmDowntimeChanged(vm=vm.ref),
+        ]
     is_still_protected = pool.record.ha_enabled and is_protected(vm)
     text = "is running again." if is_still_protected else "is no longer protected."
-    alerts = [_alert(vm, ENDED, text, context)] if downtime.alerts else []
+    alerts = (
+        [_alert(vm, catalog.HA_PROTECTED_VM_DOWNTIME_ENDED, text, context)]
+        if downtime.alerts
+        else []
+    )
     return [*alerts, VmDowntimeChanged(vm=vm.ref)]
 
 
-def _alert(vm: Vm, name: str, text: str, context: Context) -> Event:
+def _alert(vm: Vm, alert_type: AlertType, text: str, context: Context) -> Event:
     return new_alert_event(
         f"{context.command_id}/{vm.uuid}",
-        name,
+        alert_type,
         f"The protected VM {vm.config.name_label} {text}",
-        priority=PRIORITIES[name],
         cls=MessageClass.VM,
         obj_uuid=vm.uuid,
     )

@@ -13,7 +13,6 @@ from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.capacity.placement import boot_error
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.internal_errors import ALERT as INTERNAL_ERROR
 from pool_master.core.rules.internal_errors import has_internal_error
 from pool_master.core.rules.scheduling.dependencies import (
     DependencyWait,
@@ -28,6 +27,7 @@ from pool_master.core.rules.scheduling.wait_limits import has_recent_operation
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
 from shared.schedules.time_zones import format_clock, format_time
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive
@@ -126,7 +126,7 @@ def _causes(pool: Pool, vm: Vm, now: datetime, queue: RestartQueue) -> Iterator[
     if restart is not None:
         yield from _failure_causes(pool, restart, now)
     if has_internal_error(pool, vm):
-        text = f"An internal error may prevent its restart: see the alert {INTERNAL_ERROR}."
+        text = f"An internal error may prevent its restart: see the alert {catalog.INTERNAL_ERROR}."
         yield Cause(CauseKey.INTERNAL_ERROR, f"{text} Try to start it manually.", is_transient=True)
     if restart is not None:
         yield from _waiting_causes(pool, vm, restart, now, queue)

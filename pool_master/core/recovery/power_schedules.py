@@ -47,6 +47,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import start
 from pool_master.core.vm.shutdown import shutdown
+from shared.alerts import catalog
 from shared.protocol.codec import EPOCH
 from shared.schedules.recurrence import Occurrence
 from shared.schedules.time_zones import format_time
@@ -64,8 +65,6 @@ from shared.xenapi.refs import NULL_TASK
 
 LATENESS_MAX: Final = timedelta(hours=1)
 NEVER: Final = Occurrence(EPOCH, EPOCH.replace(tzinfo=None))
-FAILURE_ALERT: Final = "VM_SCHEDULE_FAILED"
-PRIORITY: Final = 3
 START_REASON: Final = f"its {START_AT.key} time has come"
 
 
@@ -303,9 +302,8 @@ def _finish_action(
         events.append(
             new_alert_event(
                 context.command_id,
-                FAILURE_ALERT,
+                catalog.VM_SCHEDULE_FAILED,
                 text,
-                priority=PRIORITY,
                 cls=alert_class,
                 obj_uuid=vm.uuid,
             )

@@ -17,12 +17,11 @@ from pool_master.core.log.events import Event, TaskFailed
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.errors import InternalError
 from shared.xenapi.refs import TaskRef
 
-ALERT: Final = InternalError.code
-PRIORITY: Final = 2
 # Limits the number of these alerts when everything fails.
 ALERTS_MAX: Final = 50
 # The lengths are limited because hosts supply some of the names.
@@ -105,7 +104,10 @@ def has_internal_error(pool: Pool, vm: Vm) -> bool:
     Such alerts are recognized by the end of their subject, which `step_of_vm` builds.
     """
     suffix = step_of_vm("", vm)
-    return any(x.name == ALERT and x.about.endswith(suffix) for x in pool.alerts.values())
+    return any(
+        x.name == catalog.INTERNAL_ERROR.name and x.about.endswith(suffix)
+        for x in pool.alerts.values()
+    )
 
 
 def internal_error_alert(pool: Pool, subject: str, text: str) -> list[Event]:
@@ -114,10 +116,12 @@ def internal_error_alert(pool: Pool, subject: str, text: str) -> list[Event]:
     The result is empty if `subject` already has such an alert, or if ALERTS_MAX of them exist.
     """
     subject, text = subject[:NAME_CHARACTERS_MAX], text[:TEXT_CHARACTERS_MAX]
-    known = [alert.about for alert in pool.alerts.values() if alert.name == ALERT]
+    known = [
+        alert.about for alert in pool.alerts.values() if alert.name == catalog.INTERNAL_ERROR.name
+    ]
     if len(known) >= ALERTS_MAX or subject in known:
         return []
-    identity = f"{ALERT}/{pool.sequence}/{subject}"
+    identity = f"{catalog.INTERNAL_ERROR}/{pool.sequence}/{subject}"
     body = (
         f"{subject}: failed because of an internal error in vmpool: {text}. The rest of the pool "
         "keeps working. Please report this bug, and attach the file that `vmpool support-bundle` "
@@ -126,9 +130,8 @@ def internal_error_alert(pool: Pool, subject: str, text: str) -> list[Event]:
     return [
         new_alert_event(
             identity,
-            ALERT,
+            catalog.INTERNAL_ERROR,
             body,
-            priority=PRIORITY,
             cls=MessageClass.POOL,
             obj_uuid=pool.record.uuid,
             about=subject,

@@ -1,4 +1,4 @@
-"""Alerts (XenAPI class `message`): the record, and the events that raise, dismiss and send them."""
+"""Alerts (XenAPI class `message`): the record, and the events that raise, end and send them."""
 
 from datetime import datetime
 from typing import Annotated, Final
@@ -7,11 +7,12 @@ from msgspec import Struct
 
 from pool_master.core.schema.datamodel import runtime
 from pool_master.core.schema.event import Event
+from shared.alerts.alert_type import AlertType
 from shared.protocol.codec import EPOCH
-from shared.xenapi.enums import MessageClass
-from shared.xenapi.refs import MessageRef, derive, derive_ref
+from shared.xenapi.enums import AlertStatus, MessageClass
+from shared.xenapi.refs import HostRef, MessageRef, derive, derive_ref
 
-# Beyond this number, the oldest alerts are deleted, starting with those of priority 5.
+# Beyond this number, old alerts are deleted, and those about current problems last.
 ALERTS_MAX: Final = 1_000
 
 
@@ -32,6 +33,20 @@ class Alert(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             "vmpool extension: the affected part of the object, such as a UUID, name or location"
         ),
     ] = ""
+    status: Annotated[
+        AlertStatus,
+        runtime("vmpool extension: whether the alert needs attention, or no longer does"),
+    ]
+    resolved_at: Annotated[
+        datetime, runtime("vmpool extension: the time at which the alert was resolved, if it was")
+    ] = EPOCH
+    # For an active alert about a VM, the VM's host and incarnation when the alert was raised.
+    domain: tuple[HostRef, int] | None = None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the alert needs attention."""
+        return self.status is AlertStatus.ACTIVE
 
 
 class AlertRaised(Event, frozen=True, kw_only=True):
@@ -45,6 +60,12 @@ class AlertRaised(Event, frozen=True, kw_only=True):
     obj_uuid: str
     body: str = ""
     about: str = ""
+
+
+class AlertsResolved(Event, frozen=True, kw_only=True):
+    """The problems that these alerts report have ended."""
+
+    messages: tuple[MessageRef, ...]
 
 
 class AlertsDismissed(Event, frozen=True, kw_only=True):
@@ -73,24 +94,24 @@ class AlertNotificationSent(Event, frozen=True, kw_only=True):
 
 def new_alert_event(
     identity: str,
-    name: str,
+    alert_type: AlertType,
     body: str,
     *,
-    priority: int,
     cls: MessageClass,
     obj_uuid: str,
     about: str = "",
+    priority: int | None = None,
 ) -> AlertRaised:
     """Return the event that raises an alert about an object.
 
     The alert's reference and UUID are derived from `identity`, so the same identity gives the same
-    alert. The other arguments are the fields of `Alert`.
+    alert. `priority` overrides that of the catalog. The other arguments are the fields of `Alert`.
     """
     return AlertRaised(
         message=MessageRef(derive_ref(identity, "message")),
         uuid=derive(identity, "message"),
-        name=name,
-        priority=priority,
+        name=alert_type.name,
+        priority=priority or alert_type.priority,
         object_class=cls,
         obj_uuid=obj_uuid,
         body=body,

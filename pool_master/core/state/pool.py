@@ -126,7 +126,7 @@ class StaleDomain(Struct, frozen=True, gc=False):
         return stale_key(self.host, self.vm_uuid, self.incarnation)
 
 
-def stale_key(host: HostRef, vm_uuid: str, incarnation: int) -> str:
+def stale_key(host: HostRef, vm_uuid: str, incarnation: int | str) -> str:
     """Return the key of a stale domain in `Pool.stale_domains`."""
     return f"{host}/{vm_uuid}/{incarnation}"
 

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.alerts import active_alert, alerts_of, resolve
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
@@ -40,6 +40,7 @@ from pool_master.core.storage.operations import (
 )
 from pool_master.core.storage.reservation_keys import connected_hosts
 from pool_master.core.storage.suspend_images import delete_unused_memory_images, is_unwritten
+from shared.alerts import catalog
 from shared.limits.ranges import INT64_RANGE
 from shared.protocol.messages import HostAction
 from shared.protocol.storage import DetachStorage, ScanStorage, StorageObservation
@@ -227,7 +228,6 @@ DESTROY_SR: Final = StorageSaga(
 
 # --- scanning an SR
 
-SCAN_INCOMPLETE: Final = "SR_SCAN_INCOMPLETE"
 SKIPPED_NAMED_MAX: Final = 10
 NAME_CHARACTERS_MAX: Final = 255
 
@@ -274,23 +274,29 @@ def _skipped_alert(
 ) -> list[ev.Event]:
     """Return an alert about the images that a scan skipped, unless it repeats the last one.
 
-    The result is also empty if no image was skipped. Images that were created or deleted during the
-    scan do not count.
+    An alert about other images is resolved. Images that were created or deleted during the scan do
+    not count.
     """
     skipped = [name for name in observed.skipped if not is_outdated(operation, name)]
-    if not skipped or (sr := pool.srs.get(operation.sr)) is None:
+    if (sr := pool.srs.get(operation.sr)) is None:
         return []
+    resolved = resolve(alerts_of(pool, catalog.SR_SCAN_INCOMPLETE, sr.uuid))
+    if not skipped:
+        return resolved
     names = join_truncated([name[:NAME_CHARACTERS_MAX] for name in skipped], SKIPPED_NAMED_MAX)
     body = (
         f"The scan of the SR {sr.name_label} could not read {names}. The other images were "
         "scanned, but unused base images were not deleted. Repair or remove these images, and "
         "scan the SR again."
     )
-    last = last_alert(pool, SCAN_INCOMPLETE, sr.uuid)
+    last = active_alert(pool, catalog.SR_SCAN_INCOMPLETE, sr.uuid)
     if last is not None and last.body == body:
         return []
     identity, cls = f"{operation.identity}/skipped", MessageClass.SR
-    return [new_alert_event(identity, SCAN_INCOMPLETE, body, priority=3, cls=cls, obj_uuid=sr.uuid)]
+    return [
+        *resolved,
+        new_alert_event(identity, catalog.SR_SCAN_INCOMPLETE, body, cls=cls, obj_uuid=sr.uuid),
+    ]
 
 
 def _record_disk_sizes(

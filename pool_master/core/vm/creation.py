@@ -2,7 +2,6 @@
 
 from typing import Annotated, Any, Final
 
-from pool_master.core.apply.alerts import INFORMATION_PRIORITY
 from pool_master.core.devices.vtpm import destroy_vtpms
 from pool_master.core.ha.planner import is_protected
 from pool_master.core.log import events as ev
@@ -24,6 +23,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig, new_generation_id
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.suspend_images import discard_saved_memory
+from shared.alerts import catalog
 from shared.xenapi.enums import MessageClass, OnCrashBehaviour, PowerState, Role, VmOperation
 from shared.xenapi.errors import (
     InvalidValue,
@@ -118,8 +118,8 @@ def memory_lost_alert(created: ev.VmCreated) -> AlertRaised:
     return AlertRaised(
         message=MessageRef(derive_ref(created.uuid, _NO_MEMORY_PURPOSE)),
         uuid=derive(created.uuid, _NO_MEMORY_PURPOSE),
-        name="VM_IMPORTED_WITHOUT_MEMORY",
-        priority=INFORMATION_PRIORITY,
+        name=catalog.VM_IMPORTED_WITHOUT_MEMORY.name,
+        priority=catalog.VM_IMPORTED_WITHOUT_MEMORY.priority,
         object_class=MessageClass.VM,
         obj_uuid=created.uuid,
         body=f"{created.config.name_label} was suspended when it was exported. It was imported as "

@@ -29,17 +29,14 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm, VmGuestMetrics
 from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.guest_limits import GUEST_ALERTS, printable
 from shared.settings.definitions import FILESYSTEM_FULL, SHARED_ADDRESSES
 from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.refs import VmRef
 
-FULL: Final = "VM_FILESYSTEM_FULL"
-NOT_FULL: Final = "VM_FILESYSTEM_OK"
-DUPLICATE: Final = "VM_DUPLICATE_ADDRESS"
-NOT_DUPLICATE: Final = "VM_DUPLICATE_ADDRESS_ENDED"
-PRIORITIES: Final = {FULL: 3, NOT_FULL: 4, DUPLICATE: 3, NOT_DUPLICATE: 4}
 # A full file system recovers when its usage is this many percentage points below the threshold.
 HYSTERESIS_PERCENT: Final = 5
 # When an address moves between VMs, its previous owner reports that up to one poll (30 s) later.
@@ -84,7 +81,7 @@ def _check_filesystems(
         else:
             status = f"{found.percent}% full" if found else "no longer monitored"
             text = f"The file system {name} of {vm.config.name_label} is {status}."
-            alerts.append(_alert(context, vm, NOT_FULL, text, about=name))
+            alerts.append(_alert(context, vm, catalog.VM_FILESYSTEM_OK, text, about=name))
     for name, found in current.items():
         if name not in full and found.percent >= threshold and _has_token(full_at, context):
             full.append(name)
@@ -94,7 +91,7 @@ def _check_filesystems(
                 f"{format_size(found.size - found.used)} available. Delete files in the guest, or "
                 "enlarge its disk and the file system."
             )
-            alerts.append(_alert(context, vm, FULL, text, about=name))
+            alerts.append(_alert(context, vm, catalog.VM_FILESYSTEM_FULL, text, about=name))
     if not alerts:
         return []
     state = with_changes(state, full_filesystems=tuple(full), filesystem_bucket_full_at=full_at)
@@ -130,7 +127,7 @@ def decide_address_alerts(pool: Pool, context: Context) -> list[Event]:
     resolved = (vm for vm in vms_where(pool, _has_address_alert) if vm.ref not in conflicts)
     for vm in islice(resolved, VMS_PER_CHECK_MAX):
         text = f"{vm.config.name_label} no longer has a duplicate IP address."
-        alerts.append(_alert(context, vm, NOT_DUPLICATE, text))
+        alerts.append(_alert(context, vm, catalog.VM_DUPLICATE_ADDRESS_ENDED, text))
         changed[vm.ref] = with_changes(state_of(vm.ref), has_duplicate_address=False)
     for ref, found in conflicts.items():
         if len(alerts) >= VMS_PER_CHECK_MAX:
@@ -161,7 +158,7 @@ def _duplicate_alert(context: Context, vm: Vm, conflicts: Sequence[_Conflict]) -
         "VMs. Change the address in one of the guests. If the address is shared on purpose, add it "
         f"to the setting `{SHARED_ADDRESSES.key}` of the VMs or of the network."
     )
-    return _alert(context, vm, DUPLICATE, text)
+    return _alert(context, vm, catalog.VM_DUPLICATE_ADDRESS, text)
 
 
 def _find_conflicts(pool: Pool, now: datetime) -> dict[VmRef, list[_Conflict]]:
@@ -240,12 +237,11 @@ def _take_token(full_at: datetime, context: Context) -> datetime:
     return datetime.fromtimestamp(charged, UTC)
 
 
-def _alert(context: Context, vm: Vm, name: str, text: str, *, about: str = "") -> Event:
+def _alert(context: Context, vm: Vm, alert_type: AlertType, text: str, *, about: str = "") -> Event:
     return new_alert_event(
-        f"{context.command_id}/{vm.uuid}/{name}/{about}",
-        name,
+        f"{context.command_id}/{vm.uuid}/{alert_type}/{about}",
+        alert_type,
         text,
-        priority=PRIORITIES[name],
         cls=MessageClass.VM,
         obj_uuid=vm.uuid,
         about=about,

@@ -5,7 +5,6 @@ type is recorded once, and stays even if a host had to use another one.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
@@ -22,6 +21,7 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import NO_GENERATION_ID, Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
 from shared.hardware.machine_types import parse_machine_type
 from shared.protocol.messages import DomainObservation
 from shared.protocol.requests.found_domains import HARDWARE
@@ -33,9 +33,6 @@ from shared.xenapi.virtual_hardware import (
     MACHINE_TYPE,
     has_current_hardware,
 )
-
-MACHINE_TYPE_UNAVAILABLE: Final = "VM_MACHINE_TYPE_UNAVAILABLE"
-_ALERT_PRIORITY: Final = 3
 
 
 def record_after_command(
@@ -139,9 +136,8 @@ def _substitution_alert(
     return [
         new_alert_event(
             identity,
-            MACHINE_TYPE_UNAVAILABLE,
+            catalog.VM_MACHINE_TYPE_UNAVAILABLE,
             text,
-            priority=_ALERT_PRIORITY,
             cls=cls,
             obj_uuid=vm.uuid,
         )

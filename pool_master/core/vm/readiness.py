@@ -22,13 +22,12 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
 from shared.limits.names import is_guest_address
 from shared.protocol.requests.metrics import ADDRESSES_MAX, ProbePort
 from shared.settings.definitions import NEEDS, READY_ADDRESS, READY_PORT, READY_WAIT
 from shared.xenapi.enums import MessageClass
 
-NOT_READY_ALERT: Final = "VM_READINESS_TIMEOUT"
-PRIORITY: Final = 3
 # How long after its deadline a VM can still cause an alert. A VM that becomes a dependency later
 # has not delayed any start.
 ALERT_WINDOW: Final = timedelta(seconds=30)
@@ -111,11 +110,10 @@ def _timeout_alert(pool: Pool, vm: Vm) -> list[ev.Event]:
         else f"no guest agent has responded, and {READY_PORT.key} is not set"
     )
     alert = new_alert_event(
-        f"{NOT_READY_ALERT}/{vm.uuid}/{vm.incarnation}",
-        NOT_READY_ALERT,
+        f"{catalog.VM_READINESS_TIMEOUT}/{vm.uuid}/{vm.incarnation}",
+        catalog.VM_READINESS_TIMEOUT,
         f"{vm.config.name_label} did not become ready within {wait_s} s of its start: {cause}. VMs "
         "that depend on it no longer wait for it.",
-        priority=PRIORITY,
         cls=MessageClass.VM,
         obj_uuid=vm.uuid,
     )

@@ -43,6 +43,7 @@ from pool_master.core.state.vm import Vm, is_set_in_platform
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.operations import accept, host_for_operation
 from pool_master.core.vm.saga import CommandResult, Saga
+from shared.alerts import catalog
 from shared.limits.ranges import MEMORY_RANGE, VCPUS_RANGE
 from shared.protocol.hotplug import HOTPLUG, GrowDomain
 from shared.protocol.messages import CommandFailed
@@ -50,8 +51,6 @@ from shared.xenapi.enums import MessageClass, PowerState, Role, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationBlocked, XenApiError
 from shared.xenapi.refs import NULL_HOST, TaskRef
 
-RESIZE_POSTPONED: Final = "VM_RESIZE_POSTPONED"
-WARNING: Final = 3
 REMARK_CHARACTERS_MAX: Final = 600
 _MEMORY_OPERATIONS: Final = (
     VmOperation.CHANGING_MEMORY_LIMITS,
@@ -328,11 +327,10 @@ def _postponed_alert(vm: Vm, error: XenApiError, context: Context) -> ev.Event:
     name = vm.config.name_label
     return new_alert_event(
         f"{context.command_id}/{vm.uuid}/resize",
-        RESIZE_POSTPONED,
+        catalog.VM_RESIZE_POSTPONED,
         f"{name} starts with its old size, because its pending size was refused with {error.code}. "
         "Free capacity and reboot the VM, or withdraw the change with `vmpool vm set "
         f"{name} --cancel-pending`.",
-        priority=WARNING,
         cls=MessageClass.VM,
         obj_uuid=vm.uuid,
     )

@@ -6,12 +6,11 @@ the pool's zone therefore never moves an existing schedule (ADR 67).
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from itertools import islice
 from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.alerts import active_alert, active_alerts, resolve
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
@@ -21,14 +20,13 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
 from shared.schedules.time_zones import is_zone_name, zone_error, zone_or_utc
 from shared.settings.definitions import SUMMARY_AT
 from shared.settings.schedule_settings import SCHEDULE_KEYS, zone_of
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import ValueNotSupported
 
-UNKNOWN_ZONE_ALERT: Final = "TIME_ZONE_UNKNOWN"
-PRIORITY: Final = 3
 ALERT_INTERVAL: Final = timedelta(days=1)
 # An imported VM can name any zone, so the number of alerts needs a limit.
 ALERTS_MAX: Final = 10
@@ -61,14 +59,18 @@ def local_time(pool: Pool, now: datetime) -> datetime:
 def decide_unknown_zones(pool: Pool, context: Context) -> list[ev.Event]:
     """Return a daily alert for each time zone in use that this master does not know.
 
-    Only the first ALERTS_MAX unknown zones are reported.
+    Only the first ALERTS_MAX unknown zones are reported. The alerts about other zones than the
+    unknown ones are resolved.
     """
     schedules_by_zone: dict[str, list[str]] = {}
     for zone, schedule in _schedule_zones(pool):
         schedules_by_zone.setdefault(zone, []).append(schedule)
-    uuid, events = pool.record.uuid, list[ev.Event]()
-    for zone in islice(filter(zone_error, schedules_by_zone), ALERTS_MAX):
-        last = last_alert(pool, UNKNOWN_ZONE_ALERT, uuid, zone)
+    uuid, unknown = pool.record.uuid, [*filter(zone_error, schedules_by_zone)]
+    events = resolve(
+        x for x in active_alerts(pool, catalog.TIME_ZONE_UNKNOWN) if x.about not in unknown
+    )
+    for zone in unknown[:ALERTS_MAX]:
+        last = active_alert(pool, catalog.TIME_ZONE_UNKNOWN, uuid, zone)
         if last is not None and abs(context.now - last.timestamp) < ALERT_INTERVAL:
             continue
         text = (
@@ -81,9 +83,8 @@ def decide_unknown_zones(pool: Pool, context: Context) -> list[ev.Event]:
         events.append(
             new_alert_event(
                 identity,
-                UNKNOWN_ZONE_ALERT,
+                catalog.TIME_ZONE_UNKNOWN,
                 text,
-                priority=PRIORITY,
                 cls=message_class,
                 obj_uuid=uuid,
                 about=zone,

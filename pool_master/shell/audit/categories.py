@@ -65,7 +65,8 @@ _TYPES_BY_CATEGORY: Final = {
         BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
-        FailoverForecastCompleted FailoverForecastFailed HostLoadChanged
+        FailoverForecastCompleted FailoverForecastFailed HostLoadChanged AlertsResolved
+        FenceDeviceRemoved
     """,
 }
 _TYPES_BY_OUTCOME: Final = {

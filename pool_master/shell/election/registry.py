@@ -66,6 +66,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         archived: the position up to which it has archived the event log.
         time_us: its wall clock at the update (UTC, microseconds); 0 if it has not sent one.
         log_damage: the damage that its latest verification of the event log has found, if any.
+        is_log_intact: whether that verification has found none. False before the first one.
     """
 
     name: str
@@ -77,6 +78,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     archived: int = 0
     time_us: int = 0
     log_damage: LogDamage | None = None
+    is_log_intact: bool = False
 
 
 class _RegistryValue(Struct, frozen=True):

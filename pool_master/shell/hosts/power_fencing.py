@@ -24,9 +24,14 @@ import contextlib
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Final
 
-from pool_master.core.ha.fence_devices import needs_power_cut, needs_power_status
+from pool_master.core.ha.fence_devices import (
+    decide_device_removed,
+    needs_power_cut,
+    needs_power_status,
+)
 from pool_master.core.leases.heartbeats import MISSED_HEARTBEATS
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.events import Event
@@ -103,6 +108,11 @@ class PowerFencing:
         """Check, poll and fence until cancelled. Returns immediately if there are no devices."""
         writer, fingerprints = self._writer, await self._fencing.fetch_fingerprints()
         self._checks = FenceChecks(writer, self._leases, self._fencing, fingerprints)
+        for host in [x for x in writer.pool.hosts.values() if x.failed_fence_device]:
+            if host.uuid not in fingerprints:
+                await submit_fencing_result(
+                    writer, host, partial(decide_device_removed, ref=host.ref)
+                )
         # Each job has its own slots, so that hanging agents of one job do not delay the others.
         polls = HostJob(
             writer, self._poll, is_needed=self._needs_poll, concurrency=CONCURRENT_POLLS_MAX

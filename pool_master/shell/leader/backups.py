@@ -18,26 +18,19 @@ from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scru
 from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.state.pool import Pool
-from pool_master.shell.leader.log_check import raise_alert
+from pool_master.shell.leader.alerts import raise_alert
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.alerts import catalog
+from shared.alerts.alert_type import NOTE
 from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import SCRUB_RATE
 from shared.xenapi.errors import XenApiError
-from shared.xenapi.vm_keys import (
-    BACKED_UP,
-    BACKUP_LATE,
-    RESTORE_POINT_FORMAT,
-    SCRUB_OVERDUE,
-    backup_schedule_label,
-)
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
 
 log = structlog.get_logger(__name__)
 
-PRIORITY: Final = 3
-# The priority of the alert that backups succeed again.
-RECOVERY_PRIORITY: Final = 4
 VMS_LISTED_MAX: Final = 10
 
 
@@ -50,7 +43,7 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
     """Start the due backups and scrubs, and raise alerts about overdue and resumed backups.
 
     `reported` is updated in place and persists between calls. It prevents a second alert about the
-    same overdue VMs on the same day.
+    same overdue VMs on the same day, unless the first was resolved.
     """
     for name, scheduled in writer.pool.record.schedules.items():
         now = datetime_from_us(writer.now_us())
@@ -68,15 +61,17 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
                         writer, name, last_due(scheduled.settings, now), overdue
                     )
                     reported[name] = now.date(), {*overdue}
+                elif not overdue:
+                    reported.pop(name, None)
             await _run_scrub_schedule(writer, name, now)
             if last_backup := backup_that_resolves_alert(writer.pool, name, now):
                 text = (
                     f"{backup_schedule_label(name)}: backups succeed again; the latest was at "
                     f"{last_backup}."
                 )
-                command_id = f"{BACKED_UP}/{name}/{last_backup}"
+                command_id = f"{catalog.VM_BACKED_UP}/{name}/{last_backup}"
                 await raise_alert(
-                    writer, BACKED_UP, command_id, text, about=name, priority=RECOVERY_PRIORITY
+                    writer, catalog.VM_BACKED_UP, command_id, text, about=name, priority=NOTE
                 )
 
 
@@ -87,10 +82,10 @@ async def _alert_overdue_backups(
     text = (
         f"{backup_schedule_label(name)}: backups have been overdue since {format_time(due)} for "
         f"{join_truncated(overdue, VMS_LISTED_MAX)}. Check the tasks to see whether the backup is still "
-        "running, or the alert VM_BACKUP_FAILED for the cause of a failure."
+        f"running, or the alert {catalog.VM_BACKUP_FAILED} for the cause of a failure."
     )
-    command_id = f"{BACKUP_LATE}/{name}/{due:{RESTORE_POINT_FORMAT}}"
-    await raise_alert(writer, BACKUP_LATE, command_id, text, about=name, priority=PRIORITY)
+    command_id = f"{catalog.VM_BACKUP_OVERDUE}/{name}/{due:{RESTORE_POINT_FORMAT}}"
+    await raise_alert(writer, catalog.VM_BACKUP_OVERDUE, command_id, text, about=name)
 
 
 async def _run_scrub_schedule(writer: Writer, name: str, now: datetime) -> None:
@@ -103,8 +98,8 @@ async def _run_scrub_schedule(writer: Writer, name: str, now: datetime) -> None:
             "were not scrubbed for more than a month. Run `vmpool backup scrub` to see why, or "
             f"raise the pool setting {SCRUB_RATE.key} if the scrub is too slow."
         )
-        command_id = f"{SCRUB_OVERDUE}/{name}/{now.date()}"
-        await raise_alert(writer, SCRUB_OVERDUE, command_id, text, about=name, priority=PRIORITY)
+        command_id = f"{catalog.VM_BACKUP_SCRUB_OVERDUE}/{name}/{now.date()}"
+        await raise_alert(writer, catalog.VM_BACKUP_SCRUB_OVERDUE, command_id, text, about=name)
 
 
 def _context(writer: Writer, command_id: str, label: str, now: datetime) -> Context:

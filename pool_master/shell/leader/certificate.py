@@ -10,29 +10,32 @@ from typing import Final
 from cryptography import x509
 
 from pool_master.core.log import events as ev
-from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
-from pool_master.shell.leader.log_check import raise_alert
+from pool_master.shell.leader.alerts import raise_alert, resolve_alerts
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.process.periodic_jobs import periodic
 from shared.protocol.certificate import HostCa
 from shared.schedules.time_zones import format_time
 from shared.tls.certificates import CA_WARNING_PERIOD
 from shared.xenapi.errors import XenApiError
 
-CA_EXPIRING: Final = "POOL_CA_CERTIFICATE_EXPIRING"
-SERVER_EXPIRING: Final = "HOST_SERVER_CERTIFICATE_EXPIRING"
 SERVER_WARNING_PERIOD: Final = timedelta(days=30)
-_CA_ADVICE: Final = (
-    "The machines of the pool cannot connect to each other after that. vmpool-machine should have"
-    " renewed it: check `journalctl -u vmpool-machine` on the masters. Replace a CA that you"
-    " manage yourself."
-)
-_SERVER_ADVICE: Final = (
-    "Clients cannot connect after that. Check `journalctl -u vmpool-machine` on the leader. Replace"
-    " a certificate that you manage yourself; restart the master to renew a self-signed one."
-)
+_ADVICE: Final = {
+    catalog.POOL_CA_CERTIFICATE_EXPIRING: (
+        "The machines of the pool cannot connect to each other after that. vmpool-machine should"
+        " have renewed it: check `journalctl -u vmpool-machine` on the masters. Replace a CA that"
+        " you manage yourself."
+    ),
+    catalog.HOST_SERVER_CERTIFICATE_EXPIRING: (
+        "Clients cannot connect after that. Check `journalctl -u vmpool-machine` on the leader."
+        " Replace a certificate that you manage yourself; restart the master to renew a"
+        " self-signed one."
+    ),
+}
 
 
 # The files cannot be read while they are being replaced.
@@ -62,22 +65,31 @@ async def report_expiry(
 ) -> None:
     """Raise an alert if the CA certificate or the API's certificate expires soon.
 
-    No alert is raised while one for the same expiry date exists. Of several CA certificates, the
-    last to expire counts. `host_ca` returns the pool's CA. `api_certificate` returns None without
-    TLS.
+    No alert is raised while one for the same expiry date is active, and those for other dates are
+    resolved. Of several CA certificates, the last to expire counts. `host_ca` returns the pool's
+    CA. `api_certificate` returns None without TLS.
     """
     now = writer.context("certificate expiry", "check").now
 
-    async def report(name: str, subject: str, expiry: datetime, advice: str) -> None:
-        about = expiry.date().isoformat()
-        if last_alert(writer.pool, name, writer.pool.record.uuid, about) is None:
-            text = f"{subject} expires on {format_time(expiry)}. {advice}"
+    async def report(
+        alert_type: AlertType, subject: str, expiry: datetime, period: timedelta
+    ) -> None:
+        about, is_expiring = expiry.date().isoformat(), expiry - now < period
+        await resolve_alerts(writer, alert_type, lambda x: x.about != about or not is_expiring)
+        if is_expiring and not active_alert(
+            writer.pool, alert_type, writer.pool.record.uuid, about
+        ):
+            text = f"{subject} expires on {format_time(expiry)}. {_ADVICE[alert_type]}"
             # A dismissed alert returns on the next day.
-            await raise_alert(writer, name, f"{name}/{about}/{now.date()}", text, about=about)
+            command_id = f"{alert_type}/{about}/{now.date()}"
+            await raise_alert(writer, alert_type, command_id, text, about=about)
 
     if pem := host_ca().certificate:
         expiry = max(x.not_valid_after_utc for x in x509.load_pem_x509_certificates(pem.encode()))
-        if expiry - now < CA_WARNING_PERIOD:
-            await report(CA_EXPIRING, "The pool's CA certificate", expiry, _CA_ADVICE)
-    if (server := api_certificate()) and server.not_after - now < SERVER_WARNING_PERIOD:
-        await report(SERVER_EXPIRING, "The API's certificate", server.not_after, _SERVER_ADVICE)
+        subject = "The pool's CA certificate"
+        await report(catalog.POOL_CA_CERTIFICATE_EXPIRING, subject, expiry, CA_WARNING_PERIOD)
+    if server := api_certificate():
+        subject, expiry = "The API's certificate", server.not_after
+        await report(
+            catalog.HOST_SERVER_CERTIFICATE_EXPIRING, subject, expiry, SERVER_WARNING_PERIOD
+        )

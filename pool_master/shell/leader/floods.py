@@ -3,13 +3,10 @@
 A genuine agent never does that, so the host's key may be compromised.
 """
 
-from typing import Final
-
-from pool_master.shell.leader.log_check import raise_alert
+from pool_master.shell.leader.alerts import raise_alert
 from pool_master.shell.log.writer import Writer
+from shared.alerts import catalog
 from shared.process.periodic_jobs import periodic
-
-ALERT: Final = "HOST_EXCESSIVE_TRAFFIC"
 
 
 @periodic("alerts about hosts that flood the pool", every_s=2.0)
@@ -27,4 +24,11 @@ async def report_floods(writer: Writer, flooding: set[str]) -> None:
             "are rate-limiting it. Its key may have been stolen; see "
             "docs/explanation/security.md#compromised-hosts."
         )
-        await raise_alert(writer, ALERT, f"{ALERT}/{host.uuid}", text, about=host.name_label)
+        await raise_alert(
+            writer,
+            catalog.HOST_EXCESSIVE_TRAFFIC,
+            f"{catalog.HOST_EXCESSIVE_TRAFFIC}/{host.uuid}",
+            text,
+            about=host.name_label,
+            host=host,
+        )

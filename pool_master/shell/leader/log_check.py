@@ -18,22 +18,18 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from pool_master.core.api.alerts.message import create as create_alert
-from pool_master.core.log.events import Event
 from pool_master.core.log.hash_chain import is_foreign
-from pool_master.core.state.pool import Pool
 from pool_master.shell.election.registry import LogDamage, MasterRegistry
-from pool_master.shell.log.foreign_messages import ALERT as FOREIGN
+from pool_master.shell.leader.alerts import raise_alert, resolve_alerts
 from pool_master.shell.log.foreign_messages import ForeignRecords
 from pool_master.shell.log.integrity.checkpoints import ParsedCheckpoints
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.stream import EventLog, LogUnavailable
 from pool_master.shell.log.verify import Runbook, verify
-from pool_master.shell.log.writer import FOREIGN_READ_BATCH, Proposal, Writer
+from pool_master.shell.log.writer import FOREIGN_READ_BATCH, Writer
 from pool_master.shell.process.metrics import Metrics
+from shared.alerts import catalog
 from shared.process.periodic_jobs import periodic
-from shared.xenapi.enums import MessageClass
-from shared.xenapi.errors import XenApiError
 
 log = structlog.get_logger(__name__)
 
@@ -41,8 +37,6 @@ log = structlog.get_logger(__name__)
 FIRST_CHECK_DELAY_S: Final = 60.0
 CHECK_INTERVAL_S: Final = 24 * 3_600.0
 BATCH_PAUSE_S: Final = 0.1
-ALERT: Final = "LOG_DAMAGED"
-ALERT_PRIORITY: Final = 2
 # Keeps the master registry small, which every master rewrites continuously.
 DAMAGE_CHARS_MAX: Final = 1_000
 # Limits the number of alerts when something writes many foreign messages.
@@ -96,7 +90,9 @@ class LogCheck:
                 text=f"{report.summary[:DAMAGE_CHARS_MAX]}. See {report.runbook}.",
                 check=self._checks,
             )
-        self._registry.me = replace(self._registry.me, log_damage=damage)
+        self._registry.me = replace(
+            self._registry.me, log_damage=damage, is_log_intact=damage is None
+        )
 
 
 @periodic("alerts about damage in the log", every_s=10.0)
@@ -107,12 +103,23 @@ async def report_log_damage(
 
     `reported` persists between calls, and has the last reported damage by master. An alert that an
     operator has dismissed therefore returns only after the next verification or leader election.
+
+    An alert is resolved when its master has verified the log again, or has left the registry.
     """
-    for master in (registry.me, *registry.live_masters()):
+    masters = (registry.me, *registry.live_masters())
+    intact = {master.name for master in masters if master.is_log_intact}
+    suspects = {registry.me.name, *registry.other_names()} - intact
+    await resolve_alerts(writer, catalog.LOG_DAMAGED, lambda alert: alert.about not in suspects)
+    for name in [x for x in reported if x not in suspects]:
+        del reported[name]
+    for master in masters:
         name, damage = master.name, master.log_damage
         if damage is not None and damage != reported.get(name):
-            command_id, text = f"{ALERT}/{name}/{damage.places}", f"Master {name}: {damage.text}"
-            await raise_alert(writer, ALERT, command_id, text, about=name)
+            command_id, text = (
+                f"{catalog.LOG_DAMAGED}/{name}/{damage.places}",
+                f"Master {name}: {damage.text}",
+            )
+            await raise_alert(writer, catalog.LOG_DAMAGED, command_id, text, about=name)
             reported[name] = damage
 
 
@@ -136,46 +143,5 @@ async def report_foreign_records(
         f"The log's stream has messages that no master wrote: {foreign}. They are ignored."
         f" See {Runbook.FOREIGN_RECORD}."
     )
-    await raise_alert(writer, FOREIGN, command_id, text)
+    await raise_alert(writer, catalog.LOG_FOREIGN_RECORD, command_id, text)
     return FOREIGN_ALERT_INTERVAL_S
-
-
-async def raise_alert(
-    writer: Writer,
-    name: str,
-    command_id: str,
-    text: str,
-    *,
-    about: str = "",
-    priority: int = ALERT_PRIORITY,
-) -> None:
-    """Create an alert about the pool, unless one with this command ID already exists.
-
-    A failure is only logged.
-
-    Args:
-        writer: the leader's writer.
-        name: the alert's code, such as LOG_DAMAGED.
-        command_id: the ID by which repeated alerts are recognized.
-        text: the alert's body.
-        about: the name of the affected part of the pool, such as a master or a schedule.
-        priority: from 1 (critical) to 5 (information).
-    """
-    context = writer.context(command_id, name)
-
-    def decide(pool: Pool) -> list[Event]:
-        return create_alert(
-            pool,
-            context,
-            name,
-            priority=priority,
-            cls=MessageClass.POOL,
-            obj_uuid=pool.record.uuid,
-            body=text,
-            about=about,
-        )
-
-    try:
-        await writer.submit(Proposal.from_context(context, decide))
-    except XenApiError as error:
-        log.info("alert.not_created", name=name, why=str(error))

@@ -1,7 +1,7 @@
 """Raises alerts when a master fails or lacks a part of the event log, and when it recovers.
 
 The pool keeps working without one standby master, so the failure would otherwise go unnoticed until
-a second master fails. A new leader learns from the existing alerts which failures were already
+a second master fails. A new leader learns from the active alerts which failures were already
 reported.
 
 A master whose machine has left the pool is also removed from the master registry.
@@ -13,11 +13,13 @@ from typing import Final
 
 import structlog
 
-from pool_master.core.rules.masters import FAILS, WORKS, failed_masters
+from pool_master.core.rules.masters import failed_masters
 from pool_master.core.state.ejection import Ejection
 from pool_master.shell.election.registry import MasterRegistry
-from pool_master.shell.leader.log_check import raise_alert
+from pool_master.shell.leader.alerts import raise_alert
 from pool_master.shell.log.writer import Writer
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.process.periodic_jobs import periodic
 
 # A failure is reported after this time. A restart or an update of a master takes less.
@@ -61,12 +63,15 @@ async def report_masters(
         grace_s = REBOOT_GRACE_PERIOD_S if name in rebooting else grace_period_s
         if name not in {*reported, *leaving} and now - first_seen_at[name] >= grace_s:
             await _raise_master_alert(
-                writer, FAILS, name, f"{name}: {_describe_failure(writer, name, fault)}"
+                writer,
+                catalog.MASTER_DEGRADED,
+                name,
+                f"{name}: {_describe_failure(writer, name, fault)}",
             )
     for name in reported:
         if name not in faults:
             text = f"{name}: its master has recovered."
-            await _raise_master_alert(writer, WORKS, name, text)
+            await _raise_master_alert(writer, catalog.MASTER_RECOVERED, name, text)
 
 
 @periodic("removal of departed masters", every_s=10.0)
@@ -117,7 +122,6 @@ def _describe_failure(writer: Writer, name: str, fault: str) -> str:
     )
 
 
-async def _raise_master_alert(writer: Writer, alert: str, name: str, text: str) -> None:
+async def _raise_master_alert(writer: Writer, alert: AlertType, name: str, text: str) -> None:
     command_id = f"{alert}/{name}/{writer.term}/{writer.tail.position}"
-    priority = 4 if alert == WORKS else 2
-    await raise_alert(writer, alert, command_id, text, about=name, priority=priority)
+    await raise_alert(writer, alert, command_id, text, about=name)

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from pool_master.core.log.events import RecordedEvent
+from shared.alerts import catalog
 
-ALERT: Final = "LOG_FOREIGN_RECORD"
 # Further messages are not tracked, and are not counted in the alert.
 TRACKED_MAX: Final = 1_000
 SHOWN_BYTES_MAX: Final = 200
@@ -35,13 +35,13 @@ class ForeignRecords:
             return
         for recorded in events:
             name, _, alerted = recorded.command_id.partition("/")
-            if name == ALERT:
+            if name == catalog.LOG_FOREIGN_RECORD.name:
                 self._prefixes = {x: y for x, y in self._prefixes.items() if x > int(alerted)}
 
     @property
     def command_id(self) -> str:
         """The command ID for the next alert, or "" if there is nothing to report."""
-        return f"{ALERT}/{max(self._prefixes)}" if self._prefixes else ""
+        return f"{catalog.LOG_FOREIGN_RECORD}/{max(self._prefixes)}" if self._prefixes else ""
 
     def __str__(self) -> str:
         """Return the number of messages, up to ten positions, and the start of the first message."""

@@ -1,5 +1,6 @@
 """Exports the latest metrics of all hosts and VMs to Prometheus, at the leader's /metrics."""
 
+from collections import Counter
 from collections.abc import Iterator
 from datetime import datetime
 
@@ -108,14 +109,34 @@ class ReplicaCollector(Collector):
         yield from (age, size, late, missing)
 
 
+class AlertCollector(Collector):
+    """A Prometheus collector for the pool's active alerts."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield the gauge, with one series for each name and priority that has active alerts."""
+        family = GaugeMetricFamily(
+            "vmpool_alerts_active", "Number of active alerts", labels=("name", "priority")
+        )
+        active = Counter(
+            (x.name, str(x.priority)) for x in self._pool.alerts.values() if x.is_active
+        )
+        for labels, count in active.items():
+            family.add_metric(labels, count)
+        yield family
+
+
 def metrics_registry(pool: Pool, samples: MetricRows, now: datetime = EPOCH) -> CollectorRegistry:
-    """Return a Prometheus registry with the latest `samples` and the replica and backup metrics.
+    """Return a Prometheus registry with the latest `samples` and the metrics of the pool's state.
 
     `now` is the time from which the age of replicas and backups is computed.
     """
     registry = CollectorRegistry()
     registry.register(SampleCollector(pool, samples))
     registry.register(ReplicaCollector(pool, now))
+    registry.register(AlertCollector(pool))
     return registry
 
 

@@ -16,7 +16,6 @@ from nats.errors import NoRespondersError
 from nats.errors import TimeoutError as NatsTimeoutError
 
 from pool_master.core.api.classes import method_table
-from pool_master.shell.leader import floods
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
 from shared.protocol.messages import (
@@ -151,7 +150,7 @@ def test_a_flood_of_long_messages_from_a_stolen_host_harms_no_other(
     # The guests would have been stopped if their hosts had lost their leases.
     assert homes(cluster) == running
     assert alerts_named(cluster, "POOL_MASTER_TRANSITION") == before
-    (alert,) = alerts_named(cluster, floods.ALERT)
+    (alert,) = alerts_named(cluster, "HOST_EXCESSIVE_TRAFFIC")
     assert STOLEN in alert
 
 

@@ -22,7 +22,6 @@ from tests.e2e.cluster.test_log_lost import starts, wipe_servers
 from tests.support.cli import run_vmpool
 from tests.support.cluster import RunningCluster, running_cluster
 from tests.support.pool import LONG_TIMEOUTS, until
-from vmpool.machine.log_store.monitor import DAMAGED
 
 pytestmark = [pytest.mark.nats, pytest.mark.nightly]
 
@@ -152,7 +151,10 @@ def test_two_damaged_stores_of_three_are_repaired_while_the_pool_works(tmp_path:
 
 def says_two(xenapi: Any) -> bool:
     records = xenapi.message.get_all_records().values()
-    return any(each["name"] == DAMAGED and "is damaged, too" in each["body"] for each in records)
+    return any(
+        each["name"] == "LOG_STORE_DAMAGED" and "is damaged, too" in each["body"]
+        for each in records
+    )
 
 
 @contextmanager

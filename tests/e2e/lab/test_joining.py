@@ -33,7 +33,6 @@ from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 from vmpool.machine.config.machine_files import SYSTEMD
-from vmpool.machine.log_store.monitor import DAMAGED, REPAIRED
 
 pytestmark = [
     pytest.mark.lab,
@@ -350,7 +349,7 @@ def is_repaired(machines: Sequence[CleanMachine], machine: CleanMachine) -> bool
     except ClientError:
         return False
     told = {each["name"] for each in messages if each["body"].startswith(f"{machine.name}: ")}
-    return {DAMAGED, REPAIRED} <= told and machine.name in copies(machines)
+    return {"LOG_STORE_DAMAGED", "LOG_STORE_REPAIRED"} <= told and machine.name in copies(machines)
 
 
 @contextmanager

@@ -129,7 +129,13 @@ def test_an_incomplete_prune_raises_one_alert_a_day() -> None:
 
     def call(method: str, *parameters: Any) -> Any:
         if method == "message.create":
-            alerts.append({"body": parameters[4], "timestamp": datetime.now(UTC).isoformat()})
+            alerts.append(
+                {
+                    "body": parameters[4],
+                    "timestamp": datetime.now(UTC).isoformat(),
+                    "status": "active",
+                }
+            )
         return dict(enumerate(alerts))
 
     for text in ("1 backup is kept", "2 backups are kept"):
@@ -146,7 +152,9 @@ def fake_pool(alerts: list[dict[str, str]]) -> Mock:
     def call(method: str, *parameters: Any) -> Any:
         if method == "message.create":
             now = datetime.now(UTC).isoformat()
-            alerts.append({"name": parameters[0], "body": parameters[4], "timestamp": now})
+            alerts.append(
+                {"name": parameters[0], "body": parameters[4], "timestamp": now, "status": "active"}
+            )
         if method == "message.get_all_records_where":
             return dict(enumerate(alerts))
         return ["pool"] if method == "pool.get_all" else {}

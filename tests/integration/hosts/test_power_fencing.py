@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from pool_master.core.alerts.resolution import decide_resolved_alerts
+from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.restart_throttle import decide_awaited_hosts
 from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import LeaseTable
@@ -103,7 +105,11 @@ class Rack:
 
     @property
     def alerts(self) -> list[str]:
-        return [x.name for x in self.writer.pool.alerts.values() if x.name.startswith("FENCE")]
+        """The alerts about fence devices that are active once the leader has resolved any."""
+        draft = Draft(self.writer.pool, self.writer.context("resolution", "test"))
+        draft.add(*decide_resolved_alerts(draft.pool, draft.context))
+        active = (x.name for x in draft.pool.alerts.values() if x.is_active)
+        return [name for name in active if name.startswith("FENCE")]
 
     def count(self, kind: type[FenceDeviceVerified | FenceDeviceFailed]) -> int:
         """Count the events of this kind about the first host."""

@@ -9,7 +9,7 @@ import pytest
 from pool_master.core.log.hash_chain import FIRST_FORMAT
 from pool_master.core.state.alert import Alert
 from pool_master.shell.election.registry import LogDamage, MasterEntry, MasterRegistry
-from pool_master.shell.leader.log_check import ALERT, LogCheck, report_log_damage
+from pool_master.shell.leader.log_check import LogCheck, report_log_damage
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.metrics import Metrics
@@ -30,7 +30,7 @@ NOW_US = 1_713_614_400 * 1_000_000
 
 def told(writer: Writer) -> list[Alert]:
     """What the pool says of its log."""
-    return [alert for alert in writer.pool.alerts.values() if alert.name == ALERT]
+    return [alert for alert in writer.pool.alerts.values() if alert.name == "LOG_DAMAGED"]
 
 
 @pytest.mark.parametrize("name", ["leader", "standby"])

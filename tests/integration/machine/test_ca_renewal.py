@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from starlette.applications import Starlette
 
 from pool_master.core.log.hash_chain import EMPTY_TAIL
-from pool_master.shell.leader.certificate import CA_EXPIRING, report_expiry
+from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.server.authority import authority_route
 from pool_master.shell.server.protocol import HttpLimits
@@ -302,6 +302,8 @@ async def test_a_ca_that_was_not_renewed_is_reported(
     writing = asyncio.create_task(writer.run())
     for _ in range(2):
         await report_expiry(writer, lambda: HostCa(certificate=pem), lambda: None)
-    assert [alert.name for alert in writer.pool.alerts.values()] == [CA_EXPIRING] * is_reported
+    assert [alert.name for alert in writer.pool.alerts.values()] == [
+        "POOL_CA_CERTIFICATE_EXPIRING"
+    ] * is_reported
     writing.cancel()
     await asyncio.gather(writing, return_exceptions=True)

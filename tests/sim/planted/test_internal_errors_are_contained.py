@@ -11,7 +11,6 @@ import pytest
 from host_agent.shell.agent import Agent
 from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.reporter import Reporter
-from pool_master.core.rules.internal_errors import ALERT
 from pool_master.shell.audit.publisher import EventPublisher
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.hosts.commands import CommandSender
@@ -82,7 +81,6 @@ def test_simulation_detects_a_non_fatal_internal_error(monkeypatch: pytest.Monke
     (seen,) = play(load_scenario("leader-killed")).differences
     assert "internal error" in seen
     assert "_Planted" in seen
-    assert ALERT == "INTERNAL_ERROR"
 
 
 def test_alert_names_a_failed_controller_by_its_display_name(

@@ -13,11 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from shared.alerts import catalog
 from shared.backup.restore_points import restore_points_of
 from shared.backup.retention import Retention
 from shared.settings.definitions import RESTORES, SCRUB_RATE
 from shared.xenapi.jobs import SCAN, BackupTargetJob
-from shared.xenapi.vm_keys import BACKUP_FAILED, backup_schedule_label
+from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.operations import back_up_each, boot_test_each, select_backup, select_item
 from vmpool.backup.jobs.pool_records import PoolRecords, report_problems, report_prune
@@ -41,7 +42,7 @@ from vmpool.backup.targets.states import (
 )
 from vmpool.backup.targets.target import BackupTarget, resolve_target
 from vmpool.backup.transfer.rate_limit import RateLimit
-from vmpool.client.alerts import BACKUP_NOT_VERIFIED, BACKUPS_COPIED, AlertingBatch, create_alert
+from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.errors import ClientError, OperationError, Unreachable, wrap_os_error
 from vmpool.client.exit_codes import EXIT_UNREACHABLE
 from vmpool.client.pool_client import NULL, PoolClient, open_client
@@ -139,9 +140,13 @@ class BackupWorker:
         return ""
 
     def _new_batch(self, client: PoolClient, progress: Progress) -> AlertingBatch:
-        """Return a batch that raises a BACKUP_FAILED alert for each item that fails."""
+        """Return a batch that raises a VM_BACKUP_FAILED alert for each item that fails."""
         return AlertingBatch(
-            client, progress, BACKUP_FAILED, backup_schedule_label(self.schedule), self.schedule
+            client,
+            progress,
+            catalog.VM_BACKUP_FAILED,
+            backup_schedule_label(self.schedule),
+            self.schedule,
         )
 
     def _run_backups(self, job: BackupTargetJob) -> str:
@@ -169,7 +174,7 @@ class BackupWorker:
                     copy_store(self.target, repository)
                     create_alert(
                         self.client,
-                        BACKUPS_COPIED,
+                        catalog.VM_BACKUPS_COPIED,
                         f"{self.target.name} was copied to {repository}.",
                     )
         if job.is_scheduled:
@@ -357,9 +362,9 @@ class BackupWorker:
     def _boot_test(self, progress: Progress, backups: list[Backup]) -> AlertingBatch:
         """Boot-test the backups, update the pool's records, and return the batch with the failures.
 
-        Each failure raises a BACKUP_NOT_VERIFIED alert.
+        Each failure raises a VM_BACKUP_BOOT_TEST_FAILED alert.
         """
-        attempts = AlertingBatch(self.client, progress, BACKUP_NOT_VERIFIED)
+        attempts = AlertingBatch(self.client, progress, catalog.VM_BACKUP_BOOT_TEST_FAILED)
         with attempts.item(), wait_for_lock(self.target.boot_test_lock):
             boot_test_each(attempts, self.target, backups, BootCriteria())
         for backup in backups:

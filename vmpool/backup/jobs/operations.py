@@ -4,9 +4,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from shared.alerts import catalog
 from shared.backup.working_snapshots import SnapshotPurpose
 from shared.schedules.time_zones import UTC_NAME
-from shared.xenapi.vm_keys import BACKED_UP, BACKUP_CHECK, job_kind
+from shared.xenapi.vm_keys import BACKUP_CHECK, job_kind
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test
 from vmpool.backup.store.description import Backup, PassedBootTest
@@ -15,7 +16,7 @@ from vmpool.backup.store.listing import Item, Listing
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.run import copy_vm
 from vmpool.backup.transfer.snapshots import working_snapshot_of
-from vmpool.client.alerts import BACKUP_VERIFIED, AlertingBatch, create_alert
+from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.errors import NotFound, wrap_os_error
 from vmpool.client.lookup import find
 from vmpool.client.output.sizes import format_size
@@ -89,7 +90,7 @@ def back_up_each(
             # A leader change at this point must not make the completed backup count as failed.
             for notify in (
                 partial(on_created, backup),
-                partial(create_alert, client, BACKED_UP, text, vm=backup.vm),
+                partial(create_alert, client, catalog.VM_BACKED_UP, text, vm=backup.vm),
             ):
                 retry_on_leader_change(client, notify, progress.notify)
             progress.notify(f"{backup.name}: {size}", Notice.RESULT)
@@ -100,8 +101,8 @@ def boot_test_each(
 ) -> list[dict[str, str]]:
     """Run a boot test of each backup. A failure is reported through `attempts`.
 
-    Each passed test raises a BACKUP_VERIFIED alert. The results are recorded in the backups'
-    descriptions.
+    Each passed test raises a VM_BACKUP_BOOT_TEST_PASSED alert. The results are recorded in the
+    backups' descriptions.
 
     Returns:
         For each backup that passed, the VM's UUID (`vm`), the backup's name (`restore_point`), and
@@ -127,7 +128,7 @@ def boot_test_each(
                 f"The backup of {backup.name} from {backup.made} passed its boot test: "
                 f"{boot_test.sign}."
             )
-            create_alert(client, BACKUP_VERIFIED, text, vm=backup.vm)
+            create_alert(client, catalog.VM_BACKUP_BOOT_TEST_PASSED, text, vm=backup.vm)
             progress.notify(text, Notice.PASSED)
             passed.append(
                 {"vm": backup.vm, "restore_point": backup.made, "evidence": boot_test.sign}

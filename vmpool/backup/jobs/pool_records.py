@@ -12,20 +12,17 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.backup.restore_points import DAMAGE_CHARACTERS_MAX, RestorePoint, restore_points_of
 from shared.limits.names import is_uuid
-from shared.xenapi.enums import BackupState
-from shared.xenapi.vm_keys import (
-    BACKUP_DAMAGE_CLEARED,
-    BACKUP_DAMAGED,
-    BACKUP_ITEM_SKIPPED,
-    backup_schedule_label,
-)
+from shared.xenapi.enums import AlertStatus, BackupState
+from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.store.damage import abbreviate, report_damage
 from vmpool.backup.store.listing import Item, Listing, Problem, vm_name_of
 from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
-from vmpool.client.alerts import PRIORITY_WARNING, create_alert
+from vmpool.client.alerts import create_alert
 from vmpool.client.errors import ApiError
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import PoolClient
@@ -36,8 +33,6 @@ UPDATES_MAX: Final = 3
 ALERTS_MAX: Final = 20
 # Less than a day, so that each run of a daily schedule repeats an alert.
 REPEAT_INTERVAL: Final = timedelta(hours=20)
-# With a priority of up to 4, the all-clear reaches the recipients of the original alert.
-CLEARED_PRIORITY: Final = 4
 _EMPTY_RECORD: Final[dict[str, Any]] = {"name_label": "", "backups": {}, "details": {}}
 
 
@@ -136,7 +131,7 @@ class PoolRecords:
         return True
 
     def _report_cleared(self, vm: str, name: str) -> None:
-        """Raise a BACKUP_DAMAGE_CLEARED alert for the VM with this UUID and name.
+        """Raise a VM_BACKUP_DAMAGE_CLEARED alert for the VM with this UUID and name.
 
         No alert is raised if another schedule still has a damaged backup of the VM.
         """
@@ -144,7 +139,7 @@ class PoolRecords:
         others = (x for x in found.values() if x["schedule"] != self.schedule)
         if not any(point.damage for record in others for point in restore_points_of(record)):
             text = f"{name}: the damaged backups were deleted or repaired."
-            create_alert(self.client, BACKUP_DAMAGE_CLEARED, text, vm=vm, priority=CLEARED_PRIORITY)
+            create_alert(self.client, catalog.VM_BACKUP_DAMAGE_CLEARED, text, vm=vm)
 
     def report_unreadable(self) -> None:
         """Raise a daily alert for each VM whose retention is stopped by an unreadable backup."""
@@ -158,7 +153,7 @@ class PoolRecords:
                     f" `vmpool backup delete {vm} --damaged`. The cause: {last.damage}."
                 )
                 alerts.append(_Alert(text, text, vm))
-        _report_daily(self.client, BACKUP_DAMAGED, alerts)
+        _report_daily(self.client, catalog.VM_BACKUP_DAMAGED, alerts)
 
     def _handle_missing(
         self, vm: str, name: str, missing: list[RestorePoint], strays: Iterable[Problem]
@@ -188,16 +183,18 @@ def _boot_state(item: Item) -> str:
 
 
 def report_problems(client: PoolClient, problems: Iterable[Problem]) -> None:
-    """Raise a BACKUP_ITEM_SKIPPED alert for each problem, up to ALERTS_MAX.
+    """Raise a VM_BACKUP_ITEM_SKIPPED alert for each problem, up to ALERTS_MAX.
 
     An alert with the same text is raised at most once a day.
     """
     texts = {f"Backups: {problem.text}.": problem.vm for problem in problems}
-    _report_daily(client, BACKUP_ITEM_SKIPPED, [_Alert(x, x, vm) for x, vm in texts.items()])
+    _report_daily(
+        client, catalog.VM_BACKUP_ITEM_SKIPPED, [_Alert(x, x, vm) for x, vm in texts.items()]
+    )
 
 
 def report_prune(client: PoolClient, problems: Iterable[Problem], schedule: str) -> None:
-    """Raise one BACKUP_ITEM_SKIPPED alert per VM for the problems of an incomplete prune.
+    """Raise one VM_BACKUP_ITEM_SKIPPED alert per VM for the problems of an incomplete prune.
 
     `schedule` is the name of the backup schedule. Each alert is raised at most once a day, even if
     its details change.
@@ -209,27 +206,26 @@ def report_prune(client: PoolClient, problems: Iterable[Problem], schedule: str)
     for vm, vm_texts in texts.items():
         subject = f"{backup_schedule_label(schedule)}: the prune{vm and f' of {vm}'} is incomplete:"
         alerts.append(_Alert(subject, f"{subject} {abbreviate(vm_texts, '; ')}.", vm))
-    _report_daily(client, BACKUP_ITEM_SKIPPED, alerts)
+    _report_daily(client, catalog.VM_BACKUP_ITEM_SKIPPED, alerts)
 
 
-def _report_daily(client: PoolClient, name: str, alerts: Sequence[_Alert]) -> None:
-    """Raise up to ALERTS_MAX alerts with the code `name`, skipping recent duplicates.
+def _report_daily(client: PoolClient, alert_type: AlertType, alerts: Sequence[_Alert]) -> None:
+    """Raise up to ALERTS_MAX alerts of a type, skipping recent duplicates.
 
-    An alert is a duplicate if one with the same subject was raised within REPEAT_INTERVAL. The
-    alerts have the priority of a warning.
+    An alert is a duplicate if an active one with its subject was raised within REPEAT_INTERVAL.
     """
     if not alerts:
         return
     now = datetime.now(UTC)
     earliest, latest = (now - REPEAT_INTERVAL).isoformat(), (now + REPEAT_INTERVAL).isoformat()
-    raised = client.call("message.get_all_records_where", f'field "name" = "{name}"').values()
-    recent = [x["body"] for x in raised if earliest < to_iso_date(x["timestamp"]) < latest]
+    raised = client.call("message.get_all_records_where", f'field "name" = "{alert_type}"').values()
+    active = (x for x in raised if x["status"] == AlertStatus.ACTIVE)
+    recent = [x["body"] for x in active if earliest < to_iso_date(x["timestamp"]) < latest]
     due = [x for x in alerts if not any(body.startswith(x.subject) for body in recent)]
     for alert in due[:ALERTS_MAX]:
         create_alert(
             client,
-            name,
+            alert_type,
             alert.text,
             vm=alert.vm if is_uuid(alert.vm) else "",
-            priority=PRIORITY_WARNING,
         )

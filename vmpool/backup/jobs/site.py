@@ -9,7 +9,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 
+from shared.alerts import catalog
 from shared.settings.definitions import SITE_REPLICATION_RATE
+from shared.xenapi.enums import AlertStatus
 from shared.xenapi.jobs import FailoverJob, JobStatus, SiteReplicationJob
 from vmpool.backup.errors import SiteError
 from vmpool.backup.jobs.failover import run_failover_job
@@ -18,7 +20,7 @@ from vmpool.backup.site.clocks import ClockSkew, format_iso, pool_time
 from vmpool.backup.site.handover import hand_over
 from vmpool.backup.site.replication import SiteReplicator
 from vmpool.backup.transfer.rate_limit import RateLimit
-from vmpool.client.alerts import PRIORITY_WARNING, create_alert, describe_error
+from vmpool.client.alerts import create_alert, describe_error, resolve_alert
 from vmpool.client.errors import ClientError
 from vmpool.client.job_queue import find_job, list_jobs, run_and_report
 from vmpool.client.output.dates import to_iso_date
@@ -30,7 +32,6 @@ from vmpool.client.settings import Target
 POLL_INTERVAL_S: Final = 10.0
 # Only snapshots take longer than this, and they are awaited as tasks.
 RESPONSE_TIMEOUT_S: Final = 120.0
-CLOCKS_DIFFER: Final = "SITE_CLOCK_SKEW"
 CLOCK_ALERT_INTERVAL: Final = timedelta(days=1)
 
 SiteJob = SiteReplicationJob | FailoverJob
@@ -146,7 +147,7 @@ def _report_status(target: Target, vm: str, *arguments: Any) -> None:
 def _report_clock_skew(client: PoolClient, remote_name: str, skew: ClockSkew) -> None:
     """Raise an alert about any clock skew to the remote pool, at most once a day.
 
-    A skew below SKEW_MIN is ignored.
+    A skew below SKEW_MIN resolves the alert.
     """
     if skew.ahead:
         now = pool_time(client)
@@ -157,12 +158,15 @@ def _report_clock_skew(client: PoolClient, remote_name: str, skew: ClockSkew) ->
             if to_iso_date(x["timestamp"]) < format_iso(now + CLOCK_ALERT_INTERVAL)
         )
         if not any(
-            (each["name"], each["about"]) == (CLOCKS_DIFFER, remote_name) for each in raised
+            (each["name"], each["about"], each["status"])
+            == (catalog.SITE_CLOCK_SKEW.name, remote_name, AlertStatus.ACTIVE)
+            for each in raised
         ):
             create_alert(
                 client,
-                CLOCKS_DIFFER,
+                catalog.SITE_CLOCK_SKEW,
                 skew.describe(remote_name),
                 about=remote_name,
-                priority=PRIORITY_WARNING,
             )
+    else:
+        resolve_alert(client, catalog.SITE_CLOCK_SKEW, remote_name)

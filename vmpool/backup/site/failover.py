@@ -26,6 +26,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
+from shared.alerts import catalog
+from shared.alerts.alert_type import ROUTINE
 from shared.xenapi.vm_keys import REPLICA_OF, SITE_RETAINED_UNTIL, SITE_TIMESTAMP
 from vmpool.backup.errors import SiteError
 from vmpool.backup.site.accounts import lookup_site
@@ -33,14 +35,13 @@ from vmpool.backup.site.clocks import format_iso, pool_time
 from vmpool.backup.site.markers import set_other_config_keys
 from vmpool.backup.site.replication import last_replica
 from vmpool.backup.transfer.snapshots import disks_by_device
-from vmpool.client.alerts import PRIORITY_INFO, PRIORITY_WARNING, create_alert
+from vmpool.client.alerts import create_alert
 from vmpool.client.errors import Unreachable
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import Progress
 from vmpool.client.tasks import run_task
 
-FAILED_OVER: Final = "VM_FAILED_OVER"
 # After this time, the primary pool counts as unreachable. Only a user can declare it lost.
 RESPONSE_TIMEOUT_S: Final = 60.0
 MERGE_TIMEOUT_S: Final = 300.0
@@ -125,10 +126,10 @@ class Failover:
         )
         create_alert(
             self.local,
-            FAILED_OVER,
+            catalog.VM_FAILED_OVER,
             text,
             vm=record["uuid"],
-            priority=PRIORITY_WARNING if loss_note else PRIORITY_INFO,
+            priority=None if loss_note else ROUTINE,
         )
         yield timestamp
 

@@ -7,8 +7,9 @@ The clone is deleted afterwards, or by the next test if the process is killed.
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
+from shared.alerts import catalog
 from shared.xenapi.vm_keys import BACKUP_CHECK, SITE_TIMESTAMP, TEST_FAILOVER_SUFFIX
 from vmpool.backup.restore.verify import (
     BootCriteria,
@@ -24,8 +25,6 @@ from vmpool.client.disks import restore_tpm
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Notice, Progress
 from vmpool.client.tasks import run_task
-
-TEST_PASSED: Final = "VM_TEST_FAILOVER_PASSED"
 
 
 def boot_replica(
@@ -73,7 +72,7 @@ def boot_replica(
         f"The replica of {name} from {timestamp} has booted in this pool within {seconds} s: "
         f"{evidence}."
     )
-    create_alert(client, TEST_PASSED, text, vm=record["uuid"])
+    create_alert(client, catalog.VM_TEST_FAILOVER_PASSED, text, vm=record["uuid"])
     progress.notify(text, Notice.PASSED)
     return {
         "vm": record["uuid"],

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from shared.xenapi.vm_keys import BACKUP_DAMAGED
+from shared.alerts import catalog
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import (
     METADATA_BYTES_MAX,
@@ -35,7 +35,7 @@ from vmpool.backup.store.description import DESCRIPTION, Backup, is_backup_name
 from vmpool.backup.store.file_io import read_file, write_atomically
 from vmpool.backup.store.layout import DESCRIPTION_BYTES_MAX, is_deleted
 from vmpool.backup.store.qcow2_tables import open_tables
-from vmpool.client.alerts import PRIORITY_WARNING, create_alert
+from vmpool.client.alerts import create_alert
 from vmpool.client.pool_client import PoolClient
 
 SCRUB_RESULT: Final = "scrub.json"
@@ -324,4 +324,4 @@ def report_damage(
     `action` is an optional sentence that is appended to the alert.
     """
     text = f"{name}: {describe_damage(found)}. {action}".rstrip()
-    create_alert(client, BACKUP_DAMAGED, text, vm=vm, priority=PRIORITY_WARNING)
+    create_alert(client, catalog.VM_BACKUP_DAMAGED, text, vm=vm)

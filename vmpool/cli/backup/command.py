@@ -15,7 +15,7 @@ import msgspec
 import typer
 from rich.text import Text
 
-from shared.xenapi.vm_keys import BACKUP_FAILED
+from shared.alerts import catalog
 from vmpool.backup.jobs.operations import (
     back_up_each,
     backups_to_test,
@@ -55,7 +55,7 @@ from vmpool.cli.backup.pool_backups import (
 from vmpool.cli.backup.schedule import schedule
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.disks.vdi import SrOption
-from vmpool.client.alerts import BACKUP_NOT_VERIFIED, BACKUPS_COPIED, AlertingBatch, create_alert
+from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.errors import UsageError, interruptible
 from vmpool.client.lookup import find
 from vmpool.client.options import DisconnectedFlag, JsonFlag, given_options, pool_session
@@ -162,7 +162,7 @@ def run(
     if copy_to and not isinstance(to, Store):
         _reject_copy(context, terminal, to)
     with pool_session(context) as client, interruptible("earlier backups are not affected"):
-        batch = AlertingBatch(client, terminal, BACKUP_FAILED)
+        batch = AlertingBatch(client, terminal, catalog.VM_BACKUP_FAILED)
         with batch.item():
             vms = find_named_vms(client, batch, vm) if vm else select_vms_by_tags(client, tag or [])
             # An empty target may be an unmounted one, unless the pool has no backups yet.
@@ -173,7 +173,9 @@ def run(
                 back_up_each(batch, to, vms, lambda x: rows.append(maintenance.backup_row(to, x)))
                 if copy_to and isinstance(to, Store):
                     copy_store(to, copy_to)
-                    create_alert(client, BACKUPS_COPIED, f"{to.name} was copied to {copy_to}.")
+                    create_alert(
+                        client, catalog.VM_BACKUPS_COPIED, f"{to.name} was copied to {copy_to}."
+                    )
     terminal.print_json({"backups": rows, "failed": batch.failed})
     batch.finish("not backed up")
 
@@ -430,7 +432,7 @@ def verify(
         raise UsageError("--restore-point requires a VM. Name the VMs whose backups to test.")
     passed: list[dict[str, str]] = []
     with pool_session(context) as client, interruptible("no test VM remains"):
-        batch = AlertingBatch(client, terminal, BACKUP_NOT_VERIFIED)
+        batch = AlertingBatch(client, terminal, catalog.VM_BACKUP_BOOT_TEST_FAILED)
         with batch.item(), source.boot_test_lock():
             backups = backups_to_test(batch, source, vms or [], restore_point)
             backups = backups if vms else backups[:limit]

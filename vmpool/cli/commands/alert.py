@@ -32,6 +32,9 @@ def list_alerts(
             max=5,
         ),
     ] = 5,
+    active: Annotated[
+        bool, typer.Option("--active", help="Show only the alerts that need attention.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """List the alerts, newest first."""
@@ -42,17 +45,21 @@ def list_alerts(
         records = client.call("message.get_all_records")
     rows = [{"ref": ref, **plain_record(record)} for ref, record in records.items()]
     rows = [row for row in reversed(rows) if min(row["priority"], 5) <= priority]
+    rows = [row for row in rows if row["status"] == "active" or not active]
     if terminal.is_json:
         terminal.print_json(rows)
         return
     if not rows:
-        terminal.print_text("No alerts.", "dim")
+        terminal.print_text("No active alerts." if active else "No alerts.", "dim")
         return
-    listing = table("TIME", "PRIORITY", "NAME", "TEXT", right=("PRIORITY",))
+    listing = table("TIME", "PRIORITY", "NAME", "STATUS", "TEXT", right=("PRIORITY",))
     for row in rows:
-        style = STYLES.get(row["priority"], "")
+        style = STYLES.get(row["priority"], "") if row["status"] == "active" else ""
         name = Text(row["name"], style=style)
-        listing.add_row(str(row["timestamp"]), str(row["priority"]), name, Text(row["body"]))
+        status = "" if row["status"] == "informational" else row["status"]
+        listing.add_row(
+            str(row["timestamp"]), str(row["priority"]), name, status, Text(row["body"])
+        )
     terminal.out.print(listing)
 
 

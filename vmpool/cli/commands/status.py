@@ -1,5 +1,6 @@
 """`vmpool status`: a summary of the pool."""
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlsplit
@@ -11,6 +12,7 @@ from rich.text import Text
 from vmpool.cli.commands.host import read_hosts, read_rejected_hosts, rejected_host_lines
 from vmpool.cli.commands.task import task_table
 from vmpool.client.errors import ApiError
+from vmpool.client.lookup import active_alerts
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output import views as view
 from vmpool.client.output.render import STATE_STYLES, Terminal, state_text, table, usage_bar
@@ -20,6 +22,7 @@ from vmpool.client.restarts import restart_lines
 from vmpool.client.tables import read_tables
 
 VMS_SHOWN_MAX = 20
+ALERTS_SHOWN_MAX = 3
 MASTER_NOT_REPLACED: Final = "has left the pool, and no other machine has replaced it as a master"
 FAILED_MASTER_ADVICE: Final = (
     "Run `vmpool doctor` on that machine. If it is permanently lost, join another machine."
@@ -38,7 +41,7 @@ def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
 
 
 def read_pool(client: PoolClient) -> view.PoolView:
-    """Fetch the data that `vmpool status` shows: hosts, VMs, running tasks and problems.
+    """Fetch the data that `vmpool status` shows: hosts, VMs, running tasks, problems and alerts.
 
     The problems include rejected agents, failing masters, pending restarts, and hosts that lack
     storage, networks or KVM. `master` is "" unless the client is connected to the address of the
@@ -54,6 +57,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
     # guests.
     master = hosts.get(pool["master"], {})
     is_leader_host = master.get("address") == urlsplit(client.server).hostname
+    alerts = sorted(active_alerts(client), key=lambda alert: int(alert["priority"]))
     return view.PoolView(
         name=pool["name_label"],
         uuid=pool["uuid"],
@@ -76,6 +80,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
         ),
         without_kvm=view.hosts_without_kvm(hosts),
         failing_masters=read_failing_masters(client, pool["machines"]),
+        active_alerts=dict(Counter(x["name"] for x in alerts)),
     )
 
 
@@ -134,6 +139,7 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
     parts += [Text(), _vm_counts(pool)]
     if pool.ha_timeout_s is not None:
         parts.append(Text.assemble(("HA   ", "bold"), f"on, timeout {pool.ha_timeout_s} s"))
+    parts += _alert_lines(pool.active_alerts)
     if pool.retention_hold:
         parts.append(Text(pool.retention_hold, style="bold yellow"))
     if pool.ha_pause:
@@ -152,6 +158,14 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
         parts += [Text(), Text(f"Running tasks: {len(pool.tasks)}", style="bold")]
         parts.append(task_table(pool.tasks[:VMS_SHOWN_MAX], terminal))
     return Group(*parts)  # type: ignore[arg-type]  # all parts are renderable
+
+
+def _alert_lines(counts: Mapping[str, int]) -> list[Text]:
+    if not counts:
+        return []
+    names = ", ".join([*counts][:ALERTS_SHOWN_MAX]) + (", …" * (len(counts) > ALERTS_SHOWN_MAX))
+    text = f"{sum(counts.values())} active: {names}. See `vmpool alert list --active`."
+    return [Text.assemble(("Alerts  ", "bold"), (text, "yellow"))]
 
 
 def _host_table(pool: view.PoolView) -> object:

@@ -10,6 +10,7 @@ from stat import S_ISREG
 from typing import Any, Final
 
 from pool_master.core.schema.default_records import OWNED_BOOT_VBD
+from shared.alerts import catalog
 from shared.storage.disk_images import RAW, ImageError, ImageHeader, read_image_header
 from shared.storage.image_files import identify_image_file
 from shared.xenapi.chunks import CHUNKED
@@ -77,8 +78,9 @@ def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> None:
     """
     record = client.call("VM.get_record", vm)
     query = f'field "obj_uuid" = "{record["uuid"]}"'
+    notes = catalog.VM_IMPORTED, catalog.VM_IMPORTED_WITHOUT_MEMORY, catalog.VM_SETTINGS_ADJUSTED
     for alert in client.call("message.get_all_records_where", query).values():
-        if alert["name"].startswith(("VM_IMPORTED", "VM_SETTINGS_ADJUSTED")):
+        if any(alert["name"] == x.name for x in notes):
             terminal.print_note(alert["body"])
     if terminal.is_json:
         fields = {name: record[name] for name in ("uuid", "name_label")}

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from shared.xenapi.jobs import SITE_FAILOVER_FAILED, TEST_FAILOVER_FAILED
+from shared.alerts import catalog
 from shared.xenapi.vm_keys import REPLICA_OF
 from vmpool.backup.jobs.site import POLL_INTERVAL_S, run_due_site_jobs
 from vmpool.backup.restore.verify import BOOT_TIMEOUT_S, BootCriteria
@@ -74,7 +74,7 @@ def failover(
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client, ExitStack() as stack:
-        attempts, started = AlertingBatch(client, terminal, SITE_FAILOVER_FAILED), []
+        attempts, started = AlertingBatch(client, terminal, catalog.VM_SITE_FAILOVER_FAILED), []
         replicas = select_replicas(attempts, terminal, vms or [], tag or [], select_all=select_all)
         sources: dict[str, Failover | ClientError] = {}
 
@@ -141,7 +141,7 @@ def try_failover(
     terminal = Terminal(is_json=as_json)
     criteria = BootCriteria(expected=expect, port=port, timeout_s=timeout)
     with pool_session(context) as client:
-        attempts, booted = AlertingBatch(client, terminal, TEST_FAILOVER_FAILED), []
+        attempts, booted = AlertingBatch(client, terminal, catalog.VM_TEST_FAILOVER_FAILED), []
         for ref, record in select_replicas(
             attempts, terminal, vms or [], tag or [], select_all=select_all
         ):

@@ -5,10 +5,12 @@ from typing import Any
 
 from rich.text import Text
 
+from shared.alerts import catalog
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.client.batch import Batch
 from vmpool.client.disks import disks_of
 from vmpool.client.interfaces import matching_network
+from vmpool.client.lookup import active_alerts
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text
 from vmpool.client.output.tasks import print_task, run_command_task
@@ -124,8 +126,5 @@ def prepare_cross_pool_migration(
 
 def storage_errors(client: PoolClient) -> dict[str, str]:
     """Return the storage failure that each blocked guest is waiting on, by VM UUID."""
-    failures = " or ".join(f'field "name" = "{name}"' for name in view.STORAGE_FAILURE_ALERTS)
-    # Most pools have many alerts but none of these, so avoid fetching all of them.
-    if not client.call("message.get_all_records_where", failures):
-        return {}
-    return view.storage_errors(client.call("message.get_all_records"))
+    failures = catalog.VM_DISK_ERROR.name, catalog.VM_STORAGE_STALLED.name
+    return {x["obj_uuid"]: x["about"] for x in active_alerts(client) if x["name"] in failures}

@@ -17,15 +17,6 @@ NULL: Final = "OpaqueRef:NULL"
 UNFINISHED: Final = ("pending", "cancelling")
 Records = Mapping[str, Mapping[str, Any]]
 # The alerts that mark the start of a VM's wait for its storage, and those that mark its end.
-STORAGE_FAILURE_ALERTS: Final = ("VM_DISK_ERROR", "VM_STORAGE_STALLED")
-STORAGE_RECOVERY_ALERTS: Final = (
-    "VM_UNPAUSED",
-    "VM_STORAGE_RECOVERED",
-    "VM_STARTED",
-    "VM_REBOOTED",
-    "VM_SHUTDOWN",
-    "VM_CRASHED",
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +151,7 @@ class PoolView:
         without_storage: The SRs that each live host cannot use, by host name.
         without_network: The networks that each live host is not attached to, by host name.
         without_kvm: The names of the hosts on which QEMU emulates the guests' CPUs.
+        active_alerts: The number of active alerts by name, most urgent first.
     """
 
     name: str
@@ -179,6 +171,7 @@ class PoolView:
     without_network: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     without_kvm: tuple[str, ...] = ()
     failing_masters: Mapping[str, str] = field(default_factory=dict)
+    active_alerts: Mapping[str, int] = field(default_factory=dict)
 
 
 def missing_storage(
@@ -320,24 +313,6 @@ def _vm_row(ref: str, vm: Mapping[str, Any], hosts: Records, lost: frozenset[str
         memory=int(vm["memory_static_max"]),
         operations=tuple(vm["current_operations"].values()),
     )
-
-
-def storage_errors(alerts: Records) -> dict[str, str]:
-    """Return the storage failure that each blocked guest is waiting on, by VM UUID.
-
-    The value is the `about` field of the VM's latest storage failure alert. A VM with a later
-    recovery alert is omitted.
-
-    Args:
-        alerts: The alert records, oldest first.
-    """
-    waiting: dict[str, str] = {}
-    for alert in alerts.values():
-        if alert["name"] in STORAGE_FAILURE_ALERTS:
-            waiting[alert["obj_uuid"]] = alert["about"]
-        elif alert["name"] in STORAGE_RECOVERY_ALERTS:
-            waiting.pop(alert["obj_uuid"], None)
-    return waiting
 
 
 def host_rows(

@@ -5,7 +5,9 @@ from dataclasses import replace
 from typing import Final
 
 from pool_master.core.hosts.update_order import oldest_version
+from shared.alerts import catalog
 from shared.process.periodic_jobs import periodic
+from vmpool.client.alerts import create_alert
 from vmpool.client.errors import ApiError, ClientError, Unreachable
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import Target
@@ -18,9 +20,6 @@ from vmpool.machine.jobs.repository import (
 )
 from vmpool.machine.jobs.rolling_update import fetch_machines
 
-ALERT: Final = "UPDATE_AVAILABLE"
-# The alert is informational.
-PRIORITY: Final = "4"
 CHANGES_CHARACTERS_MAX: Final = 20_000
 ALERT_TEXT: Final = (
     "vmpool {} is in the repository. Run `sudo vmpool pool update` on a master to install it on "
@@ -45,16 +44,17 @@ def _alert_if_new_version(master: Target) -> None:
     try:
         with open_client(master) as client:
             machines = fetch_machines(client)
-            (record,) = client.call("pool.get_all_records").values()
             alerts = client.call("message.get_all_records").values()
     except (ApiError, Unreachable):  # The leader's machine performs the check.
         return
     with open_repository() as repository:
         systems = systems_of(machines)
         version = newer_version(repository, machines)
-        if not version or any((x["name"], x["about"]) == (ALERT, version) for x in alerts):
+        if not version or any(
+            (x["name"], x["about"]) == (catalog.UPDATE_AVAILABLE.name, version) for x in alerts
+        ):
             return
         changes = read_changelog(repository.package(systems[0]), oldest_version(machines))
     text = ALERT_TEXT.format(version, changes[:CHANGES_CHARACTERS_MAX])
     with open_client(master) as client:
-        client.call("message.create", ALERT, PRIORITY, "Pool", record["uuid"], text, version)
+        create_alert(client, catalog.UPDATE_AVAILABLE, text, about=version)

@@ -1,17 +1,20 @@
 """Connects the store monitor to the NATS, API and services of an installed machine."""
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from shared.alerts.alert_type import AlertType
 from shared.messaging.nats_bus import Credentials, NatsKeyValue, connect_in_background
 from shared.messaging.stores import REPAIR_KEY
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
 from shared.tls.contexts import TlsSettings
+from vmpool.client.alerts import create_alert, resolve_alert
 from vmpool.client.errors import ClientError
-from vmpool.client.pool_client import open_client
+from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 from vmpool.machine.config.machine_files import CA_FILE, MASTER, MASTER_SEED, NATS_STORE, nats_urls
 from vmpool.machine.config.plan import MASTERS, Machine, Plan
@@ -19,7 +22,7 @@ from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.log_store.files import StoreScanner
 from vmpool.machine.log_store.full_disk import restart_after_full_disk
-from vmpool.machine.log_store.monitor import REPAIRED, RepairMethod, StoreMonitor
+from vmpool.machine.log_store.monitor import RepairMethod, StoreMonitor
 from vmpool.machine.log_store.restore import ReplicaRestore
 from vmpool.machine.log_store.resync import PeerResync
 from vmpool.machine.log_store.server_version import ServerVersion
@@ -67,10 +70,7 @@ async def _run_monitor(plan: Plan, machine: Machine, services: ServiceManager) -
         expendable=expendable,
         server=ServerVersion(machine.address),
     )
-
-    async def send_alert(alert: str, text: str) -> None:
-        await asyncio.to_thread(create_alert, api_target(plan), alert, text, machine.name)
-
+    alerts = MachineAlerts(partial(api_target, plan), machine.name)
     async with connect_in_background(
         nats_urls(plan),
         name="vmpool-machine",
@@ -102,22 +102,31 @@ async def _run_monitor(plan: Plan, machine: Machine, services: ServiceManager) -
             partial(restart_after_full_disk, machine.address, directory, services)
         ):
             await StoreMonitor(
-                machine.name, scanner, bus, topics, repair_method=method, send_alert=send_alert
+                machine.name, scanner, bus, topics, repair_method=method, pool_alerts=alerts
             ).run()
 
 
-def create_alert(pool: Target, alert: str, text: str, about: str) -> None:
-    """Create a pool alert with the code `alert`, about the machine named `about`.
+class MachineAlerts:
+    """The pool's alerts about the machine with this name, through the API at `target`."""
 
-    A completed repair is informational (priority 4). All other alerts have priority 2.
+    def __init__(self, target: Callable[[], Target], name: str) -> None:
+        self._target = target
+        self._name = name
 
-    Raises:
-        OSError: no master accepts the alert at the moment.
-    """
-    try:
-        with open_client(pool) as client:
-            (record,) = client.call("pool.get_all_records").values()
-            priority = "4" if alert == REPAIRED else "2"
-            client.call("message.create", alert, priority, "Pool", record["uuid"], text, about)
-    except ClientError as error:
-        raise OSError(str(error)) from error
+    async def create(self, alert_type: AlertType, text: str) -> None:
+        """See `PoolAlerts.create`."""
+        await self._call(lambda client: create_alert(client, alert_type, text, about=self._name))
+
+    async def resolve(self, alert_type: AlertType) -> None:
+        """See `PoolAlerts.resolve`."""
+        await self._call(lambda client: resolve_alert(client, alert_type, self._name))
+
+    async def _call(self, function: Callable[[PoolClient], None]) -> None:
+        def call() -> None:
+            with open_client(self._target()) as client:
+                function(client)
+
+        try:
+            await asyncio.to_thread(call)
+        except ClientError as error:
+            raise OSError(str(error)) from error

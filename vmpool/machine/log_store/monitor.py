@@ -12,6 +12,8 @@ from typing import Final, Protocol
 import msgspec
 import structlog
 
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.messaging.bus import Bus, serve_until_cancelled
 from shared.messaging.stores import URGENT, StoreState
 from shared.messaging.topics import Topics
@@ -21,9 +23,6 @@ from vmpool.machine.log_store.resync import RepairError
 
 log = structlog.get_logger(__name__)
 
-DAMAGED: Final = "LOG_STORE_DAMAGED"
-REPAIRED: Final = "LOG_STORE_REPAIRED"
-UNSUPPORTED: Final = "LOG_STORE_UNSUPPORTED"
 RUNBOOK: Final = "docs/how-to/runbook/store-damaged.md"
 SCAN_INTERVAL_S: Final = 5.0
 # Repairs are retried with backoff, because each attempt may stop the server for a while.
@@ -31,8 +30,17 @@ RETRY_DELAY_S_MAX: Final = 600.0
 ALERT_INTERVAL_S: Final = 1.0
 PENDING_ALERTS_MAX: Final = 20
 
-# Creates an alert from its name and text. Raises OSError while no master accepts it.
-SendAlert = Callable[[str, str], Awaitable[None]]
+
+class PoolAlerts(Protocol):
+    """The pool's alerts about this machine. The methods raise OSError while no master responds."""
+
+    async def create(self, alert_type: AlertType, text: str) -> None:
+        """Create an alert."""
+        ...
+
+    async def resolve(self, alert_type: AlertType) -> None:
+        """Resolve the active alerts of a type, if there are any."""
+        ...
 
 
 class RepairMethod(Protocol):
@@ -67,7 +75,7 @@ class StoreMonitor:
         topics: Topics,
         *,
         repair_method: RepairMethod,
-        send_alert: SendAlert,
+        pool_alerts: PoolAlerts,
     ) -> None:
         self._name = name
         self._scanner = scanner
@@ -75,7 +83,7 @@ class StoreMonitor:
         self._subject = topics.store(name)
         self._log_stream = topics.log_stream
         self._repair_method = repair_method
-        self._send_alert = send_alert
+        self._pool_alerts = pool_alerts
         # The state is empty until the first scan ends, which takes minutes for a long event log.
         # Callers that need the current state send an urgent request.
         self._state = StoreState()
@@ -84,9 +92,12 @@ class StoreMonitor:
         # shorter.
         self._expected = 0
         self._was_short = False
-        self._pending_alerts: deque[tuple[str, str]] = deque(maxlen=PENDING_ALERTS_MAX)
+        self._pending_alerts: deque[tuple[AlertType, str]] = deque(maxlen=PENDING_ALERTS_MAX)
         self._reported = ""
         self._reported_version = ""
+        # Whether the store was intact at the last check, and whether the pool has been told since.
+        self._is_intact = False
+        self._is_resolved = False
 
     async def run(self) -> None:
         """Monitor and repair the store, serve its status and send alerts, until cancelled.
@@ -105,7 +116,9 @@ class StoreMonitor:
             )
             while True:
                 is_finished = is_finished or await self._attempt_repair(self._repair_method.finish)
-                backoff.update(succeeded=await self.check())
+                is_intact = await self.check()
+                self._is_intact = is_intact and is_finished
+                backoff.update(succeeded=is_intact)
                 await asyncio.sleep(backoff.delay_s)
 
     async def check(self) -> bool:
@@ -127,13 +140,16 @@ class StoreMonitor:
         log.error("store.damaged", damage=damage)
         if not self._reported:
             self._reported = damage
-            self._queue_alert(DAMAGED, f"is damaged: {damage}. It is being repaired")
+            self._queue_alert(
+                catalog.LOG_STORE_DAMAGED, f"is damaged: {damage}. It is being repaired"
+            )
         if not await self._attempt_repair(self._repair_method.repair):
             return False
         self._state = await asyncio.to_thread(self._scanner.scan)
         self._reported = ""
         self._queue_alert(
-            REPAIRED, "has been repaired. If this happens repeatedly, replace its disk"
+            catalog.LOG_STORE_REPAIRED,
+            "has been repaired. If this happens repeatedly, replace its disk",
         )
         return True
 
@@ -142,7 +158,8 @@ class StoreMonitor:
             self._reported_version = reason
             log.error("store.unsupported", why=reason)
             self._queue_alert(
-                UNSUPPORTED, f"is neither checked nor repaired: {reason}. See {RUNBOOK}"
+                catalog.LOG_STORE_UNSUPPORTED,
+                f"is neither checked nor repaired: {reason}. See {RUNBOOK}",
             )
 
     async def _attempt_repair(self, step: Callable[[], Awaitable[None]]) -> bool:
@@ -159,7 +176,9 @@ class StoreMonitor:
             needs_alert = isinstance(error, RepairError) or self._reported != ""
             if needs_alert and self._reported != str(error):
                 self._reported = str(error)
-                self._queue_alert(DAMAGED, f"has not been repaired: {error}. See {RUNBOOK}")
+                self._queue_alert(
+                    catalog.LOG_STORE_DAMAGED, f"has not been repaired: {error}. See {RUNBOOK}"
+                )
             return False
         finally:
             self._is_repairing = False
@@ -184,11 +203,12 @@ class StoreMonitor:
             self._state = await asyncio.to_thread(self._scanner.scan, is_urgent=True)
         return msgspec.msgpack.encode(self._state)
 
-    def _queue_alert(self, alert: str, predicate: str) -> None:
+    def _queue_alert(self, alert: AlertType, predicate: str) -> None:
         """Queue an alert with the text "NAME: the log store of its nats-server `predicate`".
 
         Beyond PENDING_ALERTS_MAX alerts, the oldest is dropped.
         """
+        self._is_intact = self._is_resolved = False
         self._pending_alerts.append(
             (alert, f"{self._name}: the log store of its nats-server {predicate}.")
         )
@@ -198,7 +218,12 @@ class StoreMonitor:
             await asyncio.sleep(ALERT_INTERVAL_S)
             try:
                 while self._pending_alerts:
-                    await self._send_alert(*self._pending_alerts[0])
+                    await self._pool_alerts.create(*self._pending_alerts[0])
                     self._pending_alerts.popleft()
+                if self._is_intact and not self._is_resolved:
+                    # The alerts may be from before a restart of this service.
+                    await self._pool_alerts.resolve(catalog.LOG_STORE_DAMAGED)
+                    await self._pool_alerts.resolve(catalog.LOG_STORE_UNSUPPORTED)
+                    self._is_resolved = self._is_intact
             except OSError as error:
                 log.info("store.alert_delayed", why=str(error))

@@ -18,6 +18,7 @@ from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
+from shared.alerts import catalog
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 from vmpool.simulator.world.cluster import Cluster, Host, MasterNode
@@ -237,7 +238,7 @@ class Observer:
                 if vm in pool.restarts and vm in self._stranded:
                     self._count(Situation.VM_RESTARTED, POOL)
                 self._stranded.discard(vm)
-            case AlertRaised(name="HA_GUESTS_RESUMED"):
+            case AlertRaised(name=catalog.HA_GUESTS_RESUMED.name):
                 self._count(Situation.GUESTS_THAWED, POOL)
             case ev.CancelRequested():
                 self._count(Situation.OPERATION_CANCELLED, POOL)

@@ -23,6 +23,7 @@ from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.replication import Replication
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
 from shared.protocol.messages import DomainState
 from shared.xenapi.refs import PbdRef, VbdRef, VdiRef, VmRef
 from vmpool.simulator.checks.disks import ONE_DISK_WRITER
@@ -194,7 +195,7 @@ class ReplicationChecks:
                 )
             case sev.VdisSwapped():
                 self._exchanged.append(recorded.event)
-            case AlertRaised(name="VM_FAILED_OVER", obj_uuid=vm_uuid, body=body):
+            case AlertRaised(name=catalog.VM_FAILED_OVER.name, obj_uuid=vm_uuid, body=body):
                 exchanged, self._exchanged = self._exchanged, []
                 if vm_uuid in self.written:
                     self._check_failover(vm_uuid, exchanged, body, recorded.actor.kind)

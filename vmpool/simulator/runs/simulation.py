@@ -17,8 +17,8 @@ from typing import Any, Final
 import structlog
 
 from pool_master.core.ha.planner import RESTART
-from pool_master.core.rules.internal_errors import ALERT
 from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
 from vmpool.simulator.checks.client_consistency import ConsistencyResult
 from vmpool.simulator.checks.coverage import POOL, Situation
 from vmpool.simulator.checks.disks import DiskChecks
@@ -441,7 +441,9 @@ def _drop(_logger: Any, _name: str, _event: Any) -> Any:
 
 def reported_internal_errors(pool: Pool) -> list[str]:
     """Return the text of each alert about an internal error that a process has survived."""
-    return [alert.body for alert in pool.alerts.values() if alert.name == ALERT]
+    return [
+        alert.body for alert in pool.alerts.values() if alert.name == catalog.INTERNAL_ERROR.name
+    ]
 
 
 async def watch_checks(

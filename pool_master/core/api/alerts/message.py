@@ -1,10 +1,11 @@
-"""API methods of the class `message`, with which clients create, read and destroy alerts."""
+"""API methods of the class `message`, which create, read, resolve and destroy alerts."""
 
 from datetime import datetime
 from typing import Annotated, Any, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules import alerts
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.schema.datamodel import (
@@ -16,24 +17,14 @@ from pool_master.core.schema.datamodel import (
     ref_to,
 )
 from pool_master.core.schema.marshal import cached_record_builder
-from pool_master.core.state.alert import Alert, AlertsDismissed, new_alert_event
+from pool_master.core.state.alert import Alert, AlertRaised, AlertsDismissed
 from pool_master.core.state.pool import Pool
 from shared.limits.ranges import INT64_RANGE
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, UuidInvalid
-from shared.xenapi.refs import MessageRef, derive_ref
+from shared.xenapi.refs import MessageRef, derive, derive_ref
 
 BODY_CHARACTERS_MAX: Final = 65_536
-# The classes whose objects can have alerts. The pool has no objects of the other `MessageClass`
-# values.
-_CLASSES: Final = {
-    MessageClass.VM: "VM",
-    MessageClass.HOST: "host",
-    MessageClass.SR: "SR",
-    MessageClass.POOL: "pool",
-    MessageClass.VDI: "VDI",
-    MessageClass.VMSS: "VMSS",
-}
 _build = cached_record_builder(fields_of(Alert))
 Records = dict[str, dict[str, Any]]
 
@@ -65,19 +56,33 @@ def create(
     for field, text in (("body", body), ("about", about)):
         if len(text) > BODY_CHARACTERS_MAX:
             raise InvalidValue(field, f"longer than {BODY_CHARACTERS_MAX} characters")
-    if (_CLASSES.get(cls, ""), obj_uuid) not in pool.uuids:
+    if not alerts.has_object(pool, cls, obj_uuid):
         raise UuidInvalid(cls, obj_uuid)
     return [
-        new_alert_event(
-            context.command_id,
-            name,
-            body,
+        AlertRaised(
+            message=created_alert(context),
+            uuid=derive(context.command_id, "message"),
+            name=name,
             priority=priority,
-            cls=cls,
+            object_class=cls,
+            body=body,
             obj_uuid=obj_uuid,
             about=about,
         )
     ]
+
+
+@call(command, role=Role.POOL_OPERATOR)
+def resolve(pool: Pool, name: str, *, obj_uuid: str, about: str = "") -> list[ev.Event]:
+    """vmpool extension: resolve the active alerts with this name, object and `about` field.
+
+    A client calls this when a problem that it has reported has ended. The call also succeeds if
+    there is no such alert. XenAPI reference 5.8.
+    """
+    wanted = name, obj_uuid, about
+    return alerts.resolve(
+        x for x in pool.alerts.values() if (x.name, x.obj_uuid, x.about) == wanted
+    )
 
 
 @call(command, role=Role.POOL_OPERATOR)

@@ -5,17 +5,18 @@ alert about an object in a maintenance window is recorded, but not sent.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Final
 
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
+from shared.alerts.alert_type import ROUTINE
 from shared.schedules.recurrence import Recurrence
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import MAINTENANCE
-from shared.xenapi.enums import MessageClass, PowerState
+from shared.xenapi.enums import AlertStatus, MessageClass, PowerState
 
 NAMES_MAX: Final = 10
 # The daily summary lists the SRs that are at least this full.
@@ -118,7 +119,8 @@ def _alert_notification(
         identity=f"{record.uuid}-{sequence}",
         title=f"[{record.name_label}] {alerts[0].body}{more}",
         text="\n\n".join(
-            f"{format_time(x.timestamp, record.time_zone, seconds=True)}  {x.name}\n"
+            f"{format_time(x.timestamp, record.time_zone, seconds=True)}  {x.name}"
+            f"{' (resolved)' if x.status is AlertStatus.RESOLVED else ''}\n"
             f"{x.body}\n{web_ui_url(pool, x)}"
             for x in alerts
         ),
@@ -168,7 +170,7 @@ def _summary_title(pool: Pool) -> str:
 
 
 def summary_text(pool: Pool, now: datetime) -> str:
-    """Return the text of the daily summary: the pool's state and the last day's alerts.
+    """Return the text of the daily summary: the pool's state, and its active and recent alerts.
 
     Informational alerts (priority 5 or higher) are not counted, and only SRs that are at least
     SR_FULL_RATIO full are listed.
@@ -195,14 +197,16 @@ def summary_text(pool: Pool, now: datetime) -> str:
         for sr in pool.srs.values()
         if 0 < SR_FULL_RATIO * sr.physical_size <= sr.physical_utilisation
     ]
-    recent: Counter[str] = Counter(
-        x.name
-        for x in pool.alerts.values()
-        if x.priority < 5 and abs(now - x.timestamp) < timedelta(days=1)
-    )
-    alert_counts: Any = ", ".join(f"{name} ({count})" for name, count in sorted(recent.items()))
-    lines.append(f"Alerts in the last 24 hours: {alert_counts or 'none'}")
+    alerts = [x for x in pool.alerts.values() if x.priority < ROUTINE]
+    recent = (x for x in alerts if abs(now - x.timestamp) < timedelta(days=1))
+    lines.append(f"Active alerts: {_count_by_name(x for x in alerts if x.is_active)}")
+    lines.append(f"Alerts in the last 24 hours: {_count_by_name(recent)}")
     return "\n".join(lines)
+
+
+def _count_by_name(alerts: Iterable[Alert]) -> str:
+    counts = Counter(x.name for x in alerts)
+    return ", ".join(f"{name} ({count})" for name, count in sorted(counts.items())) or "none"
 
 
 def _not_live_suffix(names: list[str]) -> str:

@@ -30,6 +30,7 @@ from pool_master.core.vm.working_snapshots import (
     is_in_use,
     snapshots_released_by_edit,
 )
+from shared.alerts import catalog
 from shared.backup.restore_points import last_usable
 from shared.limits.names import is_directory_path, is_share
 from shared.limits.ranges import RETAINED_COUNT_RANGE
@@ -39,12 +40,7 @@ from shared.storage.sr_locations import nfs_share_of, sr_location
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
-from shared.xenapi.vm_keys import (
-    BACKED_UP,
-    BACKUP_FAILED,
-    BACKUP_LATE,
-    RESTORE_POINT_FORMAT,
-)
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 
 # A schedule's name becomes a directory next to the VMs' directories, which are named by UUID.
 NAME_PATTERN: Final = re.compile(r"[A-Za-z][\w-]{0,29}", re.ASCII)
@@ -294,9 +290,14 @@ def backup_that_resolves_alert(pool: Pool, name: str, now: datetime) -> str:
     This is the schedule's newest backup, if it is newer than that alert and no VM is overdue.
     Otherwise, or if there is no unresolved alert, the result is "".
     """
-    names, about = (BACKUP_FAILED, BACKUP_LATE, BACKED_UP), (pool.record.uuid, name)
+    names = catalog.VM_BACKUP_FAILED.name, catalog.VM_BACKUP_OVERDUE.name, catalog.VM_BACKED_UP.name
+    about = pool.record.uuid, name
     alerts = [x for x in pool.alerts.values() if x.name in names and (x.obj_uuid, x.about) == about]
-    if not alerts or alerts[-1].name == BACKED_UP or overdue_backups(pool, name, now):
+    if (
+        not alerts
+        or alerts[-1].name == catalog.VM_BACKED_UP.name
+        or overdue_backups(pool, name, now)
+    ):
         return ""
     records = (each for each in pool.vm_backups.values() if each.schedule == name)
     newest = max((latest_backup_name(each, now) for each in records), default="")

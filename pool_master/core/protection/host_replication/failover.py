@@ -20,13 +20,13 @@ import math
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import SLOWED_CLOCK_RATE, Context
-from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import renew_generation_id
 from pool_master.core.rules.lookup import vdi_of
@@ -59,6 +59,8 @@ from pool_master.core.vm.cloning import copy_vbds, new_vbd
 from pool_master.core.vm.creation import created_vm, new_vm
 from pool_master.core.vm.snapshots import copy_vifs_with_macs
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.limits.ranges import MAX_LOSS_RANGE
 from shared.protocol.codec import EPOCH, datetime_to_us
 from shared.schedules.time_zones import format_time
@@ -83,7 +85,6 @@ from shared.xenapi.vm_keys import REPLICATES
 
 # The alert that a VM needs a manual failover, because its replica is too old or its replication is
 # stopped.
-FAILOVER_WAITS_ALERT: Final = "VM_FAILOVER_NEEDS_APPROVAL"
 
 
 @call(command, role=Role.VM_ADMIN, result=created_vm)
@@ -382,7 +383,7 @@ def _max_data_loss(vm: Vm) -> timedelta:
 
 def _manual_failover_alert(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev.Event]:
     """Return the alert that an operator must decide on the failover, once for each replica."""
-    if last_alert(pool, FAILOVER_WAITS_ALERT, vm.uuid, replica.uuid):
+    if active_alert(pool, catalog.VM_FAILOVER_NEEDS_APPROVAL, vm.uuid, replica.uuid):
         return []
     name, loss = vm.config.name_label, _data_loss(pool, vm, replica, context)
     is_stopped = is_stopped_replica(vm, replica)
@@ -396,7 +397,7 @@ def _manual_failover_alert(pool: Pool, vm: Vm, replica: Vm, context: Context) ->
         f"failed over automatically, because {reason}. Run `vmpool vm failover {name}` to fail over "
         "anyway. If its host returns first, the VM starts there without data loss"
     )
-    return [_alert(vm, FAILOVER_WAITS_ALERT, body, context, about=replica.uuid)]
+    return [_alert(vm, catalog.VM_FAILOVER_NEEDS_APPROVAL, body, context, about=replica.uuid)]
 
 
 def _failover_alert(pool: Pool, vm: Vm, replica: Vm, context: Context) -> AlertRaised:
@@ -414,19 +415,20 @@ def _failover_alert(pool: Pool, vm: Vm, replica: Vm, context: Context) -> AlertR
     )
     if (newest := replicas_of(pool, vm)[0]).ref != replica.ref:
         body += f". The newer replica {newest.config.name_label} was not used"
-    return _alert(vm, "VM_FAILED_OVER", body, context)
+    return _alert(vm, catalog.VM_FAILED_OVER, body, context)
 
 
 def _format_seconds(time: timedelta) -> str:
     return f"{math.ceil(time.total_seconds())} s"
 
 
-def _alert(vm: Vm, name: str, body: str, context: Context, about: str = "") -> AlertRaised:
+def _alert(
+    vm: Vm, alert_type: AlertType, body: str, context: Context, about: str = ""
+) -> AlertRaised:
     return new_alert_event(
         context.command_id,
-        name,
+        alert_type,
         body,
-        priority=3,
         cls=MessageClass.VM,
         obj_uuid=vm.uuid,
         about=about,

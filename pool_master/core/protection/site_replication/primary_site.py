@@ -38,6 +38,7 @@ from pool_master.core.state.protection.replication import FailoverRequest, SiteR
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
 from shared.limits.ranges import (
     BYTES_RANGE,
     REPLICATION_INTERVAL_RANGE,
@@ -48,13 +49,7 @@ from shared.protocol.codec import EPOCH
 from shared.settings.definitions import SITE_HANDOVER
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
-from shared.xenapi.jobs import (
-    PLANNED_FAILOVER,
-    SITE_FAILOVER_FAILED,
-    TEST_FAILOVER,
-    TEST_FAILOVER_FAILED,
-    UNPLANNED_FAILOVER,
-)
+from shared.xenapi.jobs import PLANNED_FAILOVER, TEST_FAILOVER, UNPLANNED_FAILOVER
 
 # The entries of `keep`: latest, daily, weekly and monthly.
 RETENTION_TIERS: Final = 4
@@ -62,7 +57,6 @@ RETENTION_TIERS: Final = 4
 SWITCHOVER_REQUEST_TIMEOUT: Final = timedelta(minutes=5)
 TIMESTAMP_CHARACTERS_MAX: Final = 20
 ALLOWED: Final = "allowed"
-SWITCHOVER_ALERT: Final = "VM_SWITCHED_OVER"
 
 
 @call(command, role=Role.VM_ADMIN)
@@ -204,9 +198,8 @@ def switch_over(
         events.append(
             new_alert_event(
                 identity,
-                SWITCHOVER_ALERT,
+                catalog.VM_SWITCHED_OVER,
                 body,
-                priority=3,
                 cls=message_class,
                 obj_uuid=uuid,
                 about=replication.pool,
@@ -292,9 +285,13 @@ def end_failover_request(context: Context, vm: Vm, action: str, problem: str) ->
     cleared = set_state(vm.ref, "failover_request", None)
     if not problem:
         return [cleared]
-    name = TEST_FAILOVER_FAILED if action == TEST_FAILOVER else SITE_FAILOVER_FAILED
+    alert_type = (
+        catalog.VM_TEST_FAILOVER_FAILED
+        if action == TEST_FAILOVER
+        else catalog.VM_SITE_FAILOVER_FAILED
+    )
     body, message_class = f"{vm.config.name_label}: {problem}", MessageClass.VM
     alert = new_alert_event(
-        context.command_id, name, body, priority=3, cls=message_class, obj_uuid=vm.uuid
+        context.command_id, alert_type, body, cls=message_class, obj_uuid=vm.uuid
     )
     return [cleared, alert]

@@ -57,6 +57,7 @@ from pool_master.core.vm.creation import (
 )
 from pool_master.core.vm.snapshots import decide_snapshot
 from pool_master.core.vm.working_snapshots import delete_with_disks
+from shared.alerts import catalog
 from shared.backup.retention import Retention
 from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.enums import (
@@ -78,7 +79,6 @@ from shared.xenapi.start_blocks import (
 # The UUID format that libvirt requires for a domain.
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 BLOCKED_OPERATIONS: Final = (VmOperation.START, VmOperation.START_ON)
-REPLICAS_REFUSED_ALERT: Final = "SITE_REPLICAS_REFUSED"
 ALERT_INTERVAL: Final = timedelta(days=1)
 
 
@@ -357,21 +357,25 @@ def _delete_replica(pool: Pool, replica: Vm) -> list[ev.Event]:
 def _refusal_alert(
     pool: Pool, sr: SrRef, error: OperationNotAllowed, context: Context
 ) -> list[ev.Event]:
-    """Return the alert that an SR accepts no more replicas, at most once a day."""
+    """Return the alert that an SR accepts no more replicas, at most once a day.
+
+    If the SR fills up again on the same day, the resolved alert is reactivated and not sent again.
+    """
     uuid = pool.srs[sr].uuid
-    previous = last_alert(pool, REPLICAS_REFUSED_ALERT, uuid)
-    if previous is not None and abs(context.now - previous.timestamp) < ALERT_INTERVAL:
+    previous = last_alert(pool, catalog.SITE_REPLICAS_REFUSED, uuid)
+    if previous is not None and abs(context.now - previous.timestamp) >= ALERT_INTERVAL:
+        previous = None
+    if previous is not None and previous.is_active:
         return []
     body = (
         "New replicas of other pools' VMs are refused, and existing replicas are not deleted "
         f"early: {error.parameters[0]}"
     )
     identity = f"{context.command_id}/{sr}/no room"
-    return [
-        new_alert_event(
-            identity, REPLICAS_REFUSED_ALERT, body, priority=2, cls=MessageClass.SR, obj_uuid=uuid
-        )
-    ]
+    alert = new_alert_event(
+        identity, catalog.SITE_REPLICAS_REFUSED, body, cls=MessageClass.SR, obj_uuid=uuid
+    )
+    return [with_changes(alert, message=previous.ref, uuid=previous.uuid) if previous else alert]
 
 
 # --- Failover

@@ -45,6 +45,8 @@ from pool_master.core.vm.creation import created_vm
 from pool_master.core.vm.creation import destroy as destroy_vm
 from pool_master.core.vm.snapshots import snapshot
 from pool_master.core.vm.working_snapshots import is_in_use
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType
 from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import MessageClass, PowerState, VdiOperation, VmOperation, VmssType
 from shared.xenapi.errors import (
@@ -60,9 +62,6 @@ LABEL: Final = "Scheduled snapshots"
 # Every leader must derive the same command ID for one occurrence of a schedule.
 # Stored format: do not reword.
 _COMMAND_ID_PREFIX: Final = "Scheduled snapshots"
-FAILED_ALERT: Final = "VMSS_SNAPSHOT_FAILED"
-MISSED_ALERT: Final = "VMSS_SNAPSHOT_MISSED_EVENT"
-PRIORITY: Final = 3
 NOT_TAKEN_TEXT: Final = "no snapshot of {} was taken"
 NOT_DELETED_TEXT: Final = "an old snapshot of {} was not deleted"
 # The maximum length of the schedule's name within the names of its snapshots.
@@ -111,7 +110,7 @@ def _start_run_if_due(pool: Pool, vmss: Vmss, context: Context) -> list[ev.Event
             "because the pool had no leader or the previous run was still in progress. One run "
             "is catching up now."
         )
-        events.append(_alert(vmss, run_context, MISSED_ALERT, text))
+        events.append(_alert(vmss, run_context, catalog.VMSS_SNAPSHOT_MISSED_EVENT, text))
     return events
 
 
@@ -314,16 +313,17 @@ def _fail_vm(
     text = f"{template.format(vm.config.name_label)}: {' '.join(error.description)}"
     return [
         cev.SnapshotRunVmFinished(task=run.task, vm=ref, error_info=tuple(error.description)),
-        _alert(vmss, context, FAILED_ALERT, text, about=vm.uuid),
+        _alert(vmss, context, catalog.VMSS_SNAPSHOT_FAILED, text, about=vm.uuid),
     ]
 
 
-def _alert(vmss: Vmss, context: Context, name: str, text: str, *, about: str = "") -> ev.Event:
+def _alert(
+    vmss: Vmss, context: Context, alert_type: AlertType, text: str, *, about: str = ""
+) -> ev.Event:
     return new_alert_event(
         context.command_id,
-        name,
+        alert_type,
         f"Schedule {vmss.config.name_label}: {text}",
-        priority=PRIORITY,
         cls=MessageClass.VMSS,
         obj_uuid=vmss.uuid,
         about=about,

@@ -11,15 +11,15 @@ from typing import Final
 
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.protected_settings import drop_forbidden, role_of_actor
-from pool_master.core.rules.copying.derivation import INFORMATION, Derivation, apply_part_policies
+from pool_master.core.rules.copying.derivation import Derivation, apply_part_policies
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.ranges import Record, clamp_record
 from pool_master.core.state.alert import AlertRaised, new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import VmConfig
+from shared.alerts import catalog
 from shared.xenapi.enums import MessageClass
 
-SETTINGS_ADJUSTED: Final = "VM_SETTINGS_ADJUSTED"
 ADJUSTMENTS_LISTED_MAX: Final = 20
 
 
@@ -74,9 +74,8 @@ def report_adjustments(
     return [
         new_alert_event(
             f"{identity}/adjustments",
-            SETTINGS_ADJUSTED,
+            catalog.VM_SETTINGS_ADJUSTED,
             f"{name}: {' '.join(sentences)}",
-            priority=INFORMATION,
             cls=MessageClass.VM,
             obj_uuid=vm_uuid,
         )

@@ -18,6 +18,7 @@ from pool_master.core.state.alert import AlertRaised, new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig, new_generation_id
 from pool_master.core.state.with_changes import with_changes
+from shared.alerts import catalog
 from shared.settings.definitions import (
     ALLOWED_HOSTS,
     NEEDS,
@@ -118,8 +119,6 @@ REPORTED_PARTS: Final = {
     ALLOWED: "allowed hosts",
     "blocked_operations": "blocked operations",
 }
-IMPORTED: Final = "VM_IMPORTED"
-INFORMATION: Final = 5
 _COLUMNS: Final = {way: number for number, way in enumerate(Derivation)}
 _NULL: Final = {"affinity": NULL_HOST, "suspend_SR": NULL_SR}
 
@@ -259,9 +258,7 @@ def import_alert(vm_uuid: str, name: str, sentences: list[str], identity: str) -
     if not sentences:
         return []
     text, cls = f"{name}: {' '.join(sentences)}", MessageClass.VM
-    return [
-        new_alert_event(identity, IMPORTED, text, priority=INFORMATION, cls=cls, obj_uuid=vm_uuid)
-    ]
+    return [new_alert_event(identity, catalog.VM_IMPORTED, text, cls=cls, obj_uuid=vm_uuid)]
 
 
 def _part_value(part: str, config: VmConfig) -> Any:

@@ -43,8 +43,6 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import VdiRef
 
-MERGE_FAILED: Final = "DISK_MERGE_FAILED"
-CHAIN_TOO_DEEP: Final = "DISK_CHAIN_TOO_DEEP"
 # After a merge was interrupted, no merge starts for this long, so that the waiting call goes first.
 YIELD_DELAY: Final = timedelta(seconds=0.5)
 RETRY_DELAY: Final = timedelta(seconds=10)

@@ -7,6 +7,7 @@ import pytest
 from msgspec import structs
 
 from pool_master.core.api.event_from import changes_since, parse_subscription
+from pool_master.core.apply import alert_store
 from pool_master.core.apply import alerts as alerting
 from pool_master.core.log import events as ev
 from pool_master.core.state.savepoint import decode_pool, encode_pool
@@ -21,6 +22,7 @@ from shared.protocol.messages import (
 )
 from shared.xenapi.enums import EventOperation, MessageClass, OnCrashBehaviour, VmOperation
 from shared.xenapi.errors import UnsafeImage
+from tests.support.controllers import active_alerts
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -162,7 +164,7 @@ def test_a_failed_sr_attachment_raises_one_alert_with_advice() -> None:
         command_id=plug.command_id, task=plug.task, vm_uuid="", incarnation=0
     )
     example.when_host_reports(attached, number=2).then_apply()
-    assert said(example) == []
+    assert active_alerts(example) == []
     assert "vmpool sr plug" in alert.body
 
 
@@ -245,7 +247,7 @@ def test_alert_about_a_backup_snapshot_omits_its_internal_name() -> None:
 
 
 def test_busy_vms_do_not_hide_that_a_host_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(alerting, "ALERTS_MAX", 3)
+    monkeypatch.setattr(alert_store, "ALERTS_MAX", 3)
     example = given(*a_pool(2), vm_created()).when_lost(HOST_2).then_apply()
     for incarnation in range(1, 5):
         example.and_given(vm_started(incarnation=incarnation), ev.VmHalted(vm=VM, reason="x"))
@@ -314,12 +316,12 @@ def test_only_repeated_failed_logins_raise_an_hourly_alert() -> None:
     for _ in range(2):
         example.and_given(*[ev.LoginFailed(count=alerting.FAILED_LOGINS_THRESHOLD)] * 3).after(3601)
     told = [alert.name for alert in example.pool.alerts.values()]
-    assert told == [alerting.FAILED_LOGINS] * 2
+    assert told == ["FAILED_LOGIN_ATTEMPTS"] * 2
 
 
 def test_the_tenth_failed_login_raises_the_alert_although_its_event_counts_nine() -> None:
     example = given(*a_pool(1), ev.LoginFailed(), ev.LoginFailed(count=9, total=10))
-    assert [alert.name for alert in example.pool.alerts.values()] == [alerting.FAILED_LOGINS]
+    assert [alert.name for alert in example.pool.alerts.values()] == ["FAILED_LOGIN_ATTEMPTS"]
 
 
 def test_a_client_sets_the_priority_of_an_alert() -> None:
@@ -343,7 +345,7 @@ def test_an_alert_about_an_unknown_object_is_refused(
 
 
 def test_the_oldest_alert_is_evicted_above_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(alerting, "ALERTS_MAX", 2)
+    monkeypatch.setattr(alert_store, "ALERTS_MAX", 2)
     example = given(*a_pool(1), vm_created())
     for number in range(3):
         name = f"N{number}"
@@ -365,3 +367,45 @@ def test_alerts_reach_event_from_and_survive_a_savepoint() -> None:
     assert decode_pool(encode_pool(example.pool)).alerts == {}
     later = changes_since(example.pool, parse_subscription(["message"]), example.pool.sequence - 1)
     assert [x.operation for x in later] == [EventOperation.DEL]
+
+
+def create(example: Example, name: str, priority: int = 3, about: str = "") -> None:
+    example.when_called("message.create", name, priority, "VM", VM_UUID, "", about).then_apply()
+
+
+def test_resolved_alerts_and_notices_are_evicted_before_current_problems(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(alert_store, "ALERTS_MAX", 3)
+    example = (
+        given(*a_pool(3), vm_created()).when_lost(HOST).then_apply().when_lost(HOST_2).then_apply()
+    )
+    example.and_given(ev.HostBecameLive(host=HOST_2))
+    for name in ("VM_CRASHED", "OWN", "VM_FILESYSTEM_FULL", "VM_DUPLICATE_ADDRESS"):
+        create(example, name)
+    assert [name for name, _, _ in said(example)] == [
+        "HA_HOST_FAILED",
+        "VM_FILESYSTEM_FULL",
+        "VM_DUPLICATE_ADDRESS",
+    ]
+    assert len(active_alerts(example)) == 3
+
+
+def test_a_notice_and_an_alert_of_a_client_are_active_until_their_vm_is_destroyed() -> None:
+    example = given(*a_pool(1), vm_created())
+    for name, priority in (("VM_CRASHED", 2), ("OWN", 4), ("ROUTINE", 5), ("VM_FILESYSTEM_OK", 3)):
+        create(example, name, priority)
+    assert [x.name for x in active_alerts(example.after(10**7))] == ["VM_CRASHED", "OWN"]
+    assert active_alerts(example.when_called("VM.destroy", VM).then_apply()) == []
+    records = example.answer("message.get_all_records").values()
+    assert [x["status"] for x in records] == ["resolved"] * 2 + ["informational"] * 2
+
+
+def test_a_client_resolves_only_the_alerts_that_it_names() -> None:
+    example = given(*a_pool(1), vm_created())
+    for name, about in (("OWN", "a"), ("OWN", "b"), ("OTHER", "a")):
+        create(example, name, about=about)
+    example.when_called("message.resolve", "OWN", OTHER_VM_UUID, "a").then_nothing_new()
+    example.when_called("message.resolve", "OWN", VM_UUID, "a").then_apply()
+    example.when_called("message.resolve", "OWN", VM_UUID, "a").then_nothing_new()
+    assert [(x.name, x.about) for x in active_alerts(example)] == [("OWN", "b"), ("OTHER", "a")]

@@ -8,7 +8,7 @@ import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from pool_master.core.balancing.load_balancing import ENDED, OVERLOADED, recommendations
+from pool_master.core.balancing.load_balancing import recommendations
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.ha.planner import layout_of
 from pool_master.core.log import events as ev
@@ -93,13 +93,17 @@ def moves_after(example: Example, minutes: float) -> dict[str, HostRef]:
 
 
 def alerts(example: Example) -> list[tuple[str, str]]:
-    return [(x.name, x.body) for x in example.pool.alerts.values() if x.name in {OVERLOADED, ENDED}]
+    return [
+        (x.name, x.body)
+        for x in example.pool.alerts.values()
+        if x.name in {"HOST_OVERLOADED", "HOST_OVERLOAD_ENDED"}
+    ]
 
 
 def assert_blocked(example: Example, reason: str) -> None:
     assert moves_after(example, 15) == moves_after(example, 60) == {}
     ((name, body),) = alerts(example)
-    assert name == OVERLOADED
+    assert name == "HOST_OVERLOADED"
     assert reason in body
 
 
@@ -510,11 +514,11 @@ def test_an_overload_has_one_alert_and_one_at_its_end_however_the_load_wavers() 
     for percent, minutes in ((30, 15), (20, 10), (30, 20), (20, 10), (30, 20), (20, 14)):
         run_controller(example.and_given(load_seen("web", percent)))
         moves_after(example, minutes)
-    assert [name for name, _ in alerts(example)] == [OVERLOADED]
+    assert [name for name, _ in alerts(example)] == ["HOST_OVERLOADED"]
     moves_after(example, 1)
     moves_after(example, 60)
     assert alerts(example)[1:] == [
-        (ENDED, "The overload of host-1 has ended: the host is 83 % busy.")
+        ("HOST_OVERLOAD_ENDED", "The overload of host-1 has ended: the host is 83 % busy.")
     ]
 
 

@@ -20,7 +20,6 @@ from pool_master.core.state.with_changes import with_changes
 from shared.xenapi.enums import BackupState, HostOperation, MessageClass, VmOperation
 from shared.xenapi.errors import HandleInvalid
 from shared.xenapi.refs import NULL_VM, MessageRef, NetworkRef, derive, derive_ref
-from shared.xenapi.vm_keys import BACKUP_FAILED
 from tests.support.facts import (
     BEGINNING_US,
     HOST,
@@ -109,7 +108,7 @@ def test_a_vm_without_a_newer_backup_says_what_hinders_it() -> None:
     failed = AlertRaised(
         message=MessageRef(derive_ref("failed", "message")),
         uuid=derive("failed", "message"),
-        name=BACKUP_FAILED,
+        name="VM_BACKUP_FAILED",
         priority=3,
         object_class=MessageClass.VM,
         obj_uuid=VM_UUID,

@@ -19,7 +19,7 @@ from shared.forecast.summary import summarize
 from shared.protocol.codec import encode
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.jobs import ForecastJob
-from tests.support.controllers import context_of
+from tests.support.controllers import active_alerts, context_of
 from tests.support.facts import HOST_2, POOL, a_pool
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
@@ -82,15 +82,15 @@ def test_a_week_without_changes_is_quiet_and_a_harmful_change_raises_one_alert()
     for day in range(7):
         assert next_day(example, case("host-1", outcome("db", 60 + day, 90))) == []
     harmed = case("host-1", outcome("db", 120, 90), outcome("web", None))
-    assert next_day(example, harmed) == [daily.AT_RISK]
+    assert next_day(example, harmed) == ["HA_FORECAST_AT_RISK"]
     assert "stay down: web (case host-1)" in last_text(example)
     assert "db (120 s instead of 90 s, case host-1)" in last_text(example)
     example.pool.alerts.clear()
     for _ in range(7):
         assert next_day(example, harmed) == []
     assert status(example) == "at-risk"
-    assert next_day(example, case("host-1", outcome("web", None))) == [daily.IMPROVED]
-    assert next_day(example, case("host-1", outcome("web", 40))) == [daily.NO_RISK]
+    assert next_day(example, case("host-1", outcome("web", None))) == ["HA_FORECAST_IMPROVED"]
+    assert next_day(example, case("host-1", outcome("web", 40))) == ["HA_FORECAST_OK"]
     assert status(example) == "ok"
 
 
@@ -100,13 +100,13 @@ def test_a_downtime_that_varies_around_the_objective_raises_one_alert() -> None:
         next_day(example, case("host-1", outcome("db", downtime_s, 60)))
         for downtime_s in (59, 60.2, 59, 61, 58, 50)
     ]
-    assert raised == [[], [daily.AT_RISK], [], [], [], [daily.NO_RISK]]
+    assert raised == [[], ["HA_FORECAST_AT_RISK"], [], [], [], ["HA_FORECAST_OK"]]
 
 
 def test_a_vm_that_missed_its_objective_and_now_stays_down_raises_another_alert() -> None:
     example = a_protected_pool()
-    assert next_day(example, case("host-1", outcome("db", 70, 60))) == [daily.AT_RISK]
-    assert next_day(example, case("host-1", outcome("db", None, 60))) == [daily.AT_RISK]
+    assert next_day(example, case("host-1", outcome("db", 70, 60))) == ["HA_FORECAST_AT_RISK"]
+    assert next_day(example, case("host-1", outcome("db", None, 60))) == ["HA_FORECAST_AT_RISK"]
 
 
 def test_only_protected_vms_within_the_tolerated_failures_are_at_risk() -> None:
@@ -117,11 +117,13 @@ def test_only_protected_vms_within_the_tolerated_failures_are_at_risk() -> None:
 
 def test_a_case_that_was_left_out_does_not_end_its_risk() -> None:
     example, single = a_protected_pool(), case("host-1", outcome("db", 40))
-    assert next_day(example, single, case("host-1+host-2", outcome("db", None))) == [daily.AT_RISK]
+    assert next_day(example, single, case("host-1+host-2", outcome("db", None))) == [
+        "HA_FORECAST_AT_RISK"
+    ]
     assert next_day(example, single, tolerated_skipped=2) == []
     assert example.answer("pool.ha_get_forecast")[vm_ref("db")]["risk"] == "stays-down"
     repaired = case("host-1+host-2", outcome("db", 50))
-    assert next_day(example, single, repaired, tolerated_skipped=1) == [daily.NO_RISK]
+    assert next_day(example, single, repaired, tolerated_skipped=1) == ["HA_FORECAST_OK"]
 
 
 def test_a_failed_forecast_raises_one_alert_and_keeps_the_known_risks() -> None:
@@ -131,19 +133,21 @@ def test_a_failed_forecast_raises_one_alert_and_keeps_the_known_risks() -> None:
     end_first_job(example.after(DAY_S), ForecastJob, "out of memory")
     end_first_job(example.after(HOUR_S), ForecastJob)  # The retry has no result.
     assert queued_jobs(example.after(HOUR_S), ForecastJob) == []
-    assert alerts(example) == [daily.AT_RISK, daily.FAILED]
+    assert alerts(example) == ["HA_FORECAST_AT_RISK", "HA_FORECAST_FAILED"]
     assert "out of memory" in last_text(example)
     assert (status(example), example.answer("pool.ha_get_forecast")[POOL]["time"]) == (
         "failed",
         made,
     )
-    assert next_day(example, harmed) == [daily.WORKS]
+    assert next_day(example, harmed) == ["HA_FORECAST_RECOVERED"]
 
 
 def test_a_violated_invariant_is_a_failure_that_does_not_end_a_risk() -> None:
     example = a_protected_pool()
     next_day(example, case("host-1", outcome("db", None)))
-    assert next_day(example, case("host-1", defects=("I1",)), error="a bug") == [daily.FAILED]
+    assert next_day(example, case("host-1", defects=("I1",)), error="a bug") == [
+        "HA_FORECAST_FAILED"
+    ]
     assert example.pool.record.forecast.summary.risks
 
 
@@ -155,13 +159,14 @@ def test_a_risk_does_not_end_because_the_vm_is_down() -> None:
     assert status(example) == "at-risk"
 
 
-def test_the_alerts_end_even_if_high_availability_was_disabled_in_between() -> None:
+def test_disabling_ha_ends_the_alerts_and_a_lasting_risk_is_reported_again() -> None:
     example = a_protected_pool()
     next_day(example, case("host-1", outcome("db", None)))
     end_first_job(example.after(DAY_S), ForecastJob, "out of memory")
     assert status(example.and_given(ev.HaDisabled(pool=POOL))) == "none"
-    repaired = case("host-1", outcome("db", 40))
-    assert next_day(example.and_given(ENABLED), repaired) == [daily.NO_RISK, daily.WORKS]
+    assert active_alerts(example) == []
+    at_risk = case("host-1", outcome("db", None))
+    assert next_day(example.and_given(ENABLED), at_risk) == ["HA_FORECAST_AT_RISK"]
 
 
 def run_controller(example: Example, hours: int) -> None:
@@ -194,7 +199,7 @@ def test_a_forecast_that_never_runs_is_reported_as_failed(
         next_day(example)
     example.record(facts)
     run_controller(example, hours=4 * 24)
-    assert (alerts(example), status(example)) == ([daily.FAILED], "failed")
+    assert (alerts(example), status(example)) == (["HA_FORECAST_FAILED"], "failed")
     assert reason in last_text(example)
 
 

@@ -8,7 +8,7 @@ from typing import Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.recovery.power_schedules import FAILURE_ALERT, decide_power_schedules
+from pool_master.core.recovery.power_schedules import decide_power_schedules
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.protection.replication import SiteReplication
 from shared.xenapi.enums import PowerState
@@ -59,7 +59,7 @@ def test_a_vm_starts_and_stops_at_its_times_day_after_day() -> None:
         stopped(example, "app")
         assert acting(example) == []
         example.after(21 * HOUR_S)
-    assert alerts(example, FAILURE_ALERT) == []
+    assert alerts(example, "VM_SCHEDULE_FAILED") == []
 
 
 def test_a_scheduled_action_is_not_repeated_after_a_user_has_undone_it() -> None:
@@ -84,7 +84,7 @@ def test_a_time_missed_without_a_leader_is_caught_up_within_an_hour() -> None:
 def test_a_time_missed_for_longer_is_skipped_with_an_alert() -> None:
     example = scheduled(halted("app", keys=TIMES))
     assert acting(example.after(2 * HOUR_S + 1)) == []
-    assert alerts(example, FAILURE_ALERT) == [
+    assert alerts(example, "VM_SCHEDULE_FAILED") == [
         "app was not started as scheduled for 2024-04-20 13:00 UTC: the pool had no leader at that time."
     ]
 
@@ -92,7 +92,7 @@ def test_a_time_missed_for_longer_is_skipped_with_an_alert() -> None:
 def test_of_several_missed_times_only_the_last_counts() -> None:
     example = scheduled(halted("app", keys={"start-at": "13:00", "stop-at": "13:10"}))
     assert acting(example.after(1.5 * HOUR_S)) == []
-    assert alerts(example, FAILURE_ALERT) == []
+    assert alerts(example, "VM_SCHEDULE_FAILED") == []
 
 
 def test_a_start_waits_for_a_host_for_an_hour() -> None:
@@ -105,7 +105,7 @@ def test_a_start_without_a_host_is_abandoned_with_an_alert() -> None:
     example = scheduled(ev.HostDisabled(host=HOST), halted("app", keys=TIMES))
     acting(example.after(HOUR_S))
     acting(example.after(HOUR_S + 1))
-    (told,) = alerts(example, FAILURE_ALERT)
+    (told,) = alerts(example, "VM_SCHEDULE_FAILED")
     assert "NO_HOSTS_AVAILABLE" in told
     assert acting(example.and_given(ev.HostEnabled(host=HOST))) == []
 
@@ -152,7 +152,10 @@ def test_a_blocked_operation_is_skipped_with_an_alert() -> None:
         *runs("b", keys={"stop-at": "13:00"}, blocked_operations={"clean_shutdown": "no"}),
     )
     assert acting(example.after(HOUR_S)) == []
-    assert ["OPERATION_BLOCKED" in told for told in alerts(example, FAILURE_ALERT)] == [True, True]
+    assert ["OPERATION_BLOCKED" in told for told in alerts(example, "VM_SCHEDULE_FAILED")] == [
+        True,
+        True,
+    ]
 
 
 @pytest.mark.parametrize("is_template", [False, True])
@@ -173,4 +176,4 @@ def test_a_vm_that_another_pool_has_taken_over_is_not_started() -> None:
     example = scheduled(
         halted("app", keys=TIMES), ev.VmSiteReplicationAdvanced(vm=APP, replication=order)
     )
-    assert (acting(example.after(HOUR_S)), len(alerts(example, FAILURE_ALERT))) == ([], 1)
+    assert (acting(example.after(HOUR_S)), len(alerts(example, "VM_SCHEDULE_FAILED"))) == ([], 1)

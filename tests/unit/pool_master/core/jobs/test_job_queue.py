@@ -6,7 +6,6 @@ from pool_master.core.protection.host_replication.configuration import RETRY_DEL
 from pool_master.core.state.with_changes import with_changes
 from shared.settings.definitions import PARALLEL_COPIES
 from shared.xenapi.jobs import (
-    SITE_FAILOVER_FAILED,
     BackupTargetJob,
     FailoverJob,
     QueuedJob,
@@ -137,7 +136,7 @@ def test_vms_fail_over_one_after_another_in_their_order_of_start_and_each_once()
     end_first_job(end_first_job(example, FailoverJob), FailoverJob, "home does not answer")
     assert turns(example) == ["Failover of a running"]
     told = [(alert.name, alert.body) for alert in example.pool.alerts.values()]
-    assert told == [(SITE_FAILOVER_FAILED, "c: home does not answer")]
+    assert told == [("VM_SITE_FAILOVER_FAILED", "c: home does not answer")]
 
 
 def test_only_end_work_ends_the_task_of_a_job() -> None:

@@ -2,6 +2,7 @@
 
 from pool_master.core.rules.networks.vifs import nics_on
 from shared.protocol.messages import HostNetwork
+from tests.support.controllers import active_alerts
 from tests.support.facts import HOST, VM, a_pool, inventory, vm_created
 from tests.support.spec import Example, given
 
@@ -28,7 +29,7 @@ def mtus(example: Example) -> tuple[int, int]:
 
 
 def alerts(example: Example) -> list[str]:
-    return [x.body for x in example.pool.alerts.values() if x.name == "NETWORK_MTU_MISMATCH"]
+    return [x.body for x in active_alerts(example, "NETWORK_MTU_MISMATCH")]
 
 
 def test_a_network_follows_its_smallest_bridge() -> None:

@@ -31,6 +31,7 @@ from shared.xenapi.errors import (
     VlanTagInvalid,
 )
 from shared.xenapi.refs import BondRef, NetworkRef, PifRef
+from tests.support.controllers import active_alerts
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -177,7 +178,7 @@ def test_a_host_that_could_not_connect_it_tries_again_when_asked() -> None:
         answer(example, code=code)
 
     assert record(example, "PIF", pif)["currently_attached"]
-    assert not example.pool.alerts
+    assert not active_alerts(example)
     example.skip_commands(20).when_called("PIF.plug", pif).then()
     example.when_called("PIF.plug", trunk_pif).then()
 

@@ -6,12 +6,7 @@ exception.
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.internal_errors import (
-    ALERT,
-    ALERTS_MAX,
-    contain_errors,
-    internal_error_alert,
-)
+from pool_master.core.rules.internal_errors import ALERTS_MAX, contain_errors, internal_error_alert
 from pool_master.core.state.alert import AlertRaised
 from shared.protocol.messages import DomainState, FailCommand, PauseDomain
 from shared.xenapi.enums import PowerState, VmOperation
@@ -89,5 +84,5 @@ def test_internal_error_alerts_are_deduplicated_and_limited() -> None:
     assert len(alerts(told[0])[0]) < 1_000
     for number in range(ALERTS_MAX):
         example.record(internal_error_alert(example.pool, f"restart of vm{number}", "text"))
-    known = [alert for alert in example.pool.alerts.values() if alert.name == ALERT]
+    known = [alert for alert in example.pool.alerts.values() if alert.name == "INTERNAL_ERROR"]
     assert len(known) == ALERTS_MAX

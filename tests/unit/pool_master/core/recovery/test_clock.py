@@ -41,6 +41,7 @@ DATES: Final = {
     *("HeldReplica.snapshot_time", "HeldReplica.kept_until"),
     # backup/scrubs.py tolerates dates in the future.
     *("BackupScheduleState.scrub_started", "VmBackup.scrubbed", "VmBackup.scrub_due"),
+    "Alert.resolved_at",
     "Alert.timestamp",
     "ClockStatus.alerted_at",
     "ClockSteps.arrived_at",
@@ -109,8 +110,8 @@ def test_a_hold_is_reported_daily_and_ends_after_as_long_as_the_jump() -> None:
         assert "jumped forwards by 3 days" in example.pool.record.retention_hold
         wait(example, DAY_S)
     assert example.pool.record.retention_hold == ""
-    assert len(alerts(example, clock.HOLD_BEGUN)) == 3
-    assert len(alerts(example, clock.HOLD_ENDED)) == 1
+    assert len(alerts(example, "POOL_CLOCK_SUSPECT")) == 3
+    assert len(alerts(example, "POOL_CLOCK_OK")) == 1
 
 
 @pytest.mark.parametrize(

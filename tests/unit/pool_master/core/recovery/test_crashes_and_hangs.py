@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.apply.alerts import GUEST_ALERTS_MAX
+from pool_master.core.apply.alert_store import GUEST_ALERTS_MAX
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.task import Operation

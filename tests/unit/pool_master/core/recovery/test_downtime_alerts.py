@@ -8,7 +8,7 @@ from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.recovery import downtime_alerts
-from pool_master.core.recovery.downtime_alerts import DOWN, ENDED, decide_downtime_alerts
+from pool_master.core.recovery.downtime_alerts import decide_downtime_alerts
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.alert import AlertsDismissed
 from shared.xenapi.enums import VmOperation
@@ -41,7 +41,7 @@ def after(example: Example, seconds: float) -> list[str]:
     """Run the controllers before and after this time, and return the alerts about VMs that are down."""
     for step in (0, seconds):
         run_until_stable(example.after(step), decide_restarts, decide_downtime_alerts)
-    return alerts(example, DOWN)
+    return alerts(example, "HA_PROTECTED_VM_DOWN")
 
 
 def assert_one_alert(example: Example, seconds: float, reason: str) -> None:
@@ -75,7 +75,10 @@ def test_failed_starts_are_reported_with_their_error() -> None:
     example.after(29)
     failed_there(example, ERP)
     example.record(decide_downtime_alerts(example.after(1).pool, context_of(example)), MASTER)
-    assert "Attempt 1 to start it has failed with INTERNAL_ERROR no." in alerts(example, DOWN)[0]
+    assert (
+        "Attempt 1 to start it has failed with INTERNAL_ERROR no."
+        in alerts(example, "HA_PROTECTED_VM_DOWN")[0]
+    )
 
 
 def test_a_host_that_may_still_run_the_vm_is_reported() -> None:
@@ -112,7 +115,9 @@ def test_a_wait_for_another_vm_is_reported_later(config: dict[str, Any], reason:
     after(example, 0)
     started_there(example, vm_ref("db"))
     assert_one_alert(example, 120, reason)
-    assert "db" not in alerts(example, DOWN)[0], "it may be outside the reader's scope"
+    assert "db" not in alerts(example, "HA_PROTECTED_VM_DOWN")[0], (
+        "it may be outside the reader's scope"
+    )
     assert "not ready: db." in reasons_of(example.pool, ERP)[0].advice
 
 
@@ -131,7 +136,7 @@ def test_the_alert_depends_neither_on_restarts_nor_on_finding_the_cause(
         example.record(
             decide_downtime_alerts(example.after(seconds).pool, context_of(example)), MASTER
         )
-    assert "the cause is not known" in alerts(example, DOWN)[0]
+    assert "the cause is not known" in alerts(example, "HA_PROTECTED_VM_DOWN")[0]
 
 
 def test_a_cause_that_keeps_changing_is_reported_a_limited_number_of_times() -> None:
@@ -151,7 +156,9 @@ def test_the_end_is_reported_only_after_an_alert() -> None:
     assert len(after(example, 120)) == 1
     started_there(example, ERP)
     after(example, 0)
-    assert alerts(example, ENDED) == ["The protected VM erp is running again."]
+    assert alerts(example, "HA_PROTECTED_VM_DOWNTIME_ENDED") == [
+        "The protected VM erp is running again."
+    ]
     assert example.vm(ERP).downtime is None
 
 

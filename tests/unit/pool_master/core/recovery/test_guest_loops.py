@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from pool_master.core.apply.alerts import GUEST_ALERTS_MAX
+from pool_master.core.apply.alert_store import GUEST_ALERTS_MAX
 from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import CrashdumpFailed
 from pool_master.core.recovery.crashes import CRASH_LOOP_WINDOW_S, DUMPS_MAX

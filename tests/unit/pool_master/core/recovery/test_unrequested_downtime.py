@@ -8,7 +8,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import PbdDetached
 from pool_master.core.maintenance.evacuation_steps import decide_evacuations
 from pool_master.core.maintenance.failback import decide_returns
-from pool_master.core.recovery.downtime_alerts import DOWN, ENDED, decide_downtime_alerts
+from pool_master.core.recovery.downtime_alerts import decide_downtime_alerts
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.task import Operation
@@ -31,7 +31,7 @@ def after(example: Example, seconds: float) -> list[str]:
     run_until_stable(
         example.after(seconds), decide_restarts, decide_returns, decide_downtime_alerts
     )
-    return alerts(example, DOWN)
+    return alerts(example, "HA_PROTECTED_VM_DOWN")
 
 
 def stopped_for_maintenance(**config: Any) -> Example:
@@ -56,7 +56,7 @@ def test_a_host_that_does_not_return_is_reported() -> None:
     after(example, 0)
     started_there(example, VM)
     assert after(example, 600) == [body]
-    assert alerts(example, ENDED)[0].endswith("is running again.")
+    assert alerts(example, "HA_PROTECTED_VM_DOWNTIME_ENDED")[0].endswith("is running again.")
 
 
 def test_an_unprotected_vm_is_not_reported() -> None:
@@ -70,7 +70,10 @@ def test_a_return_that_is_refused_and_then_expires_is_reported() -> None:
     assert "refused with OPERATION_BLOCKED" in after(example, 1)[0]
     _, last = after(example, 3_600)
     assert "the pool no longer tries to start it" in last
-    assert (len(after(example, 3_600)), alerts(example, ENDED)) == (2, [])
+    assert (len(after(example, 3_600)), alerts(example, "HA_PROTECTED_VM_DOWNTIME_ENDED")) == (
+        2,
+        [],
+    )
 
 
 @pytest.mark.parametrize("action", [OnNormalExit.RESTART, OnNormalExit.DESTROY])

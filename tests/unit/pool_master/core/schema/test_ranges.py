@@ -6,7 +6,6 @@ from typing import Any, get_args
 import pytest
 
 from pool_master.core.api.classes import CLASS_BY_NAME, CLASSES, method_table
-from pool_master.core.rules.copying.adjustments import SETTINGS_ADJUSTED
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.schema.datamodel import ApiMethod, Field, Kind, Parameter, Qualifier, WireType
 from pool_master.core.schema.default_records import PLAIN_VM
@@ -158,7 +157,7 @@ def test_an_import_clamps_numbers_and_reports_them() -> None:
     (new,) = (vm.config for vm in example.guests.values())
     assert (new.memory_static_max, new.VCPUs_max, new.VCPUs_params) == (1 << 50, 1024, {})
     assert new.platform == {"timeoffset": "999999999"}
-    (text,) = (x.body for x in example.pool.alerts.values() if x.name == SETTINGS_ADJUSTED)
+    (text,) = (x.body for x in example.pool.alerts.values() if x.name == "VM_SETTINGS_ADJUSTED")
     assert f"VCPUs_max was changed from {HUGE} to 1024: the range is 0 to 1024 VCPUs." in text
     assert "VCPUs_params:weight was removed" in text
 

@@ -9,10 +9,8 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.storage.disks import backing_locations
 from pool_master.core.rules.storage.merges import (
-    CHAIN_TOO_DEEP,
     FAILURES_TOLERATED,
     INTERRUPTIONS_TOLERATED,
-    MERGE_FAILED,
     cancel_blocking_merges,
 )
 from pool_master.core.state.storage import StorageOperationRecord
@@ -20,6 +18,7 @@ from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol.storage import DeleteDisk
 from shared.xenapi.refs import VdiRef
+from tests.support.controllers import active_alerts
 from tests.support.facts import GIB, HOST, MASTER, OTHER_VM, VM, host_described, vm_started
 from tests.support.merges import an_image, coalesce, next_action, report_result, running_merge
 from tests.support.spec import Example
@@ -51,7 +50,7 @@ def is_idle(example: Example) -> bool:
 
 
 def alerts(example: Example, name: str) -> list[str]:
-    return [alert.body for alert in example.pool.alerts.values() if alert.name == name]
+    return [alert.body for alert in active_alerts(example, name)]
 
 
 def suspended() -> tuple[ev.Event, ...]:
@@ -125,7 +124,7 @@ def test_a_live_pull_that_was_not_logged_is_completed_after_a_snapshot(has_pulle
     if not has_pulled:
         report_result(example, "OPERATION_NOT_ALLOWED").after(60)
     assert settle(example) == (("1",) if has_pulled else ("0",))
-    assert alerts(example, MERGE_FAILED) == []
+    assert alerts(example, "DISK_MERGE_FAILED") == []
 
 
 def test_a_live_commit_that_a_shutdown_hid_from_the_log_is_completed_offline() -> None:
@@ -137,7 +136,7 @@ def test_a_live_commit_that_a_shutdown_hid_from_the_log_is_completed_offline() -
         report_result(example, "SR_BACKEND_FAILURE")
     commit = next_action(coalesce(example.after(60)))
     assert (commit.top, commit.target) == ("1", "0")
-    assert alerts(example, MERGE_FAILED) == []
+    assert alerts(example, "DISK_MERGE_FAILED") == []
 
 
 def test_a_pull_that_lacks_space_does_not_become_a_commit_that_needs_more() -> None:
@@ -233,18 +232,18 @@ def test_a_failing_merge_is_retried_with_backoff_and_raises_one_alert() -> None:
         report_result(coalesce(example), "SR_BACKEND_FAILURE", "", "", "Input/output error")
         assert is_idle(example.after(delay_s - 0.25))
         example.after(0.25)
-    (alert,) = alerts(example, MERGE_FAILED)
+    (alert,) = alerts(example, "DISK_MERGE_FAILED")
     assert "failed 4 times: SR_BACKEND_FAILURE Input/output error" in alert
     assert settle(example) == ("0",)
-    assert not alerts(example, MERGE_FAILED)
+    assert not alerts(example, "DISK_MERGE_FAILED")
 
 
 def test_a_merge_that_is_always_interrupted_raises_an_alert() -> None:
     example = chain(0, 0)
     for _ in range(INTERRUPTIONS_TOLERATED + 1):
-        assert not alerts(example, MERGE_FAILED)
+        assert not alerts(example, "DISK_MERGE_FAILED")
         report_result(coalesce(example.after(1)), "TASK_CANCELLED")
-    assert alerts(example, MERGE_FAILED)
+    assert alerts(example, "DISK_MERGE_FAILED")
 
 
 def test_a_merge_waits_for_space_while_smaller_ones_go_ahead() -> None:
@@ -253,12 +252,12 @@ def test_a_merge_waits_for_space_while_smaller_ones_go_ahead() -> None:
 
     example = coalesce(chain(500 * MIB, 120 * MIB, MIB).and_given(used(956)))
     report_result(example, "SR_FULL", str(120 * MIB), str(60 * MIB))
-    (alert,) = alerts(example, MERGE_FAILED)
+    (alert,) = alerts(example, "DISK_MERGE_FAILED")
     assert all(part in alert for part in ("merge", "120", "60"))
     assert next_action(coalesce(example)).top == "2"
     report_result(report_result(example))
     assert is_idle(example)
-    assert alerts(example, MERGE_FAILED)
+    assert alerts(example, "DISK_MERGE_FAILED")
 
     assert settle(example.and_given(used(800))) == ("0",)
 
@@ -276,14 +275,14 @@ def test_a_pull_that_lacks_space_is_replaced_by_an_overlay_and_a_commit(
         report_result(example)
     assert [target for target in targets if target] == ["0"]
     assert sorted(example.pool.vdis) == sorted([VDI, "0"])
-    assert not alerts(example, MERGE_FAILED)
+    assert not alerts(example, "DISK_MERGE_FAILED")
 
 
 def test_an_overlay_is_tried_once_for_each_pull_that_lacks_space() -> None:
     example = report_result(coalesce(chain(GIB, is_written=True)), "SR_FULL", str(GIB), "0")
     report_result(coalesce(example), "SR_FULL", str(MIB), "0")
     assert is_idle(example)
-    assert alerts(example, MERGE_FAILED)
+    assert alerts(example, "DISK_MERGE_FAILED")
 
 
 def test_a_merged_image_that_could_not_be_deleted_is_deleted_later() -> None:
@@ -297,7 +296,7 @@ def test_a_merged_image_that_could_not_be_deleted_is_deleted_later() -> None:
 def test_a_deep_chain_raises_one_alert_until_it_is_short_again() -> None:
     def measure(example: Example) -> list[str]:
         example.record(decide_deep_chains(example.pool, example.next_context("depth")), MASTER)
-        return alerts(example, CHAIN_TOO_DEEP)
+        return alerts(example, "DISK_CHAIN_TOO_DEEP")
 
     assert not measure(chain(*[0] * (ALERT_DEPTH - 2)))
     example = chain(*[0] * (ALERT_DEPTH - 1))

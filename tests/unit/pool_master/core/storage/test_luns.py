@@ -16,6 +16,7 @@ from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol import messages
 from shared.storage.luns import LunPath
 from shared.xenapi.refs import SrRef, derive_ref
+from tests.support.controllers import active_alerts
 from tests.support.facts import HOST, host_described, host_ref, live_host, vm_created, vm_started
 from tests.support.luns import (
     CAPABILITIES,
@@ -73,7 +74,7 @@ def pbd_on(example: Example, number: int) -> Pbd:
 
 
 def alerts(example: Example, name: str) -> list[str]:
-    return [alert.body for alert in example.pool.alerts.values() if alert.name == name]
+    return [alert.body for alert in active_alerts(example, name)]
 
 
 def report(example: Example, number: int, **changes: Any) -> Example:
@@ -290,7 +291,7 @@ def test_a_failed_path_is_shown_and_raises_an_alert() -> None:
     assert "1 of 2 paths to disks. These paths have failed: p1" in one
     assert "pause" in none
     report(example, 1, lun_paths=paths(True, True))
-    assert len(alerts(example, "MULTIPATH_RESTORED")) == 1
+    assert [x.name for x in example.pool.alerts.values()].count("MULTIPATH_RESTORED") == 1
     example.and_given(sev.PbdDetached(pbd=pbd_on(example, 1).ref))
     assert (pbd_on(example, 1).paths, pbd_on(example, 1).other_config) == ({}, {})
 
@@ -299,4 +300,4 @@ def test_a_path_that_fails_repeatedly_raises_few_alerts() -> None:
     example = with_sr(1)
     for turn in range(40):
         report(example.after(10), 1, lun_paths=paths(True, turn % 2 == 0))
-    assert len(alerts(example, "MULTIPATH_PERIODIC_ALERT")) == 5
+    assert [x.name for x in example.pool.alerts.values()].count("MULTIPATH_PERIODIC_ALERT") == 5

@@ -22,6 +22,7 @@ from shared.protocol.sr_access import CLEAR_KEYS, HEARTBEAT_VOLUME, SrRequest, S
 from shared.storage.luns import Reservation
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import VdiRef, derive_ref
+from tests.support.controllers import active_alerts
 from tests.support.facts import (
     OTHER_VM,
     OTHER_VM_UUID,
@@ -146,7 +147,7 @@ class San:
         assert self.claim(2) == GRANTED
 
     def alerts(self) -> list[str]:
-        return [alert.name for alert in self.pool.alerts.values() if alert.name.startswith("SR_")]
+        return [alert.name for alert in active_alerts(self.example) if alert.name.startswith("SR_")]
 
     def restore(self) -> None:
         hosts = tuple(host_ref(number) for number in (1, 2, 3))

@@ -4,7 +4,6 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.apply.alerts import OVERCOMMITTED
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
@@ -22,6 +21,7 @@ from shared.protocol.storage import (
     ScanStorage,
 )
 from shared.xenapi.refs import VdiRef, derive, derive_ref
+from tests.support.controllers import active_alerts
 from tests.support.facts import GIB, HOST, HOST_2, VM, a_pool, host_described, task, vm_started
 from tests.support.spec import Example, given
 from tests.support.storage import (
@@ -221,7 +221,7 @@ def test_sr_overcommitment_raises_one_alert_until_it_ends() -> None:
     def looked(example: Example) -> list[tuple[str, str]]:
         example.record(decide_overcommit(example.pool, example.next_context("look")), MASTER)
         assert decide_overcommit(example.pool, example.next_context("look")) == []
-        return [(alert.name, alert.obj_uuid) for alert in example.pool.alerts.values()]
+        return [(alert.name, alert.obj_uuid) for alert in active_alerts(example)]
 
     disk = vdi_created(virtual_size=60 * GIB)
     snapshot = with_changes(vdi_created(OTHER_VDI, virtual_size=60 * GIB), snapshot_of=VDI)
@@ -229,7 +229,7 @@ def test_sr_overcommitment_raises_one_alert_until_it_ends() -> None:
     assert looked(example) == []
     example.and_given(vdi_created(VdiRef("OpaqueRef:third"), virtual_size=60 * GIB))
     told = looked(example)
-    assert told == [(OVERCOMMITTED, record(example, "SR", SR)["uuid"])]
+    assert told == [("SR_OVERCOMMITTED", record(example, "SR", SR)["uuid"])]
     (alert,) = example.pool.alerts.values()
     assert "can grow to 120 GiB, but its capacity is 100 GiB" in alert.body
     example.when_called("message.destroy", alert.ref).then_apply()

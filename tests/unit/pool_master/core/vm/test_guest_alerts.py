@@ -10,14 +10,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.state.alert import AlertsDismissed
 from pool_master.core.state.network import NetworkConfig, VifConfig
-from pool_master.core.vm.guest_alerts import (
-    DUPLICATE,
-    FULL,
-    NOT_DUPLICATE,
-    NOT_FULL,
-    decide_address_alerts,
-    decide_filesystem_alerts,
-)
+from pool_master.core.vm.guest_alerts import decide_address_alerts, decide_filesystem_alerts
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.guest_limits import GUEST_ALERTS
 from shared.xenapi.enums import VifLockingMode
@@ -40,7 +33,7 @@ def check(example: Example, percents: dict[str, int]) -> tuple[int, int]:
     """Check the usage by mount point; return the number of alerts about full and recovered ones."""
     usage = {VM: [Filesystem(name, used, 100) for name, used in percents.items()]}
     run_until_stable(example, partial(decide_filesystem_alerts, usage=usage))
-    return len(alerts(example, FULL)), len(alerts(example, NOT_FULL))
+    return len(alerts(example, "VM_FILESYSTEM_FULL")), len(alerts(example, "VM_FILESYSTEM_OK"))
 
 
 def test_a_file_system_alert_has_hysteresis_and_an_end() -> None:
@@ -68,7 +61,7 @@ def test_file_system_alerts_are_postponed_above_the_rate_limit() -> None:
     example = given(*a_pool(1), *running())
     for number in range(20):
         check(example.after(15), {f"/{number}": 100})
-    assert len(alerts(example, FULL)) == GUEST_ALERTS.burst
+    assert len(alerts(example, "VM_FILESYSTEM_FULL")) == GUEST_ALERTS.burst
     assert check(example.after(GUEST_ALERTS.interval_s), {"/": 100})[0] == GUEST_ALERTS.burst + 1
 
 
@@ -109,7 +102,7 @@ def pool_with(*events: ev.Event) -> Example:
 def duplicates(example: Example, after_s: float = 60) -> list[str]:
     """Return the names of the VMs with address alerts after this time."""
     run_until_stable(example.after(after_s), decide_address_alerts)
-    return [body.split()[0] for body in alerts(example, DUPLICATE)]
+    return [body.split()[0] for body in alerts(example, "VM_DUPLICATE_ADDRESS")]
 
 
 @pytest.mark.parametrize(
@@ -119,14 +112,14 @@ def test_each_vm_gets_one_alert_that_does_not_name_the_other(resolution: ev.Even
     example = pool_with(*guest("original"), *guest("clone", host=HOST_2))
     assert duplicates(example, 35) == [], "an address may be moving between the VMs"
     assert duplicates(example) == duplicates(example) == ["original", "clone"]
-    first, second = alerts(example, DUPLICATE)
+    first, second = alerts(example, "VM_DUPLICATE_ADDRESS")
     assert f"{ADDRESS} in lan" in first
     assert "clone" not in first
     assert "original" not in second
     duplicates(example.and_given(reports("clone", ADDRESS, live=False)))
-    assert alerts(example, NOT_DUPLICATE) == [], "a silent guest agent ends nothing"
+    assert alerts(example, "VM_DUPLICATE_ADDRESS_ENDED") == [], "a silent guest agent ends nothing"
     duplicates(example.and_given(resolution))
-    assert len(alerts(example, NOT_DUPLICATE)) == 2
+    assert len(alerts(example, "VM_DUPLICATE_ADDRESS_ENDED")) == 2
 
 
 NO_CONFLICTS: Final = {

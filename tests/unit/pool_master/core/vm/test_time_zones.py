@@ -12,7 +12,7 @@ from pool_master.core.api.alerts.notifications import summary_day
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.power_schedules import decide_power_schedules
 from pool_master.core.state.savepoint import encode_pool
-from pool_master.core.vm.time_zones import UNKNOWN_ZONE_ALERT, decide_unknown_zones
+from pool_master.core.vm.time_zones import decide_unknown_zones
 from shared.protocol.codec import datetime_from_us
 from shared.schedules import time_zones
 from shared.settings.definitions import SUMMARY_AT
@@ -164,7 +164,7 @@ def test_a_master_without_the_zone_stops_no_vm_at_the_utc_hour() -> None:
 def test_a_master_without_the_zone_replays_the_log_backs_up_and_raises_an_alert() -> None:
     example = with_schedules(BERLIN)
     run_until_stable(example, decide_power_schedules, decide_unknown_zones)
-    assert alerts(example, UNKNOWN_ZONE_ALERT) == []
+    assert alerts(example, "TIME_ZONE_UNKNOWN") == []
     with without_zone_database():
         replayed = given(*(recorded.event for recorded in example.log))
         assert encode_pool(replayed.pool) == encode_pool(example.pool)
@@ -179,7 +179,7 @@ def test_a_master_without_the_zone_replays_the_log_backs_up_and_raises_an_alert(
             POOL,
             BACKUPS | {"time_zone": BERLIN, "verify": "0"},
         )
-    (text,) = alerts(example, UNKNOWN_ZONE_ALERT)
+    (text,) = alerts(example, "TIME_ZONE_UNKNOWN")
     assert f"{BERLIN}, which is used by the backup schedule, the snapshot schedule often" in text
 
 

@@ -95,6 +95,21 @@ def test_tasks_alerts_and_snapshots_go_with_their_vm(teams: Teams) -> None:
     assert all(ref in anna.call(f"{name}.get_all") for name, ref in parts.items())
 
 
+@pytest.mark.parametrize("scope", [(), (WEB,)], ids=["pool-wide", "scoped"])
+def test_an_administrator_of_vms_cannot_resolve_an_alert(
+    teams: Teams, scope: tuple[str, ...]
+) -> None:
+    call, anna = teams.pool.call, teams.user("anna", Role.VM_ADMIN, *scope)
+    uuid = call("VM.get_uuid", teams.web)
+    alert = call("message.create", "VM_FILESYSTEM_FULL", "3", "VM", uuid, "")
+    for request in (
+        ("message.create", "VM_FILESYSTEM_OK", "4", "VM", uuid, ""),
+        ("message.resolve", "VM_FILESYSTEM_FULL", uuid),
+    ):
+        assert anna.refusal(*request)[0] == "RBAC_PERMISSION_DENIED"
+    assert call("message.get_record", alert)["status"] == "active"
+
+
 def test_only_a_pool_admin_changes_the_fields_that_define_scopes(teams: Teams) -> None:
     (group, selector), web, db = new_group(teams), teams.web, teams.db
     anna = teams.user("anna", Role.VM_ADMIN, WEB, "folder:/shop", selector)

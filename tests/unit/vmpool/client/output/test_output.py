@@ -247,24 +247,6 @@ def test_templates_and_snapshots_are_not_halted_vms_nor_control_domains_listed()
     assert view.count_states(rows) == {}
 
 
-def test_a_vm_waits_for_its_storage_until_an_alert_ends_that() -> None:
-    told = [
-        ("VM_DISK_ERROR", "full", "vda: no space"),
-        ("VM_STORAGE_STALLED", "stuck", "/srv"),
-        ("VM_PAUSED", "full", ""),
-        ("VM_DISK_ERROR", "well", "vda: I/O error"),
-        ("VM_UNPAUSED", "well", ""),
-    ]
-    alerts = {
-        str(place): {"name": name, "obj_uuid": vm, "about": about}
-        for place, (name, vm, about) in enumerate(told)
-    }
-    assert view.storage_errors(alerts) == {
-        "full": "vda: no space",
-        "stuck": "/srv",
-    }
-
-
 def test_hosts_say_whether_they_live_and_what_they_promised() -> None:
     hosts = {**HOSTS, "h4": {**host_of("resting"), "enabled": False, "metrics": "m-alive"}}
     rows = {row.name: row for row in view.host_rows(hosts, METRICS, {"h1": MIB}, "h1")}

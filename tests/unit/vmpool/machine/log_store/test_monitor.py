@@ -11,6 +11,7 @@ from shared.messaging.bus import BusUnavailable
 from shared.messaging.stores import StoreState, fetch_store_state
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
+from tests.support.store_alerts import QueuedAlerts
 from vmpool.machine.log_store import monitor as store_keeper
 from vmpool.machine.log_store.files import StoreScanner
 from vmpool.machine.log_store.monitor import StoreMonitor
@@ -60,20 +61,18 @@ async def test_no_damage_is_reported_during_the_first_scan_and_alerts_give_the_r
     tmp_path: Path,
 ) -> None:
     bus = MemoryBus(MemoryBroker(random.Random(1)), "n1")
-    told: asyncio.Queue[str] = asyncio.Queue()
-
-    async def tell(_alert: str, text: str) -> None:
-        await told.put(text)
-
+    alerts = QueuedAlerts()
     files = LongStore(tmp_path, gapless=TOPICS.log_stream)
-    keeper = StoreMonitor("n1", files, bus, TOPICS, repair_method=Unrepairable(), send_alert=tell)
+    keeper = StoreMonitor(
+        "n1", files, bus, TOPICS, repair_method=Unrepairable(), pool_alerts=alerts
+    )
     running = asyncio.create_task(keeper.run())
     try:
         async with asyncio.timeout(300.0):
             assert await told_to_others(bus) == ""
             files.is_read.set()
-            assert "is damaged: a bit" in await told.get()
-            assert "has not been repaired: no other is there" in await told.get()
+            assert "is damaged: a bit" in await alerts.next_text()
+            assert "has not been repaired: no other is there" in await alerts.next_text()
             assert await told_to_others(bus) == "a bit"
     finally:
         files.is_read.set()
@@ -85,17 +84,13 @@ async def test_a_nats_server_that_just_starts_is_not_damaged_and_is_asked_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_keeper, "SCAN_INTERVAL_S", 0.0)
-    told: asyncio.Queue[str] = asyncio.Queue()
-
-    async def tell(_alert: str, text: str) -> None:
-        await told.put(text)
-
+    alerts = QueuedAlerts()
     bus, mending = MemoryBus(MemoryBroker(random.Random(1)), "n1"), Unrepairable()
     mending.silent = 3
     files = StoreScanner(tmp_path, gapless=TOPICS.log_stream)
-    keeper = StoreMonitor("n1", files, bus, TOPICS, repair_method=mending, send_alert=tell)
+    keeper = StoreMonitor("n1", files, bus, TOPICS, repair_method=mending, pool_alerts=alerts)
     async with in_background(keeper.run), asyncio.timeout(60.0):
         while mending.silent:  # noqa: ASYNC110 - nobody tells
             await asyncio.sleep(0.01)
         monkeypatch.setattr(files, "scan", lambda: StoreState(damage="a bit"))
-        assert "is damaged: a bit" in await told.get()
+        assert "is damaged: a bit" in await alerts.next_text()

@@ -11,10 +11,11 @@ from pool_master.shell.process.nats_server import SUPPORTED_SERIES
 from shared.messaging.stores import fetch_store_state
 from shared.process.background import in_background
 from tests.support.http import LOOPBACK
+from tests.support.store_alerts import QueuedAlerts
 from tests.unit.vmpool.machine.log_store.test_monitor import TOPICS, Unrepairable
 from vmpool.machine.doctor.local_master import check_log_store
 from vmpool.machine.log_store.files import StoreScanner
-from vmpool.machine.log_store.monitor import UNSUPPORTED, StoreMonitor
+from vmpool.machine.log_store.monitor import StoreMonitor
 from vmpool.machine.log_store.server_version import ServerVersion
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
@@ -58,16 +59,12 @@ async def test_only_the_store_of_a_supported_version_is_repaired(
 ) -> None:
     install(prefix, version)
     bus, mending = MemoryBus(MemoryBroker(random.Random(1)), "n1"), CountedRepairs()
-    alerts: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
-
-    async def create_alert(name: str, text: str) -> None:
-        await alerts.put((name, text))
-
+    alerts = QueuedAlerts()
     files = StoreScanner(prefix, gapless=TOPICS.log_stream)
-    keeper = StoreMonitor("n1", files, bus, TOPICS, repair_method=mending, send_alert=create_alert)
+    keeper = StoreMonitor("n1", files, bus, TOPICS, repair_method=mending, pool_alerts=alerts)
     async with in_background(keeper.run), asyncio.timeout(60.0):
-        name, text = await alerts.get()
-        assert (name, mending.repairs) == (UNSUPPORTED, 0)
+        alert, text = await alerts.queue.get()
+        assert (alert.name, mending.repairs) == ("LOG_STORE_UNSUPPORTED", 0)
         assert f"is {version}," in text
         # Other machines, including those with an older vmpool, do not rely on this store.
         assert (await fetch_store_state(bus, TOPICS, "n1", is_urgent=True, timeout_s=60.0)).damage

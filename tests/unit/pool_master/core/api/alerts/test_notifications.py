@@ -134,6 +134,7 @@ def test_a_summary_is_sent_once_a_day() -> None:
     assert notice.text.splitlines() == [
         "Hosts: 1 of 2 are live; not live: host-1",
         "VMs: 1 of 1 are running",
+        "Active alerts: HA_HOST_FAILED (1)",
         "Alerts in the last 24 hours: HA_HOST_FAILED (1)",
     ]
     example.and_given(
@@ -143,3 +144,10 @@ def test_a_summary_is_sent_once_a_day() -> None:
     early = datetime(2024, 4, 21, 6, 59, tzinfo=UTC)
     assert noticed(example, at=at, now=early) is None
     assert noticed(example, at=at, now=early + timedelta(minutes=1)) is not None
+
+
+def test_an_alert_that_was_resolved_before_it_was_sent_is_marked() -> None:
+    example = started().and_given(ev.HostDeclaredDead(host=HOST_2, evidence="burnt"))
+    first, second = noticed(example), noticed(example.and_given(ev.HostBecameLive(host=HOST_2)))
+    marks = [x is not None and "HA_HOST_FAILED (resolved)" in x.text for x in (first, second)]
+    assert marks == [False, True]

@@ -17,7 +17,7 @@ from shared.xenapi.enums import BackupState, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.jobs import BackupTargetJob, JobStatus
 from shared.xenapi.refs import TaskRef
-from shared.xenapi.vm_keys import BACKED_UP, BACKUP_FAILED, RESTORE_POINT_FORMAT
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support.facts import ALICE, POOL, VM, VM_UUID, a_pool, task, vm_created
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
@@ -125,13 +125,13 @@ def test_a_backup_failure_alert_is_followed_by_one_recovery_alert() -> None:
 
     seen(example)
     assert again() == "", "nobody was told anything"
-    said(BACKUP_FAILED)
-    said(BACKED_UP, "weekly")
+    said("VM_BACKUP_FAILED")
+    said("VM_BACKED_UP", "weekly")
     assert again() == "", "the last one was made before"
     example.after(1)
     made = seen(example)
     assert again() == made
-    said(BACKED_UP)
+    said("VM_BACKED_UP")
     seen(example.after(1))
     assert again() == "", "they know"
 

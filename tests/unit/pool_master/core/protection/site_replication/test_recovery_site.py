@@ -12,12 +12,8 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.protection.host_replication.controller import decide_replication
-from pool_master.core.protection.site_replication.primary_site import (
-    SWITCHOVER_ALERT,
-    SWITCHOVER_REQUEST_TIMEOUT,
-)
+from pool_master.core.protection.site_replication.primary_site import SWITCHOVER_REQUEST_TIMEOUT
 from pool_master.core.protection.site_replication.recovery_site import (
-    REPLICAS_REFUSED_ALERT,
     complete_replicas,
     decide_replica_retention,
 )
@@ -217,7 +213,7 @@ def test_a_full_sr_refuses_replicas_deletes_none_and_alerts_daily() -> None:
             example.after(after_s).pool, example.next_context("prune")
         )
         assert [x.name for x in events if isinstance(x, AlertRaised)] == [
-            REPLICAS_REFUSED_ALERT
+            "SITE_REPLICAS_REFUSED"
         ] * told
         example = example.and_given(*events)
 
@@ -248,7 +244,7 @@ def test_a_switchover_request_lasts_while_it_is_renewed() -> None:
     example = a_replicated_vm(*[vm_started()])
     assert not work(example).is_awaited
     outcome = example.when_called("VM.switch_over", VM)
-    assert [x.name for x in outcome.events if isinstance(x, AlertRaised)] == [SWITCHOVER_ALERT]
+    assert [x.name for x in outcome.events if isinstance(x, AlertRaised)] == ["VM_SWITCHED_OVER"]
     example = outcome.then_apply()
     until = example.answer("VM.get_site_replication", VM)["handover_until"]
     example.when_called("VM.switch_over", VM).then_nothing_new()

@@ -8,12 +8,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.protection.snapshot_schedules.runs import (
-    BUSY_TIMEOUT,
-    FAILED_ALERT,
-    MISSED_ALERT,
-    decide_snapshots,
-)
+from pool_master.core.protection.snapshot_schedules.runs import BUSY_TIMEOUT, decide_snapshots
 from pool_master.core.state.schedule import SnapshotRun
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.vm import Vm
@@ -109,7 +104,7 @@ def test_manual_blocked_and_other_schedules_snapshots_are_not_deleted() -> None:
     example.when_called("VM.add_to_blocked_operations", pinned, "destroy", "keep").then_apply()
     hours(example, 2)
     assert names(example) == ["mine", "20 13:00", "20 14:00", "20 16:00"]
-    assert alerts(example, FAILED_ALERT) == []
+    assert alerts(example, "VMSS_SNAPSHOT_FAILED") == []
 
 
 def test_a_failure_deletes_nothing_raises_an_alert_and_does_not_block_other_vms() -> None:
@@ -119,20 +114,22 @@ def test_a_failure_deletes_nothing_raises_an_alert_and_does_not_block_other_vms(
     example.when_called("VM.set_snapshot_schedule", OTHER_VM, VMSS).then_apply()
     work(example.after(HOUR_S), fails_with="SR_FULL")
     assert (names(example), names(example, OTHER_VM)) == (["20 13:00", "20 14:00"], ["20 15:00"])
-    assert alerts(example, FAILED_ALERT) == ["Schedule often: no snapshot of vm was taken: SR_FULL"]
+    assert alerts(example, "VMSS_SNAPSHOT_FAILED") == [
+        "Schedule often: no snapshot of vm was taken: SR_FULL"
+    ]
 
 
 def test_one_run_catches_up_on_missed_times_with_an_alert() -> None:
     example = scheduled()
     work(example.after(5.5 * HOUR_S))
-    assert (names(example), len(alerts(example, MISSED_ALERT))) == (["20 17:30"], 1)
+    assert (names(example), len(alerts(example, "VMSS_SNAPSHOT_MISSED_EVENT"))) == (["20 17:30"], 1)
 
 
 def test_times_missed_while_disabled_are_not_caught_up() -> None:
     example = scheduled(enabled=False)
     hours(example, 2)
     work(example.after(60).when_called("VMSS.set_enabled", VMSS, True).then_apply())
-    assert (names(example), alerts(example, MISSED_ALERT)) == ([], [])
+    assert (names(example), alerts(example, "VMSS_SNAPSHOT_MISSED_EVENT")) == ([], [])
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])
@@ -141,7 +138,10 @@ def test_a_busy_vm_is_waited_for_up_to_a_limit(is_in_time: bool) -> None:
     hours(example, 1)
     work(example.after(BUSY_TIMEOUT.total_seconds() - (60 if is_in_time else 0)))
     work(example.and_given(ev.TaskFailed(task=task(90), error_info=("INTERNAL_ERROR",))))
-    assert (len(names(example)), len(alerts(example, FAILED_ALERT))) == (is_in_time, not is_in_time)
+    assert (len(names(example)), len(alerts(example, "VMSS_SNAPSHOT_FAILED"))) == (
+        is_in_time,
+        not is_in_time,
+    )
 
 
 def test_snapshot_now_ends_when_they_are_taken_and_leaves_the_times_as_they_are() -> None:

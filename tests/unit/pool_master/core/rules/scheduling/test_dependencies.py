@@ -10,7 +10,7 @@ from pool_master.core.maintenance.evacuation_steps import decide_evacuations
 from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.vm.readiness import NOT_READY_ALERT, decide_readiness, port_probe_for
+from pool_master.core.vm.readiness import decide_readiness, port_probe_for
 from shared.protocol.requests.metrics import ProbePort
 from shared.xenapi.refs import derive
 from tests.support.controllers import alerts, context_of, run_until_stable
@@ -104,10 +104,10 @@ def test_the_wait_for_a_vm_that_is_never_ready_times_out_with_one_alert() -> Non
     example = after_power_failure(*runs("app", "db"), *runs("db", keys={"ready-wait-s": "40"}))
     starts(example, "db")
     port_answers(example.after(39))
-    assert (acting(example), alerts(example, NOT_READY_ALERT)) == ([], [])
+    assert (acting(example), alerts(example, "VM_READINESS_TIMEOUT")) == ([], [])
     port_answers(example.after(1))
     assert decide_readiness(example.pool, context_of(example), []) == []
-    assert (acting(example), len(alerts(example, NOT_READY_ALERT))) == (["app"], 1)
+    assert (acting(example), len(alerts(example, "VM_READINESS_TIMEOUT"))) == (["app"], 1)
 
 
 def test_a_chain_starts_link_by_link_however_long_each_takes_and_whatever_its_order() -> None:
