@@ -1,6 +1,7 @@
 """Generates the reference pages and example configurations from the code (`poe docs`).
 
-The facts come from the API's data model, the configuration classes, the settings and the metrics.
+The facts come from the API's data model, the configuration classes, the settings, the metrics and
+the catalog of alerts.
 The output is deterministic, and the page of a removed class is deleted. tests/test_docs.py fails if
 a generated file is out of date.
 """
@@ -41,6 +42,8 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.pool import Pool
 from pool_master.shell.metrics.prometheus import metrics_registry
 from pool_master.shell.process.metrics import Metrics as MasterMetrics
+from shared.alerts import catalog
+from shared.alerts.alert_type import AlertType, Kind, Link
 from shared.protocol.requests.metrics import MetricRows
 from shared.settings.definitions import SETTINGS, settings_of
 from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
@@ -50,6 +53,7 @@ from vmpool.machine.config.nats_config import ServerSettings, nats_config
 ROOT: Final = Path(__file__).parents[1]
 API: Final = Path("docs/api")
 CLIENTS: Final = Path("docs/reference/clients.md")
+ALERTS: Final = Path("docs/reference/alerts.md")
 FIELD_HEADER: Final = ("field", "type", "qualifier", "default", "description")
 ACCESSOR_HEADER: Final = ("method", "parameters", "returns", "role", "errors")
 NATS_URLS: Final = [f"nats://nats{number}:4222" for number in (1, 2, 3)]
@@ -83,6 +87,7 @@ TIMES_HEADER: Final = (
 EMPTY: Final = {name: doc for name, doc, _ in EMPTY_CLASSES}
 GENERATED: Final = "<!-- Written by `poe docs` from the code: change it there. -->"
 FROM_HERE: Final = "<!-- From here on written by `poe docs` from the code: change it there. -->"
+BY_HAND: Final = "<!-- From here on written by hand. -->"
 LINE_WIDTH: Final = 100
 # Do not wrap inside a link or a code span, or before a word that would start a Markdown block.
 UNBREAKABLE: Final = re.compile(r"\[[^\]]*\]\([^)]*\)|`[^`]*`| (?:[-+*>#]|\d+[.)] )")
@@ -97,6 +102,8 @@ def pages() -> dict[Path, str]:
     files[API / "vm-fields.md"] = _effects_page()
     files[API / "coverage.md"] = _coverage_page()
     files[CLIENTS] = _clients_page()
+    files[ALERTS] = _alerts_page()
+    files[Path("ui/src/alerts/catalog.ts")] = _alert_constants()
     files[Path("docs/errors.txt")] = format_errors_file()
     files[Path("docs/reference/configuration.md")] = _configuration_page()
     files[Path("docs/reference/settings.md")] = _settings_page()
@@ -303,6 +310,53 @@ def _plain(value: Any) -> Any:
             return [_plain(item) for item in value]
         case _:
             return value
+
+
+# --- the alerts
+
+
+def _alerts_page() -> str:
+    """Return the page about alerts, with the catalog between its hand-written parts regenerated."""
+    head, _, rest = (ROOT / ALERTS).read_text(encoding="utf-8").partition(FROM_HERE)
+    sections = (
+        f"## {topic.title}\n\n"
+        + _wrap_markdown("\n".join(map(_alert_item, _problems_first(topic.types))))
+        for topic in catalog.TOPICS
+    )
+    return "\n\n".join([head + FROM_HERE, *sections, rest[rest.index(BY_HAND) :]])
+
+
+def _problems_first(types: Sequence[AlertType]) -> list[AlertType]:
+    return sorted(types, key=lambda each: each.kind is Kind.INFORMATION)
+
+
+def _alert_item(alert: AlertType) -> str:
+    endings = [f"by `{each}`" for each in alert.resolved_by]
+    endings += [f"when {alert.until}"] if alert.until else []
+    ending = {
+        Kind.CONDITION: f"Resolved {', or '.join(endings)}.",
+        Kind.NOTICE: "Active until dismissed.",
+        Kind.INFORMATION: "",
+    }[alert.kind]
+    kind = ", informational" if alert.kind is Kind.INFORMATION else ""
+    text = " ".join(filter(None, (alert.description, alert.remedy, ending)))
+    return f"- `{alert}` (priority {alert.priority}{kind}): {text}"
+
+
+def _alert_constants() -> str:
+    """Return the names and the links of the alerts as a TypeScript module for the web UI."""
+    types = catalog.ALERT_TYPES.values()
+    lines = [
+        "// Written by `poe docs` from shared/alerts: change it there.\n",
+        *(f'export const {x} = "{x}";' for x in types),
+        "\nexport type Link =",
+        "\n".join(f'  | "{link}"' for link in Link) + ";",
+        "\n/** The link or button beside each alert. The default leads to the alert's object. */",
+        "export const LINKS: Partial<Record<string, Link>> = {",
+        *(f'  {x}: "{x.link}",' for x in types if x.link is not Link.OBJECT),
+        "};",
+    ]
+    return "\n".join(lines) + "\n"
 
 
 # --- the configuration

@@ -9,8 +9,8 @@ import { IconButton } from "../icon";
 import { SeverityIcon, type Tone } from "../severity";
 import { TextWithCode } from "../text-with-code";
 import { formatInstant, formatTimeOrDate } from "../time";
-import { severityOf } from "./alert-state";
-import { remedyFor, type Remedy } from "./remedies";
+import { severityOf } from "./alert-lists";
+import { remedyFor, type Remedy } from "./alert-links";
 import { formatCount, parseTime } from "../model/view";
 
 export const textOf = (alert: Alert): string => alert.body || alert.name;

@@ -10,7 +10,7 @@ import { Badge, SEVERITIES, SEVERITY_LABELS } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { formatMoment } from "../time";
-import { activeAlerts, allAlerts, severityOf } from "./alert-state";
+import { activeAlerts, allAlerts, severityOf } from "./alert-lists";
 import { AlertActions, AlertText, groupAlerts, textOf } from "./alert-rows";
 import { formatCount, parseTime } from "../model/view";
 

@@ -9,7 +9,8 @@ import { FormDialog } from "../form-dialog";
 import { RequirePermission } from "../require-permission";
 import { Notice } from "../severity";
 import { formatMoment } from "../time";
-import { activeAlerts, severityOf } from "../alerts/alert-state";
+import { activeAlerts, severityOf } from "../alerts/alert-lists";
+import { LINKS, VM_BACKUPS_COPIED } from "../alerts/catalog";
 import { groupAlerts, textOf } from "../alerts/alert-rows";
 import { TextWithCode } from "../text-with-code";
 import { NEW, ScheduleForm } from "./backup-schedule-form";
@@ -64,7 +65,7 @@ export function Backups() {
 /** The most urgent alerts about backups. Their buttons on the dashboard lead to this view. */
 function BackupAlerts() {
   const groups = groupAlerts(
-    activeAlerts.value.filter(({ name }) => name.startsWith("VM_BACKUP_")),
+    activeAlerts.value.filter(({ name }) => LINKS[name] === "backups"),
   ).slice(0, ALERTS_SHOWN_MAX);
   if (groups.length === 0) return null;
   return (
@@ -130,7 +131,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
  */
 function OffsiteCopyStatus() {
   const copies = [...records.message.value.values()].filter(
-    ({ name }) => name === "VM_BACKUPS_COPIED",
+    ({ name }) => name === VM_BACKUPS_COPIED,
   );
   const last = copies.at(-1);
   return last ? (

@@ -5,9 +5,10 @@
 import { records } from "../api/live";
 import type { Master } from "../api/records";
 import { connection } from "../api/xenapi";
-import { activeAlerts, severityOf } from "../alerts/alert-state";
+import { activeAlerts, severityOf } from "../alerts/alert-lists";
 import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../alerts/alert-rows";
-import type { Remedy } from "../alerts/remedies";
+import type { Remedy } from "../alerts/alert-links";
+import { HA_HOST_FAILED, HA_POOL_OVERCOMMITTED, MASTER_DEGRADED } from "../alerts/catalog";
 import { statusOf } from "../host/unresponsive";
 import {
   formatCount,
@@ -39,7 +40,7 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
       severity: hasFailed(host) ? "critical" : "warning",
       text: `Host ${host.name_label} is ${statusOf(host)}.`,
       remedy,
-      alert: `HA_HOST_FAILED ${host.uuid}`,
+      alert: `${HA_HOST_FAILED} ${host.uuid}`,
     };
   }
   const remedy = { label: "View pool", to: linkTo({ view: "pool" }) };
@@ -49,7 +50,7 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
         severity: "warning",
         text: `Master ${name}: ${error || state}`,
         remedy,
-        alert: `MASTER_DEGRADED ${pool.value?.uuid}`,
+        alert: `${MASTER_DEGRADED} ${pool.value?.uuid}`,
       };
   }
   if (pool.value?.ha_enabled && pool.value.ha_overcommitted) {
@@ -57,7 +58,7 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
       severity: "warning",
       text: "The pool tolerates fewer host failures than configured.",
       remedy,
-      alert: `HA_POOL_OVERCOMMITTED ${pool.value.uuid}`,
+      alert: `${HA_POOL_OVERCOMMITTED} ${pool.value.uuid}`,
     };
   }
   for (const sr of records.sr.value.values()) {

@@ -9,7 +9,7 @@ import { returnToPresent, isTimelineOpen } from "../history/moment";
 import { Icon, IconButton, Logo } from "../icon";
 import { OtherMasterLinks } from "../other-master-links";
 import { toggleTheme } from "../theme";
-import { activeAlerts, severityOf } from "../alerts/alert-state";
+import { activeAlerts, severityOf } from "../alerts/alert-lists";
 import { groupAlerts } from "../alerts/alert-rows";
 import { currentView, isPaletteOpen, NAVIGATION } from "./navigation";
 import { query } from "../model/search";
