@@ -18,8 +18,6 @@ from pool_master.core.apply.backup import vm_backup_ref
 from pool_master.core.ha.planner import ALIVE, RESTART
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
-from pool_master.core.protection.backup.schedules import overdue_backups
-from pool_master.core.protection.backup.scrubs import overdue_scrubs
 from pool_master.core.protection.status import active_replications, destination_pool
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import has_object, resolve
@@ -235,15 +233,9 @@ def _is_damage_forgotten(pool: Pool, alert: Alert, now: datetime) -> bool:
     return not any(point.damage for record in records if record for point in record.points)
 
 
-def _has_no_overdue_backup(pool: Pool, alert: Alert, now: datetime) -> bool:
-    return not overdue_backups(pool, alert.about, now)
-
-
-def _has_no_overdue_scrub(pool: Pool, alert: Alert, now: datetime) -> bool:
-    # No scrub counts as overdue while the clock is in doubt.
-    is_unknown = bool(pool.record.retention_hold)
-    is_scheduled = alert.about in pool.record.schedules
-    return not is_scheduled or not (is_unknown or overdue_scrubs(pool, alert.about, now))
+def _is_schedule_removed(pool: Pool, alert: Alert, _now: datetime) -> bool:
+    # The job that runs a schedule resolves its other alerts, because that needs a scan of all VMs.
+    return alert.about not in pool.record.schedules
 
 
 _HAS_WORKING_FENCE_DEVICE: Final = _of_host(lambda _pool, host, _: not host.failed_fence_device)
@@ -294,8 +286,8 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.SITE_REPLICAS_REFUSED: _of_sr(_accepts_replicas),
     catalog.SITE_CLOCK_SKEW: _is_site_unused,
     catalog.VM_BACKUP_FAILED: _is_backup_unscheduled,
-    catalog.VM_BACKUP_OVERDUE: _has_no_overdue_backup,
+    catalog.VM_BACKUP_OVERDUE: _is_schedule_removed,
     catalog.VM_BACKUP_DAMAGED: _is_damage_forgotten,
-    catalog.VM_BACKUP_SCRUB_OVERDUE: _has_no_overdue_scrub,
+    catalog.VM_BACKUP_SCRUB_OVERDUE: _is_schedule_removed,
     catalog.VM_SHUTDOWN: _of_vm(lambda pool, vm, alert: not _is_halted(pool, vm, alert)),
 }

@@ -18,7 +18,7 @@ from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scru
 from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.state.pool import Pool
-from pool_master.shell.leader.alerts import raise_alert
+from pool_master.shell.leader.alerts import raise_alert, resolve_alerts
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.alerts import catalog
 from shared.alerts.alert_type import NOTE
@@ -54,15 +54,7 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
                 )
                 context = _context(writer, f"backup/{name}/{due}", "Scheduled backup", now)
                 await _submit_if_due(writer, context, name, decide_scheduled_backup)
-                overdue = overdue_backups(writer.pool, name, now)
-                day, known = reported.get(name, (now.date(), set()))
-                if overdue and not (day == now.date() and known.issuperset(overdue)):
-                    await _alert_overdue_backups(
-                        writer, name, last_due(scheduled.settings, now), overdue
-                    )
-                    reported[name] = now.date(), {*overdue}
-                elif not overdue:
-                    reported.pop(name, None)
+            await _check_overdue_backups(writer, name, now, reported)
             await _run_scrub_schedule(writer, name, now)
             if last_backup := backup_that_resolves_alert(writer.pool, name, now):
                 text = (
@@ -73,6 +65,21 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
                 await raise_alert(
                     writer, catalog.VM_BACKED_UP, command_id, text, about=name, priority=NOTE
                 )
+
+
+async def _check_overdue_backups(
+    writer: Writer, name: str, now: datetime, reported: ReportedOverdue
+) -> None:
+    """Raise the alert about the schedule's overdue backups if it is due, or resolve it."""
+    overdue = overdue_backups(writer.pool, name, now)
+    day, known = reported.get(name, (now.date(), set()))
+    if not overdue:
+        reported.pop(name, None)
+        await resolve_alerts(writer, catalog.VM_BACKUP_OVERDUE, lambda alert: alert.about == name)
+    elif not (day == now.date() and known.issuperset(overdue)):
+        due = last_due(writer.pool.record.schedules[name].settings, now)
+        await _alert_overdue_backups(writer, name, due, overdue)
+        reported[name] = now.date(), {*overdue}
 
 
 async def _alert_overdue_backups(
@@ -100,6 +107,8 @@ async def _run_scrub_schedule(writer: Writer, name: str, now: datetime) -> None:
         )
         command_id = f"{catalog.VM_BACKUP_SCRUB_OVERDUE}/{name}/{now.date()}"
         await raise_alert(writer, catalog.VM_BACKUP_SCRUB_OVERDUE, command_id, text, about=name)
+    elif not writer.pool.record.retention_hold:  # No scrub counts as overdue during a hold.
+        await resolve_alerts(writer, catalog.VM_BACKUP_SCRUB_OVERDUE, lambda x: x.about == name)
 
 
 def _context(writer: Writer, command_id: str, label: str, now: datetime) -> Context:

@@ -369,6 +369,19 @@ def test_a_group_keeps_its_vms_apart_and_says_why_where_it_cannot(pool: RunningP
             vmpool(pool, "vm", "stop", member["name"], "--force")
 
 
+def test_status_and_the_list_of_alerts_show_which_alerts_are_active(pool: RunningPool) -> None:
+    with pool.session() as xenapi:
+        uuid = xenapi.pool.get_uuid(*xenapi.pool.get_all())
+        xenapi.message.create("OWN_PROBLEM", 1, "Pool", uuid, "It is broken.")
+        assert json_output(pool, "status")["active_alerts"]["OWN_PROBLEM"] == 1
+        assert "OWN_PROBLEM" in vmpool(pool, "status").stdout
+        assert "OWN_PROBLEM" in vmpool(pool, "alert", "list", "--active").stdout
+        xenapi.message.resolve("OWN_PROBLEM", uuid)
+    assert "OWN_PROBLEM" not in vmpool(pool, "status").stdout
+    assert "OWN_PROBLEM" not in vmpool(pool, "alert", "list", "--active").stdout
+    assert json_output(pool, "alert", "list", "--priority", "1")[0]["status"] == "resolved"
+
+
 def test_status_counts_what_there_is(pool: RunningPool) -> None:
     vmpool(pool, "vm", "start", create_vm(pool, "counted"), "--on", "host1")
     status = json_output(pool, "status")

@@ -947,11 +947,18 @@ def a_backup_schedule_is_removed() -> Steps:
     call(example, "pool.set_backup_schedule", POOL, {})
 
 
+@scenario(catalog.VM_BACKUP_OVERDUE)
+def the_vm_with_the_overdue_backup_is_destroyed() -> Steps:
+    example = check_backups(a_backed_up_vm().after(2 * DAY_S))
+    yield example
+    check_backups(call(example, "VM.destroy", VM))
+
+
 @scenario(catalog.VM_BACKUP_SCRUB_OVERDUE)
 def a_scrub_completes() -> Steps:
     example = check_backups(a_backed_up_vm().after(40 * DAY_S))
     yield example
-    call(example, "VM_backup.report_scrub", VM_UUID)
+    check_backups(call(example, "VM_backup.report_scrub", VM_UUID))
 
 
 @scenario(catalog.VM_BACKUP_DAMAGED)
