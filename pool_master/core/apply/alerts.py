@@ -211,8 +211,8 @@ def _host_fault_alert(
 ) -> AlertSpec:
     """Return a deduplicated alert for a host failure that recurs with every retry.
 
-    `about` identifies the affected part of the host. `text`
-    continues a sentence that begins with the host's name.
+    `about` identifies the affected part of the host. `text` continues a sentence that begins with
+    the host's name.
     """
     spec = _host_alert(pool, ref, alert_type, text)
     return spec._replace(about=about, is_deduplicated=True)

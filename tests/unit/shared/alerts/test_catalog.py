@@ -202,10 +202,8 @@ def run_job(example: Example, job: Callable[[Writer], Awaitable[object]]) -> Exa
 
 def finish(example: Example, *error: str, number: int = 1, **result: Any) -> Example:
     """Report the result of the only storage or device operation in flight."""
-    pool = example.pool
-    (operation,) = (
-        pool.in_flight(StorageOperationRecord) or pool.in_flight(DeviceOperation)
-    ).values()
+    kinds = StorageOperationRecord | DeviceOperation
+    (operation,) = (x for x in example.pool.operations.values() if isinstance(x, kinds))
     step: Any = {
         "command_id": operation.command_id,
         "task": operation.task,
@@ -993,7 +991,7 @@ def test_every_condition_has_a_scenario() -> None:
 def test_an_alert_is_active_as_long_as_its_condition_lasts(
     alert_type: AlertType, steps: Scenario
 ) -> None:
-    examples = []
+    examples = list[Example]()
     for example in steps():
         assert active_alerts(example, alert_type.name), f"at step {len(examples) + 1}"
         examples.append(example)
