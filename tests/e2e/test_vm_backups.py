@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from shared.alerts import catalog
 from shared.backup.restore_points import restore_points_of
 from shared.backup.working_snapshots import SnapshotPurpose, WorkingSnapshot
 from shared.settings.definitions import RESTORES
@@ -330,7 +331,7 @@ def test_a_change_of_the_master_after_a_backup_neither_repeats_it_nor_makes_it_a
             away()
 
     monkeypatch.setattr(run, "destroy_with_disks", away)
-    attempts = AlertingBatch(client, progress, "VM_BACKUP_FAILED")
+    attempts = AlertingBatch(client, progress, catalog.VM_BACKUP_FAILED)
     back_up_each(attempts, store, {vm: client.call("VM.get_record", vm)}, tell)
 
     assert (store.backups() * 2, attempts.failed) == (told, [])
