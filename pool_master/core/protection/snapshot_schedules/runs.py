@@ -60,7 +60,7 @@ from shared.xenapi.refs import NULL_TASK, VmRef
 
 LABEL: Final = "Scheduled snapshots"
 # Every leader must derive the same command ID for one occurrence of a schedule.
-# Stored format: do not reword.
+# Seed of derived IDs: do not reword.
 _COMMAND_ID_PREFIX: Final = "Scheduled snapshots"
 NOT_TAKEN_TEXT: Final = "no snapshot of {} was taken"
 NOT_DELETED_TEXT: Final = "an old snapshot of {} was not deleted"

@@ -6,13 +6,20 @@ exception.
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
-from pool_master.core.rules.internal_errors import ALERTS_MAX, contain_errors, internal_error_alert
+from pool_master.core.rules.internal_errors import (
+    ALERTS_MAX,
+    contain_errors,
+    has_internal_error,
+    internal_error_alert,
+    step_of_vm,
+)
 from pool_master.core.state.alert import AlertRaised
 from shared.protocol.messages import DomainState, FailCommand, PauseDomain
 from shared.xenapi.enums import PowerState, VmOperation
 from tests.support.facts import (
     OTHER_VM,
     OTHER_VM_UUID,
+    VM,
     a_pool,
     domain_observation,
     operation_accepted,
@@ -86,3 +93,13 @@ def test_internal_error_alerts_are_deduplicated_and_limited() -> None:
         example.record(internal_error_alert(example.pool, f"restart of vm{number}", "text"))
     known = [alert for alert in example.pool.alerts.values() if alert.name == "INTERNAL_ERROR"]
     assert len(known) == ALERTS_MAX
+
+
+def test_an_internal_error_belongs_to_its_vm_whatever_the_names_are() -> None:
+    example = given(
+        *a_pool(1), *running(name_label="copy of db"), *running(OTHER_VM, name_label="db")
+    )
+    example.record(internal_error_alert(example.pool, step_of_vm("restart", example.vm()), "text"))
+    example.when_called("VM.set_name_label", VM, "renamed").then_apply()
+    assert has_internal_error(example.pool, example.vm())
+    assert not has_internal_error(example.pool, example.vm(OTHER_VM))
