@@ -154,6 +154,7 @@ class MessageRecord(TypedDict):
     name: str
     about: str
     body: str
+    status: str
     timestamp: str
 
 

@@ -25,6 +25,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+from shared.alerts import catalog
+from shared.alerts.alert_type import ROUTINE
 from vmpool.backup.errors import SiteError
 from vmpool.backup.site.accounts import lookup_site
 from vmpool.backup.site.replication import (
@@ -34,14 +36,13 @@ from vmpool.backup.site.replication import (
     replica_timestamp,
 )
 from vmpool.backup.transfer.snapshots import disks_by_device
-from vmpool.client.alerts import PRIORITY_INFO, PRIORITY_WARNING, create_alert
+from vmpool.client.alerts import create_alert
 from vmpool.client.api import VmRecord, api, task_api
 from vmpool.client.errors import Unreachable
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import Progress
 
-FAILED_OVER: Final = "VM_FAILED_OVER"
 # After this time, the primary pool counts as unreachable. Only a user can declare it lost.
 RESPONSE_TIMEOUT_S: Final = 60.0
 MERGE_TIMEOUT_S: Final = 300.0
@@ -121,10 +122,10 @@ class Failover:
         )
         create_alert(
             self.local,
-            FAILED_OVER,
+            catalog.VM_FAILED_OVER,
             text,
             vm=record["uuid"],
-            priority=PRIORITY_WARNING if loss_note else PRIORITY_INFO,
+            priority=None if loss_note else ROUTINE,
         )
         yield timestamp
 

@@ -7,8 +7,8 @@ The clone is deleted afterwards, or by the next test if the process is killed.
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
 
+from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import JobPurpose
 from vmpool.backup.restore.verify import (
@@ -24,8 +24,6 @@ from vmpool.client.api import api, task_api
 from vmpool.client.disks import SnapshotRecord, restore_tpm
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Notice, Progress
-
-TEST_PASSED: Final = "VM_TEST_FAILOVER_PASSED"
 
 
 def boot_replica(
@@ -70,7 +68,7 @@ def boot_replica(
         f"The replica of {name} from {timestamp} has booted in this pool within {seconds} s: "
         f"{evidence}."
     )
-    create_alert(client, TEST_PASSED, text, vm=record["uuid"])
+    create_alert(client, catalog.VM_TEST_FAILOVER_PASSED, text, vm=record["uuid"])
     progress.notify(text, Notice.PASSED)
     return {
         "vm": record["uuid"],
