@@ -7,22 +7,13 @@ from pathlib import Path
 from typing import Final
 
 import libvirt
-import pytest
 
-from deploy.lab.guest import real_guests_unavailable_reason
+from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.support.lab.guests import MIB, Guest, LabPool
 from tests.support.pool import until
 
-REASON: Final = real_guests_unavailable_reason()
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.libvirt,
-    pytest.mark.nats,
-    pytest.mark.nightly,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(REASON is not None, reason=str(REASON)),
-]
+pytestmark = NIGHTLY_WITH_REAL_GUESTS
 SIZE: Final = 256 * MIB
 # The transfer rate in MiB/s. It is low enough to inject a fault during the transfer.
 SPEED: Final = 20

@@ -6,11 +6,11 @@ from typing import Final
 import pytest
 
 from shared.protocol.guest_limits import AGENT_REPORTS
-from tests.e2e.lab.test_lab_guests import pytestmark
+from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 
-__all__ = ["pytestmark"]
+pytestmark = NEEDS_REAL_GUESTS
 
 BOOT_S_MAX: Final = 400.0
 # The agents of this pool poll every 5 seconds, so this is about 20 polls.

@@ -18,13 +18,13 @@ from typing import Final
 import pytest
 
 from deploy.lab.hosts import LabHost
-from tests.e2e.lab.test_lab_guests import pytestmark
+from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.e2e.sdk.test_vifs import vif
 from tests.support.lab import frames as f
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 
-__all__ = ["pytestmark"]
+pytestmark = NEEDS_REAL_GUESTS
 
 _PIDFD_GETFD: Final = 438
 _TUNGETVNETHDRSZ: Final = 0x800454D7

@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from deploy.lab.hosts import default_cache
-from tests.e2e.lab.test_lab_guests import pytestmark
+from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.e2e.lab.test_linux_guests import BOOT_S_MAX
 from tests.e2e.sdk.test_disk_transfers import get
 from tests.support.cli import vmpool
@@ -18,7 +18,7 @@ from tests.support.linux.image import LinuxUnavailable
 from tests.support.linux.installer import build_disk
 from tests.support.ovf import CPUS, MEMORY, disk, item, ovf
 
-__all__ = ["pytestmark"]
+pytestmark = NEEDS_REAL_GUESTS
 
 LAB: Final = "import-test"
 CONVERT: Final = ("qemu-img", "convert", "-O", "vmdk", "-o", "subformat=streamOptimized")

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from deploy.lab.preflight import lab_unavailable_reason
 from shared.xenapi.refs import role_ref
+from tests.e2e.lab.marks import NEEDS_MACHINES
 from tests.support.http import download
 from tests.support.lab.hostile_guests import (
     assert_guest_only_bridges_are_closed,
@@ -35,11 +35,7 @@ from vmpool.client.settings import Target
 from vmpool.machine.config.machine_files import SYSTEMD
 from vmpool.machine.log_store.monitor import DAMAGED, REPAIRED
 
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.nats,
-    pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
-]
+pytestmark = NEEDS_MACHINES
 START_S_MAX = 600.0
 CUT_S = 15.0
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 import libvirt
 import pytest
 
-from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.hosts import Lab
+from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.e2e.sdk.test_consoles import cookie, locations
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.e2e.sdk.test_vifs import vif
@@ -36,13 +36,7 @@ from tests.support.lab.guests import (
 from tests.support.lab.own_backups import OwnBackups
 from tests.support.pool import refusal, until
 
-REASON: Final = real_guests_unavailable_reason()
-pytestmark = [
-    pytest.mark.lab,
-    pytest.mark.libvirt,
-    pytest.mark.nats,
-    pytest.mark.skipif(REASON is not None, reason=str(REASON)),
-]
+pytestmark = NEEDS_REAL_GUESTS
 
 SENT: Final = libvirt.VIR_DOMAIN_JOB_DATA_PROCESSED
 RUNNING, PAUSED = libvirt.VIR_DOMAIN_RUNNING, libvirt.VIR_DOMAIN_PAUSED

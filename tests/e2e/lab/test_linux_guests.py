@@ -5,14 +5,14 @@ from typing import Final
 import pytest
 
 from deploy.lab.hosts import default_cache
-from tests.e2e.lab.test_lab_guests import pytestmark
+from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.support.cli import vmpool
 from tests.support.lab.guests import MIB, LabPool
 from tests.support.linux.image import LinuxUnavailable
 from tests.support.linux.installer import build_installer
 from tests.support.pool import until
 
-__all__ = ["pytestmark"]
+pytestmark = NEEDS_REAL_GUESTS
 
 BOOT_S_MAX: Final = 400.0
 

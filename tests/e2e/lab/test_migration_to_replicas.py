@@ -4,7 +4,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.lab.test_disk_moves import SIZE, fill, pytestmark
+from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
+from tests.e2e.lab.test_disk_moves import SIZE, fill
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.support.cli import json_output, vmpool
 from tests.support.lab.backups import SIZE as WRITTEN
@@ -12,7 +13,7 @@ from tests.support.lab.backups import check_pattern
 from tests.support.lab.guests import FAST_TICKS, LabPool
 from tests.support.pool import until
 
-__all__ = ["pytestmark"]
+pytestmark = NIGHTLY_WITH_REAL_GUESTS
 NAME: Final = "rover"
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.lab.marks import NEEDS_MACHINES
 from tests.e2e.lab.test_joining import (
     START_S_MAX,
     client_of,
@@ -13,7 +14,6 @@ from tests.e2e.lab.test_joining import (
     is_replicated,
     joins,
     live,
-    pytestmark,
 )
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.pool import until
@@ -21,7 +21,7 @@ from vmpool.client.errors import ClientError
 from vmpool.machine.config.plan import NO_ADDRESS_SUFFIX
 from vmpool.machine.joining.plan_store import PLAN
 
-__all__ = ["pytestmark"]
+pytestmark = NEEDS_MACHINES
 
 
 @pytest.mark.nightly

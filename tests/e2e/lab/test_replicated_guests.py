@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from tests.e2e.lab.test_disk_moves import pytestmark
+from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.support.cli import json_output, vmpool
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 
-__all__ = ["pytestmark"]
+pytestmark = NIGHTLY_WITH_REAL_GUESTS
 # The leases of a test pool last for a minute.
 MISSED_S_MAX: Final = 240.0
 

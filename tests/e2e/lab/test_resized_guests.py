@@ -3,9 +3,11 @@
 import libvirt
 import pytest
 
-from tests.e2e.lab.test_lab_guests import pytestmark as pytestmark  # noqa: PLC0414 - for pytest
+from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.support.lab.guests import MIB, LabPool
+
+pytestmark = NEEDS_REAL_GUESTS
 
 
 @pytest.mark.nightly

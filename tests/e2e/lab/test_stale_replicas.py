@@ -1,12 +1,13 @@
 """Failover needs an operator's decision if the replica is older than the allowed loss."""
 
-from tests.e2e.lab.test_replicated_guests import MISSED_S_MAX, pytestmark, unplugged
+from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
+from tests.e2e.lab.test_replicated_guests import MISSED_S_MAX, unplugged
 from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
 from tests.support.cli import json_output, vmpool
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 
-__all__ = ["pytestmark"]
+pytestmark = NIGHTLY_WITH_REAL_GUESTS
 
 
 def test_failover_waits_for_an_operator_if_the_replica_exceeds_the_maximum_loss(

@@ -14,8 +14,8 @@ import pytest
 
 from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
-from tests.e2e.lab import test_persistent_uplinks as kept
 from tests.e2e.lab.test_joining import live
+from tests.e2e.lab.test_persistent_uplinks import OWN_KERNEL, PACKAGES
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.linux.machine import run_under_linux
 from tests.support.pool import until
@@ -31,6 +31,7 @@ START_S_MAX: Final = 600.0
 SECONDS_MAX: Final = 1_800
 TRY: Final = "ip link add vlantest type veth && ip link add link vlantest type vlan id 5 && ip link delete vlantest"
 CONNECTED: Final = "test_all_machines_connect_a_vlan_and_a_bond_and_one_that_joins_later_too"
+PERSISTENT: Final = str(Path(__file__).with_name("test_persistent_uplinks.py"))
 ASK: Final = "import sys; from vmpool.machine.system.bridge import neighbour_responds as f; sys.exit(not f(*sys.argv[1:]))"
 
 
@@ -40,13 +41,13 @@ def has_vlans() -> bool:
 
 
 @pytest.mark.timeout(SECONDS_MAX + 300)
-@pytest.mark.parametrize("test", [f"{__file__}::{CONNECTED}", kept.__file__])
+@pytest.mark.parametrize("test", [f"{__file__}::{CONNECTED}", PERSISTENT])
 def test_uplinks_under_a_kernel_that_has_them(test: str) -> None:
-    python = f"{kept.OWN_KERNEL}=1 {sys.executable} -m pytest -p no:cacheprovider -m nightly"
+    python = f"{OWN_KERNEL}=1 {sys.executable} -m pytest -p no:cacheprovider -m nightly"
     ended = run_under_linux(
         f"cd {Path(__file__).parents[3]} && modprobe -a 8021q bonding veth bridge && {python} {test}",
         cache=default_cache(),
-        packages=kept.PACKAGES,
+        packages=PACKAGES,
         timeout_s=SECONDS_MAX,
     )
     assert ended.code == 0, ended.output
