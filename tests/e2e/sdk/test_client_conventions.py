@@ -7,10 +7,10 @@ import pytest
 
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, device_of, plugged
-from tests.e2e.sdk.test_users import PASSWORD, anna, logged_in
+from tests.e2e.sdk.test_users import logged_in
+from tests.e2e.sdk.users import PASSWORD
 from tests.support.pool import RunningPool, refusal
 
-__all__ = ["anna"]  # a fixture
 DENIED = "RBAC_PERMISSION_DENIED"
 
 

@@ -30,7 +30,6 @@ pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there 
 
 MIB = 1024 * 1024
 SIZE = 3 * MIB
-PASSWORD = "correct horse battery"
 CONTENT = os.urandom(MIB // 2) + bytes(MIB) + os.urandom(MIB + 512)
 
 
@@ -196,16 +195,6 @@ def test_an_image_that_does_not_fit_leaves_the_disk_as_it_was(
         status, text = put(pool, body, vdi=disk, **query)
         assert (status, why in text) == (409, True), text
     assert get(pool, vdi=disk)[1].startswith(CONTENT)
-
-
-@pytest.fixture
-def operator(pool: RunningPool, xenapi: Any) -> Iterator[str]:
-    """A session of a user who may start VMs, but not change their disks."""
-    user = xenapi.subject.create({"subject_identifier": "olga", "other_config": {}})
-    xenapi.subject.set_password(user, PASSWORD)
-    xenapi.subject.add_to_roles(user, role_ref("vm-operator"))
-    yield str(pool.call("session.login_with_password", "olga", PASSWORD))
-    xenapi.subject.destroy(user)
 
 
 def test_a_request_without_permission_or_without_a_disk_is_refused(

@@ -8,10 +8,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.sdk.test_disk_transfers import ask, operator
+from tests.e2e.sdk.test_disk_transfers import ask
 from tests.support.pool import RunningPool
-
-__all__ = ["operator"]  # a fixture
 
 
 def test_the_pools_own_state_is_for_pool_admins_and_without_keys(

@@ -8,18 +8,16 @@ from contextlib import contextmanager
 from typing import Any
 
 import pyotp
-import pytest
 import XenAPI
 
 from shared.xenapi.refs import role_ref
 from tests.e2e.conftest import MakeVm
+from tests.e2e.sdk.users import PASSWORD
 from tests.support.cli import argv, environment, json_output, vmpool
 from tests.support.pool import RunningPool, refusal
 from vmpool.client.pool_client import open_client as client_for
 from vmpool.client.second_factor import SecondFactor
 from vmpool.client.settings import GlobalOptions, resolve_target
-
-PASSWORD = "correct horse"
 
 
 @contextmanager
@@ -30,17 +28,6 @@ def logged_in(pool: RunningPool, name: str, password: str) -> Iterator[Any]:
         yield session.xenapi
     finally:
         session("close")()
-
-
-@pytest.fixture
-def anna(xenapi: Any) -> Iterator[str]:
-    """A user who may operate VMs."""
-    ref = xenapi.subject.create({"subject_identifier": "anna", "other_config": {}})
-    xenapi.subject.set_password(ref, PASSWORD)
-    xenapi.subject.add_to_roles(ref, role_ref("vm-operator"))
-    yield ref
-    if ref in xenapi.subject.get_all():
-        xenapi.subject.destroy(ref)
 
 
 def users(xenapi: Any) -> dict[str, dict[str, Any]]:

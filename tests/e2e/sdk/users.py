@@ -1,0 +1,3 @@
+"""The password and the sessions of the users that tests create."""
+
+PASSWORD = "correct horse"
