@@ -106,6 +106,10 @@ async def leave_old_data(host: GroupHost, size: int) -> None:
 
 @FORMATS
 async def test_every_operation_is_idempotent(host: GroupHost, image_format: str) -> None:
+    await check_idempotence(host, image_format)
+
+
+async def check_idempotence(host: GroupHost, image_format: str) -> None:
     storage, sr, spec = host.storage, host.sr, host.spec(image_format)
     await storage.attach(sr, is_new=True)
     first = await storage.create_disks((spec,), calm())
@@ -153,6 +157,10 @@ async def test_an_interrupted_resize_is_zeroed_before_the_disk_is_read(host: Gro
 
 
 async def test_a_snapshot_occupies_only_what_the_disk_holds(host: GroupHost) -> None:
+    await check_snapshot_size(host)
+
+
+async def check_snapshot_size(host: GroupHost) -> None:
     base = await host.create(size=64 * MIB)
     await host.io(base, "write -P 7 60M 1M")
     disk = host.spec(size=64 * MIB, base=base, replaces_base=True)
@@ -175,6 +183,10 @@ async def test_a_snapshot_occupies_only_what_the_disk_holds(host: GroupHost) -> 
 async def test_a_snapshot_that_does_not_fit_names_its_size_and_leaves_nothing(
     host: GroupHost,
 ) -> None:
+    await check_snapshot_without_space(host)
+
+
+async def check_snapshot_without_space(host: GroupHost) -> None:
     free = (await host.groups.read(host.sr)).free
     size = free * 2 // 3
     base = await host.create(size=size - size % MIB)
@@ -191,6 +203,10 @@ async def test_a_snapshot_that_does_not_fit_names_its_size_and_leaves_nothing(
 
 
 async def test_nothing_is_left_after_a_failure_or_a_cancellation(host: GroupHost) -> None:
+    await check_cleanup_after_failure(host)
+
+
+async def check_cleanup_after_failure(host: GroupHost) -> None:
     source, missing = await host.create(), new_name()
     for bad in (host.spec(source=missing), host.spec(base=missing)):
         with pytest.raises(VdiMissing) as refused:
@@ -389,6 +405,10 @@ async def test_a_volume_is_active_only_while_it_is_claimed_and_used(host: GroupH
 
 @on_shared_groups
 async def test_a_volume_that_another_host_uses_is_not_changed(host: GroupHost) -> None:
+    await check_volume_in_use_elsewhere(host)
+
+
+async def check_volume_in_use_elsewhere(host: GroupHost) -> None:
     name = await host.create()
     await host.io(name, "write -P 7 0 1M")
     host.coordinator.used_elsewhere.add(name)

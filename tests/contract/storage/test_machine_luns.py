@@ -340,6 +340,10 @@ async def test_only_hosts_with_a_key_can_write(hosts: tuple[Host, ...]) -> None:
 
 
 async def test_a_preempted_host_writes_again_only_with_a_new_key(hosts: tuple[Host, ...]) -> None:
+    await check_preemption(hosts)
+
+
+async def check_preemption(hosts: tuple[Host, ...]) -> None:
     first, second = hosts
     await first.join(KEY_1)
     await second.join(KEY_2)

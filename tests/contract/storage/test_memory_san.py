@@ -12,14 +12,21 @@ from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.router import StorageRouter
 from shared.protocol.storage import StorageConfig
 from shared.storage.sr_types import SrDriver
-from tests.contract.storage import test_lvm, test_machine_luns
+from tests.contract.storage.test_lvm import (
+    check_cleanup_after_failure,
+    check_idempotence,
+    check_snapshot_size,
+    check_snapshot_without_space,
+    check_volume_in_use_elsewhere,
+)
+from tests.contract.storage.test_machine_luns import SR, check_preemption
 from tests.support.volume_groups import MIB, CheckingCoordinator, GroupHost
 from vmpool.simulator.memory import lvm
 from vmpool.simulator.memory.luns import MemoryLuns
 from vmpool.simulator.memory.lvm import MemoryLvm, MemoryVolumeImages
 from vmpool.simulator.memory.san import PORTALS, Initiator, MemorySan
 
-SCSI_ID: Final = test_machine_luns.SR.device_config["SCSIid"]
+SCSI_ID: Final = SR.device_config["SCSIid"]
 
 
 def memory_san() -> MemorySan:
@@ -37,8 +44,8 @@ class MemoryLunHost:
         return MemoryLuns(self.initiator)
 
     async def join(self, key: int) -> None:
-        await self.luns.connect(test_machine_luns.SR)
-        await self.luns.register(test_machine_luns.SR, key)
+        await self.luns.connect(SR)
+        await self.luns.register(SR, key)
 
     def writable_paths(self) -> int:
         return len(PORTALS) * self.initiator.san.luns[SCSI_ID].accepts(self.initiator.name)
@@ -64,18 +71,18 @@ class MemoryGroupHost(GroupHost):
 async def test_a_preempted_host_writes_again_only_with_a_new_key() -> None:
     san = memory_san()
     hosts: Any = tuple(MemoryLunHost(san.add_host(name)) for name in ("first", "second"))
-    await test_machine_luns.test_a_preempted_host_writes_again_only_with_a_new_key(hosts)
+    await check_preemption(hosts)
 
 
 @pytest.mark.parametrize(
     "contract",
     [
-        lambda host: test_lvm.test_every_operation_is_idempotent(host, "qcow2"),
-        lambda host: test_lvm.test_every_operation_is_idempotent(host, "raw"),
-        test_lvm.test_a_snapshot_occupies_only_what_the_disk_holds,
-        test_lvm.test_a_snapshot_that_does_not_fit_names_its_size_and_leaves_nothing,
-        test_lvm.test_nothing_is_left_after_a_failure_or_a_cancellation,
-        test_lvm.test_a_volume_that_another_host_uses_is_not_changed,
+        lambda host: check_idempotence(host, "qcow2"),
+        lambda host: check_idempotence(host, "raw"),
+        check_snapshot_size,
+        check_snapshot_without_space,
+        check_cleanup_after_failure,
+        check_volume_in_use_elsewhere,
     ],
 )
 async def test_the_lvm_driver_behaves_as_on_a_real_volume_group(
