@@ -7,6 +7,7 @@ workers, tunes the garbage collector, and detects resource leaks and blocking ca
 import gc
 import importlib
 import os
+import pkgutil
 import sqlite3
 import sys
 import tempfile
@@ -23,7 +24,13 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from xdist.scheduler import LoadFileScheduling
 
-from tests.support.blocking_calls import detector
+import tests
+
+# pytest shows the operands of a failed assertion in a support module only if the module was
+# registered before its first import.
+pytest.register_assert_rewrite(*(x.name for x in pkgutil.iter_modules(tests.__path__, "tests.")))
+
+from tests.support.blocking_calls import detector  # noqa: E402
 
 # All tests of each of these directories run in one worker, because the pool that they share is slow
 # to start and uses CPU time even when idle.
