@@ -1,7 +1,7 @@
 """Project rules that linters do not check.
 
 They cover function length, package size, deterministic cores, empty __init__ files, golden events,
-admission control on every port, and the sandboxing of untrusted files.
+imports of test modules, admission control on every port, and the sandboxing of untrusted files.
 """
 
 import ast
@@ -41,6 +41,11 @@ SR_TYPE_TEST: Final = re.compile(
     r"""(?:(?:sr|storage|srs\[[\w.]+\])(?:\.type|\["type"\])|sr_type|kind\.name|get_type".*\))"""
     rf""" (?:[=!]=|in|not in) [(\[{{]?{_SR_TYPE}|startswith\("/dev/"\)"""
 )
+# Matches an import statement that is relative or names the package `tests`.
+TESTS_IMPORT: Final = re.compile(
+    r"from (?:tests\b|\.)[\w.]* import (?:\([^)]*|.*)|import (?:[\w.]+, )*tests\..*"
+)
+TEST_MODULE: Final = re.compile(r"\btest_\w+")
 UNORDERED_CALLS: Final = ("set", "frozenset")
 KEEPING_ORDER: Final = ("list", "tuple", "enumerate", "iter", "next", "zip", "map", "filter")
 
@@ -109,6 +114,36 @@ def test_each_directory_of_unit_tests_mirrors_a_package() -> None:
     unit = ROOT / "tests/unit"
     directories = {path.parent.relative_to(unit) for path in python_files("tests/unit")}
     assert sorted(x for x in directories if not any((ROOT / x).glob("*.py")) and x.parts) == []
+
+
+def imported_test_modules(text: str) -> list[str]:
+    """Return the `test_*` modules that the code imports, also inside functions and strings."""
+    return [name for found in TESTS_IMPORT.findall(text) for name in TEST_MODULE.findall(found)]
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Move the shared code to a support module, and a shared fixture to a conftest.py."""
+    found = [
+        f"{name_of(path)}: {module}"
+        for path in python_files(*PACKAGES, "docs")
+        if path != Path(__file__)
+        for module in imported_test_modules(path.read_text(encoding="utf-8"))
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from tests.unit.test_x import helper",
+        "from tests.unit import named, test_x as x",
+        "from tests import (\n    named,\n    test_x,\n)",
+        "from .test_x import helper",
+        "run('import sys, tests.test_x')",
+    ],
+)
+def test_an_import_of_a_test_module_is_found(source: str) -> None:
+    assert imported_test_modules(source) == ["test_x"]
 
 
 def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
