@@ -1,7 +1,8 @@
 """Prints a seed that detects each planted bug: `python -m tests.sim.planted.find_seeds [NAME...]`.
 
 Run this when a change of the simulator or the product makes `test_checks_can_fail.py` fail or slow,
-and copy each new value into `first` of the bug. If no seed is found, the check may be broken.
+and copy each new value into `first` of the bug in `catalog.py`. If no seed is found, the check may
+be broken.
 """
 
 import sys
