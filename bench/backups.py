@@ -140,7 +140,7 @@ def _destroy_restored_vm(lab_pool: "LabPool") -> None:
 
 def _start_guests(lab_pool: "LabPool", uri: str) -> None:
     """Start a VM with DATA_MIB of random data on its disk, and its twin in plain libvirt."""
-    from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+    from tests.e2e.sdk.devices import a_disk, plugged
 
     api = lab_pool.api
     guest = lab_pool.guest("ours", PV_args="vmpool.tick_ms=100 vmpool.mark=x vmpool.spread=1")

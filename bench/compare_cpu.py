@@ -20,7 +20,7 @@ from typing import Any, Final
 from rich.console import Console
 
 from bench.results import BenchmarkResult, median_pair, results_table
-from tests.e2e.sdk.test_disk_transfers import new_disk, put
+from tests.e2e.sdk.transfers import new_disk, put
 from tests.support.clients.xen_orchestra import NbdClient
 from tests.support.pool import Process, RunningPool
 from tests.support.vms import halted_vm

@@ -48,7 +48,7 @@ def measure_migrations(data: Path) -> list[BenchmarkResult]:
     if reason := real_guests_unavailable_reason():
         print(f"migrations are not measured: {reason}")
         return []
-    from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+    from tests.e2e.sdk.devices import a_disk, plugged
 
     with real_hosts(data, "moves") as lab_pool:
         api, (source, destination) = lab_pool.api, lab_pool.lab.hosts

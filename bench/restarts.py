@@ -21,7 +21,7 @@ from bench.results import BenchmarkResult, median, results_table
 from deploy.lab.preflight import lab_unavailable_reason
 from shared.protocol.messages import DomainState
 from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
+from tests.e2e.lab.pools import START_S_MAX, client_of, live
 from tests.support.lab.machines import CleanMachine
 from tests.support.lab.outages import link_down, wait_for_leases
 from tests.support.lab.protected import protected_pool, simulated_guests, wait_for_leader

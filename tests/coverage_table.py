@@ -33,7 +33,7 @@ _XML: Final = "unit/host_agent/core/domains/test_domain_xml.py::"
 _DISKS: Final = "unit/pool_master/core/devices/test_vm_disks.py::"
 _CLONING: Final = "unit/pool_master/core/vm/test_cloning.py::"
 _RECORD: Final = _E2E + "test_a_created_vm_has_every_field_of_the_class_and_keeps_what_it_was_given"
-_WRITTEN: Final = "e2e/sdk/test_sdk_fields.py::test_every_field_keeps_what_it_is_given"
+_WRITTEN: Final = "e2e/sdk/test_sdk_fields.py::test_every_field_returns_the_value_that_was_set"
 _ON_A_HOST: Final = _E2E + "test_a_started_vm_runs_on_a_host_and_its_record_says_so"
 _SETTER: Final = "unit/pool_master/core/api/test_accessors.py::test_every_setter_of_a_class_stores_what_it_is_given"
 _CREATED: Final = _CONFIG + "test_a_created_vm_is_halted_and_has_what_was_asked_for"
@@ -53,7 +53,7 @@ _MOVES: Final = (
     _LAB + "test_a_guest_and_its_disk_move_by_suspension_and_its_clone_has_a_disk_of_its_own"
 )
 _PLUGGED: Final = _LAB + "test_a_disk_is_hot_plugged_used_immediately_and_unplugged"
-_FILES: Final = "e2e/sdk/test_sdk_storage.py::test_disks_are_files_and_all_of_them_go"
+_FILES: Final = "e2e/sdk/test_sdk_storage.py::test_the_disk_life_cycle_on_a_file_sr_leaves_no_files"
 _REBOOTS: Final = _LAB + "test_a_guest_reboots_with_its_vm_and_is_notified_of_a_clean_shutdown"
 _LIVE_CHANGES: Final = _LAB + "test_live_operations_reach_the_guest"
 _INERT: Final = "- has no effect on a guest, see vm-fields.md"
@@ -65,7 +65,7 @@ _MASK_ONLY: Final = (
 )
 _XML_ONLY: Final = "- only the domain XML is tested: "
 _PC_XML: Final = _XML_ONLY + "unit/host_agent/core/domains/test_platform_xml.py::"
-_PLATFORM: Final = _PC_XML + "test_a_platform_says_what_kind_of_pc_it_is"
+_PLATFORM: Final = _PC_XML + "test_platform_keys_set_the_features_the_cpu_flags_and_the_clock"
 _NO_EFFECT: Final = (_INERT, _INERT)
 _POOL_ONLY: Final = (_NOT_IN_HYPERVISOR, _NOT_IN_HYPERVISOR)
 
@@ -103,7 +103,7 @@ FIELDS: Final[dict[str, Cells]] = {
     "suspend_VDI": (
         "unit/pool_master/core/storage/test_suspend_images.py::"
         "test_the_vdi_exists_from_acceptance_and_is_assigned_once_saved",
-        "e2e/sdk/test_sdk_storage.py::test_a_suspended_vms_memory_is_a_vdi_that_goes_with_it",
+        "e2e/sdk/test_sdk_storage.py::test_the_memory_of_a_suspended_vm_is_a_vdi_that_is_deleted_with_it",
         "integration/agent/test_agent_images.py::"
         "test_a_guest_is_suspended_into_an_sr_and_resumed_from_it_elsewhere",
         "contract/storage/test_suspend_storage.py::"
@@ -123,9 +123,7 @@ FIELDS: Final[dict[str, Cells]] = {
     "memory_static_max": (
         _LIVE + "test_static_bounds_change_while_halted_and_only_then",
         _WRITTEN,
-        _XML_ONLY
-        + _XML
-        + "test_memory_is_the_ceiling_and_the_target_and_vcpus_the_ceiling_and_the_start",
+        _XML_ONLY + _XML + "test_memory_and_vcpus_have_a_maximum_and_a_current_value",
         _BOOTS,
     ),
     "memory_dynamic_max": (
@@ -166,12 +164,12 @@ FIELDS: Final[dict[str, Cells]] = {
         _RECONCILE + "test_a_guest_that_is_to_restart_after_shutdown_starts_on_its_host",
         _WRITTEN,
         _NOT_IN_HYPERVISOR,
-        _LAB + "test_a_guest_that_stops_itself_restarts_or_stays_off_as_its_vm_says",
+        _LAB + "test_a_guest_that_stops_itself_restarts_or_stays_off_as_configured",
     ),
     "actions_after_reboot": (
         _RECONCILE + "test_a_guest_that_is_to_end_at_reboot_is_halted",
         _WRITTEN,
-        _XML_ONLY + _XML + "test_a_reboot_is_a_reset_in_place_or_an_end",
+        _XML_ONLY + _XML + "test_a_reboot_resets_or_destroys_the_domain_as_configured",
         _GUEST + "test_a_reset_reboots_in_the_same_domain_and_the_power_button_stops_the_guest",
     ),
     "actions_after_crash": (
@@ -197,7 +195,7 @@ FIELDS: Final[dict[str, Cells]] = {
     "VBDs": (
         _DISKS + "test_a_domain_has_the_vms_disks_in_the_order_of_their_devices",
         "e2e/sdk/test_sdk_cases.py::"
-        "test_a_device_that_comes_or_goes_is_one_event_of_its_own_and_one_of_its_vm",
+        "test_adding_or_removing_a_device_causes_one_event_for_it_and_one_for_its_vm",
         _XML_ONLY + _XML + "test_disks_keep_their_order_and_cdroms_get_a_bus_of_their_own",
         _PLUGGED,
     ),
@@ -230,9 +228,7 @@ FIELDS: Final[dict[str, Cells]] = {
     "HVM_boot_params": (
         _SETTER,
         _WRITTEN,
-        _XML_ONLY
-        + _XML
-        + "test_firmware_tries_all_disks_drives_and_interfaces_in_the_order_of_the_letters",
+        _XML_ONLY + _XML + "test_firmware_tries_all_disks_drives_and_interfaces_in_the_boot_order",
         _BOOT_ORDER,
     ),
     "platform": (
@@ -350,14 +346,14 @@ METHODS: Final[dict[str, Cells]] = {
     "unpause": _PAUSED,
     "clean_shutdown": (
         _GOES_TO_ITS_HOST,
-        _E2E + "test_a_stopped_vm_is_halted_and_nowhere",
+        _E2E + "test_a_stopped_vm_is_halted_and_resident_on_no_host",
         _OFF,
         _REBOOTS,
     ),
     "clean_reboot": _REBOOTED,
     "hard_shutdown": (
         _GOES_TO_ITS_HOST,
-        _E2E + "test_a_stopped_vm_is_halted_and_nowhere",
+        _E2E + "test_a_stopped_vm_is_halted_and_resident_on_no_host",
         _DESTROYED,
         _MOVES,
     ),
@@ -441,18 +437,18 @@ METHODS: Final[dict[str, Cells]] = {
         *_POOL_ONLY,
     ),
     "get_allowed_VIF_devices": (
-        _NETWORKS + "test_a_device_number_is_given_once_and_is_a_number",
+        _NETWORKS + "test_a_device_number_must_be_unique_and_numeric",
         _FREE_DEVICES,
         *_POOL_ONLY,
     ),
     "get_possible_hosts": (
         _PLACEMENT + "test_placement_queries_are_available_through_the_api",
-        _E2E + "test_a_vm_for_no_host_has_no_possible_hosts",
+        _E2E + "test_a_vm_that_fits_on_no_host_has_no_possible_hosts",
         *_POOL_ONLY,
     ),
     "assert_can_boot_here": (
         _PLACEMENT + "test_placement_queries_are_available_through_the_api",
-        _E2E + "test_a_host_promises_no_more_memory_than_it_has",
+        _E2E + "test_a_host_reserves_no_more_memory_than_it_has",
         *_POOL_ONLY,
     ),
 }

@@ -5,7 +5,7 @@ from typing import Final
 
 import pytest
 
-from tests.test_house_rules import PRODUCT, ROOT, name_of, python_files
+from tests.source_files import PRODUCT, ROOT, name_of, python_files
 
 # The calls through which the product writes the data of disks, of memory or of backups.
 BULK_WRITE: Final = re.compile(

@@ -19,7 +19,7 @@ from pool_master.core.rules.allowed.vm_operations import (
     ALLOWED_POWER_STATES,
 )
 from shared.xenapi.enums import PowerState
-from tests.test_house_rules import name_of, text_files
+from tests.source_files import name_of, text_files
 from vmpool.simulator.runs.campaign import INVARIANTS
 
 ROOT: Final = Path(__file__).parents[1]

@@ -20,8 +20,8 @@ from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
 from pool_master.shell.process.nats_server import find_binary
 from shared.protocol.package_versions import is_prerelease
+from tests.source_files import text_files
 from tests.support.pool import running_pool
-from tests.test_house_rules import text_files
 
 ROOT = Path(__file__).parents[1]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])

@@ -18,9 +18,8 @@ import pytest
 from pool_master.core.log.events import EVENT_TYPES
 from shared.alerts.catalog import ALERT_TYPES
 from tests.golden.write import path_of
+from tests.source_files import PACKAGES, PRODUCT, ROOT, name_of, python_files, text_files
 
-ROOT: Final = Path(__file__).parent.parent
-PACKAGES: Final = ("pool_master", "host_agent", "vmpool", "shared", "deploy", "bench", "tests")
 FILE_LINES_USUAL: Final = 450
 FUNCTION_LINES_MAX: Final = 50
 PACKAGE_MODULES_MAX: Final = 30
@@ -30,7 +29,6 @@ LINE_COLUMNS_MAX: Final = 125  # the same as ruff's max-line-length
 FORBIDDEN: Final = re.compile(
     r"/(?:home|Users|work)(?<![\w.]/home)(?<![\w.]/Users)(?<![\w.]/work)/\w"
 )
-TEXT_SUFFIXES: Final = (".py", ".md", ".toml", ".yml", ".yaml", ".sh", ".conf", ".service", ".json")
 BARE_TODO: Final = re.compile(r"#\s*(?:TODO|FIXME|XXX)\b", re.IGNORECASE)
 LONG_STRING: Final = re.compile(r'""".*?"""', re.DOTALL)
 # Matches a `def` and the following lines that are indented further or close its brackets. This is
@@ -69,15 +67,6 @@ TESTS_IMPORT: Final = re.compile(
 TEST_MODULE: Final = re.compile(r"\btest_\w+")
 UNORDERED_CALLS: Final = ("set", "frozenset")
 KEEPING_ORDER: Final = ("list", "tuple", "enumerate", "iter", "next", "zip", "map", "filter")
-
-
-def python_files(*directories: str) -> Iterator[Path]:
-    for directory in directories:
-        yield from sorted((ROOT / directory).rglob("*.py"))
-
-
-def name_of(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
 
 
 MARGIN: Final = " " * 99
@@ -314,14 +303,6 @@ def test_there_are_no_todo_comments() -> None:
     assert found == []
 
 
-def text_files() -> Iterator[Path]:
-    for directory in (*PACKAGES, "docs", ".github"):
-        for path in sorted((ROOT / directory).rglob("*")):
-            if path.suffix in TEXT_SUFFIXES and "__pycache__" not in path.parts:
-                yield path
-    yield from sorted(path for path in ROOT.iterdir() if path.suffix in TEXT_SUFFIXES)
-
-
 def test_no_file_contains_a_path_of_a_developers_machine() -> None:
     found = [
         f"{name_of(path)}: {match[0]}"
@@ -346,15 +327,6 @@ OPENERS: Final = (
     "start_http_server",
 )
 ADMISSION_CONTROL_MODULES: Final = ("shared/network/listener.py",)
-# The packages that run in production: all but the simulator.
-PRODUCT: Final = (
-    *("pool_master", "host_agent", "shared"),
-    *(
-        name_of(path.parent)
-        for path in sorted(ROOT.glob("vmpool/*/__init__.py"))
-        if path.parent.name != "simulator"
-    ),
-)
 
 
 def unprotected_listeners(tree: ast.Module) -> Iterator[int]:

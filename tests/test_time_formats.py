@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from tests.test_house_rules import PRODUCT, ROOT, name_of, python_files
+from tests.source_files import PRODUCT, ROOT, name_of, python_files
 
 FORMATTERS: Final = ("shared/schedules/time_zones.py", "ui/src/time.ts")
 # A pattern that ends in Z is a wire format or an identifier, and names UTC itself.

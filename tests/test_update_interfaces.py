@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from tests.test_house_rules import ROOT
+from tests.source_files import ROOT
 
 # During an update, a running service or an installed systemd unit starts these modules by name or
 # by path, also after dpkg has unpacked the next version. Once a release contains a module, renaming

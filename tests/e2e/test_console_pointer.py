@@ -10,7 +10,7 @@ from typing import Any, Final
 import pytest
 
 from deploy.lab.hosts import default_cache
-from tests.e2e.sdk.test_consoles import cookie, locations
+from tests.e2e.sdk.consoles import cookie, locations
 from tests.support.browser import logged_in, needs_browser
 from tests.support.consoles import RawConsole, raw_console
 from tests.support.linux.image import COMMAND_LINE, LinuxUnavailable

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, attach, get, new_disk, put
+from tests.e2e.sdk.transfers import CONTENT, attach, get, new_disk, put
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, running_pool, until
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from shared.xenapi.xva import END, tar_file
-from tests.e2e.sdk.test_disk_transfers import MIB, ask, get
+from tests.e2e.sdk.transfers import MIB, ask, get
 from tests.support.pool import RunningPool
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")

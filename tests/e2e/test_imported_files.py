@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from shared.xenapi.xva import END, tar_file
-from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, ask, attach, get, new_disk, put
+from tests.e2e.sdk.transfers import CONTENT, SIZE, ask, attach, get, new_disk, put
 from tests.support.cli import vmpool
 from tests.support.disks import assert_same_disks
 from tests.support.installer import installer_iso
@@ -126,7 +126,9 @@ def test_a_small_ova_cannot_expand_without_limit(
     assert "exceeds the size of the SR" in refused(pool, xenapi, "vm.ova", endless)
 
 
-def test_a_file_that_is_no_disk_is_refused_with_advice(pool: RunningPool, xenapi: Any) -> None:
+def test_a_file_that_is_not_a_disk_image_is_refused_with_advice(
+    pool: RunningPool, xenapi: Any
+) -> None:
     packed = b"\x1f\x8b" + bytes(1_000)
     assert "unpack it first with gunzip" in refused(pool, xenapi, "debian.img.gz", packed)
 

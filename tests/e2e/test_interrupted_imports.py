@@ -8,8 +8,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, ask, attach, has_ended, new_disk
-from tests.e2e.test_redirected_imports import begin_put, place_for
+from tests.e2e.sdk.transfers import CONTENT, ask, attach, begin_put, has_ended, new_disk, place_for
 from tests.support.disks import assert_same_disks
 from tests.support.pool import RunningPool, until
 
@@ -31,7 +30,7 @@ def begin_import(pool: RunningPool, task: str, length: int, *, asks_first: bool)
         pytest.param("host", True, id="host"),
     ],
 )
-def test_half_a_vm_is_removed_when_it_cannot_arrive_any_more(
+def test_a_partially_imported_vm_is_removed_when_its_import_cannot_finish(
     pool: RunningPool, xenapi: Any, make_vm: Any, victim: str, asks_first: bool
 ) -> None:
     vm, disk = make_vm("broken"), new_disk(xenapi)

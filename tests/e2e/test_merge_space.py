@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.contract.conftest import small
-from tests.e2e.sdk.test_sdk_storage import MIB, a_disk, an_sr, does, plugged
+from tests.e2e.sdk.devices import MIB, a_disk, an_sr, does, plugged
 from tests.support.pool import RunningPool, until
 from tests.support.vms import vm_record
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, attach, get, new_disk, put
-from tests.e2e.sdk.test_sdk_storage import an_sr
+from tests.e2e.sdk.devices import an_sr
+from tests.e2e.sdk.transfers import CONTENT, attach, get, new_disk, put
 from tests.support.cli import json_output, vmpool
 from tests.support.pool import RunningPool, refusal, until
 from tests.support.vms import vm_record

@@ -6,7 +6,6 @@ Only the redirected request names the task.
 import http.client
 import re
 import shutil
-import socket
 from contextlib import closing
 from functools import partial
 from typing import Any
@@ -14,7 +13,18 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, ask, attach, get, has_ended, new_disk
+from tests.e2e.sdk.transfers import (
+    CONTENT,
+    SIZE,
+    ask,
+    attach,
+    begin_put,
+    get,
+    has_ended,
+    head_of,
+    new_disk,
+    place_for,
+)
 from tests.support.disks import assert_same_disks
 from tests.support.pool import RunningPool, until
 
@@ -22,34 +32,6 @@ pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there 
 
 # The length that the client announces if it does not know how much it will send.
 UNKNOWN_LENGTH = 1 << 50
-
-
-def head_of(connection: socket.socket) -> bytes:
-    head = b""
-    while not head.endswith(b"\r\n\r\n"):
-        byte = connection.recv(1)
-        assert byte, head
-        head += byte
-    return head
-
-
-def begin_put(url: str, length: int) -> socket.socket:
-    place = urlsplit(url)
-    connection = socket.create_connection((place.hostname, place.port), timeout=60)
-    asked = f"PUT {place.path}?{place.query} HTTP/1.1\r\nHost: {place.netloc}\r\n"
-    connection.sendall(f"{asked}Content-Length: {length}\r\n\r\n".encode())
-    return connection
-
-
-def place_for(pool: RunningPool, path: str, **query: str) -> str:
-    """Where the pool wants to have an import."""
-    asked = urlencode({**query, "session_id": pool.log_in()})
-    with begin_put(f"{pool.server}{path}?{asked}", 0) as connection:
-        head = head_of(connection)
-    assert b" 302 " in head
-    found = re.search(rb"(?i)\r\nlocation: (\S+)", head)
-    assert found is not None
-    return found[1].decode()
 
 
 def test_a_vm_of_unknown_length_is_imported(pool: RunningPool, xenapi: Any, make_vm: Any) -> None:
@@ -71,7 +53,7 @@ def test_a_vm_of_unknown_length_is_imported(pool: RunningPool, xenapi: Any, make
     xenapi.VM.destroy(copy)
 
 
-def test_a_vm_arrives_whose_client_sends_it_in_chunks(
+def test_a_vm_is_imported_with_chunked_encoding(
     pool: RunningPool, xenapi: Any, make_vm: Any
 ) -> None:
     """As `curl -T -` does, which asks before, but would not say to the host how much it sends."""
@@ -94,7 +76,9 @@ def test_a_vm_arrives_whose_client_sends_it_in_chunks(
     xenapi.VM.destroy(copy)
 
 
-def test_half_a_vm_leaves_nothing(pool: RunningPool, xenapi: Any, make_vm: Any) -> None:
+def test_an_incomplete_vm_import_leaves_nothing(
+    pool: RunningPool, xenapi: Any, make_vm: Any
+) -> None:
     vm, disk = make_vm("halved"), new_disk(xenapi)
     attach(xenapi, vm, disk)
     assert ask(pool, "PUT", "/import_raw_vdi", CONTENT, vdi=disk)[0] == 200
@@ -117,7 +101,7 @@ def test_half_a_vm_leaves_nothing(pool: RunningPool, xenapi: Any, make_vm: Any) 
         assert_same_disks(xenapi, disks)
 
 
-def test_a_disk_s_content_goes_to_its_host_under_a_task_that_is_named_there(
+def test_a_redirected_disk_import_uses_the_task_that_the_second_request_names(
     pool: RunningPool, xenapi: Any
 ) -> None:
     disk, task = new_disk(xenapi), xenapi.task.create("", "")

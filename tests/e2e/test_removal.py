@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from shared.xenapi.jobs import RemovalJob
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import new_disk, put
-from tests.e2e.test_update import UNREAD_BYTES, plan_of, target_of
+from tests.e2e.maintenance import UNREAD_BYTES, plan_of, target_of
+from tests.e2e.sdk.transfers import new_disk, put
 from tests.support.browser import needs_browser, region
 from tests.support.pool import RunningPool, until
 from vmpool.client.job_queue import list_jobs, run_and_report
@@ -135,7 +135,7 @@ def test_a_master_stays_while_another_one_lacks_the_log(
     forget_host(client, store)
 
 
-def test_a_machine_that_the_pool_needs_by_then_stays_and_the_task_says_why(
+def test_a_removal_fails_with_a_reason_if_the_pool_has_come_to_need_the_machine(
     pool: RunningPool, client: PoolClient, store: PlanStore
 ) -> None:
     task = ordered(client, store)

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
-from tests.e2e.sdk.test_sdk_storage import a_disk
+from tests.e2e.sdk.devices import a_disk
+from tests.e2e.sdk.transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
 from tests.support.cli import json_output, vmpool
 from tests.support.pool import RunningPool, until
 

@@ -10,7 +10,7 @@ import pytest
 
 from shared.xenapi.refs import NULL
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import attach, new_disk
+from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.browser import logged_in, needs_browser, open_view, region
 from tests.support.cli import create_vm, json_output, refusal, vmpool, xe_on
 from tests.support.pool import RunningPool, until

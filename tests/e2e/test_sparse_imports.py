@@ -14,7 +14,7 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import MIB, get, has_ended, new_disk, put
+from tests.e2e.sdk.transfers import MIB, get, has_ended, new_disk, put
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, until
 
@@ -82,7 +82,7 @@ def test_chunks_arrive_at_their_offsets(pool: RunningPool, xenapi: Any, send: An
     xenapi.VDI.destroy(disk)
 
 
-def test_an_image_s_holes_are_not_sent(pool: RunningPool, xenapi: Any, tmp_path: Path) -> None:
+def test_the_holes_of_an_image_are_not_sent(pool: RunningPool, xenapi: Any, tmp_path: Path) -> None:
     """A tebibyte of zeros would take hours."""
     image = tmp_path / "sparse.raw"
     with image.open("wb") as file:

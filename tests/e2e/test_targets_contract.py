@@ -18,8 +18,8 @@ import pytest
 from shared.backup.resume_point import ResumePoint
 from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.errors import OtherOperationInProgress
-from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
-from tests.e2e.test_second_site import written
+from tests.e2e.replicated_vms import written
+from tests.e2e.sdk.transfers import CONTENT, MIB, SIZE, attach, get, new_disk, put
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, until
 from vmpool.backup.file_restore.files import disks_in_guest_order
@@ -217,7 +217,7 @@ def replicas_in(source: Source, other: RunningPool) -> Iterator[Written]:
 
 
 @pytest.mark.parametrize("target", [*WRITERS, "sr"], indirect=True)
-def test_a_copy_holds_what_the_disks_did_also_if_its_base_was_destroyed(
+def test_a_copy_matches_the_disks_even_if_its_base_was_destroyed(
     source: Source, target: Target
 ) -> None:
     for number in range(3):

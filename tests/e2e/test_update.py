@@ -8,10 +8,9 @@ import os
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 from urllib.parse import urlencode
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -24,32 +23,18 @@ from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.jobs import UpdateJob
 from shared.xenapi.product import PRODUCT
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import ask, new_disk, put
+from tests.e2e.maintenance import UNREAD_BYTES, plan_of, target_of
+from tests.e2e.sdk.transfers import ask, new_disk, put
 from tests.support.pool import RunningPool, until
 from tests.support.small_package import new_key, small_package
 from vmpool.client.errors import OperationError
 from vmpool.client.job_queue import list_jobs, run_and_report
 from vmpool.client.pool_client import open_client
 from vmpool.client.progress import BackgroundProgress, Notice
-from vmpool.client.settings import Target
 from vmpool.machine.config.machine_files import MASTER_DATA
-from vmpool.machine.config.plan import Machine, new_plan, with_installation_failure
+from vmpool.machine.config.plan import with_installation_failure
 from vmpool.machine.jobs.pool_update import run_update
 from vmpool.machine.jobs.rolling_update import RollingUpdate
-from vmpool.machine.joining.plan_store import PLAN, PlanStore
-
-# More data than the buffers of an unread connection can hold.
-UNREAD_BYTES: Final = 32 << 20
-
-
-def target_of(pool: RunningPool) -> Target:
-    return Target(
-        servers=(pool.server,),
-        user=pool.user,
-        password=pool.password,
-        ca_file="",
-        is_insecure=False,
-    )
 
 
 def test_an_update_that_fails_leaves_its_machine_in_service_with_its_vms(
@@ -228,12 +213,3 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
 
     carry_on()  # all have that
     assert xenapi.pool.get_software_update(record) == {}
-
-
-def plan_of(root: Path, addresses: list[str]) -> PlanStore:
-    """Store a master's plan of a pool with machines at these addresses."""
-    machines = [Machine(name=f"m{each.split('.')[-1]}", address=each) for each in addresses]
-    plan = replace(new_plan("test", 1), machines=machines)
-    (root / PLAN).parent.mkdir(parents=True)
-    (root / PLAN).write_bytes(msgspec.json.encode(plan))
-    return PlanStore(root)

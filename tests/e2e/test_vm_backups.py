@@ -21,8 +21,8 @@ from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.refs import derive
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
-from tests.e2e.test_update import target_of
+from tests.e2e.maintenance import target_of
+from tests.e2e.sdk.transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from tests.support.cli import argv, json_output, vmpool
 from tests.support.disks import assert_same_disks
@@ -84,7 +84,7 @@ def messages(xenapi: Any, name: str) -> list[str]:
     return [x["body"] for x in xenapi.message.get_all_records().values() if x["name"] == name]
 
 
-def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
+def test_each_backup_restores_its_point_in_time_with_or_without_vmpool(
     pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
     store = tmp_path / "backups"
@@ -264,7 +264,7 @@ def test_a_disk_is_found_by_its_name_after_a_backup(
     assert find(client, "VDI", "named") == disk
 
 
-def test_a_backup_that_is_stopped_leaves_nothing_and_harms_none(
+def test_a_stopped_backup_leaves_nothing_and_damages_no_other_backup(
     client: PoolClient, xenapi: Any, vm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, progress = Store(tmp_path / "backups"), BackgroundProgress()
@@ -412,7 +412,7 @@ def test_the_pool_backs_up_vms_itself_and_continues_when_its_master_has_died(
         vmpool(pool, "vm", "destroy", ref, "--yes")
 
 
-def test_the_queue_shows_what_waits_and_a_backup_that_is_cancelled_there_ends(
+def test_the_queue_lists_waiting_backups_and_they_can_be_cancelled(
     pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
     (own,), store = xenapi.pool.get_all(), Store(tmp_path)
@@ -520,7 +520,7 @@ def test_a_partial_restore_of_a_dead_machine_is_removed(
     xenapi.VDI.destroy(other)
 
 
-def test_files_of_a_backup_come_through_the_pool(
+def test_files_of_a_backup_are_downloaded_through_the_pool(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepare_helper_vm(tmp_path, monkeypatch)

@@ -16,8 +16,8 @@ from pool_master.core.schema.default_records import disk_record
 from pool_master.shell.server.oidc_login import session_handoff_page
 from shared.xenapi.varstored import encode_variables
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import attach, new_disk
-from tests.e2e.sdk.test_sdk_life_cycle import DEAF
+from tests.e2e.sdk.life_cycle import DEAF
+from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.backup_store import BackedUpVm
 from tests.support.browser import (
     BROWSER,
@@ -145,7 +145,9 @@ def test_a_vm_is_migrated_and_shut_down_by_dragging_it(
     until(lambda: xenapi.VM.get_power_state(vm) == "Halted", what="the VM is halted")
 
 
-def test_actions_follow_what_is_done_elsewhere(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
+def test_available_actions_reflect_changes_by_other_clients(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
     vm = make_vm("followed")
     region(page, "Not running").get_by_role("link", name="followed").click()
     panel = page.get_by_role("complementary", name="followed")
@@ -249,7 +251,7 @@ def test_a_console_that_is_left_while_it_loads_is_not_opened(page: Any) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a login needs root")
-def test_the_keyboard_of_a_phone_types_to_a_screen(
+def test_the_keyboard_of_a_phone_works_in_a_graphical_console(
     browser: Any, simulated_pool: RunningPool
 ) -> None:
     pool = simulated_pool
@@ -294,7 +296,7 @@ def test_an_arrow_key_in_the_list_of_hosts_migrates_nothing_before_one_is_chosen
     assert len(xenapi.event.get_log({"ref": vm, "type": "VmMigrated"})) == 1
 
 
-def test_a_vm_goes_back_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
+def test_a_vm_is_reverted_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     vm = make_vm("changed")
     page.get_by_role("link", name="changed").click()
     page.get_by_role("link", name="Snapshots").click()
@@ -319,9 +321,7 @@ def test_a_vm_goes_back_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm) -
         xenapi.VM.destroy(snapshot)
 
 
-def test_the_same_is_done_to_all_vms_that_are_selected(
-    page: Any, xenapi: Any, make_vm: MakeVm
-) -> None:
+def test_a_bulk_action_applies_to_all_selected_vms(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     names = [f"one of many {number}" for number in range(3)]
     vms = [make_vm(name) for name in names]
     page.get_by_role("link", name="VMs", exact=True).click()
@@ -546,7 +546,7 @@ def test_failing_replication_to_a_second_site_is_shown(
     region(page, "Replicas and backups").get_by_text("rome does not answer").wait_for()
 
 
-def test_a_colleague_gets_an_account(page: Any, xenapi: Any, simulated_pool: RunningPool) -> None:
+def test_a_user_account_is_created(page: Any, xenapi: Any, simulated_pool: RunningPool) -> None:
     page.get_by_role("link", name="Users", exact=True).click()
     page.get_by_role("button", name="Add user").click()
     form = page.get_by_role("form", name="Add user")
@@ -915,7 +915,7 @@ def test_the_effect_on_vms_is_shown_before_an_update_and_before_a_host_is_remove
     region(page, "Remove host3").get_by_text("on its way").wait_for()
 
 
-def test_a_host_that_is_gone_for_good_is_removed(page: Any, xenapi: Any) -> None:
+def test_a_permanently_lost_host_is_removed(page: Any, xenapi: Any) -> None:
     uuid = str(uuid4())
     xenapi.host.create(uuid, "sold", "", "sold", "192.0.2.9")
     page.get_by_role("link", name="sold", exact=True).click()

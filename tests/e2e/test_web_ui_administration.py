@@ -18,7 +18,8 @@ from pool_master.core.state.pool import Pool
 from shared.xenapi.enums import AlertStatus, MessageClass
 from shared.xenapi.refs import MessageRef
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import attach, new_disk
+from tests.e2e.replicated_vms import destroy_replicated, replicate
+from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.browser import logged_in, needs_browser, open_form, open_view, region, table_row
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, polling_in_background, running_pool, until
@@ -165,24 +166,6 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
     until(lambda: xenapi.VM.get_resident_on(vm) == host, what="the VM runs on the replica's host")
     xenapi.VM.hard_shutdown(vm)
     destroy_replicated(pool, xenapi, vm)
-
-
-def replicate(xenapi: Any, vm: str, homes: dict[str, str]) -> str:
-    """Give a VM a disk on one host and a replica on the other, and return the replica's host."""
-    (_, here), (there, _) = homes.items()
-    attach(xenapi, vm, new_disk(xenapi, sr=here))
-    (host,) = xenapi.host.get_by_name_label(there)
-    xenapi.VM.replicate(vm, host, "OpaqueRef:NULL", 0, 0)
-    until(lambda: xenapi.VM.get_replication(vm).get("snapshot_time"), what="the VM has a replica")
-    return str(host)
-
-
-def destroy_replicated(pool: RunningPool, xenapi: Any, vm: str) -> None:
-    xenapi.VM.stop_replication(vm, True)
-    until(lambda: not xenapi.VM.get_replication(vm), what="the replication has stopped")
-    for snapshot in xenapi.VM.get_snapshots(vm):
-        vmpool(pool, "vm", "destroy", xenapi.VM.get_uuid(snapshot), "--disks", "--yes")
-    vmpool(pool, "vm", "destroy", xenapi.VM.get_uuid(vm), "--disks", "--yes")
 
 
 def respond_to(page: Any, responses: dict[str, dict[str, Any]]) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.e2e.test_web_ui_administration import destroy_replicated, replicate
+from tests.e2e.replicated_vms import destroy_replicated, replicate
 from tests.support.browser import needs_browser, open_view, region, table_row
 from tests.support.pool import RunningPool, until
 from vmpool.backup.store.directory import Store

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import new_disk
+from tests.e2e.sdk.transfers import new_disk
 from tests.support.browser import logged_in, needs_browser, open_view, region, table_row
 from tests.support.pool import running_pool, until
 from tests.support.vms import vm_record

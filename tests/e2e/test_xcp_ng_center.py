@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, attach, has_ended, new_disk
-from tests.e2e.sdk.test_disk_transfers import get as content_of
-from tests.e2e.sdk.test_disk_transfers import put as fill
+from tests.e2e.sdk.transfers import CONTENT, SIZE, attach, has_ended, new_disk
+from tests.e2e.sdk.transfers import get as content_of
+from tests.e2e.sdk.transfers import put as fill
 from tests.support.clients.xcp_ng_center import get, put
 from tests.support.pool import RunningPool, until
 
@@ -55,7 +55,9 @@ def test_a_vm_without_disks_is_exported_and_imported(
     xenapi.VM.destroy(*re.findall(r"OpaqueRef:[\w-]+", xenapi.task.get_result(task)))
 
 
-def test_xcp_ng_center_learns_why_a_file_is_no_vm(pool: RunningPool, xenapi: Any) -> None:
+def test_xcp_ng_center_gets_the_reason_why_a_file_cannot_be_imported(
+    pool: RunningPool, xenapi: Any
+) -> None:
     task = xenapi.task.create("Import", "")
     put(pool.server, "/import", b"no XVA" * 999, task_id=task, session_id=pool.log_in())
     until(partial(has_ended, xenapi, task), what="the import ends")

@@ -14,16 +14,7 @@ import pytest
 import XenAPI
 
 from shared.xenapi.compression import ZSTD, detect_compression
-from tests.e2e.sdk.test_disk_transfers import (
-    CONTENT,
-    MIB,
-    SIZE,
-    attach,
-    contents,
-    get,
-    new_disk,
-    put,
-)
+from tests.e2e.sdk.transfers import CONTENT, MIB, SIZE, attach, contents, get, new_disk, put
 from tests.support.clients.xen_orchestra import BLOCK, XenOrchestra, blocks_in, vhd_of
 from tests.support.http import TIMEOUT_S, download
 from tests.support.pool import RunningPool, until
@@ -69,7 +60,7 @@ def test_a_full_backup_is_restored(
 
 
 @needs_disks
-def test_incremental_backups_follow_on_each_other_in_a_replica(
+def test_successive_incremental_backups_are_applied_to_a_replica(
     pool: RunningPool, xenapi: Any, orchestra: XenOrchestra
 ) -> None:
     disk, copy = new_disk(xenapi), new_disk(xenapi)
@@ -127,9 +118,7 @@ def test_a_backup_with_memory_comes_back_halted(
     xenapi.VDI.destroy(restored)
 
 
-def test_a_vm_that_runs_has_guest_metrics_to_be_watched(
-    xenapi: Any, make_vm: Any, orchestra: XenOrchestra
-) -> None:
+def test_a_running_vm_has_guest_metrics(xenapi: Any, make_vm: Any, orchestra: XenOrchestra) -> None:
     """It tries a restored VM so: the metrics that it finds at once will say when the guest is up."""
     vm = make_vm("tried")
     orchestra.result_of(xenapi.Async.VM.start(vm, False, False))
@@ -182,7 +171,7 @@ def test_it_downloads_a_hosts_support_bundle_with_a_password(pool: RunningPool) 
     assert {"vmpool-support/versions.json", "vmpool-support/doctor.json"} <= {*names}
 
 
-def test_it_restarts_a_host_s_agent_under_the_guests(xenapi: Any, make_vm: Any) -> None:
+def test_it_restarts_the_agent_of_a_host_while_its_guests_run(xenapi: Any, make_vm: Any) -> None:
     vm = make_vm("goes-on")
     xenapi.VM.start(vm, False, False)
     host = xenapi.VM.get_resident_on(vm)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from host_agent.shell.images.chains import SR_MARKER
 from shared.protocol.messages import HostAction
 from shared.protocol.storage import AttachStorage, DiskConfig, StorageConfig
-from tests.unit.shared.storage.test_disk_images import overlay
+from tests.unit.shared.storage.image_headers import overlay
 
 SR: Final = "5ae94aa5-563d-5820-b529-009fef91cbe0"
 NEW, OLD, BASE = (f"{number}2426280-e09e-53c2-8684-54f8b2a31da1.qcow2" for number in range(3))

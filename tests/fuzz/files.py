@@ -19,7 +19,7 @@ from shared.storage.disk_images import ImageError, read_image_header
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.xva import END, INDEX, XvaReader, piece_files, tar_file
 from tests.fuzz.inputs import damaged, json_value, text, value_of
-from tests.unit.shared.storage.test_disk_images import overlay
+from tests.unit.shared.storage.image_headers import overlay
 from vmpool.backup.store.description import DESCRIPTION
 from vmpool.backup.store.directory import Store
 from vmpool.cli.disks.ovf_package import open_package

@@ -31,8 +31,8 @@ from shared.protocol.vtpm import ReadVtpm, VtpmResponse, WriteVtpm
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL
 from tests.fuzz.pools import typed
-from tests.fuzz.test_scoped_roles import at_once
-from tests.fuzz.test_stolen_site_account import CALLS, all_of_http, asked
+from tests.fuzz.scope_attacks import at_once
+from tests.fuzz.site_attacks import CALLS, all_of_http, asked
 from tests.support.scopes import PEER, WEB, Teams, User, two_teams
 
 DENIED: Final = "RBAC_PERMISSION_DENIED"

@@ -31,7 +31,7 @@ from shared.xenapi import vm_keys
 from shared.xenapi.enums import Role
 from tests.fuzz.inputs import FLOATS, INTEGERS, NUMBER_TEXTS, TIMES
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
-from tests.fuzz.test_scoped_roles import LEFT_OUT, Attack, calls_of
+from tests.fuzz.scope_attacks import LEFT_OUT, Attack, calls_of
 from tests.support.scopes import SECRET, WEB, Teams, two_teams
 from vmpool.simulator.clients.client import NEW_VM
 

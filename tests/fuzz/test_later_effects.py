@@ -13,7 +13,7 @@ from shared.backup.managed_state import OwningJob, WorkingSnapshot
 from shared.xenapi.enums import JobPurpose, SnapshotPurpose
 from shared.xenapi.jobs import TEST_FAILOVER, UNPLANNED_FAILOVER, FailoverJob
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
-from tests.fuzz.test_scoped_roles import Attack
+from tests.fuzz.scope_attacks import Attack
 from tests.sim.sites_client import target_of
 from tests.support.other_config_keys import keys_read
 from tests.support.scopes import Teams, two_teams
@@ -104,7 +104,9 @@ def attack(monkeypatch: pytest.MonkeyPatch) -> Iterator[SharingAttack]:
         yield made
 
 
-def test_no_key_or_name_gives_the_pool_an_order(attack: SharingAttack) -> None:
+def test_no_key_or_name_that_a_user_sets_triggers_an_action_of_the_pool(
+    attack: SharingAttack,
+) -> None:
     anna, pool = attack.anna, attack.teams.pool
     own = attack.own()
     made = anna.call("VM.create", {**NEW_VM, **STATE, "other_config": ORDERS})

@@ -6,36 +6,25 @@ Data that the account must not see contains a marker.
 
 import asyncio
 import random
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterator
 from typing import Any, Final, cast
-from urllib.parse import urlencode
 
 import pytest
 from starlette.applications import Starlette
 from starlette.routing import Route
 
-from pool_master.__main__ import build_application
-from pool_master.config import MasterConfig
 from pool_master.core.api.classes import method_table
 from pool_master.core.rules.access.replicator import ACCESS_CHECKS
 from pool_master.core.schema.datamodel import Kind
-from pool_master.shell.api.shell_calls import ShellCalls
-from pool_master.shell.audit.queries import AuditLog
-from pool_master.shell.http.bodies import BufferAccount, BufferTotals
 from pool_master.shell.http.calls import Call, Success
-from pool_master.shell.http.peers import Remote
-from pool_master.shell.http.tunnel import TUNNEL
-from pool_master.shell.transfers.access import TransferAccess
-from pool_master.shell.transfers.incoming import IncomingVms
-from shared.protocol.certificate import HostCa
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import role_ref
 from tests.fuzz.pools import LEFT_OUT, NEW_DISK, NEW_DRIVE, FuzzedPool, fuzzed_pool, typed
+from tests.fuzz.site_attacks import CALLS, PEER, all_of_http, asked
 from vmpool.simulator.clients.client import NEW_VM
 
 ACCOUNT: Final = "home"
 SECRET: Final = "not-for-home"
-PEER: Final = Remote(address="192.0.2.7")
 TRIES: Final = 6
 UUID: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
 COPIED: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f11"
@@ -49,8 +38,6 @@ MOVING: Final = (
     *("current_operations", "allowed_operations", "VIFs", "VDIs", "VBDs", "VTPMs", "snapshots"),
     *("physical_utilisation", "virtual_allocation", "site_replication", "last_updated"),
 )
-# Calls, and what says only where these go.
-CALLS: Final = ("/", "/RPC2", "/json", "/jsonrpc", "/{path:path}")
 REFUSED: Final = (400, 401, 403, 404, 405, 409, 411, 426, 500)
 
 
@@ -182,17 +169,6 @@ def test_no_method_reaches_more_than_incomplete_replicas(site: Site, prefix: str
     site.assert_well("calls with the account")
 
 
-def all_of_http(site: FuzzedPool) -> Starlette:
-    """Return what the master serves, with the API of this pool."""
-    node = site.pool.cluster.masters[0]
-    access = cast("Any", node.routes["/import_raw_vdi"]).access
-    assert isinstance(access, TransferAccess)
-    calls = cast("ShellCalls", access.api._shell_calls)
-    incoming = IncomingVms(access.api, calls.tickets, calls._hosts, HostCa)
-    audit: AuditLog = calls._audit
-    return build_application(MasterConfig(), access, calls._hosts, audit=audit, incoming=incoming)
-
-
 def test_no_route_reaches_more_than_the_disks_of_such_replicas(site: Site) -> None:
     app, before = all_of_http(site), site.others()
     routes = [each for each in app.routes if isinstance(each, Route) and each.path not in CALLS]
@@ -222,43 +198,6 @@ def is_public(site: Site, app: Starlette, asked_for: str) -> bool:
     """Whether anybody gets the same."""
     method, _, path = asked_for.partition(" ")
     return bool(site.pool.run(asked(app, method, path, {}))[0] not in REFUSED)
-
-
-async def asked(app: Starlette, method: str, path: str, query: dict[str, str]) -> tuple[int, str]:
-    """Make a request from elsewhere, and return the answer's status and text."""
-    body, answer = b"x" if method in {"PUT", "POST"} else b"", bytearray()
-    status = 0
-    scope: MutableMapping[str, Any] = {
-        "type": "http",
-        "http_version": "1.1",
-        "method": method,
-        "path": path,
-        "root_path": "",
-        "scheme": "http",
-        "query_string": urlencode(query).encode(),
-        "headers": [(b"host", b"pool"), (b"content-length", b"%d" % len(body))],
-        "client": (PEER.address, 1),
-        "server": ("pool", 80),
-        "state": {"body": BufferAccount(BufferTotals())},
-        TUNNEL: object(),
-    }
-    waiting = [{"type": "http.request", "body": body, "more_body": False}]
-
-    async def receive() -> Any:
-        if waiting:
-            return waiting.pop()
-        await asyncio.sleep(60.0)
-        return {"type": "http.disconnect"}
-
-    async def send(message: MutableMapping[str, Any]) -> None:
-        nonlocal status
-        status = message.get("status", status)
-        answer.extend(message.get("body", b""))
-
-    # Simulated hosts measure nothing, and are asked for each archive in turn.
-    async with asyncio.timeout(120.0):
-        await app(scope, receive, send)
-    return status, answer.decode(errors="replace")
 
 
 def test_the_account_cannot_exempt_a_replica_from_the_frame_filter(site: Site) -> None:

@@ -14,7 +14,7 @@ import pytest
 from pool_master.core.explain.reason_types import Topic
 from pool_master.core.vm.templates import TEMPLATES
 from shared.xenapi.totp import LoginRefusal
-from tests.test_house_rules import PRODUCT, ROOT, python_files
+from tests.source_files import PRODUCT, ROOT, python_files
 
 FROZEN: Final = {
     "# Seed of derived IDs: do not reword.": (

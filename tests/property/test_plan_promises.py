@@ -19,16 +19,16 @@ from shared.xenapi.refs import HostRef, VmGroupRef, VmRef, derive
 from tests.support import spec
 from tests.support.controllers import alerts
 from tests.support.facts import GIB, MIB, POOL, a_pool, host_ref, live_host, vm_created
-from tests.unit.pool_master.core.ha.test_auto_poweron import POOL_ON
-from tests.unit.pool_master.core.ha.test_restart import (
+from tests.unit.pool_master.core.ha.restarts import (
+    POOL_ON,
     failed_there,
     look,
     memory,
     started_there,
     vm_ref,
 )
-from tests.unit.pool_master.core.ha.test_vm_groups import made
-from tests.unit.pool_master.core.networks.test_networks import with_vif
+from tests.unit.pool_master.core.ha.vm_groups import made
+from tests.unit.pool_master.core.networks.interfaces import with_vif
 
 POLICIES: Final = (
     PlacementPolicy.ANTI_AFFINITY,

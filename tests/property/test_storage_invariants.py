@@ -36,8 +36,8 @@ from tests.support.storage import (
     storage_observation,
     vbd_created,
     vbd_record,
+    vdi_record,
 )
-from tests.unit.pool_master.core.storage.test_storage import vdi_record
 
 CALLS: Final = (
     "VM.create",

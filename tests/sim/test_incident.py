@@ -8,7 +8,7 @@ import pytest
 from defusedxml import ElementTree
 
 from pool_master.core.log.json_lines import export_line
-from tests.sim.test_picture import SVG
+from tests.sim.pictures import SVG
 from vmpool.cli.app import main
 from vmpool.client.exit_codes import EXIT_REFUSED
 from vmpool.simulator.checks.coverage import Situation

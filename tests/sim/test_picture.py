@@ -9,6 +9,7 @@ import pytest
 from defusedxml import ElementTree
 
 from pool_master.core.api import event_from as feed
+from tests.sim.pictures import SVG
 from vmpool.cli.app import main
 from vmpool.simulator.runs.picture import draw
 from vmpool.simulator.runs.simulation import simulate
@@ -18,7 +19,6 @@ from vmpool.simulator.world.timeline import Span, Timeline
 SEED = 7
 # Of the words of faults, in pixels.
 LETTER = 5.0
-SVG = "{http://www.w3.org/2000/svg}"
 
 
 def texts_of(drawn: str) -> list[str]:

@@ -10,7 +10,7 @@ from host_agent.shell.ports.hypervisor import MergeDisk
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from shared.protocol.messages import DetachDisk
 from shared.xenapi.errors import OperationNotAllowed
-from tests.contract.storage.test_storage_contract import calm
+from tests.contract.storage.srs import calm
 from vmpool.simulator.forecast.cases import find_case
 from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.runs.incident import Incident, save_incident

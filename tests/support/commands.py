@@ -4,6 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from host_agent.shell.commands.handlers import Host
+from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.commands.start_slots import StartSlots
@@ -15,6 +16,8 @@ from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.protocol.messages import HostCommand
+from shared.protocol.storage import StorageAction
 
 NO_SCRIPTS = PostInstallScripts("", timeout_s=1.0)
 
@@ -49,3 +52,10 @@ def runner_on(
         stop_machine=Power().stop,
     )
     return CommandRunner(host)
+
+
+def pending_for(action: StorageAction) -> PendingCommand:
+    command = HostCommand(
+        command_id="c", task="t", term=1, vm_uuid="", incarnation=0, host_epoch=0, action=action
+    )
+    return PendingCommand(command=command, arrived_at=0.0)

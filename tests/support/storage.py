@@ -205,3 +205,8 @@ def action_of(example: Example, number: int) -> Any:
     """Return the host action that is planned for the operation of command `number`."""
     ((_, command),) = plan_commands(example.pool, [task(number)])
     return command.action
+
+
+def vdi_record(**changes: Any) -> dict[str, Any]:
+    values = {"SR": SR, "virtual_size": str(GIB), "name_label": "disk", "type": "user"}
+    return {**values, "sharable": False, "read_only": False, "other_config": {}, **changes}

@@ -47,7 +47,7 @@ from shared.storage.drivers.directory import LOCATION
 from shared.storage.sr_types import FILE, LVM_HBA
 from shared.xenapi.errors import DiskLocked
 from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, running_hypervisor
-from tests.contract.storage.test_storage_contract import calm
+from tests.contract.storage.srs import calm
 from tests.support.agents import command
 from tests.support.commands import runner_on
 from tests.support.counting_guest import count_records, install, wait_for_writes

@@ -1,29 +1,14 @@
 """The RTC offsets and system clocks of real guests."""
 
 import asyncio
-from datetime import UTC, datetime, timedelta
-from typing import Any
 
 import anyio
-import libvirt_qemu
 import pytest
 
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from tests.contract.guests.booting import booted_linux
+from tests.contract.guests.rtc import set_rtc
 from tests.contract.hypervisors import ALL, EMBEDDED, WAIT_S_MAX, config, running_hypervisor
-
-HUMAN_MONITOR = libvirt_qemu.VIR_DOMAIN_QEMU_MONITOR_COMMAND_HMP
-
-
-def set_rtc(domain: Any, offset_s: int) -> None:
-    """Write UTC plus the offset to the CMOS registers, as the guest's driver would."""
-    now = datetime.now(UTC) + timedelta(seconds=offset_s)
-    fields = {0: "%S", 2: "%M", 4: "%H", 7: "%d", 8: "%m", 9: "%y"}
-    values = [(register, f"0x{now:{code}}") for register, code in fields.items()]
-    # Register B holds the clock while its highest bit is set.
-    for register, value in [(11, "0x82"), *values, (11, "0x02")]:
-        libvirt_qemu.qemuMonitorCommand(domain, f"o /b 0x70 {register}", HUMAN_MONITOR)
-        libvirt_qemu.qemuMonitorCommand(domain, f"o /b 0x71 {value}", HUMAN_MONITOR)
 
 
 @pytest.mark.parametrize("kind", ALL)

@@ -13,8 +13,7 @@ from host_agent.shell.qemu import io_uring
 from shared.protocol.messages import AttachDisk, AttachNic, UefiConfig
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.contract.guests.booting import booted
-from tests.contract.guests.test_disk_hotplug import a_disk
-from tests.contract.guests.test_internal_networks import nic
+from tests.contract.guests.devices import a_disk, nic
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 
 pytestmark = pytest.mark.libvirt

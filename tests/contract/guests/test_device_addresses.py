@@ -27,8 +27,8 @@ from shared.protocol.messages import AttachDisk, AttachNic, NicConfig
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import VmRef, derive_ref
-from tests.contract.guests.test_disk_hotplug import a_disk
-from tests.contract.guests.test_internal_networks import nic as internal_nic
+from tests.contract.guests.devices import a_disk
+from tests.contract.guests.devices import nic as internal_nic
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 from tests.support.defined_guests import EMULATION, DefinedGuest, expand
 from tests.support.facts import HOST, host_described

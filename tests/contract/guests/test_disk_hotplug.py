@@ -1,6 +1,5 @@
 """The hypervisor contract for hot-plugging disks and changing media."""
 
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,7 @@ from shared.protocol.messages import AttachDisk, AttachedDisk, ChangeMedium, Det
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState
 from tests.contract.guests.booting import booted
-from tests.contract.guests.test_guest_disks import writes
+from tests.contract.guests.devices import DRIVE, a_cd, a_disk, writes
 from tests.contract.hypervisors import (
     ALL,
     EMBEDDED,
@@ -18,26 +17,7 @@ from tests.contract.hypervisors import (
     config,
     running_hypervisor,
 )
-from tests.contract.storage.test_storage_contract import needs_qemu
-
-DRIVE = DiskConfig(device="hdc", source="", read_only=True, is_cdrom=True)
-
-
-def an_image(folder: Path, name: str, image_format: str = "qcow2") -> str:
-    path = folder / name
-    arguments = ["qemu-img", "create", "-q", "-f", image_format, str(path), "1M"]
-    subprocess.run(arguments, check=True)
-    return str(path)
-
-
-def a_disk(folder: Path, device: str = "vdb") -> DiskConfig:
-    path = an_image(folder, f"{device}.qcow2")
-    return DiskConfig(device=device, source=path, format="qcow2", is_shared=True)
-
-
-def a_cd(folder: Path) -> DiskConfig:
-    path = an_image(folder, "cd.raw", "raw")
-    return DiskConfig(device="hdc", source=path, read_only=True, is_cdrom=True)
+from tests.contract.storage.srs import needs_qemu
 
 
 @needs_qemu
@@ -86,7 +66,7 @@ async def test_a_guest_without_a_drive_gets_no_medium(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ALL)
-async def test_disks_of_an_incarnation_that_is_not_here_are_left_alone(kind: str) -> None:
+async def test_disk_operations_for_an_absent_incarnation_change_nothing(kind: str) -> None:
     async with running_hypervisor(kind) as hypervisor:
         guest = config(2, disks=(DRIVE,))
         await hypervisor.start(guest, paused=False)

@@ -1,6 +1,5 @@
 """A real QEMU opens its domain's disks, and locks them against other writers."""
 
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,23 +9,9 @@ from host_agent.shell.commands.live_snapshots import resize_disk
 from shared.protocol.messages import AttachDisk
 from shared.protocol.storage import DiskConfig, ResizeDisk
 from shared.xenapi.errors import OperationNotAllowed, VdiMissing, VmBadPowerState
+from tests.contract.guests.devices import writes
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
-from tests.contract.storage.test_storage_contract import (
-    FILES,
-    MIB,
-    an_sr,
-    calm,
-    empty_disk,
-    needs_qemu,
-)
-
-
-def writes(path: Path) -> bool:
-    """Return whether another process could write to the image now."""
-    arguments = ["qemu-io", "-f", "qcow2", "-c", "write 0 4k", str(path)]
-    said = subprocess.run(arguments, capture_output=True, text=True, check=False)
-    assert said.returncode == 0 or "lock" in said.stderr, said.stderr
-    return said.returncode == 0
+from tests.contract.storage.srs import FILES, MIB, an_sr, calm, empty_disk, needs_qemu
 
 
 @pytest.mark.libvirt

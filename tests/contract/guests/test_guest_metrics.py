@@ -12,9 +12,8 @@ from host_agent.shell.networks.bridges import can_create_bridges
 from shared.protocol.messages import AttachDisk
 from shared.protocol.requests.metrics import HOST
 from tests.contract.guests.booting import MIB, Guest, booted_linux
-from tests.contract.guests.test_disk_hotplug import a_disk
-from tests.contract.guests.test_internal_networks import nic
-from tests.contract.storage.test_storage_contract import needs_qemu
+from tests.contract.guests.devices import a_disk, nic
+from tests.contract.storage.srs import needs_qemu
 
 MOVED: Final = re.compile(r"moved: read=(\d+) written=(\d+) sent=(\d+)\s")
 AVAILABLE: Final = re.compile(r"available memory: (\d+) KiB")

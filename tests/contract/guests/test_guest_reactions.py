@@ -17,9 +17,9 @@ from shared.protocol.messages import (
 )
 from shared.xenapi.enums import VmTrigger
 from tests.contract.guests.booting import MIB, Guest, booted, booted_linux
-from tests.contract.guests.test_disk_hotplug import a_disk
+from tests.contract.guests.devices import a_disk
 from tests.contract.hypervisors import listening
-from tests.contract.storage.test_storage_contract import needs_qemu
+from tests.contract.storage.srs import needs_qemu
 
 pytestmark = pytest.mark.libvirt
 

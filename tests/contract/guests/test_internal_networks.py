@@ -12,17 +12,13 @@ from host_agent.shell.networks.bridges import (
 )
 from shared.protocol.messages import AttachNic, DomainObservation, NicConfig
 from tests.contract.guests.conftest import remove
+from tests.contract.guests.devices import nic
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 
 pytestmark = [
     pytest.mark.libvirt,
     pytest.mark.skipif(not can_create_bridges(), reason="making bridges needs root and ip"),
 ]
-
-
-def nic(bridge: str, number: int = 1) -> NicConfig:
-    mac = f"02:00:00:00:00:{number:02x}"
-    return NicConfig(device=str(number), mac=mac, bridge=bridge, mtu=1400, is_internal=True)
 
 
 def add_bridge(name: str, address: str) -> None:
@@ -34,7 +30,9 @@ def macs_on(bridge: str) -> int:
     return len(list((INTERFACES / bridge / "brif").iterdir()))
 
 
-def test_a_bridge_is_made_once_and_is_no_network_of_the_host(bridge: str) -> None:
+def test_an_internal_bridge_is_created_once_and_is_not_reported_as_a_host_network(
+    bridge: str,
+) -> None:
     outside = NicConfig(device="0", mac="02:00:00:00:00:09", bridge=f"{bridge}x")
     for _ in range(2):
         create_internal_bridges((nic(bridge), outside))

@@ -22,11 +22,11 @@ from shared.protocol.messages import (
 )
 from shared.protocol.storage import DiskConfig
 from tests.contract.guests.booting import booted_linux, running_guest
-from tests.contract.guests.test_disk_hotplug import DRIVE, a_cd, a_disk
+from tests.contract.guests.devices import DRIVE, a_cd, a_disk
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 from tests.support.linux.image import LinuxUnavailable
 from tests.support.linux.packages import unpacked_package
-from tests.unit.host_agent.core.firmware.test_efi_variables import nvram, variable
+from tests.unit.host_agent.core.firmware.nvram_images import nvram, variable
 
 pytestmark = [
     pytest.mark.libvirt,
@@ -40,7 +40,7 @@ pytestmark = [
 SECURE: Final = UefiConfig(has_secure_boot=True)
 
 
-async def test_a_guest_gets_the_firmware_that_its_vm_wants_with_the_vms_variables() -> None:
+async def test_a_guest_gets_the_firmware_and_the_variables_of_its_vm() -> None:
     async with running_hypervisor(EMBEDDED) as hypervisor:
         assert isinstance(hypervisor, LibvirtHypervisor)
         assert {"uefi", "secure-boot"} <= set((await hypervisor.describe()).capabilities)

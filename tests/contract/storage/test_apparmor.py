@@ -33,10 +33,9 @@ from host_agent.shell.ports.storage import Cancelled, CommandControl
 from shared.protocol.messages import AttachDisk, DomainConfig
 from shared.protocol.storage import DiskConfig
 from tests.contract.hypervisors import config, opened
+from tests.contract.storage.confinement import DIRECTORY_VARIABLE
 from tests.support.pool import until
 
-# Names a directory for the images, which QEMU's user can enter.
-DIRECTORY_VARIABLE: Final = "VMPOOL_TEST_APPARMOR_DIRECTORY"
 SETTINGS: Final = LibvirtSettings(
     uri="qemu:///system", accelerator="tcg", has_vnc=False, call_s_max=300
 )

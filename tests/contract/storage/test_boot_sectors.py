@@ -8,7 +8,7 @@ import pytest
 
 from host_agent.shell.images.boot_sectors import bootable_disk_index
 from shared.protocol.storage import DiskConfig
-from tests.contract.storage.test_storage_contract import MIB, needs_qemu, new_name
+from tests.contract.storage.srs import MIB, needs_qemu, new_name
 
 pytestmark = needs_qemu
 SYSTEM: Final = b"\xfa\xfc\x31\xc0".ljust(510, b"\0") + b"\x55\xaa"

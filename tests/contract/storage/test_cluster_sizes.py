@@ -19,14 +19,8 @@ from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.storage.files import FileStorage
 from shared.protocol.storage import DiskConfig, DiskSpec, MergeImages, StorageConfig
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
-from tests.contract.storage.test_live_copies import qemu_io, snapshots
-from tests.contract.storage.test_storage_contract import (
-    FILES,
-    an_sr,
-    calm,
-    empty_disk,
-    needs_qemu,
-)
+from tests.contract.storage.live_disks import qemu_io, snapshots
+from tests.contract.storage.srs import FILES, an_sr, calm, empty_disk, needs_qemu
 
 pytestmark = needs_qemu
 MIB = 1 << 20

@@ -16,7 +16,7 @@ import pytest
 from host_agent.shell.transfers.imported_images import validate_image
 from shared.storage.disk_images import QCOW2, VHDX
 from shared.xenapi.errors import VdiIoError
-from tests.contract.storage.test_storage_contract import MIB, needs_qemu
+from tests.contract.storage.srs import MIB, needs_qemu
 
 pytestmark = needs_qemu
 SIZE: Final = 6 * MIB

@@ -14,13 +14,7 @@ from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.files import FileStorage
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
-from tests.contract.storage.test_storage_contract import (
-    MIB,
-    calm,
-    clone_order,
-    empty_disk,
-    needs_qemu,
-)
+from tests.contract.storage.srs import MIB, calm, clone_order, empty_disk, needs_qemu
 
 pytestmark = needs_qemu
 BLOCK = 64 * 1024
@@ -66,7 +60,7 @@ async def test_new_content_replaces_the_whole_disk_and_does_not_affect_its_clone
     assert await content(storage, sr, clone.name) == (bytes(BLOCK) + old).ljust(MIB, b"\0")
 
 
-async def test_a_raw_file_is_a_disk_like_any_other(tmp_path: Path) -> None:
+async def test_a_raw_file_can_be_used_as_a_disk(tmp_path: Path) -> None:
     storage = storage_in(tmp_path, is_simulated=False)
     place = {"location": str(tmp_path / "sr")}
     sr = StorageConfig(sr_uuid="sr", type="file", device_config=place)

@@ -7,9 +7,7 @@ import itertools
 import math
 import os
 import socket
-import ssl
 import struct
-import subprocess
 import threading
 import time
 import urllib.request
@@ -24,18 +22,15 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.images.stored import StoredData
 from host_agent.core.images.vhd import vhd_difference
-from host_agent.shell.images.image_map import top_files
 from host_agent.shell.images.nbd import open_nbd_image
 from host_agent.shell.images.qemu_img import run
-from host_agent.shell.ports.storage import ImageOptions, Storage
+from host_agent.shell.ports.storage import ImageOptions
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.streams.server import StreamServer
-from host_agent.shell.streams.stream import WRITE_PERMIT_S, ExportStream, ImportStream, Stream
+from host_agent.shell.streams.stream import WRITE_PERMIT_S, ImportStream, Stream
 from host_agent.shell.transfers import disks
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
-from host_agent.shell.transfers.exported_images import ExportedImage, build_layout
 from host_agent.shell.transfers.imported_images import (
     apply_difference,
     load_difference,
@@ -50,104 +45,16 @@ from shared.protocol.requests.transfer import (
     TransferOpened,
     WriteTransfer,
 )
-from shared.protocol.storage import BaseDisk, DiskSpec, ExportDisk, ImportDisk, StorageConfig
+from shared.protocol.storage import BaseDisk, ExportDisk, ImportDisk
 from shared.storage.disk_images import QCOW2, RAW, VHD
 from shared.tls.certificates import ensure_certificate
 from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import VdiContentIdMismatch, VdiIoError
-from tests.contract.storage.test_storage_contract import calm, needs_qemu, opened, qemu_io
+from tests.contract.storage.srs import calm, needs_qemu, opened, qemu_io
+from tests.contract.storage.transfers import MIB, SIZE, Bench
 from tests.support.clients.xen_orchestra import vhd_of
 
 pytestmark = needs_qemu
-MIB = 1 << 20
-SIZE = 9 * MIB + 512
-PIECE = 300_000
-
-
-class Bench:
-    """A folder with a disk that is written to and snapshotted."""
-
-    def __init__(self, folder: Path, size: int = SIZE) -> None:
-        self.storage: Storage = FileStorage()
-        self.folder, self.size = folder, size
-        place = {"location": str(folder / "sr")}
-        self.sr = StorageConfig(sr_uuid="sr", type="file", device_config=place)
-        self.top = ""
-        self.tls = TlsSettings()
-
-    async def begin(self) -> None:
-        await self.storage.attach(self.sr, is_new=True)
-        self.top = await self.image()
-
-    async def image(self, base: str = "") -> str:
-        name = f"{uuid.uuid4()}.qcow2"
-        order = DiskSpec(storage=self.sr, name=name, size=self.size, source=base, base=base)
-        await self.storage.create_disks((order,), calm())
-        return name
-
-    async def write(self, offset: int, length: int) -> None:
-        place = await self.storage.image_options(self.sr, self.top, QCOW2)
-        async with open_nbd_image(place, writes=True) as image:
-            await image.write(offset, os.urandom(length))
-
-    async def snapshot(self) -> tuple[str, str]:
-        """Continue in a new overlay, and return the previous image and a snapshot of it."""
-        below, kept = self.top, await self.image(self.top)
-        self.top = await self.image(below)
-        return below, kept
-
-    async def export(self, name: str, content: str, **more: Any) -> Path:
-        place = await self.storage.image_options(self.sr, name, QCOW2)
-        own = Path(name).stem
-        action = ExportDisk(
-            storage=self.sr,
-            location=name,
-            format=QCOW2,
-            size=self.size,
-            content=content,
-            uuid=own,
-            **more,
-        )
-        target = self.folder / f"{own}.{content}"
-        async with open_nbd_image(place, writes=False) as source:
-            stored = StoredData()
-            layout = await build_layout(
-                self.storage, place, source.size, action, calm(), stored=stored
-            )
-            files = top_files(place, stored.files)
-            image = ExportedImage(source, layout)
-            with target.open("wb") as file:
-                for offset in range(0, image.size, PIECE):
-                    file.write(await image.read(offset, min(PIECE, image.size - offset)))
-            stream = ExportStream(source.path, source.size, layout, stored, files)
-            stream.result.set_result(None)
-            assert await self.received(stream) == target.read_bytes()
-        assert target.stat().st_size == image.size
-        return target
-
-    async def received(self, stream: Stream) -> bytes:
-        """What a client gets from the host."""
-        server, trusted = StreamServer(), self.tls.certificate
-
-        def answer() -> bytes:
-            context = ssl.create_default_context(cafile=trusted) if trusted else None
-            with urllib.request.urlopen(server.offer(stream), context=context) as response:
-                return bytes(response.read())
-
-        async with server.serve("127.0.0.1", 0, advertised="localhost", tls=self.tls):
-            return await asyncio.to_thread(answer)
-
-    def base(self, name: str) -> BaseDisk:
-        own = Path(name).stem
-        return BaseDisk(storage=self.sr, location=name, format=QCOW2, uuid=own)
-
-    def digest(self, image: Path | str, driver: str = QCOW2) -> str:
-        raw = self.folder / "raw"
-        path = image if isinstance(image, Path) else self.folder / "sr" / image
-        subprocess.run(
-            ["qemu-img", "convert", "-f", driver, "-O", "raw", str(path), str(raw)], check=True
-        )
-        return hashlib.sha256(raw.read_bytes()).hexdigest()
 
 
 @pytest.mark.parametrize(("content", "driver"), [(VHD, "vpc"), (QCOW2, QCOW2), (RAW, RAW)])
@@ -253,7 +160,9 @@ async def test_the_disk_holds_the_data_that_a_client_sends(tmp_path: Path) -> No
     assert bench.digest(bench.top) == hashlib.sha256(sent).hexdigest()
 
 
-async def test_a_client_that_has_all_of_a_disk_may_use_it_again(tmp_path: Path) -> None:
+async def test_the_client_gets_the_last_bytes_only_after_the_export_has_ended(
+    tmp_path: Path,
+) -> None:
     """So it gets the end of the content only when the master has heard that the export is over."""
     bench = Bench(tmp_path)
     await bench.begin()
@@ -280,7 +189,7 @@ async def test_a_client_that_has_all_of_a_disk_may_use_it_again(tmp_path: Path) 
     assert hashlib.sha256(content).hexdigest() == bench.digest(bench.top)
 
 
-async def test_a_client_that_dies_at_the_end_of_an_export_has_not_got_the_disk(
+async def test_an_export_fails_if_the_client_dies_just_before_its_end(
     tmp_path: Path,
 ) -> None:
     """All that it has not read fits into the connection's buffers, so nothing more would have to be sent.
@@ -410,7 +319,7 @@ async def test_a_disk_is_not_held_long_for_a_client_whose_machine_is_gone(
             await exporting
 
 
-async def test_a_disk_is_not_held_for_a_client_that_never_comes(
+async def test_a_disk_is_released_if_the_client_never_connects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(disks, "CONNECT_TIMEOUT_S", 0.0)
@@ -521,7 +430,7 @@ async def two_snapshots(bench: Bench) -> tuple[str, str, str]:
     return below, before, after
 
 
-async def test_differences_lead_from_one_snapshot_to_the_next(tmp_path: Path) -> None:
+async def test_applying_a_difference_to_a_snapshot_gives_the_next_snapshot(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     below, before, after = await two_snapshots(bench)
     copy = await bench.image(before)
@@ -589,7 +498,7 @@ async def test_a_differencing_image_without_a_parent_changes_only_its_target_dis
     assert bench.digest(after) == was
 
 
-async def test_another_reader_of_vhds_finds_the_disk_in_a_difference(tmp_path: Path) -> None:
+async def test_another_vhd_reader_can_read_a_differencing_export(tmp_path: Path) -> None:
     """QEMU reads only whole ones."""
     pyvhdi = pytest.importorskip("pyvhdi", reason="libvhdi-python is not installed")
     bench = Bench(tmp_path)

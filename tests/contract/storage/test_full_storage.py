@@ -1,11 +1,9 @@
 """The errors that a full SR reports, on a file system that is really full."""
 
 import asyncio
-import http.client
 import os
 import shutil
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import pytest
 
@@ -17,15 +15,8 @@ from shared.storage.space_reserve import reserve_bytes
 from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import SrFull
 from tests.contract.conftest import SMALL_FILESYSTEM_BYTES
-from tests.contract.storage.test_storage_contract import (
-    FILES,
-    MIB,
-    an_sr,
-    calm,
-    new_name,
-    opened,
-    qemu_io,
-)
+from tests.contract.storage.srs import FILES, MIB, an_sr, calm, new_name, opened, qemu_io
+from tests.contract.storage.transfers import put
 
 HELD = 24 * MIB
 USABLE = SMALL_FILESYSTEM_BYTES - reserve_bytes(SMALL_FILESYSTEM_BYTES)
@@ -51,14 +42,6 @@ async def test_a_copy_that_does_not_fit_reports_the_free_space(small: Path) -> N
         assert HELD <= int(wanted) < HELD + MIB
         assert USABLE - HELD - MIB < int(there) <= USABLE - HELD
         assert [path.name for path in (small / "sr").glob("*.qcow2")] == [source.name]
-
-
-def put(url: str, body: bytes) -> tuple[int, str]:
-    place = urlsplit(url)
-    connection = http.client.HTTPConnection(place.netloc, timeout=300)
-    connection.request("PUT", f"{place.path}?{place.query}", body)
-    answer = connection.getresponse()
-    return answer.status, answer.read().decode()
 
 
 async def test_an_import_that_does_not_fit_says_so_and_releases_what_it_took(small: Path) -> None:

@@ -15,14 +15,7 @@ import pytest
 
 from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
-from tests.contract.storage.test_machine_luns import (
-    DEVICE,
-    KEY_1,
-    KEY_2,
-    LUN_SIZE,
-    SR,
-    Host,
-)
+from tests.contract.storage.lun_hosts import DEVICE, KEY_1, KEY_2, LUN_SIZE, SR, Host
 from tests.support.linux.image import LinuxUnavailable
 from tests.support.linux.machine import package_layer
 from tests.support.linux.network import STORAGE_NETWORKS

@@ -1,6 +1,5 @@
 """The hypervisor and storage contract for copying the disks of a running guest."""
 
-import subprocess
 import uuid
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -22,11 +21,9 @@ from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
 from shared.protocol.messages import DomainState, ResumeDomain
 from shared.protocol.storage import (
-    CopyLiveDisks,
     DiskConfig,
     DiskSpec,
     MergeImages,
-    SnapshotLiveDisks,
     StorageConfig,
 )
 from shared.xenapi.enums import Quiescence
@@ -39,17 +36,11 @@ from tests.contract.hypervisors import (
     opened,
     running_hypervisor,
 )
-from tests.contract.storage import test_offline_merges as halted_incarnation
-from tests.contract.storage.test_storage_contract import (
-    FILES,
-    an_sr,
-    calm,
-    empty_disk,
-    names_in,
-    needs_qemu,
-)
-from tests.contract.storage.test_storage_contract import MEMORY as DISKS_IN_MEMORY
-from tests.contract.storage.test_suspend_storage import panicked
+from tests.contract.storage import chains as halted_incarnation
+from tests.contract.storage.crashed_guests import panicked
+from tests.contract.storage.live_disks import copies, qemu_io, snapshots
+from tests.contract.storage.srs import FILES, an_sr, calm, empty_disk, names_in, needs_qemu
+from tests.contract.storage.srs import MEMORY as DISKS_IN_MEMORY
 
 COPYING = pytest.mark.parametrize(
     ("kind", "storage_kind"),
@@ -89,22 +80,12 @@ def hypervisor_beside(storage: Storage, kind: str) -> AbstractAsyncContextManage
     return running_hypervisor(kind)
 
 
-def copies(guest: Any, *orders: DiskSpec, devices: tuple[str, ...] = ("vda",)) -> CopyLiveDisks:
-    places = dict(zip([made.name for made in orders], devices, strict=False))
-    return CopyLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, specs=orders, device_names=places)
-
-
 def drafts(folder: Path) -> list[Path]:
     return list(folder.glob("sr/.*.tmp"))
 
 
-def qemu_io(path: Path, command: str) -> str:
-    arguments = ["qemu-io", "-f", "qcow2", "-c", command, str(path)]
-    return subprocess.run(arguments, check=True, capture_output=True, text=True).stdout
-
-
 @COPYING
-async def test_a_running_guests_disks_are_copied_and_its_own_stay(
+async def test_a_live_copy_leaves_the_guest_on_its_original_disks(
     kind: str, storage_kind: str, tmp_path: Path
 ) -> None:
     async with (
@@ -168,35 +149,6 @@ async def test_a_copy_holds_what_the_guest_had_written(tmp_path: Path) -> None:
         await copy_live(storage, hypervisor, copies(guest, made), calm())
 
         assert "failed" not in qemu_io(path.parent / made.name, "read -P 7 64k 64k")
-
-
-def snapshots(
-    sr: StorageConfig, guest: Any, sources: list[str]
-) -> tuple[tuple[DiskSpec, ...], SnapshotLiveDisks]:
-    """The overlays for these disks of a guest, and the command that snapshots them then."""
-    overlays = tuple(
-        DiskSpec(
-            storage=sr,
-            name=f"{uuid.uuid4()}.qcow2",
-            size=1 << 20,
-            source=source,
-            source_storage=sr,
-            base=source,
-            is_live=True,
-        )
-        for source in sources
-    )
-    places = (DiskConfig(device=x.device, source=x.source, format="qcow2") for x in guest.disks)
-    folder = sr.device_config["location"]
-    disks = tuple(
-        replace(place, source=f"{folder}/{overlay.name}")
-        for place, overlay in zip(places, overlays, strict=True)
-    )
-    orders = tuple(
-        replace(overlay, name=f"{uuid.uuid4()}.qcow2", is_live=False) for overlay in overlays
-    )
-    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=disks, specs=orders)
-    return overlays, action
 
 
 async def assert_refused_for_other_devices(

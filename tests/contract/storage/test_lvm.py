@@ -17,7 +17,7 @@ from host_agent.shell.images.qemu_img import file_options
 from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.ports.lvm import Volume
-from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite
+from host_agent.shell.ports.storage import MergeWrite
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.nbd_exports import nbd_exports
@@ -44,25 +44,21 @@ from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import (
     DiskLocked,
     SrBackendFailure,
-    SrFull,
-    SrNotEmpty,
-    SrOperationNotSupported,
     VdiInUse,
-    VdiMissing,
     XenApiError,
 )
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
-from tests.contract.storage.test_exported_images import Bench
-from tests.contract.storage.test_live_copies import copies
-from tests.contract.storage.test_nbd_server import read
-from tests.contract.storage.test_offline_merges import READS, WRITES
-from tests.contract.storage.test_storage_contract import (
-    calm,
-    names_in,
-    needs_qemu,
-    new_name,
-    opened,
+from tests.contract.storage.chains import READS, WRITES
+from tests.contract.storage.live_disks import copies
+from tests.contract.storage.lvm_checks import (
+    check_cleanup_after_failure,
+    check_idempotence,
+    check_snapshot_size,
+    check_snapshot_without_space,
+    check_volume_in_use_elsewhere,
 )
+from tests.contract.storage.srs import calm, names_in, needs_qemu, new_name, opened
+from tests.contract.storage.transfers import Bench, read
 from tests.support.lab.lvm import needs_lvm
 from tests.support.loop_volumes import loop_lvm
 from tests.support.volume_groups import (
@@ -109,28 +105,8 @@ async def test_every_operation_is_idempotent(host: GroupHost, image_format: str)
     await check_idempotence(host, image_format)
 
 
-async def check_idempotence(host: GroupHost, image_format: str) -> None:
-    storage, sr, spec = host.storage, host.sr, host.spec(image_format)
-    await storage.attach(sr, is_new=True)
-    first = await storage.create_disks((spec,), calm())
-    await host.io(spec.name, "write -P 5 0 64k")
-    assert await storage.create_disks((spec,), calm()) == first
-    for _ in range(2):
-        seen = await storage.resize(sr, spec.name, image_format=image_format, size=32 * MIB)
-        assert [(x.virtual_size, x.format) for x in seen.disks] == [(32 * MIB, image_format)]
-    await storage.detach(sr, is_final=False)
-    await storage.attach(sr, is_new=False)
-    assert [x.virtual_size for x in (await storage.scan(sr)).disks] == [32 * MIB]
-    await host.io(spec.name, "read -P 5 0 64k", "write -P 6 0 32M")
-    with pytest.raises(SrNotEmpty):
-        await storage.detach(sr, is_final=True)
-    for _ in range(2):
-        await storage.delete(sr, spec.name)
-    assert await host.sizes() == {}
-
-
 @FORMATS
-async def test_no_disk_shows_what_its_extents_held_before(
+async def test_no_disk_exposes_the_earlier_data_of_its_extents(
     host: GroupHost, image_format: str
 ) -> None:
     await leave_old_data(host, 64 * MIB)
@@ -160,65 +136,14 @@ async def test_a_snapshot_occupies_only_what_the_disk_holds(host: GroupHost) -> 
     await check_snapshot_size(host)
 
 
-async def check_snapshot_size(host: GroupHost) -> None:
-    base = await host.create(size=64 * MIB)
-    await host.io(base, "write -P 7 60M 1M")
-    disk = host.spec(size=64 * MIB, base=base, replaces_base=True)
-    snapshot = host.spec(size=64 * MIB, base=base, is_read_only=True)
-
-    seen = await host.storage.create_disks((disk, snapshot), calm())
-
-    assert await host.sizes() == {base: 4, disk.name: 68, snapshot.name: 4}
-    assert {x.location: x.backing for x in seen.disks} == {
-        base: "",
-        disk.name: base,
-        snapshot.name: base,
-    }
-    await host.io(disk.name, "read -P 7 60M 1M", "write -P 9 0 64M")
-    await host.io(snapshot.name, "read -P 7 60M 1M", "read -P 0 0 60M")
-    # The pool may never record the overlay, and then the disk is its old image again.
-    await host.io(base, "write -P 8 0 64M")
-
-
 async def test_a_snapshot_that_does_not_fit_names_its_size_and_leaves_nothing(
     host: GroupHost,
 ) -> None:
     await check_snapshot_without_space(host)
 
 
-async def check_snapshot_without_space(host: GroupHost) -> None:
-    free = (await host.groups.read(host.sr)).free
-    size = free * 2 // 3
-    base = await host.create(size=size - size % MIB)
-    before = await host.sizes()
-    specs = (
-        host.spec(size=size - size % MIB, base=base, is_read_only=True),
-        host.spec(size=size - size % MIB, base=base, replaces_base=True),
-    )
-    with pytest.raises(SrFull) as refused:
-        await host.storage.create_disks(specs, calm())
-    needed, available = map(int, refused.value.parameters)
-    assert (needed, available) == ((before[base] + 4) * MIB, free - before[base] * MIB)
-    assert await host.sizes() == before
-
-
 async def test_nothing_is_left_after_a_failure_or_a_cancellation(host: GroupHost) -> None:
     await check_cleanup_after_failure(host)
-
-
-async def check_cleanup_after_failure(host: GroupHost) -> None:
-    source, missing = await host.create(), new_name()
-    for bad in (host.spec(source=missing), host.spec(base=missing)):
-        with pytest.raises(VdiMissing) as refused:
-            await host.storage.create_disks((host.spec(source=source), bad), calm())
-        assert refused.value.parameters == (host.sr.sr_uuid, missing)
-    shares = [0.0]
-    control = CommandControl(shares.append, lambda: shares[-1] > 0.4)
-    with pytest.raises(Cancelled):
-        await host.storage.create_disks((host.spec("raw"), host.spec("raw")), control)
-    with pytest.raises(SrOperationNotSupported):
-        await host.storage.reserve(host.sr, missing)
-    assert list(await host.sizes()) == [source]
 
 
 @pytest.mark.nightly
@@ -408,19 +333,6 @@ async def test_a_volume_that_another_host_uses_is_not_changed(host: GroupHost) -
     await check_volume_in_use_elsewhere(host)
 
 
-async def check_volume_in_use_elsewhere(host: GroupHost) -> None:
-    name = await host.create()
-    await host.io(name, "write -P 7 0 1M")
-    host.coordinator.used_elsewhere.add(name)
-    await host.storage.shrink(host.sr, name)
-    with pytest.raises(VdiInUse):
-        await host.storage.delete(host.sr, name)
-    with pytest.raises(VdiInUse):
-        await host.storage.resize(host.sr, name, image_format="qcow2", size=32 * MIB)
-    assert await host.sizes() == {name: 20}
-    await host.io(name, "read -P 7 0 1M")
-
-
 @on_shared_groups
 async def test_a_scan_removes_only_the_drafts_that_no_host_is_filling(host: GroupHost) -> None:
     abandoned, elsewhere, resumed, here = (host.spec() for _ in range(4))
@@ -556,7 +468,9 @@ async def test_the_machines_lvm_and_the_sr_do_not_affect_each_other(
 
 
 @only_on(SHARED)
-async def test_a_change_lasts_until_its_process_has_exited(host: GroupHost) -> None:
+async def test_a_cancelled_change_counts_as_running_until_its_process_has_exited(
+    host: GroupHost,
+) -> None:
     group = await host.groups.group(host.sr)
     lock = f"/run/vmpool/lvm/{group.name}/V_{group.name}"
     argv = ["flock", lock, "sh", "-c", "echo; read _"]

@@ -3,36 +3,25 @@
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
-from host_agent.shell.storage.lvm.driver import LvmStorage
-from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
-from host_agent.shell.storage.router import StorageRouter
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_types import SrDriver
-from tests.contract.storage.test_lvm import (
+from tests.contract.storage.lun_hosts import SR, check_preemption
+from tests.contract.storage.lvm_checks import (
     check_cleanup_after_failure,
     check_idempotence,
     check_snapshot_size,
     check_snapshot_without_space,
     check_volume_in_use_elsewhere,
 )
-from tests.contract.storage.test_machine_luns import SR, check_preemption
-from tests.support.volume_groups import MIB, CheckingCoordinator, GroupHost
+from tests.contract.storage.simulated_san import SCSI_ID, MemoryGroupHost, memory_san
+from tests.support.volume_groups import GroupHost
 from vmpool.simulator.memory import lvm
 from vmpool.simulator.memory.luns import MemoryLuns
-from vmpool.simulator.memory.lvm import MemoryLvm, MemoryVolumeImages
-from vmpool.simulator.memory.san import PORTALS, Initiator, MemorySan
-
-SCSI_ID: Final = SR.device_config["SCSIid"]
-
-
-def memory_san() -> MemorySan:
-    san = MemorySan({})
-    san.add_lun(SCSI_ID).size = 512 * MIB
-    return san
+from vmpool.simulator.memory.lvm import MemoryLvm
+from vmpool.simulator.memory.san import PORTALS, Initiator
 
 
 @dataclass
@@ -49,23 +38,6 @@ class MemoryLunHost:
 
     def writable_paths(self) -> int:
         return len(PORTALS) * self.initiator.san.luns[SCSI_ID].accepts(self.initiator.name)
-
-
-@dataclass(kw_only=True)
-class MemoryGroupHost(GroupHost):
-    initiator: Initiator
-
-    def restart_agent(self) -> None:
-        self.coordinator = CheckingCoordinator(self.luns, self.lvm)
-        self.groups = VolumeGroups(self.lvm, self.luns, self.coordinator)
-        images = MemoryVolumeImages(self.initiator)
-        self.storage = StorageRouter({SrDriver.LVM: lambda x: LvmStorage(self.groups, images, x)})
-
-    async def io(self, name: str, *commands: str) -> None:
-        """Activate the disk as for these commands. Simulated images have no bytes to compare."""
-        writes = any(command.startswith("write") for command in commands)
-        async with self.storage.activate(self.sr, {name: writes}):
-            pass
 
 
 async def test_a_preempted_host_writes_again_only_with_a_new_key() -> None:

@@ -21,7 +21,7 @@ from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
 from host_agent.shell.storage.files import FileStorage
 from shared.protocol.storage import DiskConfig, StorageConfig
-from tests.contract.storage.test_storage_contract import calm, needs_qemu
+from tests.contract.storage.srs import calm, needs_qemu
 from tests.support.pool import until
 
 pytestmark = [
@@ -113,7 +113,7 @@ async def test_an_export_during_a_merge_is_complete(chain: list[Path]) -> None:
         assert (layers, len(blocks)) == (2, 16)
 
 
-async def test_an_image_that_was_merged_after_the_pool_named_it_is_not_missed(
+async def test_a_disk_opens_although_a_listed_layer_has_since_been_merged(
     chain: list[Path],
 ) -> None:
     storage = FileStorage()
@@ -149,7 +149,7 @@ def test_a_disk_has_all_its_data_after_its_guest_was_killed_in_a_merge(chain: li
     assert read(live) == DATA
 
 
-def test_a_merge_that_the_pool_knows_of_stays(chain: list[Path]) -> None:
+def test_a_recorded_merge_is_not_rolled_back(chain: list[Path]) -> None:
     live, above, _, base = chain
     name_below(above, base)
     before = above.read_bytes()

@@ -24,25 +24,12 @@ from shared.protocol.storage import ExportDisk, StorageConfig
 from shared.tls.certificates import ensure_certificate
 from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import OperationNotAllowed
+from tests.contract.storage.transfers import read
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 
 CONTENT = b"snapshot".ljust(1 << 20, b"\0")
 PLAIN = TlsSettings()
-
-
-async def read(port: int, name: str, target: Path, *, tls: Path | None = None) -> str:
-    """Copy an export, and return what qemu-img complains of."""
-    place = f"driver=nbd,server.type=inet,server.host=127.0.0.1,server.port={port},export={name}"
-    trusted = f"tls-creds-x509,id=tls,dir={tls},endpoint=client"
-    process = await asyncio.create_subprocess_exec(
-        *("qemu-img", "convert", "-O", "raw"),
-        *(("--object", trusted) if tls else ()),
-        *("--image-opts", f"{place},tls-creds=tls" if tls else place, str(target)),
-        stderr=asyncio.subprocess.PIPE,
-    )
-    _, complaint = await process.communicate()
-    return complaint.decode()
 
 
 def image(folder: Path) -> Path:
@@ -55,7 +42,7 @@ async def found(path: Path) -> ImageOptions:
     return file_options(path, "raw")
 
 
-async def test_an_export_is_read_by_its_name_and_no_longer_than_it_is_renewed(
+async def test_an_export_needs_its_name_and_expires_unless_it_is_renewed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, find = (

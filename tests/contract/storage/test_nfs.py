@@ -21,7 +21,7 @@ from host_agent.shell.storage.shares import NfsMounts
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.storage.sr_types import type_named
 from shared.xenapi.errors import SrBackendFailure
-from tests.contract.storage.test_storage_contract import MIB, a_clone, names_in, needs_qemu
+from tests.contract.storage.srs import MIB, a_clone, names_in, needs_qemu
 from tests.support.nfs import CAN_SERVE, running_nfs_server
 
 SHARE: Final = "127.0.0.1:/"

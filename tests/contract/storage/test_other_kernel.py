@@ -10,7 +10,7 @@ import pytest
 
 from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
-from tests.contract.storage.test_apparmor import DIRECTORY_VARIABLE
+from tests.contract.storage.confinement import DIRECTORY_VARIABLE
 from tests.support.linux import san as lab
 from tests.support.linux.machine import run_under_linux
 from tests.support.volume_groups import LUN_VARIABLE

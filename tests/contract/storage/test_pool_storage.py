@@ -32,8 +32,8 @@ from shared.xenapi.errors import (
 )
 from tests.contract.hypervisors import DAEMON, config, running_hypervisor
 from tests.contract.storage.locations import Place, a_ceph
-from tests.contract.storage.test_exported_images import Bench
-from tests.contract.storage.test_storage_contract import calm, names_in, needs_qemu
+from tests.contract.storage.srs import calm, names_in, needs_qemu
+from tests.contract.storage.transfers import Bench
 from tests.support.lab.ceph import needs_ceph
 
 pytestmark = [needs_qemu, needs_ceph, pytest.mark.libvirt, pytest.mark.lab]

@@ -10,15 +10,7 @@ from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
 from shared.protocol.storage import CreateDisks, DiskSpec, PostInstall, StorageConfig
-from tests.contract.storage.test_storage_contract import (
-    FILES,
-    MIB,
-    an_sr,
-    names_in,
-    needs_qemu,
-    new_name,
-    storage_of,
-)
+from tests.contract.storage.srs import FILES, MIB, an_sr, names_in, needs_qemu, new_name, storage_of
 from tests.support.commands import runner_on
 from tests.support.nats import state_of
 
@@ -80,7 +72,7 @@ async def test_a_script_finds_the_new_disk_and_the_vm(tmp_path: Path) -> None:
 
 
 @needs_qemu
-async def test_nothing_is_left_of_the_disks_where_a_script_fails(tmp_path: Path) -> None:
+async def test_the_new_disks_are_deleted_if_a_script_fails(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.write("debian", "yes | head -c 100000", "echo no such mirror >&2", "exit 3")
     async with an_sr(FILES, tmp_path) as (storage, sr):

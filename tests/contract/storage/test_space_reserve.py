@@ -22,16 +22,8 @@ from shared.tls.contexts import TlsSettings
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrFull
 from tests.contract.conftest import SMALL_FILESYSTEM_BYTES
-from tests.contract.storage.test_full_storage import put
-from tests.contract.storage.test_storage_contract import (
-    FILES,
-    MIB,
-    an_sr,
-    calm,
-    new_name,
-    opened,
-    qemu_io,
-)
+from tests.contract.storage.srs import FILES, MIB, an_sr, calm, new_name, opened, qemu_io
+from tests.contract.storage.transfers import put
 
 GIB = 1 << 30
 

@@ -4,91 +4,46 @@ import asyncio
 import contextlib
 import json
 import os
-import shutil
 import subprocess
 import uuid
-from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import anyio
 import pytest
 
-from host_agent.shell.ports.storage import Cancelled, CommandControl, MemoryWrite, Storage
-from host_agent.shell.simulated.storage import DirectoryMapping, SimulatedStorage
+from host_agent.shell.ports.storage import Cancelled, CommandControl, MemoryWrite
+from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.files import FileStorage
-from host_agent.shell.transfers.disks import DiskTransfers
-from shared.protocol.requests.transfer import OpenTransfer, TransferPending, TransferResponse
 from shared.protocol.storage import (
     DiskSpec,
     StorageConfig,
 )
 from shared.xenapi.errors import SrBackendFailure, SrFull, SrNotEmpty, VdiMissing
+from tests.contract.storage.srs import (
+    FILES,
+    FOLDER,
+    MEMORY,
+    MIB,
+    a_clone,
+    an_sr,
+    calm,
+    clone_order,
+    empty_disk,
+    names_in,
+    needs_qemu,
+    new_name,
+    qemu_io,
+)
 from tests.support.nfs import CAN_MOUNT
 
-FILES, MEMORY, FOLDER = "image files", "simulated in memory", "simulated in a folder"
-MIB = 1024 * 1024
-
-needs_qemu = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="there is no qemu-img")
 on_every_storage = pytest.mark.parametrize(
     "kind", [pytest.param(FILES, marks=needs_qemu), MEMORY, FOLDER]
 )
 
 
-def storage_of(kind: str, folder: Path) -> Storage:
-    match kind:
-        case "image files":
-            return FileStorage()
-        case "simulated in memory":
-            return SimulatedStorage({}, "a")
-        case _:
-            return SimulatedStorage(DirectoryMapping(folder / "entries"), "a")
-
-
-@contextlib.asynccontextmanager
-async def an_sr(kind: str, folder: Path) -> AsyncIterator[tuple[Storage, StorageConfig]]:
-    storage = storage_of(kind, folder)
-    config = StorageConfig(
-        sr_uuid=str(uuid.uuid4()),
-        type="file",
-        device_config={"location": str(folder / "sr")},
-    )
-    await storage.attach(config, is_new=True)
-    yield storage, config
-
-
-def new_name(image_format: str = "qcow2") -> str:
-    return f"{uuid.uuid4()}.{image_format}"
-
-
-def calm() -> CommandControl:
-    return CommandControl(lambda _share: None, lambda: False)
-
-
-async def opened(transfers: DiskTransfers, **asked: Any) -> TransferResponse:
-    """What a host says of the transfer `one` when that has begun: it is asked until then, as by a master."""
-    while (
-        answer := await transfers.handle(OpenTransfer(transfer="one", **asked))
-    ) == TransferPending():
-        pass
-    return answer
-
-
-async def empty_disk(storage: Storage, sr: StorageConfig, image_format: str = "qcow2") -> str:
-    name = new_name(image_format)
-    await storage.create_disks(
-        (DiskSpec(storage=sr, name=name, size=MIB, format=image_format),), calm()
-    )
-    return name
-
-
-async def names_in(storage: Storage, sr: StorageConfig) -> list[str]:
-    return sorted(disk.location for disk in (await storage.scan(sr)).disks)
-
-
 @on_every_storage
 @pytest.mark.parametrize("image_format", ["qcow2", "raw"])
-async def test_a_disk_that_is_made_is_found_with_its_size(
+async def test_a_created_disk_is_found_with_its_size(
     kind: str, image_format: str, tmp_path: Path
 ) -> None:
     async with an_sr(kind, tmp_path) as (storage, sr):
@@ -117,25 +72,6 @@ async def test_every_operation_is_idempotent(kind: str, tmp_path: Path) -> None:
             await storage.delete(sr, name)
         for _ in range(2):
             await storage.detach(sr, is_final=True)
-
-
-def clone_order(sr: StorageConfig, source: str) -> DiskSpec:
-    return DiskSpec(
-        storage=sr,
-        name=new_name(),
-        size=MIB,
-        source=source,
-        source_storage=sr,
-        base=new_name(),
-    )
-
-
-async def a_clone(storage: Storage, sr: StorageConfig) -> tuple[str, DiskSpec]:
-    """A disk, and what made its clone."""
-    source = await empty_disk(storage, sr)
-    order = clone_order(sr, source)
-    await storage.create_disks((order,), calm())
-    return source, order
 
 
 @on_every_storage
@@ -321,11 +257,6 @@ async def test_disks_of_several_srs_are_made_together_and_all_shown(
 # --- what only real files can show
 
 
-def qemu_io(path: Path, command: str) -> str:
-    arguments = ["qemu-io", "-f", "qcow2", "-c", command, str(path)]
-    return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout
-
-
 def backing(path: Path) -> str | None:
     arguments = ["qemu-img", "info", "--output=json", "-f", "qcow2", str(path)]
     said = subprocess.run(arguments, capture_output=True, check=True).stdout
@@ -352,7 +283,7 @@ async def test_source_and_clone_start_equal_and_change_independently(
 
 
 @needs_qemu
-async def test_a_copy_needs_nothing_of_its_source(tmp_path: Path) -> None:
+async def test_a_copy_is_independent_of_its_source(tmp_path: Path) -> None:
     async with an_sr(FILES, tmp_path) as (storage, sr):
         folder = tmp_path / "sr"
         source = await empty_disk(storage, sr)
@@ -410,7 +341,7 @@ async def test_a_missing_mount_is_not_written_to(tmp_path: Path) -> None:
     assert list((tmp_path / "mnt").iterdir()) == []
 
 
-async def test_a_full_sr_says_so() -> None:
+async def test_a_full_sr_is_reported_as_full() -> None:
     storage = SimulatedStorage({}, "a")
     sr = StorageConfig(sr_uuid="u", type="file", device_config={"location": "/sr"})
     await storage.attach(sr, is_new=True)

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import anyio
 import pytest
@@ -23,20 +22,17 @@ from host_agent.shell.storage.files import FileStorage
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,
-    DomainChange,
     DomainState,
     DumpDomain,
     HostAction,
     HostCommand,
     ResumeDomain,
-    SendSysrq,
     SuspendDomain,
 )
 from shared.protocol.storage import StorageConfig
-from shared.xenapi.enums import OnCrashBehaviour
 from shared.xenapi.errors import SrSuspendSpaceInsufficient
 from tests.contract.guests.booting import MIB, Guest, booted
-from tests.contract.hypervisors import listening
+from tests.contract.storage.crashed_guests import panicked
 from tests.support.commands import runner_on
 
 pytestmark = pytest.mark.libvirt
@@ -162,18 +158,6 @@ def dumping(guest: Guest, sr: StorageConfig, image: str) -> PendingCommand:
     return commanded(
         suspending(guest, sr, image), DumpDomain(image=image, storage=sr, required_bytes=MIB), 1
     )
-
-
-@contextlib.asynccontextmanager
-async def panicked(arguments: str = "", **changes: Any) -> AsyncIterator[Guest]:
-    """A guest whose kernel has panicked, and which stands still since."""
-    action = OnCrashBehaviour.COREDUMP_AND_DESTROY
-    booting = booted(arguments=arguments, actions_after_crash=action, **changes)
-    async with booting as guest, listening(guest.hypervisor) as news:
-        await guest.hypervisor.signal(guest.config.vm_uuid, 1, SendSysrq(key="c"))
-        seen = await news.wait_for(DomainChange.CRASHED)
-        assert (seen.state, seen.domid >= 0) == (DomainState.CRASHED, True)
-        yield guest
 
 
 async def test_the_memory_of_a_guest_that_panicked_is_an_elf_core_file_in_the_sr(

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import subprocess
 import uuid
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +17,7 @@ from shared.protocol.messages import AttachDisk, ChangeMedium
 from shared.protocol.storage import DiskConfig, DiskSpec, MergeImages
 from shared.xenapi.errors import SrBackendFailure, UnsafeImage
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
-from tests.contract.storage.test_storage_contract import (
+from tests.contract.storage.srs import (
     FILES,
     an_sr,
     calm,
@@ -27,43 +26,10 @@ from tests.contract.storage.test_storage_contract import (
     needs_qemu,
     new_name,
 )
+from tests.contract.storage.unsafe_images import ATTACKS, SECRET, built_on, qemu_img
 
 pytestmark = needs_qemu
-SECRET: Final = "/etc/hostname"
 MIB: Final = 1 << 20
-
-
-def qemu_img(*arguments: str) -> None:
-    subprocess.run(["qemu-img", *arguments], check=True)
-
-
-def built_on(name: str, image_format: str = "raw") -> Callable[[Path], None]:
-    """An image that names this one as its base."""
-    below = ("-u", "-F", image_format, "-b", name)
-    return lambda image: qemu_img("create", "-q", "-f", "qcow2", *below, str(image), "1M")
-
-
-def with_data_file(image: Path) -> None:
-    own = image.with_suffix(".data")
-    qemu_img("create", "-q", "-f", "qcow2", "-o", f"data_file={own}", str(image), "1M")
-    data = image.read_bytes()
-    assert str(own).encode() in data
-    own.unlink()
-    own.symlink_to(SECRET)
-
-
-ATTACKS: Final = {
-    "a link": lambda image: image.symlink_to(SECRET),
-    "a pipe": os.mkfifo,
-    "a file of the host": built_on(SECRET),
-    "a file above": built_on(f"../../../../..{SECRET}"),
-    "options": built_on(
-        f'json:{{"driver":"raw","file":{{"driver":"file","filename":"{SECRET}"}}}}'
-    ),
-    "a server": built_on("nbd://127.0.0.1:10809/disk"),
-    "itself": lambda image: built_on(image.name, "qcow2")(image),
-    "a data file": with_data_file,
-}
 
 
 @pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
@@ -177,7 +143,7 @@ def test_a_device_is_not_even_opened(tmp_path: Path) -> None:
         open_image(tmp_path / "disk.raw")
 
 
-async def test_a_tool_opens_nothing_that_an_image_names_since_it_was_checked(
+async def test_a_tool_opens_no_file_that_was_added_to_an_image_after_its_check(
     tmp_path: Path,
 ) -> None:
     async with an_sr(FILES, tmp_path) as (storage, sr):

@@ -5,7 +5,6 @@ unchanged.
 """
 
 import asyncio
-import base64
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,24 +29,21 @@ from shared.protocol.messages import (
 from shared.protocol.requests.console import OpenConsole
 from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.enums import ConsoleProtocol, Role
-from shared.xenapi.refs import role_ref
+from tests.e2e.cluster.attackers import PASSWORD, REFUSED, add_onlooker, asked, paths
 from tests.e2e.cluster.checks import assert_one_history, guests, homes, running_vm
-from tests.integration.nats.test_nats_accounts import attacks, intruder
+from tests.integration.nats.attacks import attacks, intruder
 from tests.support.cluster import RunningCluster
-from tests.support.keys import connection_to, session_at
+from tests.support.keys import session_at
 from tests.support.pool import refusal
 from vmpool.machine.config.nats_config import LISTENER
 
 pytestmark = pytest.mark.nats
 
 TOPICS: Final = Topics("pool")
-PASSWORD: Final = "only looks on"
 STOLEN, VICTIM = "host3", "host1"
 ANSWER_S: Final = 0.3
 LONG: Final = bytes(7_000_000)
 FLOOD_S: Final = 20.0
-# The HTTP statuses of a request that is refused, not found or invalid.
-REFUSED: Final = (400, 401, 403, 404, 405, 409, 411, 500)
 
 
 @contextmanager
@@ -192,39 +188,7 @@ def test_a_read_only_user_changes_nothing_and_gets_no_disk(cluster: RunningClust
     cluster.call_with_retry(remove_onlooker)
 
 
-def add_onlooker(xenapi: Any) -> None:
-    """Add the user."""
-    ref = xenapi.subject.create({"subject_identifier": "onlooker", "other_config": {}})
-    xenapi.subject.set_password(ref, PASSWORD)
-    xenapi.subject.add_to_roles(ref, role_ref("read-only"))
-
-
 def remove_onlooker(xenapi: Any) -> None:
     """Remove the user."""
     for ref in xenapi.subject.get_all():
         xenapi.subject.destroy(ref)
-
-
-def paths(vm: str) -> Iterator[str]:
-    """Return requests for contents of guests and files of the master, with their methods."""
-    yield f"CONNECT /console?uuid={vm}"
-    yield f"GET /export?uuid={vm}"
-    yield "PUT /import"
-    yield f"GET /export_raw_vdi?vdi={vm}"
-    yield f"PUT /import_raw_vdi?vdi={vm}"
-    for way_out in ("../", "%2e%2e/", "..%2f", "//", "....//", "..\\"):
-        yield f"GET /ui/{way_out * 6}etc/passwd"
-        yield f"GET /ui/{way_out * 2}config.py"
-
-
-def asked(server: str, request: str) -> int:
-    """Make a request as the user, and return the status of the answer."""
-    method, _, path = request.partition(" ")
-    login = base64.b64encode(f"onlooker:{PASSWORD}".encode()).decode()
-    connection = connection_to(server, 60)
-    try:
-        body = b"x" if method == "PUT" else None
-        connection.request(method, path, body, {"Authorization": f"Basic {login}"})
-        return connection.getresponse().status
-    finally:
-        connection.close()

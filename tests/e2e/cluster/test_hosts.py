@@ -10,7 +10,7 @@ import XenAPI
 
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
 from tests.e2e.cluster.checks import create, cut_power, homes
-from tests.e2e.sdk.test_sdk_life_cycle import DEAF
+from tests.e2e.sdk.life_cycle import DEAF
 from tests.support.cluster import RunningCluster, are_hosts_live
 from tests.support.pool import until
 from tests.support.vms import vm_record
@@ -87,7 +87,7 @@ def test_a_new_leader_continues_where_the_old_one_was_killed(cluster: RunningClu
     assert progress == 1.0
 
 
-def test_cancelling_stops_what_has_not_begun_and_nothing_else(cluster: RunningCluster) -> None:
+def test_cancelling_stops_only_operations_that_have_not_started(cluster: RunningCluster) -> None:
     last, _ = start_blocked_vm(cluster)
     uuids = [*started(cluster), last]
     host = cluster.call_with_retry(lambda x: x.host.get_by_uuid(cluster.host_uuids["host1"]))

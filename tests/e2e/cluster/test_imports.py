@@ -10,7 +10,7 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import attach, new_disk
+from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.cli import vmpool_on
 from tests.support.cluster import PASSWORD, USER, RunningCluster
 from tests.support.keys import connection_to, proxy_of

@@ -5,17 +5,15 @@ The masters refuse to continue, and print instructions that restore the pool.
 
 import asyncio
 import json
-import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
-import XenAPI
 
 from pool_master.shell.archive.records import ReplicaRecord
 from pool_master.shell.log.follower import RESTORE_COMMAND, STALE_LEADER_TIMEOUT_S
 from pool_master.shell.log.replica import LogReplica
 from tests.e2e.cluster.checks import assert_one_history, create, guests
+from tests.e2e.cluster.lost_logs import starts, wipe_servers
 from tests.support.cli import run_vmpool
 from tests.support.cluster import RunningCluster, are_hosts_live, running_cluster
 from tests.support.pool import WAIT_TIMEOUT_S, until
@@ -46,16 +44,6 @@ def last_copied(cluster: RunningCluster) -> ReplicaRecord:
         return last
 
     return asyncio.run(read())
-
-
-def starts(xenapi: Any, vm: str, host: str) -> bool:
-    try:
-        xenapi.VM.start_on(vm, host, False, False)
-    except XenAPI.Failure as error:
-        if error.details[0] != "HOST_NOT_LIVE":
-            raise
-        return False
-    return True
 
 
 @pytest.mark.nightly
@@ -106,19 +94,6 @@ def test_a_log_that_every_server_has_lost_is_restored_from_the_log_replicas(
         # The bucket's revisions restarted from zero, so a term derived only from them would
         # decrease.
         assert last_copied(cluster).term > term
-
-
-def servers_of(cluster: RunningCluster) -> list[str]:
-    return [name for name in cluster.parts if name.startswith("nats")]
-
-
-def wipe_servers(cluster: RunningCluster) -> None:
-    servers = servers_of(cluster)
-    for name in servers:
-        cluster.parts[name].kill()
-        shutil.rmtree(cluster.state(name))
-    for name in servers:
-        cluster.parts[name].start()
 
 
 def forget_copy(cluster: RunningCluster, master: str) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from shared.messaging.topics import Topics
 from tests.e2e.cluster.checks import create
-from tests.integration.nats.test_nats_accounts import intruder
+from tests.integration.nats.attacks import intruder
 from tests.support.cluster import RunningCluster, running_cluster
 from tests.support.pool import until
 from vmpool.machine.config.machine_files import AUTHORITY_S

@@ -18,7 +18,7 @@ import XenAPI
 from bench.faults.stores import LogStores
 from shared.process.background import in_background
 from tests.e2e.cluster.checks import assert_one_history, create, guests, homes
-from tests.e2e.cluster.test_log_lost import starts, wipe_servers
+from tests.e2e.cluster.lost_logs import starts, wipe_servers
 from tests.support.cli import run_vmpool
 from tests.support.cluster import RunningCluster, running_cluster
 from tests.support.pool import LONG_TIMEOUTS, until

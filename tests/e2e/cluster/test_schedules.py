@@ -12,7 +12,7 @@ import pytest
 from host_agent.shell.simulated.open_ports import CLOSED_PORT
 from shared.xenapi.refs import NULL
 from tests.e2e.cluster.checks import assert_one_history, create
-from tests.e2e.sdk.test_vifs import vif
+from tests.e2e.sdk.devices import vif
 from tests.support.cli import vmpool_on
 from tests.support.cluster import RunningCluster
 from tests.support.pool import until
@@ -76,7 +76,7 @@ def test_a_schedule_runs_once_if_the_leader_dies_when_it_is_due(cluster: Running
     assert_one_history(cluster)
 
 
-def test_a_vm_waits_for_the_port_of_the_one_that_it_needs_under_the_next_leader_too(
+def test_a_vm_waits_for_the_port_of_its_dependency_across_a_leader_change(
     cluster: RunningCluster,
 ) -> None:
     app, db = create(cluster, "app"), create(cluster, "db")

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.nats, pytest.mark.nightly, needs_browser]
 
 @pytest.mark.parametrize("hand_of", [Mouse, Keyboard])
 @pytest.mark.parametrize("task", TASKS)
-def test_a_task_is_done_though_the_leader_dies_in_its_middle(
+def test_a_task_completes_although_the_leader_dies_during_it(
     cluster: RunningCluster,
     tmp_path: Path,
     task: Callable[[UiSession], Steps],

@@ -31,7 +31,7 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> None:
 @pytest.fixture(scope="module")
 def stage() -> Iterator[LabPool]:
     """A lab pool of two real hosts with an API session, shared by all tests of a file."""
-    from tests.integration.deploy.test_lab import remains
+    from tests.support.lab.leftovers import remains
 
     name = own_network("guests").name
     with short_directory() as directory:

@@ -3,7 +3,7 @@
 import json
 import shutil
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,8 +12,8 @@ from typing import Final
 import pytest
 
 from shared.storage.drivers.directory import mount_point_of
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
-from tests.integration.backup.test_backup_s3 import answers
+from tests.e2e.lab.pools import START_S_MAX, client_of, leader_of, live
+from tests.integration.backup.s3_backups import answers
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.recorder import (
@@ -113,14 +113,6 @@ def test_schedules_continue_under_the_next_leader_and_each_restores_the_guests_d
             there.vmpool("backup", "verify", "web", "--schedule", schedule)
             assert states(there, schedule)[-1:] == ["booted"]
             assert held_by_copy(there, schedule) >= written
-
-
-def leader_of(machines: Sequence[BootedMachine]) -> BootedMachine:
-    """Return the machine whose master leads."""
-    with client_of(machines) as client:
-        (pool,) = client.call("pool.get_all_records").values()
-        name = client.call("host.get_name_label", pool["master"])
-    return next(machine for machine in machines if machine.name == name)
 
 
 def states(machine: BootedMachine, schedule: str) -> list[str]:

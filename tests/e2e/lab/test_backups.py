@@ -12,7 +12,7 @@ import pytest
 
 from deploy.lab.guest import real_guests_unavailable_reason
 from host_agent.core.domains.xml import domain_name
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.lab.backups import IncrementalBackup
 from tests.support.lab.guests import OUTPUT_TIMEOUT_S, LabPool
 from tests.support.pool import until
@@ -78,7 +78,7 @@ def test_every_backup_is_correct_whichever_service_dies_between_them(stage: LabP
     until(lambda: backup.chain_length() <= LAYERS_MAX, what="the images are merged")
 
 
-def test_a_snapshot_has_a_guests_disks_with_its_file_systems_quiesced_but_those_to_ignore(
+def test_a_snapshot_quiesces_all_file_systems_except_the_ignored_ones(
     stage: LabPool,
 ) -> None:
     api, guest = stage.api, stage.guest("talkative", **stage.linux_fields("vmpool.agent=1"))

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.e2e.lab.test_joining import START_S_MAX, live
+from tests.e2e.lab.pools import START_S_MAX, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.pool import until
@@ -16,9 +16,7 @@ ACCESS = "mkdir /srv/$0 && cp /etc/vmpool/vmpool.json /etc/vmpool/password /etc/
 ACCEPTED = "grep -c BEGIN /etc/pki/qemu/ca-cert.pem /etc/pki/CA/cacert.pem | cut -d: -f2 | sort -u"
 
 
-def test_a_vm_moves_between_pools_that_know_nothing_of_each_other(
-    package: Path, tmp_path: Path
-) -> None:
+def test_a_vm_moves_between_independent_pools(package: Path, tmp_path: Path) -> None:
     with clean_machines(tmp_path, "trust", 2, BootedMachine) as machines:
         for machine in machines:
             machine.boot()

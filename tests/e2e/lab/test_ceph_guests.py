@@ -11,8 +11,8 @@ from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.hosts import Lab
 from deploy.lab.network import LabNetwork
 from deploy.lab.preflight import LabUnavailable
-from tests.e2e.lab.test_lab_guests import HELD
-from tests.e2e.sdk.test_sdk_storage import NULL, a_disk, plugged
+from tests.e2e.lab.guest_disks import HELD
+from tests.e2e.sdk.devices import NULL, a_disk, plugged
 from tests.support.cli import json_output, vmpool
 from tests.support.http import short_directory
 from tests.support.lab.ceph import define_secret, device_config, needs_ceph, running_ceph

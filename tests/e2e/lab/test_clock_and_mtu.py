@@ -9,8 +9,8 @@ import libvirt
 import pytest
 
 from deploy.lab.guest import real_guests_unavailable_reason
-from tests.contract.guests.test_clocks import set_rtc
-from tests.e2e.sdk.test_vifs import vif
+from tests.contract.guests.rtc import set_rtc
+from tests.e2e.sdk.devices import vif
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 

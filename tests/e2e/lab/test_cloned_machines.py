@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.lab.test_installed_guests import SHARE
-from tests.e2e.lab.test_joining import START_S_MAX, is_replicated, live
+from tests.e2e.lab.installed_pools import SHARE
+from tests.e2e.lab.pools import START_S_MAX, is_replicated, live
 from tests.support.installer import installer_iso
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines

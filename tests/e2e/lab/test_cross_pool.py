@@ -14,8 +14,9 @@ import XenAPI
 from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
-from tests.e2e.lab.test_disk_moves import END_S_MAX, SIZE, SPEED, fill
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.lab.guest_disks import END_S_MAX, SIZE, SPEED, fill
+from tests.e2e.lab.tpm_state import secrets_of
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.http import short_directory
 from tests.support.lab.guests import LabPool
 from tests.support.pool import RunningPool, until
@@ -93,7 +94,9 @@ FATES: Final[tuple[tuple[Fate, str], ...]] = (
 )
 
 
-def test_a_guest_runs_in_one_pool_whatever_dies_while_it_migrates(stages: list[LabPool]) -> None:
+def test_a_guest_runs_in_one_pool_whichever_process_dies_during_its_migration(
+    stages: list[LabPool],
+) -> None:
     here, there = stages
     guest = here.guest("traveller")
     disk = a_disk(here.api, here.sr, virtual_size=str(SIZE))
@@ -157,12 +160,6 @@ def send(here: LabPool, there: LabPool, vm: str) -> str:
     asked: tuple[Any, ...] = (vm, dest, True, {}, {}, {})
     until(lambda: is_possible(here.api, asked), what="the other pool can accept the VM")
     return str(here.api.VM.migrate_send(*asked))
-
-
-def secrets_of(held: bytes) -> set[bytes]:
-    """Return all that may be random numbers of a TPM, by which it derives its keys."""
-    pieces = {held[start : start + 32] for start in range(len(held) - 31)}
-    return {piece for piece in pieces if len({*piece}) > 24}
 
 
 def leaves_nothing(stage: LabPool, uuid: str) -> None:

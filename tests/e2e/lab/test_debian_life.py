@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import pytest
 
-from tests.e2e.lab.test_installed_guests import installed_pool
-from tests.e2e.lab.test_joining import client_of
+from tests.e2e.lab.installed_pools import installed_pool
+from tests.e2e.lab.pools import client_of
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.debian_guest import GuestNetwork, Observation, guest_network
 from tests.support.lab.debian_image import debian_image

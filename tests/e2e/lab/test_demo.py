@@ -262,7 +262,7 @@ def test_the_demonstration_on_real_hosts() -> None:
 
 
 def play_on_real_hosts(data: Path) -> None:
-    from tests.integration.deploy.test_lab import remains
+    from tests.support.lab.leftovers import remains
 
     name = own_network("demo").name
     with (

@@ -1,23 +1,17 @@
 """Live migration between hosts without shared storage, while the processes involved die."""
 
-import os
-import subprocess
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 import libvirt
 
+from tests.e2e.lab.guest_disks import END_S_MAX, SIZE, SPEED, fill
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
-from tests.support.lab.guests import MIB, Guest, LabPool
+from tests.e2e.sdk.devices import a_disk, plugged
+from tests.support.lab.guests import Guest, LabPool
 from tests.support.pool import until
 
 pytestmark = NIGHTLY_WITH_REAL_GUESTS
-SIZE: Final = 256 * MIB
-# The transfer rate in MiB/s. It is low enough to inject a fault during the transfer.
-SPEED: Final = 20
-END_S_MAX: Final = 300.0
 
 
 def cancelled(stage: LabPool, task: str, _source: int) -> None:
@@ -49,7 +43,9 @@ FATES: Final[tuple[tuple[Fate, str], ...]] = (
 )
 
 
-def test_a_guest_has_one_disk_and_one_host_whatever_dies_while_it_moves(stage: LabPool) -> None:
+def test_a_guest_has_one_disk_and_one_host_whichever_process_dies_during_its_migration(
+    stage: LabPool,
+) -> None:
     api, guest = stage.api, stage.guest("mover")
     names = [host.name for host in stage.lab.hosts]
     srs = [stage.create_local_sr(name) for name in names]
@@ -101,11 +97,3 @@ def ended(stage: LabPool, guest: Guest, moves: dict[str, str], source: int, fate
         timeout_s=END_S_MAX,
     )
     return str(api.task.get_status(task))
-
-
-def fill(image: Path) -> None:
-    """Give the disk much to copy, behind what the guest writes to."""
-    raw = image.with_suffix(".filling")
-    raw.write_bytes(bytes(4_096) + os.urandom(SIZE - 4_096))
-    subprocess.run(["qemu-img", "convert", "-O", "qcow2", str(raw), str(image)], check=True)
-    raw.unlink()

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from tests.e2e.lab.test_first_night import (
+from tests.e2e.lab.installed_pools import (
     are_complete,
     guests_of,
     have_started,
@@ -23,7 +23,7 @@ from tests.e2e.lab.test_first_night import (
     pool_with_guests,
     starts,
 )
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
+from tests.e2e.lab.pools import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.protected import wait_for_leader
 from tests.support.pool import until

@@ -19,7 +19,7 @@ import pytest
 
 from deploy.lab.hosts import LabHost
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
-from tests.e2e.sdk.test_vifs import vif
+from tests.e2e.sdk.devices import vif
 from tests.support.lab import frames as f
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until

@@ -9,9 +9,9 @@ from typing import Final
 import pytest
 
 from deploy.lab.hosts import default_cache
+from tests.e2e.lab.linux_guests import BOOT_S_MAX
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
-from tests.e2e.lab.test_linux_guests import BOOT_S_MAX
-from tests.e2e.sdk.test_disk_transfers import get
+from tests.e2e.sdk.transfers import get
 from tests.support.cli import vmpool
 from tests.support.lab.guests import MIB, LabPool
 from tests.support.linux.image import LinuxUnavailable

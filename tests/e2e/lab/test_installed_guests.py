@@ -19,8 +19,9 @@ from typing import Any, Final
 
 import pytest
 
-from tests.e2e.lab.test_cross_pool import secrets_of
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, live
+from tests.e2e.lab.installed_pools import installed_pool, migrate
+from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, live
+from tests.e2e.lab.tpm_state import secrets_of
 from tests.support.installer import installer_iso
 from tests.support.lab.booted import BOOTED, BootedMachine, MachineWithDisk
 from tests.support.lab.machines import clean_machines
@@ -33,12 +34,10 @@ from tests.support.lab.recorder import (
     polling,
     records_in_snapshot,
 )
-from tests.support.nfs import fake_nfs_mount_on
 from tests.support.pool import until
 from vmpool.client.errors import ClientError
 
 pytestmark = BOOTED
-SHARE = "nas:/vms"
 INSTALL = "vm install db --iso tiny.iso --disk 16MiB --memory 64MiB"
 # The hardware that Windows 11 requires. The VM has no medium that its firmware can boot.
 INSTALL_WITH_TPM = (
@@ -71,28 +70,6 @@ IN_COPY: Final = "during a copy"
 LEADS: Final = "during a copy, and its host led the pool"
 LEADER_DIES: Final = "during a copy, and the leader was killed elsewhere"
 KINDS: Final = (NOTHING, IN_COPY, LEADS, LEADER_DIES)
-
-
-@contextmanager
-def installed_pool(
-    package: Path, folder: Path, name: str, *options: str
-) -> Iterator[list[BootedMachine]]:
-    """Two machines with an NFS share. `options` are for both `pool init` and `pool join`.
-
-    The first has the only master, so the leader never changes.
-    """
-    with clean_machines(folder, name, 2, BootedMachine) as machines:
-        first, second = machines
-        for machine in machines:
-            machine.boot()
-            machine.install(package)
-            fake_nfs_mount_on(machine)
-        (first.shared / "vms").mkdir()
-        first.vmpool("pool", "init", "--masters", "1", "--shared", SHARE, *options)
-        until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
-        second.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1], *options)
-        until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
-        yield machines
 
 
 @pytest.fixture(scope="module")
@@ -170,19 +147,6 @@ def tpm_of(master: BootedMachine) -> bytes:
         (vm,) = client.call("VM.get_by_name_label", "vault")
         (vtpm,) = client.call("VM.get_VTPMs", vm)
         return base64.b64decode(client.call("VTPM.get_contents", vtpm))
-
-
-def migrate(master: BootedMachine, name: str) -> None:
-    """Migrate the guest to the other host."""
-    with client_of([master]) as client:
-        (vm,) = client.call("VM.get_by_name_label", name)
-        here = client.call("VM.get_resident_on", vm)
-        (there,) = {*client.call("host.get_all")} - {here}
-        assert client.call("host.get_vms_which_prevent_evacuation", here) == {}
-        # The CLI waits longer than an API call does. That is needed because the CPUs emulate this
-        # guest and others.
-        master.vmpool("vm", "migrate", name, "--to", there)
-        assert client.call("VM.get_resident_on", vm) == there
 
 
 @dataclass(kw_only=True)

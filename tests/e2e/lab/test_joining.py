@@ -9,17 +9,29 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import count
 from pathlib import Path
 
 import pytest
 
 from shared.xenapi.refs import role_ref
 from tests.e2e.lab.marks import NEEDS_MACHINES
+from tests.e2e.lab.pools import (
+    START_S_MAX,
+    answers,
+    client_of,
+    creates,
+    hosts_with_storage,
+    is_replicated,
+    joins,
+    listens,
+    live,
+    target_of,
+    vms_being_created,
+    vms_being_created_anywhere,
+)
 from tests.support.http import download
 from tests.support.lab.hostile_guests import (
     assert_guest_only_bridges_are_closed,
@@ -27,15 +39,12 @@ from tests.support.lab.hostile_guests import (
 )
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.nfs import fake_nfs_mount
-from tests.support.pool import polling_in_background, until
-from tests.support.vms import vm_record
+from tests.support.pool import until
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient, open_client
-from vmpool.client.settings import Target
 from vmpool.machine.config.machine_files import SYSTEMD
 
 pytestmark = NEEDS_MACHINES
-START_S_MAX = 600.0
 CUT_S = 15.0
 
 
@@ -148,7 +157,7 @@ def test_a_running_pool_grows_to_three_masters_and_survives_the_loss_of_any(tmp_
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1800)
-def test_a_host_takes_the_place_of_a_master_that_leaves_and_of_one_that_dies(
+def test_a_host_replaces_a_master_that_leaves_or_dies(
     tmp_path: Path,
 ) -> None:
     with clean_machines(tmp_path, "leave", 5, CleanMachine) as machines:
@@ -243,32 +252,11 @@ def test_nothing_acknowledged_is_lost_if_the_network_breaks_while_masters_join_a
         first.vmpool("log", "verify", "--config", "/etc/vmpool/master.toml")
 
 
-def joins(first: CleanMachine, machine: CleanMachine) -> None:
-    """Join a machine to the pool."""
-    token = first.vmpool("pool", "token").split()[-1]
-    machine.vmpool("pool", "join", token, "--name", machine.name)
-    machine.start("pool", "run")
-
-
 def cut_off(machine: CleanMachine) -> None:
     """Pull its cable for some seconds, whatever happens in them."""
     machine.set_cable(is_plugged=False)
     time.sleep(CUT_S)
     machine.set_cable(is_plugged=True)
-
-
-@contextmanager
-def vms_being_created_anywhere(machines: Sequence[CleanMachine]) -> Iterator[list[str]]:
-    """Create VMs continuously across leader changes, and yield the acknowledged names."""
-    created, names = list[str](), (f"vm{number}" for number in count())
-
-    def create() -> None:
-        if creates(machines, name := next(names)):
-            created.append(name)
-
-    with polling_in_background(create, pause_s=0.1):
-        yield created
-    assert created
 
 
 def copies(machines: Sequence[CleanMachine]) -> set[str]:
@@ -299,28 +287,10 @@ def assert_clients_are_led_from(host: CleanMachine, master: CleanMachine) -> Non
         assert {entry.split(":")[2] for entry in found} == {uuid}
 
 
-def answers(machine: CleanMachine) -> bool:
-    """Return whether the machine accepts TLS connections on its port for other machines."""
-    return listens(machine, 7464)
-
-
 def is_open(machine: CleanMachine, port: int) -> bool:
     """Return whether any process listens on the port."""
     with socket.socket() as probe:
         return probe.connect_ex((machine.address, port)) == 0
-
-
-def listens(machine: CleanMachine, port: int) -> bool:
-    """Return whether the port accepts TLS connections."""
-    try:
-        return bool(ssl.get_server_certificate((machine.address, port), timeout=5))
-    except OSError:
-        return False
-
-
-def is_replicated(first: CleanMachine) -> bool:
-    """Return whether the event log is replicated, so that the arbiter has been removed."""
-    return not (first.directory / "etc/vmpool/nats-arbiter.conf").exists()
 
 
 def flip_bit_in_log(machine: CleanMachine) -> None:
@@ -348,40 +318,6 @@ def is_repaired(machines: Sequence[CleanMachine], machine: CleanMachine) -> bool
     return {"LOG_STORE_DAMAGED", "LOG_STORE_REPAIRED"} <= told and machine.name in copies(machines)
 
 
-@contextmanager
-def vms_being_created(first: CleanMachine) -> Iterator[list[str]]:
-    """Create VMs without a pause, in one session; give the names of those that the pool has acknowledged."""
-    created: list[str] = []
-
-    def create() -> None:
-        name = f"vm{len(created)}"
-        client.call("VM.create", vm_record(name))
-        created.append(name)
-
-    with client_of([first]) as client, polling_in_background(create, pause_s=0.1):
-        yield created
-    assert created
-
-
-def creates(machines: Sequence[CleanMachine], name: str) -> bool:
-    """Return whether a VM can be created."""
-    try:
-        with client_of(machines) as client:
-            return bool(client.call("VM.create", vm_record(name)))
-    except ClientError:
-        return False
-
-
-def live(machines: Sequence[CleanMachine]) -> int:
-    """How many hosts live, as the pool says over TLS."""
-    try:
-        with client_of(machines) as client:
-            records = client.call("host_metrics.get_all_records")
-    except ClientError:
-        return 0
-    return sum(record["live"] for record in records.values())
-
-
 def listed(machine: CleanMachine) -> set[str]:
     """The names of all masters that the pool counts."""
     with client_of([machine]) as client:
@@ -405,31 +341,3 @@ def agent_starts(machine: CleanMachine) -> set[tuple[str, str]]:
         hosts = client.call("host.get_all_records").values()
     responsive = (host for host in hosts if not host["is_unresponsive"])
     return {(host["uuid"], host["other_config"]["agent_start_time"]) for host in responsive}
-
-
-def hosts_with_storage(machine: CleanMachine) -> int:
-    """How many hosts can use the pool's default SR."""
-    with client_of([machine]) as client:
-        (pool,) = client.call("pool.get_all_records").values()
-        pbds = client.call("PBD.get_all_records").values()
-    return sum(pbd["currently_attached"] and pbd["SR"] == pool["default_SR"] for pbd in pbds)
-
-
-@contextmanager
-def client_of(machines: Sequence[CleanMachine]) -> Iterator[PoolClient]:
-    """A session with the leader, as the command line has it."""
-    with open_client(target_of(machines), response_timeout_s=30) as client:
-        yield client
-
-
-def target_of(machines: Sequence[CleanMachine]) -> Target:
-    """Where the pool is, and its password."""
-    etc = machines[0].directory / "etc"
-    password = etc / "vmpool/password"
-    return Target(
-        servers=tuple(f"https://{machine.address}" for machine in machines),
-        user="root",
-        password=password.read_text().strip() if password.exists() else "",
-        ca_file=str(etc / "pki/CA/cacert.pem"),
-        is_insecure=False,
-    )

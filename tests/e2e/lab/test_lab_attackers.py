@@ -10,8 +10,8 @@ import XenAPI
 from deploy.lab.guest import real_guests_unavailable_reason
 from pool_master.core.api.classes import method_table
 from shared.xenapi.enums import Role
-from tests.e2e.cluster.test_attackers import PASSWORD, REFUSED, add_onlooker, asked, paths
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.cluster.attackers import PASSWORD, REFUSED, add_onlooker, asked, paths
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.lab.guests import LabPool
 from tests.support.pool import refusal
 

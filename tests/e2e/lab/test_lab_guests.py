@@ -16,10 +16,10 @@ import libvirt
 import pytest
 
 from deploy.lab.hosts import Lab
+from tests.e2e.lab.guest_disks import HELD
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
-from tests.e2e.sdk.test_consoles import cookie, locations
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
-from tests.e2e.sdk.test_vifs import vif
+from tests.e2e.sdk.consoles import cookie, locations
+from tests.e2e.sdk.devices import a_disk, plugged, vif
 from tests.support.cli import vmpool
 from tests.support.consoles import raw_console
 from tests.support.installer import INSTALLED, INSTALLING, installer_iso
@@ -40,7 +40,6 @@ pytestmark = NEEDS_REAL_GUESTS
 
 SENT: Final = libvirt.VIR_DOMAIN_JOB_DATA_PROCESSED
 RUNNING, PAUSED = libvirt.VIR_DOMAIN_RUNNING, libvirt.VIR_DOMAIN_PAUSED
-HELD: Final = r"disk vda holds: (\S+)(?: (\d+))?"
 
 
 @pytest.mark.nightly
@@ -195,7 +194,7 @@ def test_live_operations_reach_the_guest(stage: LabPool) -> None:
     api.VM.hard_shutdown(guest.vm)
 
 
-def test_a_guest_that_stops_itself_restarts_or_stays_off_as_its_vm_says(stage: LabPool) -> None:
+def test_a_guest_that_stops_itself_restarts_or_stays_off_as_configured(stage: LabPool) -> None:
     actions = {"actions_after_shutdown": "restart", "actions_after_reboot": "destroy"}
     api, guest = stage.api, stage.guest("tireless", **actions)
     api.VM.start(guest.vm, False, False)
@@ -254,7 +253,7 @@ def test_clients_read_the_data_of_the_guest_agent(stage: LabPool) -> None:
 
 @pytest.mark.skipif(shutil.which("swtpm_setup") is None, reason="there is no swtpm")
 @pytest.mark.nightly
-def test_a_guests_tpm_follows_it_to_another_host_and_goes_with_it(stage: LabPool) -> None:
+def test_a_guests_tpm_follows_it_to_another_host_and_is_deleted_with_it(stage: LabPool) -> None:
     api, guest = stage.api, stage.guest("trusted")
     api.VTPM.create(guest.vm, False)
     kept = f"storage/vtpm/{api.VM.get_uuid(guest.vm)}.*"
@@ -280,7 +279,7 @@ def test_a_guests_tpm_follows_it_to_another_host_and_goes_with_it(stage: LabPool
     until(lambda: not [*stage.disks.parent.glob(kept)], what="the TPM's contents are erased")
 
 
-def test_the_console_of_a_guest_that_migrates_is_there_again_at_its_new_host(
+def test_the_console_of_a_migrated_guest_is_available_on_its_new_host(
     stage: LabPool,
 ) -> None:
     api, guest = stage.api, stage.guest("watched")
@@ -340,7 +339,7 @@ def test_a_guest_can_migrate_back_immediately_and_one_killed_midway_has_not_left
     until(lambda: api.VM.get_power_state(guest.vm) == "Halted", what="the VM is off")
 
 
-def test_a_guest_whose_hand_over_is_cut_runs_on_one_host_alone(stage: LabPool) -> None:
+def test_a_guest_runs_on_only_one_host_after_an_interrupted_handover(stage: LabPool) -> None:
     """host2 receives the guest but cannot confirm that, so libvirt resumes the guest on host1."""
     # The guest fills enough memory that host2 can be isolated during the transfer.
     api, guest = stage.api, stage.guest("torn", PV_args=f"{FAST_TICKS} vmpool.fill=32")
@@ -378,7 +377,7 @@ def test_a_guest_whose_hand_over_is_cut_runs_on_one_host_alone(stage: LabPool) -
     api.VM.hard_shutdown(guest.vm)
 
 
-def test_a_running_guest_takes_its_disk_along_to_other_storage(stage: LabPool) -> None:
+def test_a_running_guest_migrates_with_its_disk_to_another_sr(stage: LabPool) -> None:
     api, guest = stage.api, stage.guest("settler")
     here, there = (stage.create_local_sr(host) for host in ("host1", "host2"))
     disk = a_disk(api, here)
@@ -428,7 +427,7 @@ def test_only_a_running_guests_changes_are_backed_up_and_a_copy_boots(
 
 
 @pytest.mark.nightly
-def test_a_guest_outlives_a_disk_that_does_not_answer_for_a_while(stage: LabPool) -> None:
+def test_a_guest_survives_a_temporarily_unresponsive_disk(stage: LabPool) -> None:
     api, guest, other = stage.api, stage.guest("patient"), stage.guest("neighbour")
     disk = a_disk(api, stage.sr, sm_config={"type": "raw"})
     plugged(api, guest.vm, disk)

@@ -1,10 +1,9 @@
 """Linux guests on real hosts boot with Secure Boot, and from an installer CD."""
 
-from typing import Final
-
 import pytest
 
 from deploy.lab.hosts import default_cache
+from tests.e2e.lab.linux_guests import BOOT_S_MAX
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.support.cli import vmpool
 from tests.support.lab.guests import MIB, LabPool
@@ -13,8 +12,6 @@ from tests.support.linux.installer import build_installer
 from tests.support.pool import until
 
 pytestmark = NEEDS_REAL_GUESTS
-
-BOOT_S_MAX: Final = 400.0
 
 
 @pytest.mark.nightly

@@ -4,9 +4,9 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from tests.e2e.lab.guest_disks import SIZE, fill
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
-from tests.e2e.lab.test_disk_moves import SIZE, fill
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.cli import json_output, vmpool
 from tests.support.lab.backups import SIZE as WRITTEN
 from tests.support.lab.backups import check_pattern

@@ -6,9 +6,8 @@ from pathlib import Path
 from typing import Final
 
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_DEFAULT
-from tests.e2e.lab.test_backup_schedules import leader_of
-from tests.e2e.lab.test_first_night import installs, pool_with_guests
-from tests.e2e.lab.test_joining import START_S_MAX, live
+from tests.e2e.lab.installed_pools import installs, pool_with_guests
+from tests.e2e.lab.pools import START_S_MAX, leader_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.pool import until
 

@@ -7,14 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.lab.marks import NEEDS_MACHINES
-from tests.e2e.lab.test_joining import (
-    START_S_MAX,
-    client_of,
-    creates,
-    is_replicated,
-    joins,
-    live,
-)
+from tests.e2e.lab.pools import START_S_MAX, client_of, creates, is_replicated, joins, live
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.pool import until
 from vmpool.client.errors import ClientError
@@ -58,7 +51,7 @@ def test_a_pool_continues_with_the_new_addresses_of_its_machines(tmp_path: Path)
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_a_master_comes_back_from_another_network_and_takes_no_other_machine_s_address(
+def test_a_master_returns_from_another_network_and_takes_no_address_of_another_machine(
     tmp_path: Path,
 ) -> None:
     with clean_machines(tmp_path, "back", 2, CleanMachine) as machines:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
-from tests.e2e.lab.test_joining import answers, client_of, hosts_with_storage, live
+from tests.e2e.lab.pools import answers, client_of, hosts_with_storage, live
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.nfs import CAN_SERVE, running_nfs_server
 from tests.support.pool import until
@@ -27,7 +27,7 @@ pytestmark = [
 START_S_MAX = 900.0
 
 
-def test_machines_mount_what_they_share_when_they_join_and_after_a_power_cut(
+def test_machines_mount_the_shared_storage_when_they_join_and_after_a_power_cut(
     tmp_path: Path,
 ) -> None:
     export = tmp_path / "export"

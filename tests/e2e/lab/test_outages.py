@@ -18,8 +18,8 @@ import pytest
 from deploy.lab.preflight import lab_unavailable_reason
 from host_agent.shell.lease.watchdog_guests import is_frozen
 from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
-from tests.e2e.lab.test_first_night import installs, pool_with_guests
-from tests.e2e.lab.test_joining import client_of
+from tests.e2e.lab.installed_pools import installs, pool_with_guests
+from tests.e2e.lab.pools import client_of
 from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
 from tests.support.lab.machines import CleanMachine
 from tests.support.lab.outages import (

@@ -11,12 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.lab.test_joining import (
-    START_S_MAX,
-    client_of,
-    is_replicated,
-    live,
-)
+from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, live
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.roots import INSTALLED, InstalledMachine
 from tests.support.pool import until
@@ -55,7 +50,7 @@ def test_three_clean_machines_become_a_pool(machines: list[InstalledMachine]) ->
         client.call("VM.create", vm_record("guest"))
 
 
-def test_new_machines_with_the_files_of_a_backup_are_the_old_pool(
+def test_a_pool_is_restored_on_new_machines_from_its_backup(
     machines: list[InstalledMachine],
 ) -> None:
     """docs/how-to/runbook/restore.md, without systemd."""
@@ -81,7 +76,7 @@ def test_new_machines_with_the_files_of_a_backup_are_the_old_pool(
     assert found == expected
 
 
-def test_the_package_is_updated_and_removed_without_harm_to_what_runs(
+def test_updating_and_removing_the_package_does_not_harm_running_guests(
     machines: list[InstalledMachine], next_package: Path
 ) -> None:
     """Its scripts, with programs in the place of systemd's and libvirt's that write down how they are called."""
@@ -123,7 +118,7 @@ def test_the_package_is_updated_and_removed_without_harm_to_what_runs(
     assert kept.exists()
 
 
-def test_a_container_s_machine_joins_and_keeps_everything_in_its_volume(
+def test_a_machine_in_a_container_joins_and_stores_all_its_state_in_its_volume(
     package: Path, tmp_path: Path
 ) -> None:
     """The Containerfile's steps after the package, on a machine of its own: this needs no container engine."""

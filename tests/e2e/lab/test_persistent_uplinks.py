@@ -18,11 +18,10 @@ import pytest
 from host_agent.shell.networks.interfaces import MachineNetworks, parse_connection, plan_connection
 from shared.protocol.messages import ConnectNetwork
 from shared.xenapi.errors import PifConfigurationError
+from tests.e2e.lab.uplinks import OWN_KERNEL
 from tests.support.pool import until
 from vmpool.machine.system.bridge import make_bridge
 
-OWN_KERNEL: Final = "VMPOOL_TEST_OWN_KERNEL"
-PACKAGES: Final = ("ifupdown", "ifenslave", "network-manager")
 VLAN: Final = ConnectNetwork(bridge="xapi5", device="eth0", vlan=5)
 BOND: Final = ConnectNetwork(bridge="xapi6", device="bond1", members=("eth1", "eth2"))
 BOND_WITH_VLAN: Final = """\

@@ -16,10 +16,9 @@ from shared.protocol.messages import MigrateDomain
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from shared.xenapi.errors import XenApiError
 from tests.contract.hypervisors import config, on_lab_host, opened
-from tests.e2e.lab.test_first_night import INSTALL, are_complete, starts, versions
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, live
-from tests.e2e.lab.test_web_ui_tasks import UPDATE_S_MAX, Pool, has_ended
-from tests.integration.deploy.test_lab import remains
+from tests.e2e.lab.installed_pools import INSTALL, are_complete, starts, versions
+from tests.e2e.lab.leader_changes import UPDATE_S_MAX, Pool, has_ended
+from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, live
 from tests.support.browser import (
     CONNECTION_ERRORS,
     logged_in,
@@ -29,6 +28,7 @@ from tests.support.browser import (
 )
 from tests.support.installer import installer_iso
 from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
+from tests.support.lab.leftovers import remains
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.mixed_releases import mixed_lab
 from tests.support.lab.networks import own_network

@@ -1,19 +1,15 @@
 """A replicated guest fails over when its host loses power. Its old disks are retained."""
 
-import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.lab.power_cuts import MISSED_S_MAX, unplugged
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.cli import json_output, vmpool
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
 
 pytestmark = NIGHTLY_WITH_REAL_GUESTS
-# The leases of a test pool last for a minute.
-MISSED_S_MAX: Final = 240.0
 
 
 def test_a_guest_fails_over_to_its_replica_when_its_host_loses_power(stage: LabPool) -> None:
@@ -65,21 +61,3 @@ def copied(stage: LabPool, host: str) -> Any:
 def live(stage: LabPool, host: str) -> bool:
     metrics = stage.api.host.get_metrics(stage.hosts[host])
     return bool(stage.api.host_metrics.get_live(metrics))
-
-
-@contextmanager
-def unplugged(stage: LabPool, number: int) -> Iterator[None]:
-    """Cut the host's power during the block. Its agent restarts immediately, but sends nothing."""
-    host = stage.lab.hosts[number]
-    before = stage.pool.pids[host.name]
-    stage.lab.kill_host(host)
-    until(
-        lambda: stage.pool.pids.get(host.name, before) != before,
-        what="the host's agent has restarted",
-    )
-    stage.pool.kill(host.name, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        stage.lab.start_host(host)
-        stage.pool.kill(host.name, signal.SIGCONT)

@@ -13,8 +13,8 @@ import pytest
 
 from deploy.package.release import add_package, write_indexes
 from deploy.package.signing import signing_key
-from tests.e2e.lab.test_first_night import are_complete, pool_with_guests, starts, versions
-from tests.e2e.lab.test_joining import START_S_MAX, live
+from tests.e2e.lab.installed_pools import are_complete, pool_with_guests, starts, versions
+from tests.e2e.lab.pools import START_S_MAX, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.next_version import (
     CURRENT_VERSION,

@@ -4,7 +4,7 @@ import libvirt
 import pytest
 
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.lab.guests import MIB, LabPool
 
 pytestmark = NEEDS_REAL_GUESTS

@@ -10,7 +10,8 @@ import pytest
 
 from shared.backup.resume_point import NO_RESUME_POINT
 from shared.settings.definitions import SITE_REPLICATION_RATE
-from tests.e2e.lab.test_joining import client_of
+from tests.e2e.lab.pools import client_of
+from tests.e2e.lab.site_leaders import leader_of
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.clocks import MachineWithClock
 from tests.support.lab.recorder import FILLED
@@ -134,11 +135,6 @@ def limit_copies(machines: Sequence[BootedMachine], *, mbit: int) -> None:
     with client_of(machines) as client:
         (pool,) = client.call("pool.get_all")
         client.set_other_config_key("pool", pool, SITE_REPLICATION_RATE.key, str(mbit))
-
-
-def leader_of(machines: Sequence[BootedMachine]) -> BootedMachine:
-    with client_of(machines) as client:
-        return next(x for x in machines if client.server == f"https://{x.address}")
 
 
 def kill_leader(machines: Sequence[BootedMachine]) -> None:

@@ -10,9 +10,8 @@ from typing import Final, cast
 
 import pytest
 
-from tests.e2e.lab.test_backup_schedules import leader_of
-from tests.e2e.lab.test_first_night import are_complete, installs, pool_with_guests, running
-from tests.e2e.lab.test_joining import client_of, creates, live, vms_being_created_anywhere
+from tests.e2e.lab.installed_pools import are_complete, installs, pool_with_guests, running
+from tests.e2e.lab.pools import client_of, creates, leader_of, live, vms_being_created_anywhere
 from tests.support.lab.booted import BOOTED, MachineWithDisk
 from tests.support.lab.clocks import MachineWithClock
 from tests.support.pool import until
@@ -94,7 +93,7 @@ FAULTS: Final[dict[str, Callable[[Machine], AbstractContextManager[None]]]] = {
 
 @pytest.mark.parametrize("place", ["leader", "elsewhere"])
 @pytest.mark.parametrize("fault", FAULTS)
-def test_no_change_is_lost_and_all_is_well_again_within_a_minute(
+def test_no_change_is_lost_and_the_pool_recovers_within_a_minute(
     machines: list[Machine], fault: str, place: str, record_property: Callable[[str, int], None]
 ) -> None:
     leader = leader_of(machines)

@@ -11,7 +11,7 @@ import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
-from tests.e2e.lab.test_joining import client_of, live
+from tests.e2e.lab.pools import client_of, live
 from tests.support.lab.machines import CleanMachine
 from tests.support.lab.protected import cpu_load, events_of, leader_of, protected_pool
 from tests.support.pool import until
@@ -28,7 +28,7 @@ CHANGES = 100
 RESTARTS = 10
 
 
-def test_no_guest_ends_under_a_sudden_load_nor_at_a_hundred_changes_of_leader(
+def test_guests_survive_a_sudden_load_and_a_hundred_leader_changes(
     tmp_path: Path,
 ) -> None:
     with protected_pool(tmp_path, "short", masters=3, timeout_s=TIMEOUT_S_MIN) as machines:
@@ -41,7 +41,7 @@ def test_no_guest_ends_under_a_sudden_load_nor_at_a_hundred_changes_of_leader(
         assert_no_guest_has_ended(machines, elections=CHANGES)
 
 
-def test_no_guest_ends_when_the_only_master_restarts(tmp_path: Path) -> None:
+def test_guests_survive_a_restart_of_the_only_master(tmp_path: Path) -> None:
     with protected_pool(tmp_path, "alone", masters=1, timeout_s=TIMEOUT_S_MIN) as machines:
         for load in (0, LOAD):
             with cpu_load(load):

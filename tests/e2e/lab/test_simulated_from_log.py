@@ -5,7 +5,7 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.lab.test_first_night import installs, pool_with_guests
+from tests.e2e.lab.installed_pools import installs, pool_with_guests
 from tests.support.lab.booted import BOOTED
 from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.runs.campaign import Summary, run_seeds

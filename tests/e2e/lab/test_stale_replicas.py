@@ -1,8 +1,8 @@
 """Failover needs an operator's decision if the replica is older than the allowed loss."""
 
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
-from tests.e2e.lab.test_replicated_guests import MISSED_S_MAX, unplugged
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.lab.power_cuts import MISSED_S_MAX, unplugged
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.cli import json_output, vmpool
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until

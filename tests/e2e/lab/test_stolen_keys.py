@@ -36,13 +36,13 @@ from shared.protocol.requests.console import OpenConsole
 from shared.tls.contexts import TlsSettings
 from shared.xenapi.enums import ConsoleProtocol, Role
 from shared.xenapi.refs import role_ref
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, joins, live, target_of
-from tests.integration.deploy.test_deploy import greet
-from tests.integration.nats.test_nats_accounts import intruder
+from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, joins, live, target_of
+from tests.integration.nats.attacks import intruder
+from tests.source_files import ROOT
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.pool import until
+from tests.support.tls import greet
 from tests.support.vms import vm_record
-from tests.test_house_rules import ROOT
 from vmpool.client.errors import ApiError, ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
@@ -100,7 +100,7 @@ class Attacked:
         return ssl.create_default_context(cadata=self.plan.authority.certificate)
 
 
-def test_each_stolen_key_opens_what_the_table_says(tmp_path: Path) -> None:
+def test_each_stolen_key_gives_only_the_documented_access(tmp_path: Path) -> None:
     with clean_machines(tmp_path, "stolen", 4, CleanMachine) as machines:
         first = machines[0]
         first.vmpool("pool", "init", "--name", first.name)

@@ -32,8 +32,8 @@ from host_agent.shell.libvirt.migration import migrate
 from host_agent.shell.libvirt.settings import LibvirtSettings, MigrationTarget
 from shared.protocol.messages import IncomingVmPermit
 from shared.tls.contexts import TlsSettings
-from tests.contract.storage.test_unsafe_images import ATTACKS
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.contract.storage.unsafe_images import ATTACKS
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.lab.guests import LabPool
 from vmpool.machine.config.certificate_authority import Authority, new_key, public_key_of
 
@@ -139,7 +139,7 @@ def refused(call: Callable[..., Any], *arguments: Any) -> str:
     pytest.fail("it was not refused")
 
 
-def test_another_machine_s_key_moves_announced_guests_and_reaches_nothing_else(
+def test_the_key_of_another_machine_can_only_migrate_announced_guests(
     stage: LabPool,
 ) -> None:
     api, guest = stage.api, stage.guest("in-danger")

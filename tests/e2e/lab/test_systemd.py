@@ -15,7 +15,7 @@ import pytest
 
 from pool_master.shell.transfers.updates import PACKAGES
 from shared.protocol.package_versions import to_debian_version
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
+from tests.e2e.lab.pools import START_S_MAX, agent_versions, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.existing_services import (
     assert_existing_services_intact,
@@ -237,9 +237,3 @@ def running(machine: BootedMachine) -> set[str]:
     argv = ["systemctl", "list-units", "--plain", "--no-legend", "--state=active"]
     lines = machine.command(*argv, "vmpool-*.service").splitlines()
     return {line.split(".")[0] for line in lines}
-
-
-def agent_versions(master: BootedMachine) -> set[str]:
-    with client_of([master]) as client:
-        hosts = client.call("host.get_all_records").values()
-    return {host["software_version"]["vmpool"] for host in hosts}

@@ -20,8 +20,8 @@ from defusedxml.ElementTree import fromstring
 
 from host_agent.core.domains.addresses import read_addresses
 from shared.hardware.device_addresses import nic_key
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, live
-from tests.e2e.lab.test_updated_pool import assert_guest_was_started_once, create_vm, read_disk
+from tests.e2e.lab.pools import START_S_MAX, client_of, live
+from tests.e2e.lab.updates import assert_guest_was_started_once, create_vm, read_disk
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.next_version import NEXT_VERSION

@@ -19,16 +19,18 @@ import pyotp
 import pytest
 
 from pool_master.shell.sessions.totp import RECOVERY_CODES, STEP_S
-from tests.e2e.lab.test_first_night import versions
-from tests.e2e.lab.test_installed_guests import SHARE
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, live
-from tests.e2e.lab.test_second_site_faults import leader_of
-from tests.e2e.lab.test_update_in_place import (
+from tests.e2e.lab.installed_pools import SHARE, versions
+from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, live
+from tests.e2e.lab.site_leaders import leader_of
+from tests.e2e.lab.updates import (
     UnprivilegedQemu,
     assert_console,
+    assert_guest_was_started_once,
     assert_qemu_has_only_its_own_key,
     boot_and_install,
+    create_vm,
     has_console,
+    read_disk,
 )
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import COMMAND_TIMEOUT_S, clean_machines
@@ -165,16 +167,6 @@ def test_files_are_restored_from_a_backup_from_before_the_update(
         assert archive.getmember("./app.conf").pax_headers["SCHILY.xattr.user.origin"] == "test"
 
 
-def read_disk(master: BootedMachine, name: str) -> bytes:
-    """Export the only disk of a VM, and return its content."""
-    with client_of([master]) as client:
-        (vm,) = client.call("VM.get_by_name_label", name)
-        (vbd,) = client.call("VM.get_VBDs", vm)
-        disk = client.call("VDI.get_uuid", client.call("VBD.get_VDI", vbd))
-    master.vmpool("vdi", "export", disk, f"/srv/{name}.raw")
-    return (master.shared / f"{name}.raw").read_bytes()
-
-
 def install_kernel(machine: BootedMachine, work: Path) -> None:
     """Give a container the kernel that a real machine has, from which the helper VM is built."""
     unpack(kernel_packages(), work, work / "linux")
@@ -213,11 +205,6 @@ def replace_leader(machines: Machines) -> None:
     until(lambda: live(machines) == 3, what="another master leads", timeout_s=START_S_MAX)
     leader.command("systemctl", "start", "vmpool-master")
     wait_until_healthy(machines)
-
-
-def assert_guest_was_started_once(master: BootedMachine, name: str = "web") -> None:
-    starts = master.vmpool("events", "--vm", name, "--type", "VmStarted", "--after", "0", "--json")
-    assert len(starts.splitlines()) == 1
 
 
 def as_user(user: str) -> tuple[str, ...]:
@@ -261,11 +248,3 @@ def create_pool(machines: Machines) -> None:
     (first.shared / "backups").mkdir()
     first.vmpool("backup", "schedule", "--to", "/srv/backups", "--verify", "0")
     first.vmpool("backup", "run")
-
-
-def create_vm(host: BootedMachine, name: str, image: str) -> None:
-    """Create a VM with a disk of this content, and start it on the host."""
-    uuid = host.vmpool("vm", "create", name, "--memory", "64MiB").split()[-1]
-    disk = host.vmpool("vdi", "import", image).split()[-1]
-    host.vmpool("vbd-create", f"vm-uuid={uuid}", f"vdi-uuid={disk}", "device=0")
-    host.vmpool("vm", "start", name, "--on", host.name)

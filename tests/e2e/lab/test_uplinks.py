@@ -14,8 +14,8 @@ import pytest
 
 from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
-from tests.e2e.lab.test_joining import live
-from tests.e2e.lab.test_persistent_uplinks import OWN_KERNEL, PACKAGES
+from tests.e2e.lab.pools import live
+from tests.e2e.lab.uplinks import OWN_KERNEL, PACKAGES
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.linux.machine import run_under_linux
 from tests.support.pool import until
@@ -42,7 +42,7 @@ def has_vlans() -> bool:
 
 @pytest.mark.timeout(SECONDS_MAX + 300)
 @pytest.mark.parametrize("test", [f"{__file__}::{CONNECTED}", PERSISTENT])
-def test_uplinks_under_a_kernel_that_has_them(test: str) -> None:
+def test_the_uplink_tests_pass_under_a_kernel_with_vlan_and_bond_drivers(test: str) -> None:
     python = f"{OWN_KERNEL}=1 {sys.executable} -m pytest -p no:cacheprovider -m nightly"
     ended = run_under_linux(
         f"cd {Path(__file__).parents[3]} && modprobe -a 8021q bonding veth bridge && {python} {test}",

@@ -1,8 +1,6 @@
 """Web UI tasks on three installed machines while the leader dies, and an update."""
 
 import os
-import ssl
-import xmlrpc.client
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -11,8 +9,9 @@ from typing import Any
 import pytest
 import XenAPI
 
-from tests.e2e.lab.test_first_night import are_complete, become_a_pool, installs
-from tests.e2e.lab.test_joining import START_S_MAX, live, target_of
+from tests.e2e.lab.installed_pools import are_complete, become_a_pool, installs
+from tests.e2e.lab.leader_changes import UPDATE_S_MAX, Pool, has_ended
+from tests.e2e.lab.pools import START_S_MAX, live
 from tests.support.browser import (
     CONNECTION_ERRORS,
     logged_in,
@@ -20,7 +19,6 @@ from tests.support.browser import (
     region,
     running_browser,
 )
-from tests.support.cluster import TRANSIENT_ERRORS
 from tests.support.input_devices import InputDevice, Keyboard, Mouse
 from tests.support.jobs import jobs_of
 from tests.support.lab.booted import BOOTED, BootedMachine
@@ -36,47 +34,10 @@ from tests.support.page_tasks import (
     losing_leader,
     shut_down_vm,
 )
-from tests.support.pool import MASTER_UNAVAILABLE_ERRORS, until
+from tests.support.pool import until
 from tests.support.vms import vm_record
 
 pytestmark = [*BOOTED, needs_browser]
-
-UPDATE_S_MAX = 1_800.0
-
-
-class Pool:
-    """The pool's machines, as seen by a client that knows their addresses."""
-
-    def __init__(self, machines: list[BootedMachine]) -> None:
-        self.machines = machines
-        self.target = target_of(machines)
-
-    def calling(self, call: Callable[[Any], Any]) -> Any:
-        """Make a XenAPI call to the current leader, retrying until it responds."""
-        answers = until(lambda: self._answers(call), what="the pool responds")
-        return answers[0]
-
-    def _answers(self, call: Callable[[Any], Any]) -> list[Any]:
-        tls = ssl.create_default_context(cafile=self.target.ca_file)
-        for server in self.target.servers:
-            session = XenAPI.Session(server, xmlrpc.client.SafeTransport(context=tls))
-            try:
-                session.xenapi.login_with_password(
-                    self.target.user, self.target.password, "2.21", "vmpool-tests"
-                )
-                return [call(session.xenapi)]
-            except MASTER_UNAVAILABLE_ERRORS as error:
-                if isinstance(error, XenAPI.Failure) and error.details[0] not in TRANSIENT_ERRORS:
-                    raise
-            finally:
-                session("close")()
-        return []
-
-    def leader(self) -> BootedMachine:
-        """The machine whose master leads."""
-        masters = self.calling(lambda x: x.pool.get_masters())
-        (name,) = (name for name, master in masters.items() if master["state"] == "leader")
-        return next(machine for machine in self.machines if machine.name == name)
 
 
 @pytest.fixture(scope="module")
@@ -115,7 +76,7 @@ def is_tidy(xenapi: Any) -> bool:
 @pytest.mark.parametrize("hand_of", [Mouse, Keyboard])
 # These guests have no operating system that could shut down.
 @pytest.mark.parametrize("task", [task for task in TASKS if task is not shut_down_vm])
-def test_a_task_is_done_though_the_leader_dies_in_its_middle(
+def test_a_task_completes_although_the_leader_dies_during_it(
     pool: Pool, vm: str, task: Callable[[UiSession], Steps], hand_of: Callable[[Any], InputDevice]
 ) -> None:
     place = Path("/srv") / f"{task.__name__}-{hand_of.__name__}"
@@ -283,9 +244,3 @@ def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_pack
     hosts = pool.calling(lambda x: x.host.get_all_records()).values()
     assert {host["software_version"]["vmpool"] for host in hosts} == {NEXT_VERSION}
     assert pool.calling(lambda x: x.VM.get_power_state(vm)) == "Running"
-
-
-def has_ended(xenapi: Any) -> bool:
-    (update,) = (pool["software_update"] for pool in xenapi.pool.get_all_records().values())
-    assert not update.get("error"), update
-    return not update

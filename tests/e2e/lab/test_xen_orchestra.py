@@ -11,9 +11,9 @@ import XenAPI
 
 from deploy.lab.hosts import default_cache
 from shared.storage.drivers.directory import mount_point_of
-from tests.e2e.lab.test_installed_guests import SHARE, installed_pool
-from tests.e2e.lab.test_joining import hosts_with_storage, target_of
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.lab.installed_pools import SHARE, installed_pool
+from tests.e2e.lab.pools import hosts_with_storage, target_of
+from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.clients.xen_orchestra import XenOrchestra, blocks_in, vhd_of
 from tests.support.http import sdk
 from tests.support.lab.backups import digest

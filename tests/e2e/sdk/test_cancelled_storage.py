@@ -12,9 +12,9 @@ from typing import Any, Final
 import pytest
 import XenAPI
 
-from tests.e2e.sdk.test_sdk_devices import disks as listed
-from tests.e2e.sdk.test_sdk_storage import MIB, NULL, a_disk, an_sr, plugged
-from tests.e2e.sdk.test_sdk_tasks import ended
+from tests.e2e.sdk.devices import MIB, NULL, a_disk, an_sr, plugged
+from tests.e2e.sdk.devices import disks as listed
+from tests.e2e.sdk.tasks import ended
 from tests.support.pool import RunningPool, until
 from tests.support.vms import vm_record
 
@@ -147,7 +147,7 @@ def test_copies_of_real_files_are_all_or_nothing_whenever_they_are_cancelled(
         gone(scene)
 
 
-def test_whatever_is_cancelled_on_simulated_hosts_leaves_all_or_nothing(
+def test_cancelled_storage_operations_on_simulated_hosts_are_atomic(
     simulated_pool: RunningPool, tmp_path: Path
 ) -> None:
     chance = random.Random(time.time_ns())

@@ -6,9 +6,8 @@ from typing import Any
 import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, device_of, plugged
-from tests.e2e.sdk.test_users import logged_in
-from tests.e2e.sdk.users import PASSWORD
+from tests.e2e.sdk.devices import a_disk, an_sr, device_of, plugged
+from tests.e2e.sdk.users import PASSWORD, logged_in
 from tests.support.pool import RunningPool, refusal
 
 DENIED = "RBAC_PERMISSION_DENIED"
@@ -37,7 +36,9 @@ def test_exports_are_offered_where_they_are_possible(xenapi: Any, make_vm: MakeV
     assert ("export" in offered, "metadata_export" in offered) == (False, True)
 
 
-def test_a_guest_keeps_what_it_was_started_with(xenapi: Any, make_vm: MakeVm) -> None:
+def test_a_running_guest_keeps_the_platform_flags_that_it_was_started_with(
+    xenapi: Any, make_vm: MakeVm
+) -> None:
     vm = make_vm(platform={"nomigrate": "true"})
     xenapi.VM.start(vm, False, False)
     xenapi.VM.set_platform(vm, {})
@@ -45,7 +46,7 @@ def test_a_guest_keeps_what_it_was_started_with(xenapi: Any, make_vm: MakeVm) ->
     assert refusal(xenapi.VM.pool_migrate, vm, there, {}) == ["VM_IS_IMMOBILE", vm]
 
 
-def test_snapshots_of_backups_are_guarded(
+def test_unsafe_operations_on_the_cbt_snapshot_of_a_backup_are_refused(
     xenapi: Any, make_vm: MakeVm, backed_up: tuple[str, str, str]
 ) -> None:
     _, kept, snapshot = backed_up
@@ -71,7 +72,7 @@ def test_a_vm_user_can_organize_vms_but_not_choose_hosts(
         assert refusal(hers.VM.set_affinity, vm, host)[0] == DENIED
 
 
-def test_refusals_say_what_ties_a_vm_to_its_host(
+def test_assert_agile_names_the_sr_that_ties_a_vm_to_its_host(
     xenapi: Any, make_vm: MakeVm, tmp_path: Any
 ) -> None:
     vm, sr = make_vm(), an_sr(xenapi, str(tmp_path / "local"), "file")

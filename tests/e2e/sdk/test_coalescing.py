@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any, Final
 
-from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, does, plugged
+from tests.e2e.sdk.devices import a_disk, an_sr, does, plugged
 from tests.support.pool import RunningPool, until
 from tests.support.vms import vm_record
 

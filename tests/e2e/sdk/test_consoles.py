@@ -20,6 +20,7 @@ from websockets.typing import Origin, Subprotocol
 
 from deploy.lab.guest import GuestUnavailable, build_guest
 from deploy.lab.hosts import default_cache
+from tests.e2e.sdk.consoles import cookie, locations
 from tests.support.cli import argv, environment, reset_sigint, vmpool
 from tests.support.consoles import RawConsole, raw_console
 from tests.support.pool import RunningPool, running_pool
@@ -42,15 +43,6 @@ def a_guest(pool: RunningPool, **changes: Any) -> Iterator[tuple[str, str, Any]]
             if xenapi.VM.get_power_state(vm) != "Halted":
                 xenapi.VM.hard_shutdown(vm)
             xenapi.VM.destroy(vm)
-
-
-def locations(xenapi: Any, vm: str) -> dict[str, str]:
-    records = (xenapi.console.get_record(console) for console in xenapi.VM.get_consoles(vm))
-    return {record["protocol"]: record["location"] for record in records}
-
-
-def cookie(session: str) -> str:
-    return f"Cookie: session_id={session}\r\n"
 
 
 def test_a_text_console_is_carried_both_ways_until_the_guest_ends(pool: RunningPool) -> None:
@@ -124,7 +116,7 @@ def test_the_caller_can_authenticate_in_any_of_xenapis_ways(pool: RunningPool, w
             console.read_until(b"simulated guest")
 
 
-def test_a_session_that_ends_takes_its_consoles_with_it(pool: RunningPool) -> None:
+def test_consoles_are_closed_when_their_session_ends(pool: RunningPool) -> None:
     with (
         a_guest(pool) as (session, vm, _xenapi),
         raw_console(pool.server, f"/console?ref={vm}&session_id={session}") as console,
@@ -180,7 +172,7 @@ def test_a_browser_gets_the_same_bytes_by_websocket(pool: RunningPool) -> None:
                 websocket.recv(timeout=60)
 
 
-def test_a_page_of_another_site_gets_in_only_with_a_session_of_its_own(pool: RunningPool) -> None:
+def test_a_cross_origin_page_needs_its_own_session(pool: RunningPool) -> None:
     with a_guest(pool) as (session, vm, _xenapi):
         url = f"ws://{urlsplit(pool.server).netloc}/console?ref={vm}"
         cookies = {"Cookie": f"session_id={session}"}

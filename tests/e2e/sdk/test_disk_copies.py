@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, SIZE, get, new_disk, put
+from tests.e2e.sdk.transfers import CONTENT, SIZE, get, new_disk, put
 from tests.support.pool import RunningPool, refusal
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
@@ -13,7 +13,9 @@ pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there 
 NULL = "OpaqueRef:NULL"
 
 
-def test_a_copy_gets_what_has_changed_since(pool: RunningPool, xenapi: Any) -> None:
+def test_an_incremental_copy_applies_the_changes_since_the_base_snapshot(
+    pool: RunningPool, xenapi: Any
+) -> None:
     disk, other = new_disk(xenapi), new_disk(xenapi)
     assert put(pool, CONTENT, vdi=disk) == (200, b"")
     first = xenapi.VDI.snapshot(disk)

@@ -21,16 +21,25 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 from shared.xenapi.refs import role_ref
+from tests.e2e.sdk.transfers import (
+    CONTENT,
+    MIB,
+    SIZE,
+    ask,
+    ask_at,
+    attach,
+    contents,
+    get,
+    has_ended,
+    new_disk,
+    put,
+)
 from tests.support import ovf as written
 from tests.support.cli import argv, environment, reset_sigint, vmpool
 from tests.support.disks import assert_same_disks
 from tests.support.pool import RunningPool, refusal, until
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
-
-MIB = 1024 * 1024
-SIZE = 3 * MIB
-CONTENT = os.urandom(MIB // 2) + bytes(MIB) + os.urandom(MIB + 512)
 
 
 @pytest.fixture
@@ -39,63 +48,6 @@ def disk(xenapi: Any) -> Iterator[str]:
     made = new_disk(xenapi)
     yield made
     xenapi.VDI.destroy(made)
-
-
-def new_disk(xenapi: Any, size: int = SIZE, sr: str = "", name: str = "") -> str:
-    record: dict[str, Any] = {
-        "name_label": name,
-        "SR": sr or xenapi.pool.get_default_SR(xenapi.pool.get_all()[0]),
-        "virtual_size": str(size),
-        "type": "user",
-        "sharable": False,
-        "read_only": False,
-        "other_config": {},
-    }
-    return str(xenapi.VDI.create(record))
-
-
-def attach(xenapi: Any, vm: str, vdi: str, device: int = 0) -> None:
-    record = {
-        "VM": vm,
-        "VDI": vdi,
-        "userdevice": str(device),
-        "bootable": True,
-        "mode": "RW",
-        "type": "Disk",
-        "empty": False,
-        "other_config": {},
-        "qos_algorithm_type": "",
-        "qos_algorithm_params": {},
-    }
-    xenapi.VBD.create(record)
-
-
-def ask(
-    pool: RunningPool, method: str, path: str, body: bytes | None = None, **query: str
-) -> tuple[int, bytes]:
-    query.setdefault("session_id", pool.log_in())
-    return ask_at(f"{pool.server}{path}?{urlencode(query)}", method, body)
-
-
-def ask_at(url: str, method: str, body: bytes | None) -> tuple[int, bytes]:
-    place = urlsplit(url)
-    connection = http.client.HTTPConnection(place.netloc, timeout=600)
-    try:
-        connection.request(method, f"{place.path}?{place.query}", body=body)
-        answer = connection.getresponse()
-        if answer.status == 302:
-            return ask_at(answer.headers["Location"], method, body)
-        return answer.status, answer.read()
-    finally:
-        connection.close()
-
-
-def put(pool: RunningPool, body: bytes, **query: str) -> tuple[int, bytes]:
-    return ask(pool, "PUT", "/import_raw_vdi", body, **query)
-
-
-def get(pool: RunningPool, **query: str) -> tuple[int, bytes]:
-    return ask(pool, "GET", "/export_raw_vdi", None, **query)
 
 
 def test_imported_content_is_exported_again_under_the_clients_tasks(
@@ -113,10 +65,6 @@ def test_imported_content_is_exported_again_under_the_clients_tasks(
         record = xenapi.task.get_record(task)
         assert (record["name_label"], record["status"]) == ("mine", "success")
         assert record["progress"] == 1.0
-
-
-def has_ended(xenapi: Any, task: str) -> bool:
-    return bool(xenapi.task.get_status(task) != "pending")
 
 
 def test_a_backup_program_reads_a_snapshot_from_its_host_by_nbd(
@@ -149,7 +97,9 @@ def half_an_import(pool: RunningPool, **query: str) -> Iterator[socket.socket]:
         yield connection
 
 
-def test_no_guest_boots_from_half_a_disk(pool: RunningPool, xenapi: Any, make_vm: Any) -> None:
+def test_no_guest_boots_from_a_partially_imported_disk(
+    pool: RunningPool, xenapi: Any, make_vm: Any
+) -> None:
     vm, disk = make_vm(), new_disk(xenapi)
     attach(xenapi, vm, disk)
     task = xenapi.task.create("", "")
@@ -302,7 +252,7 @@ def is_at_rest(xenapi: Any, disk: str) -> bool:
     return not xenapi.VDI.get_current_operations(disk)
 
 
-def test_a_vm_is_made_of_its_metadata_and_the_disks_that_are_there(
+def test_a_metadata_import_creates_a_vm_with_the_existing_disks(
     pool: RunningPool, xenapi: Any, make_vm: Any
 ) -> None:
     vm, disk = make_vm("described"), new_disk(xenapi)
@@ -344,7 +294,7 @@ def test_an_empty_import_fails(pool: RunningPool, xenapi: Any, path: str) -> Non
 
 
 @pytest.mark.parametrize("kind", ["xva", "ova"])
-def test_a_vm_comes_back_from_the_file_that_it_was_exported_to(
+def test_a_vm_is_imported_from_the_file_that_it_was_exported_to(
     pool: RunningPool, xenapi: Any, make_vm: Any, tmp_path: Path, kind: str
 ) -> None:
     vm, file = make_vm(f"in {kind}", VCPUs_max="3"), str(tmp_path / f"vm.{kind}")
@@ -394,7 +344,7 @@ def test_a_damaged_ova_leaves_nothing_in_the_pool(
     assert_same_disks(xenapi, before)
 
 
-def test_all_vms_of_a_file_are_imported_or_none_or_those_that_are_chosen(
+def test_the_selected_vms_of_a_file_are_imported_all_or_nothing(
     pool: RunningPool, xenapi: Any, tmp_path: Path
 ) -> None:
     hardware = f"<VirtualHardwareSection>{written.disk('b')}</VirtualHardwareSection>"
@@ -416,11 +366,6 @@ def test_all_vms_of_a_file_are_imported_or_none_or_those_that_are_chosen(
         assert [contents(pool, xenapi, vm)["0"][:1].decode() for vm in vms] == [*disks]
         for vm in vms:
             vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
-
-
-def contents(pool: RunningPool, xenapi: Any, vm: str) -> dict[str, bytes]:
-    vbds = [xenapi.VBD.get_record(vbd) for vbd in xenapi.VM.get_VBDs(vm)]
-    return {vbd["userdevice"]: get(pool, vdi=vbd["VDI"])[1] for vbd in vbds}
 
 
 def test_a_cloud_image_becomes_a_vm_with_its_settings(

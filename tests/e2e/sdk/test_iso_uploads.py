@@ -10,7 +10,7 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from tests.e2e.sdk.test_disk_transfers import CONTENT, ask, ask_at, has_ended, new_disk, put
+from tests.e2e.sdk.transfers import CONTENT, ask, ask_at, has_ended, new_disk, put
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, refusal, until
 

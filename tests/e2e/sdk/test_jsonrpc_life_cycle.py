@@ -7,7 +7,7 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.e2e.sdk.test_sdk_events import SILENT
+from tests.e2e.sdk.events import SILENT
 from tests.support.pool import RunningPool, until
 from tests.support.vms import vm_record
 
@@ -124,7 +124,7 @@ def test_refusals_carry_their_code_and_parameters(caller: Caller, vm: str) -> No
     assert caller.call("VM.get_user_version", vm) == 1
 
 
-def test_integers_may_come_as_strings_too(caller: Caller, vm: str) -> None:
+def test_integers_are_also_accepted_as_strings(caller: Caller, vm: str) -> None:
     caller.call("VM.set_user_version", vm, "9007199254740993")
     assert caller.call("VM.get_user_version", vm) == 9007199254740993
 
@@ -149,7 +149,7 @@ def test_values_that_only_json_can_encode_are_still_readable_by_xml_clients(
             assert isinstance(xenapi.VM.get_record(vm)["name_label"], str)
 
 
-def test_a_number_beyond_64_bits_is_no_parameter(caller: Caller, vm: str) -> None:
+def test_a_number_beyond_64_bits_is_refused(caller: Caller, vm: str) -> None:
     # Not every JSON parser preserves such a number, so it is refused before it can be rounded.
     request = {"jsonrpc": "2.0", "id": 1, "method": "VM.set_user_version"}
     answer = caller.http.post(

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_metrics import measured
+from tests.e2e.sdk.metrics import measured
 from tests.support.cli import vmpool
 from tests.support.http import download
 from tests.support.pool import RunningPool, refusal, until

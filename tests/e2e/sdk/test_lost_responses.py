@@ -15,7 +15,7 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.schema.datamodel import MethodKind
 from pool_master.shell.api.dispatch import NON_IDEMPOTENT_SHELL_METHODS
 from shared.xenapi.refs import role_ref
-from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, plugged
+from tests.e2e.sdk.devices import a_disk, an_sr, plugged
 from tests.support.pool import RunningPool
 from tests.support.vms import vm_record
 

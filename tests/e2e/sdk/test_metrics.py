@@ -1,21 +1,13 @@
 """The Prometheus metrics of a running master."""
 
-import urllib.request
 from typing import Any
 
 import pytest
 import XenAPI
-from prometheus_client.parser import text_string_to_metric_families
 
 from tests.e2e.conftest import MakeVm
+from tests.e2e.sdk.metrics import measured
 from tests.support.pool import RunningPool
-
-
-def measured(pool: RunningPool, name: str, **labels: str) -> float:
-    with urllib.request.urlopen(f"{pool.server}/metrics") as page:
-        families = text_string_to_metric_families(page.read().decode())
-    samples = [sample for family in families for sample in family.samples]
-    return sum(sample.value for sample in samples if (sample.name, sample.labels) == (name, labels))
 
 
 def test_a_start_is_measured_as_call_as_command_and_as_append(
@@ -37,7 +29,7 @@ def test_a_start_is_measured_as_call_as_command_and_as_append(
     assert measured(pool, "vmpool_log_replay_duration_seconds_count") >= 1
 
 
-def test_names_that_clients_make_up_make_no_new_series(pool: RunningPool, xenapi: Any) -> None:
+def test_names_that_clients_invent_create_no_new_series(pool: RunningPool, xenapi: Any) -> None:
     unknown = {"class": "unknown", "method": "unknown"}
     before = measured(pool, "vmpool_api_call_duration_seconds_count", **unknown)
     for call in (xenapi.VM.fly, xenapi.nonsense):

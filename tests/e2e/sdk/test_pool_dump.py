@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.sdk.test_disk_transfers import ask
+from tests.e2e.sdk.transfers import ask
 from tests.support.pool import RunningPool
 
 

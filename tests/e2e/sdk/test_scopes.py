@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_consoles import cookie
-from tests.e2e.sdk.test_users import PASSWORD, logged_in
+from tests.e2e.sdk.consoles import cookie
+from tests.e2e.sdk.users import PASSWORD, logged_in
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.cli import vmpool
 from tests.support.consoles import raw_console

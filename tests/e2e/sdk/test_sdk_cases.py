@@ -16,11 +16,10 @@ import XenAPI
 
 from pool_master.core.api.classes import CLASSES
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_sdk_events import WAIT_S, ops, token_now
-from tests.e2e.sdk.test_sdk_life_cycle import in_thread
-from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, plugged
-from tests.e2e.sdk.test_sdk_tasks import ended
-from tests.e2e.sdk.test_vifs import vif
+from tests.e2e.sdk.devices import a_disk, an_sr, plugged, vif
+from tests.e2e.sdk.events import WAIT_S, ops, token_now
+from tests.e2e.sdk.life_cycle import in_thread
+from tests.e2e.sdk.tasks import ended
 from tests.support.pool import RunningPool, refusal, until
 from tests.support.vms import vm_record
 
@@ -30,7 +29,7 @@ NULL = "OpaqueRef:NULL"
 # --- events
 
 
-def test_a_device_that_comes_or_goes_is_one_event_of_its_own_and_one_of_its_vm(
+def test_adding_or_removing_a_device_causes_one_event_for_it_and_one_for_its_vm(
     xenapi: Any, make_vm: MakeVm, tmp_path: Path
 ) -> None:
     vm = make_vm("with a device")
@@ -117,7 +116,9 @@ def test_an_alert_causes_events_on_creation_and_deletion_and_not_afterwards(
 # --- records that are destroyed concurrently
 
 
-def test_records_are_read_while_others_come_and_go(pool: RunningPool, xenapi: Any) -> None:
+def test_records_can_be_read_while_objects_are_created_and_destroyed(
+    pool: RunningPool, xenapi: Any
+) -> None:
     is_over = threading.Event()
 
     def churn() -> str:
@@ -142,7 +143,7 @@ def test_records_are_read_while_others_come_and_go(pool: RunningPool, xenapi: An
 
 
 @pytest.mark.parametrize("first", ["VM", "VDI"])
-def test_a_vm_and_its_disk_may_go_in_either_order(
+def test_a_vm_and_its_disk_can_be_destroyed_in_either_order(
     xenapi: Any, make_vm: MakeVm, tmp_path: Path, first: str
 ) -> None:
     vm = make_vm("doomed")
@@ -290,7 +291,7 @@ def test_a_client_watches_a_barrier(xenapi: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", [x.name for x in CLASSES if x.has_get_all and x.field("uuid")])
-def test_every_class_has_what_clients_ask_of_all_of_them(xenapi: Any, kind: str) -> None:
+def test_every_class_has_the_common_methods_that_clients_call(xenapi: Any, kind: str) -> None:
     of_class = getattr(xenapi, kind)
 
     def all_records() -> Any:

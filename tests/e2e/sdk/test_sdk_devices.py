@@ -9,17 +9,11 @@ import XenAPI
 
 from pool_master.core.rules.storage.disks import DISKS_MAX
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_sdk_storage import a_disk, an_sr, device_of, plugged
-from tests.e2e.sdk.test_vifs import vif
+from tests.e2e.sdk.devices import a_disk, an_sr, device_of, disks, plugged, vif
 from tests.support.pool import refusal, until
 
 MIB = 1 << 20
 NOPE = "OpaqueRef:00000000-0000-0000-0000-000000000000"
-
-
-def disks(*elements: str) -> dict[str, str]:
-    """Return the `other_config` entry of a template that describes the disks of new VMs."""
-    return {"disks": f"<provision>{''.join(elements)}</provision>"}
 
 
 def test_a_template_is_provisioned_with_the_disks_that_it_lists(
@@ -55,7 +49,7 @@ def test_a_template_is_provisioned_with_the_disks_that_it_lists(
         xenapi.VDI.destroy(vdi)
 
 
-def test_a_template_that_cannot_have_its_disks_stays_a_template(
+def test_a_template_stays_a_template_if_its_disks_cannot_be_provisioned(
     xenapi: Any, make_vm: MakeVm
 ) -> None:
     unknown = disks('<disk device="0" size="1" sr="nope" bootable="true" type="system"/>')
@@ -148,7 +142,7 @@ def test_a_vm_has_one_vtpm_that_follows_it(
     assert refusal(xenapi.VTPM.get_record, again) == ["HANDLE_INVALID", "VTPM", again]
 
 
-def test_a_snapshot_has_the_tpm_of_its_moment_and_keeps_it(
+def test_a_snapshot_keeps_the_tpm_state_from_when_it_was_taken(
     xenapi: Any, make_vm: MakeVm, tmp_path: Path
 ) -> None:
     vm = make_vm("remembers")

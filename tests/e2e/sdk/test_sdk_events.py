@@ -5,24 +5,12 @@ from typing import Any
 
 import pytest
 
-from host_agent.shell.simulated.actions import HAS_AGENT
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_sdk_life_cycle import in_thread
+from tests.e2e.sdk.events import SILENT, WAIT_S, ops, token_now
+from tests.e2e.sdk.life_cycle import in_thread
 from tests.support.pool import RunningPool, refusal
 
-WAIT_S = 60.0
 QUIET_S = 0.3
-# Otherwise the agent in any other guest may report at any moment, which also causes an event.
-SILENT = {HAS_AGENT: "false"}
-
-
-def ops(batch: dict[str, Any]) -> list[tuple[str, str]]:
-    return [(event["operation"], event["ref"]) for event in batch["events"]]
-
-
-def token_now(xenapi: Any) -> str:
-    token: str = xenapi.event_from(["pool"], "", 0.0)["token"]
-    return token
 
 
 def test_an_empty_token_returns_all_objects(xenapi: Any, make_vm: MakeVm) -> None:
@@ -189,9 +177,7 @@ def test_tokens_and_references_outlive_a_restart_of_the_whole_pool(
             later.VM.destroy(vm)
 
 
-def test_following_tokens_gives_the_same_picture_as_reading_everything(
-    xenapi: Any, make_vm: MakeVm
-) -> None:
+def test_following_tokens_gives_the_same_state_as_a_full_read(xenapi: Any, make_vm: MakeVm) -> None:
     picture: dict[str, Any] = {}
 
     def follow(token: str) -> str:
@@ -243,7 +229,7 @@ def test_the_audit_log_records_who_did_what_when_and_why(
     assert refusal(xenapi.event.get_log, {"color": "red"})[0] == "INVALID_VALUE"
 
 
-def test_the_last_events_before_one_are_found_without_bookkeeping(
+def test_the_events_before_a_given_event_are_listed_without_bookkeeping_events(
     xenapi: Any, make_vm: MakeVm
 ) -> None:
     vm = make_vm("told", platform=SILENT)
@@ -258,7 +244,7 @@ def test_the_last_events_before_one_are_found_without_bookkeeping(
     assert ended["type"] == "TaskSucceeded"
 
 
-def test_a_session_that_looks_back_shows_the_pool_as_it_was(
+def test_a_session_for_a_past_state_shows_the_pool_as_it_was(
     pool: RunningPool, xenapi: Any, make_vm: MakeVm
 ) -> None:
     vm = make_vm("early")

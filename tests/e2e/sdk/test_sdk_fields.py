@@ -5,7 +5,7 @@ from typing import Any, Final
 from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.schema.datamodel import Qualifier
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_sdk_life_cycle import SEED_FIELDS
+from tests.e2e.sdk.life_cycle import SEED_FIELDS
 
 MIB: Final = 1 << 20
 # For each field, the value at creation and the value that its setter writes. No value is empty, and
@@ -43,7 +43,7 @@ VALUES: Final[dict[str, tuple[Any, Any]]] = {
 NOT_TAKEN_OVER: Final = {"power_state", "suspend_VDI", "last_boot_CPU_flags"}
 
 
-def test_every_field_keeps_what_it_is_given(
+def test_every_field_returns_the_value_that_was_set(
     xenapi: Any, make_vm: MakeVm, hosts: dict[str, str]
 ) -> None:
     values = {**VALUES, "affinity": (hosts["host1"], hosts["host2"])}
@@ -60,7 +60,7 @@ def test_every_field_keeps_what_it_is_given(
     assert {name: record[name] for name in wanted} == wanted
 
 
-def test_no_field_that_may_be_written_is_left_out() -> None:
+def test_every_writable_field_is_tested() -> None:
     model = CLASS_BY_NAME["VM"]
     fields = [field for name in SEED_FIELDS.split() if (field := model.field(name)) is not None]
     writable = {field.name for field in fields if field.qualifier is not Qualifier.RUNTIME}

@@ -1,7 +1,5 @@
 """The full VM life cycle through the XenAPI SDK, with real master, agents and NATS."""
 
-import threading
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -9,37 +7,12 @@ import pytest
 import XenAPI
 
 from tests.e2e.conftest import MakeVm
+from tests.e2e.sdk.life_cycle import DEAF, SEED_FIELDS, in_thread
 from tests.support.pool import RunningPool, refusal, until
 from tests.support.vms import vm_record
 
 NULL = "OpaqueRef:NULL"
 GIB = 1 << 30
-# A guest that ignores its power button, so a clean shutdown never finishes.
-DEAF = {"vmpool-ignores-shutdown": "true"}
-# The fields of the VM class as XenServer 4.0 published it.
-SEED_FIELDS = """
-    uuid allowed_operations current_operations power_state name_label name_description user_version is_a_template
-    suspend_VDI resident_on affinity memory_static_max memory_dynamic_max memory_dynamic_min memory_static_min
-    VCPUs_params VCPUs_max VCPUs_at_startup actions_after_shutdown actions_after_reboot actions_after_crash consoles
-    VIFs VBDs crash_dumps VTPMs PV_bootloader PV_kernel PV_ramdisk PV_args PV_bootloader_args PV_legacy_args
-    HVM_boot_policy HVM_boot_params platform PCI_bus other_config domid domarch last_boot_CPU_flags is_control_domain
-    metrics guest_metrics recommendations
-"""
-
-
-def in_thread(call: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]:
-    """Run a blocking call beside the test; its value, or its failure's details, will be in the list."""
-    answers: list[Any] = []
-
-    def run() -> None:
-        try:
-            answers.append(call())
-        except XenAPI.Failure as failure:
-            answers.append(failure.details)
-
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
-    return thread, answers
 
 
 # --- creation and destruction
@@ -110,7 +83,9 @@ def test_a_started_vm_runs_on_a_host_and_its_record_says_so(xenapi: Any, make_vm
 
 
 @pytest.mark.parametrize("stop", ["clean_shutdown", "hard_shutdown"])
-def test_a_stopped_vm_is_halted_and_nowhere(xenapi: Any, make_vm: MakeVm, stop: str) -> None:
+def test_a_stopped_vm_is_halted_and_resident_on_no_host(
+    xenapi: Any, make_vm: MakeVm, stop: str
+) -> None:
     vm = make_vm()
     xenapi.VM.start(vm, False, False)
     host = xenapi.VM.get_resident_on(vm)
@@ -233,7 +208,7 @@ def test_a_host_has_the_fields_that_clients_base_decisions_on(xenapi: Any) -> No
     assert version["product_brand"] == "vmpool"
 
 
-def test_a_host_promises_no_more_memory_than_it_has(
+def test_a_host_reserves_no_more_memory_than_it_has(
     xenapi: Any, make_vm: MakeVm, hosts: dict[str, str]
 ) -> None:
     metrics = xenapi.host.get_metrics(hosts["host1"])
@@ -256,7 +231,7 @@ def test_a_host_promises_no_more_memory_than_it_has(
     xenapi.VM.start_on(third, hosts["host1"], False, False)
 
 
-def test_a_vm_for_no_host_has_no_possible_hosts(xenapi: Any, make_vm: MakeVm) -> None:
+def test_a_vm_that_fits_on_no_host_has_no_possible_hosts(xenapi: Any, make_vm: MakeVm) -> None:
     size = str(1_000 * GIB)
     vm = make_vm(memory_static_max=size, memory_dynamic_max=size, memory_dynamic_min=size)
     assert xenapi.VM.get_possible_hosts(vm) == []
@@ -330,7 +305,7 @@ def test_of_two_simultaneous_starts_one_succeeds_and_the_other_finds_it_running(
     assert xenapi.VM.get_power_state(vm) == "Running"
 
 
-def test_a_call_behind_another_operation_waits_for_its_turn(
+def test_a_call_waits_for_the_running_operation_on_its_vm(
     pool: RunningPool, xenapi: Any, make_vm: MakeVm
 ) -> None:
     vm = make_vm(platform=DEAF)

@@ -9,65 +9,10 @@ from typing import Any
 import pytest
 
 from shared.storage.disk_names import boot_image
-from tests.e2e.sdk.test_sdk_tasks import ended
+from tests.e2e.sdk.devices import MIB, NULL, a_disk, an_sr, device_of, does, plugged
+from tests.e2e.sdk.tasks import ended
 from tests.support.pool import RunningPool, refusal, until
 from tests.support.vms import vm_record
-
-MIB = 1 << 20
-NULL = "OpaqueRef:NULL"
-
-
-def an_sr(xenapi: Any, location: str, type_name: str) -> str:
-    """An SR on the first host; of type nfs, on all."""
-    host = xenapi.host.get_all()[0]
-    config = {"location": location}
-    made: str = xenapi.SR.create(host, config, "0", "disks", "", type_name, "user", False, {})
-    return made
-
-
-def a_disk(xenapi: Any, sr: str, **changes: Any) -> str:
-    """A disk of 4 MiB."""
-    record = {
-        "SR": sr,
-        "name_label": "disk",
-        "virtual_size": str(4 * MIB),
-        "type": "user",
-        "sharable": False,
-        "read_only": False,
-        "other_config": {},
-        **changes,
-    }
-    made: str = xenapi.VDI.create(record)
-    return made
-
-
-def device_of(vm: str, vdi: str) -> dict[str, Any]:
-    """The disk as the VM's next device."""
-    return {
-        "VM": vm,
-        "VDI": vdi,
-        "userdevice": "autodetect",
-        "bootable": False,
-        "mode": "RW",
-        "type": "Disk",
-        "empty": False,
-        "other_config": {},
-        "qos_algorithm_type": "",
-        "qos_algorithm_params": {},
-    }
-
-
-def plugged(xenapi: Any, vm: str, vdi: str) -> str:
-    """The disk as the VM's next device, made."""
-    made: str = xenapi.VBD.create(device_of(vm, vdi))
-    return made
-
-
-def does(path: Path, command: str) -> bool:
-    """Return whether qemu-io runs the command on an image, and finds the expected data."""
-    arguments = ["qemu-io", "-f", "qcow2", "-c", command, str(path)]
-    done = subprocess.run(arguments, capture_output=True, text=True, check=False)
-    return done.returncode == 0 and "failed" not in done.stdout
 
 
 def the_life_of_disks(xenapi: Any, sr: str) -> None:
@@ -109,12 +54,14 @@ def the_life_of_disks(xenapi: Any, sr: str) -> None:
     assert not {*pbds} & {*xenapi.PBD.get_all()}
 
 
-def test_disks_live_and_go_on_a_shared_sr(simulated_pool: RunningPool) -> None:
+def test_the_disk_life_cycle_works_on_a_shared_sr(simulated_pool: RunningPool) -> None:
     with simulated_pool.session() as xenapi:
         the_life_of_disks(xenapi, an_sr(xenapi, "/srv/disks", "nfs"))
 
 
-def test_a_suspended_vms_memory_is_a_vdi_that_goes_with_it(simulated_pool: RunningPool) -> None:
+def test_the_memory_of_a_suspended_vm_is_a_vdi_that_is_deleted_with_it(
+    simulated_pool: RunningPool,
+) -> None:
     with simulated_pool.session() as xenapi:
         sr = an_sr(xenapi, "/srv/memory", "nfs")
         vm = xenapi.VM.create(vm_record("sleeper"))
@@ -154,7 +101,9 @@ def test_a_guest_that_crashes_leaves_a_crash_dump(simulated_pool: RunningPool) -
 
 
 @pytest.mark.skipif(shutil.which("qemu-img") is None, reason="there is no qemu-img")
-def test_disks_are_files_and_all_of_them_go(embedded_pool: RunningPool, tmp_path: Path) -> None:
+def test_the_disk_life_cycle_on_a_file_sr_leaves_no_files(
+    embedded_pool: RunningPool, tmp_path: Path
+) -> None:
     folder = tmp_path / "sr"
     with embedded_pool.session() as xenapi:
         sr = an_sr(xenapi, str(folder), "file")
@@ -171,7 +120,7 @@ def test_disks_are_files_and_all_of_them_go(embedded_pool: RunningPool, tmp_path
     assert [path.name for path in folder.iterdir()] == []
 
 
-def test_disks_come_and_go_and_media_are_changed_while_a_guest_runs(
+def test_disks_are_hot_plugged_and_media_are_changed_while_a_guest_runs(
     pool: RunningPool, tmp_path: Path
 ) -> None:
     with pool.session() as xenapi:

@@ -5,22 +5,11 @@ from typing import Any
 import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_sdk_life_cycle import DEAF
-from tests.support.pool import RunningPool, refusal, until
+from tests.e2e.sdk.life_cycle import DEAF
+from tests.e2e.sdk.tasks import ended
+from tests.support.pool import RunningPool, refusal
 
 EPOCH = "19700101T00:00:00Z"
-
-
-def ended(xenapi: Any, task: str) -> dict[str, Any]:
-    """Wait for the end of a task and give its record."""
-
-    def finished() -> dict[str, Any] | None:
-        record: dict[str, Any] = xenapi.task.get_record(task)
-        return None if record["status"] in {"pending", "cancelling"} else record
-
-    record = until(finished, what="the task ends")
-    assert record is not None
-    return record
 
 
 def test_the_result_of_a_call_is_in_its_task(xenapi: Any, make_vm: MakeVm) -> None:
@@ -82,7 +71,7 @@ def test_a_task_under_way_can_be_cancelled_and_leaves_the_vm_as_it_was(
     assert xenapi.VM.get_current_operations(vm) == {}
 
 
-def test_a_call_that_waits_for_its_turn_can_be_cancelled(xenapi: Any, make_vm: MakeVm) -> None:
+def test_a_queued_call_can_be_cancelled(xenapi: Any, make_vm: MakeVm) -> None:
     vm = make_vm(platform=DEAF)
     xenapi.VM.start(vm, False, False)
     stuck = xenapi.Async.VM.clean_shutdown(vm)

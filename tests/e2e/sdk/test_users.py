@@ -3,31 +3,18 @@
 import json
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pyotp
-import XenAPI
 
 from shared.xenapi.refs import role_ref
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.users import PASSWORD
+from tests.e2e.sdk.users import PASSWORD, logged_in
 from tests.support.cli import argv, environment, json_output, vmpool
 from tests.support.pool import RunningPool, refusal
 from vmpool.client.pool_client import open_client as client_for
 from vmpool.client.second_factor import SecondFactor
 from vmpool.client.settings import GlobalOptions, resolve_target
-
-
-@contextmanager
-def logged_in(pool: RunningPool, name: str, password: str) -> Iterator[Any]:
-    session = XenAPI.Session(pool.server)
-    try:
-        session.xenapi.login_with_password(name, password, "2.21", "tests")
-        yield session.xenapi
-    finally:
-        session("close")()
 
 
 def users(xenapi: Any) -> dict[str, dict[str, Any]]:
@@ -41,7 +28,7 @@ def events_of(xenapi: Any, **wanted: str) -> list[dict[str, str]]:
     return found
 
 
-def test_a_user_does_what_its_role_allows_and_the_log_says_so(
+def test_a_user_is_limited_to_its_role_and_its_actions_are_logged(
     pool: RunningPool, xenapi: Any, make_vm: MakeVm, anna: str
 ) -> None:
     vm, before = make_vm(), xenapi.event.get_current_id()

@@ -1,14 +1,8 @@
 """Creating, starting with, plugging and unplugging VIFs, through the API."""
 
-from typing import Any
-
+from tests.e2e.sdk.devices import vif
 from tests.support.pool import RunningPool, refusal, until
 from tests.support.vms import vm_record
-
-
-def vif(device: str, network: str, vm: str) -> dict[str, Any]:
-    record = {"device": device, "network": network, "VM": vm, "MAC": "", "MTU": "1500"}
-    return {**record, "other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
 
 
 def test_a_guest_starts_with_its_interfaces_and_gets_another_one_while_it_runs(

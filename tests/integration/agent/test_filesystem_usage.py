@@ -17,7 +17,7 @@ from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.codec import encode
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.requests.metrics import ReadMetrics
-from tests.integration.agent.test_hostile_guests import HostileGuests
+from tests.integration.agent.hostile_guests import HostileGuests
 from vmpool.simulator.world.virtual_time import virtual
 
 ROOT = Filesystem("/", 4, 10)

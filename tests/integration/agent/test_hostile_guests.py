@@ -2,10 +2,8 @@
 error.
 """
 
-import base64
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from typing import Any, Final, cast, get_args
 
 import anyio
@@ -18,12 +16,10 @@ from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol import messages as msg
 from shared.protocol.codec import encode
 from shared.protocol.guest_limits import AGENT_REPORTS, REBOOT_REPORTS, sanitize
+from tests.integration.agent.hostile_guests import DAY_S, HostileGuests
 from tests.support import agents
-from tests.support.facts import domain_observation
 from vmpool.simulator.world.virtual_time import virtual
 
-DAY_S: Final = 86_400.0
-MAC: Final = "02:00:00:00:00:07"
 # The reports that a guest can cause, with the most bytes per day. The other reports follow from
 # commands, from the host's own state, or from a timer.
 BYTES_PER_DAY_MAX: Final = {
@@ -36,43 +32,6 @@ NOT_CAUSED_BY_GUESTS: Final = {
     *(msg.GuestsThawed, msg.FreeMemoryChanged, msg.StorageStalled, msg.DirectoryUsage),
     *(msg.SpaceExhausted, msg.MachineStopping, msg.CleanupChanged),
 }
-
-
-@dataclass
-class HostileGuests:
-    """A hypervisor whose guests change every value at every poll, until `settles_at`."""
-
-    response_times_s: dict[str, float]
-    settles_at: float = DAY_S
-    reports: list[tuple[float, Any]] = field(default_factory=list)
-
-    @property
-    def value(self) -> int:
-        return int(min(anyio.current_time(), self.settles_at) // 30)
-
-    async def inventory(self) -> list[msg.DomainObservation]:
-        return [domain_observation(uuid=uuid, nics=(MAC,)) for uuid in self.response_times_s]
-
-    async def query_guest_agent(self, vm_uuid: str, _incarnation: int) -> msg.GuestInfo:
-        await anyio.sleep(self.response_times_s[vm_uuid])
-        text = f"{self.value} ".ljust(256, "x")
-        return msg.GuestInfo(
-            hostname=text,
-            system=dict.fromkeys(("id", "pretty-name", "version-id", "kernel-release"), text),
-            addresses={MAC: tuple(f"fd00::{self.value:x}:{n}%{text}"[:256] for n in range(16))},
-        )
-
-    async def vcpu_times(self, _vm_uuid: str, _incarnation: int) -> tuple[float, ...]:
-        return (self.value // 2 * 30.0,)
-
-    async def efi_variables(self, _vm_uuid: str) -> str:
-        return base64.b64encode(self.value.to_bytes(3)).decode() + "A" * 340_000
-
-    async def report(self, body: object) -> None:
-        self.reports.append((anyio.current_time(), body))
-
-    def reported(self, kind: type) -> list[Any]:
-        return [body for _, body in self.reports if isinstance(body, kind)]
 
 
 @asynccontextmanager

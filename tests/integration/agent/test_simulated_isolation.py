@@ -21,7 +21,7 @@ from shared.protocol.messages import CommandFailed, CommandSucceeded, StartDomai
 from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 from shared.protocol.requests.probes import PROBE_TIMEOUT_S, ProbeStorage, StorageProbeResult
 from shared.protocol.storage import AttachStorage, StorageConfig
-from tests.integration.agent.test_agent_process import Program, leading
+from tests.integration.agent.agent_process import Program, leading
 from tests.support.agents import HOST, FakeLeader, command, domain
 from tests.support.linux.network import ip, new_network_namespace
 

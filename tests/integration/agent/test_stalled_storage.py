@@ -20,7 +20,7 @@ import pytest
 from shared.process.programs import die_with_parent, run_program
 from shared.protocol.messages import CommandSucceeded, HostAction
 from shared.protocol.storage import AttachStorage, CreateDisks, DiskSpec, StorageConfig
-from tests.integration.agent.test_agent_process import Program, ended, leading
+from tests.integration.agent.agent_process import Program, ended, leading
 from tests.support.agents import HOST, FakeLeader, command
 from tests.support.launcher import launcher_processes, using_launcher
 from tests.support.pool import until

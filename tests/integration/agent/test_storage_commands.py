@@ -19,19 +19,12 @@ from shared.protocol.storage import (
 )
 from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.errors import SrFull
-from tests.support.commands import runner_on
+from tests.support.commands import pending_for, runner_on
 from vmpool.simulator.world.virtual_time import virtual
 
 SR = StorageConfig(sr_uuid="sr", type="nfs", shared=True, device_config={"location": "/disks"})
 SAN = StorageConfig(sr_uuid="san", type="lvmohba", shared=True, device_config={"SCSIid": "1"})
 COPY_S = 1.0
-
-
-def pending_for(action: StorageAction) -> PendingCommand:
-    command = HostCommand(
-        command_id="c", task="t", term=1, vm_uuid="", incarnation=0, host_epoch=0, action=action
-    )
-    return PendingCommand(command=command, arrived_at=0.0)
 
 
 @virtual

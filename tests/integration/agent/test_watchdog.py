@@ -1,6 +1,5 @@
 """The watchdog process kills guests if, and only if, the agent is frozen or dead."""
 
-import json
 import math
 import os
 import signal
@@ -8,17 +7,16 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Any
 
 import anyio
 import pytest
 
 from host_agent.shell.lease import watchdog_pipe
 from host_agent.shell.lease.watchdog import EXIT_DELAY_S, WRITE_TIMEOUT_S
-from host_agent.shell.lease.watchdog_guests import Process, freeze_process, is_frozen
+from host_agent.shell.lease.watchdog_guests import freeze_process, is_frozen
 from host_agent.shell.lease.watchdog_pipe import (
     HardwareWatchdog,
     NoWatchdog,
@@ -26,13 +24,18 @@ from host_agent.shell.lease.watchdog_pipe import (
     Targets,
     WatchdogError,
 )
-from host_agent.shell.lease.watchdog_takeover import find_watchdogs
-from host_agent.shell.ports.watchdog import FencingOptions
+from tests.integration.agent.watchdogs import (
+    SLEEPER,
+    WAIT_S,
+    eventually,
+    freezing,
+    is_alive,
+    is_running,
+    kill_watchdogs,
+    sleeper,
+    state,
+)
 from tests.support.nats import frozen
-from tests.support.pool import until
-
-SLEEPER = "sleep"
-WAIT_S = 300.0  # for what must happen, however slow the machine
 
 
 @pytest.fixture(autouse=True)
@@ -42,36 +45,9 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog_pipe, "ACK_TIMEOUT_S", WAIT_S)
 
 
-@contextmanager
-def sleeper() -> Iterator[subprocess.Popen[bytes]]:
-    """A process that stands for a guest."""
-    process = subprocess.Popen([SLEEPER, "600"])
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-
-
-def is_alive(process: subprocess.Popen[bytes]) -> bool:
-    return process.poll() is None
-
-
-def state(folder: Path) -> dict[str, Any]:
-    """Return what the watchdog leaves for the next one."""
-    until((folder / "watchdog.json").exists, what="the watchdog has saved its state")
-    found: dict[str, Any] = json.loads((folder / "watchdog.json").read_text())
-    return found
-
-
 def watchdog_pid(folder: Path) -> int:
     pid: int = state(folder)["pid"]
     return pid
-
-
-def kill_watchdogs(folder: Path) -> None:
-    for each in find_watchdogs(folder):
-        each.process.send_signal(signal.SIGKILL)
 
 
 @asynccontextmanager
@@ -87,15 +63,7 @@ async def watchdog(
         kill_watchdogs(folder)
 
 
-async def eventually(is_so: Callable[[], object]) -> None:
-    with anyio.fail_after(WAIT_S):
-        while True:
-            if is_so():
-                return
-            await anyio.sleep(0.02)
-
-
-async def test_guests_live_while_the_deadline_moves_on_and_die_when_it_does_not(
+async def test_guests_are_killed_only_when_the_deadline_is_no_longer_extended(
     tmp_path: Path,
 ) -> None:
     """Also where the disk stands still, which is no reason for another watchdog."""
@@ -188,7 +156,7 @@ async def test_a_reused_pid_is_not_killed(
             await guard.close()
 
 
-async def test_guests_that_are_no_processes_are_killed_by_the_command(tmp_path: Path) -> None:
+async def test_guests_without_a_process_are_killed_by_the_command(tmp_path: Path) -> None:
     dead = tmp_path / "dead"
     targets = Targets(command=("touch", str(dead)))
     async with watchdog(tmp_path) as _:
@@ -290,13 +258,6 @@ async def test_a_restarted_agents_watchdog_inherits_the_deadline_and_replaces_th
             assert is_alive(guest)
             await successor.set_deadline(time.monotonic() + 0.5)
             await eventually(lambda: not is_alive(guest))
-
-
-def is_running(pid: int) -> bool:
-    """Whether any of its threads runs: the first one may be dead already, while others still hold the pipes."""
-    with suppress(OSError):
-        return not Process(os.pidfd_open(pid)).has_exited()
-    return False
 
 
 async def test_an_inherited_deadline_applies_although_it_is_never_renewed(orphan: Path) -> None:
@@ -417,7 +378,7 @@ async def test_a_watchdog_without_deadline_does_not_outlive_its_agent_for_long(
             assert await successor.start() == math.inf
 
 
-async def test_an_agent_that_wants_no_watchdog_any_more_loses_no_guests(orphan: Path) -> None:
+async def test_disabling_the_watchdog_kills_no_guests(orphan: Path) -> None:
     with sleeper() as guest:
         with agent(orphan, guest.pid, deadline_s=WAIT_S):
             pass
@@ -425,11 +386,6 @@ async def test_an_agent_that_wants_no_watchdog_any_more_loses_no_guests(orphan: 
         await NoWatchdog(orphan).start()
         await eventually(lambda: not is_running(pid))
         assert is_alive(guest)
-
-
-def freezing(for_s: float = WAIT_S, *, last_s: float = WAIT_S) -> FencingOptions:
-    """Return options with which the watchdog freezes guests, and kills them `for_s` from now."""
-    return FencingOptions(last_s=last_s, kill_at=time.monotonic() + for_s)
 
 
 async def test_the_watchdog_freezes_guests_and_never_thaws_them(tmp_path: Path) -> None:

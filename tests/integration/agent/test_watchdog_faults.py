@@ -34,7 +34,7 @@ from host_agent.shell.lease.watchdog_pipe import (
 )
 from host_agent.shell.lease.watchdog_takeover import find_watchdogs
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
-from tests.integration.agent.test_watchdog import (
+from tests.integration.agent.watchdogs import (
     SLEEPER,
     WAIT_S,
     eventually,

@@ -2,32 +2,21 @@
 
 import json
 import os
-import shutil
 import subprocess
 import tarfile
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
+from tests.integration.backup.image_backups import DISK, FIRST, LAST, VM, make_backup
 from tests.support.cli import run_vmpool
 from tests.support.linux.small_guest import SPARSE_BYTES, make_disk, prepare_helper_vm
 from vmpool.backup.file_restore.files import extract
 from vmpool.backup.file_restore.helper_vms import HELPER_VMS_VARIABLE
-from vmpool.backup.store.description import Backup, Disk
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.images import set_backing_image
 from vmpool.client.errors import OperationError
-
-VM: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
-DISK: Final = Disk(vdi="disk", name="disk", size=0, snapshot="")
-FIRST, LAST = "2026-12-19T02-00-00Z", "2026-12-20T02-00-00Z"
-
-
-def make_backup(store: Store, made: str, image: Path) -> None:
-    with store.draft_directory(VM, made) as draft:
-        shutil.copyfile(image, draft / DISK.file)
-        store.publish(draft, Backup(vm=VM, name="web", made=made, record={}, disks=(DISK,)))
 
 
 def test_files_of_a_disk_are_listed_and_extracted(

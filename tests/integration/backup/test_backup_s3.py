@@ -3,7 +3,6 @@
 import dataclasses
 import json
 import shutil
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,10 +14,11 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.core.images.blocks import BLOCK_BYTES
-from tests.support.backup_store import BackedUpVm, blocks_of, export_qcow2
+from tests.integration.backup.s3_backups import DAYS, QUIET, VM, add, answers, content, made
+from tests.support.backup_store import BackedUpVm, blocks_of
 from tests.support.parallel import free_port
 from tests.support.pool import until
-from vmpool.backup.store.description import Backup, Disk, PassedBootTest
+from vmpool.backup.store.description import Backup, PassedBootTest
 from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets import bucket as bucket_module
 from vmpool.backup.targets import restic as copies
@@ -27,17 +27,11 @@ from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import copy_store, run_restic
 from vmpool.backup.targets.target import resolve_target
 from vmpool.client.errors import OperationError, UsageError
-from vmpool.client.progress import BackgroundProgress
 
 RESTIC: Final = pytest.mark.skipif(shutil.which("restic") is None, reason="there is no restic")
-EMPTY_IMAGE: Final = export_qcow2({}, BLOCK_BYTES)
 BUCKET: Final = "s3://backups/of/vms"
-VM: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
-DISK: Final = Disk(vdi="disk", name="disk", size=7, snapshot="")
-DAYS: Final = ("2026-12-19T02-00-00Z", "2026-12-20T02-00-00Z")
 # As they are called once they are complete.
 LOCKS: Final = f"locks/{'[0-9a-f]' * 64}"
-QUIET: Final = BackgroundProgress()
 
 
 @pytest.fixture(autouse=True)
@@ -71,29 +65,6 @@ def repository(
     finally:
         server.kill()
         server.wait()
-
-
-def answers(port: int) -> bool:
-    with socket.socket() as connection:
-        return connection.connect_ex(("127.0.0.1", port)) == 0
-
-
-def made(store: Store, day: str) -> Backup:
-    """Make a backup of a disk that says when that was."""
-    backup = Backup(vm=VM, name="web, the first", made=day, record={"tags": []}, disks=(DISK,))
-    with store.draft_directory(VM, day) as draft:
-        (draft / DISK.file).write_bytes(EMPTY_IMAGE + day.encode())
-        store.publish(draft, backup)
-    return backup
-
-
-def add(bucket: Bucket, day: str) -> None:
-    with bucket.staging_store() as store:
-        bucket.upload(store, replace(made(store, day), utc_offset_s=-12_600), QUIET)
-
-
-def content(store: Store, backup: Backup) -> str:
-    return store.image(backup, DISK).read_bytes().removeprefix(EMPTY_IMAGE).decode()
 
 
 def boots(store: Store, backup: Backup) -> None:

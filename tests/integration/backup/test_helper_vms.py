@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shared.xenapi.errors import SrFull
-from tests.integration.backup.test_backup_files import DISK, FIRST, LAST, VM, make_backup
+from tests.integration.backup.image_backups import DISK, FIRST, LAST, VM, make_backup
 from tests.support import fake_helper_vm
 from tests.support.pool import until
 from vmpool.backup.file_restore import helper_vms

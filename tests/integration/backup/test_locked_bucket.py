@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.integration.backup.test_backup_s3 import DAYS, add, answers, content
+from tests.integration.backup.s3_backups import DAYS, add, answers, content
 from tests.support.parallel import free_port
 from tests.support.pool import until
 from vmpool.backup.targets.bucket import Bucket

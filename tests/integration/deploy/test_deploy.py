@@ -14,6 +14,7 @@ from pool_master.shell.process.nats_server import find_binary
 from shared.messaging.nkeys import Nkey
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from tests.support.plans import write_files
+from tests.support.tls import greet
 from vmpool.machine.config.plan import DeployError
 
 THREE = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}
@@ -82,7 +83,7 @@ def test_leases_outlast_the_election_after_the_loss_of_a_whole_machine(tmp_path:
     assert times.dead_after_s() == 6.0
 
 
-def test_a_pool_that_began_alone_keeps_its_one_log(tmp_path: Path) -> None:
+def test_a_pool_that_began_with_one_machine_keeps_its_single_log(tmp_path: Path) -> None:
     write_files(tmp_path, {"n1": "10.0.0.1"})
     write_files(tmp_path, THREE)
     assert "cluster" not in (tmp_path / "n1/etc/vmpool/nats.conf").read_text()
@@ -138,24 +139,6 @@ def test_a_machines_certificate_verifies_against_the_pools_ca(tmp_path: Path) ->
         assert greet(server, client, name)
     with pytest.raises(ssl.SSLCertVerificationError):
         greet(server, client, "n2")
-
-
-def greet(server: ssl.SSLContext, client: ssl.SSLContext, name: str) -> bool:
-    """A handshake in memory; gives whether both ends have ended it."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [
-        client.wrap_bio(to_client, to_server, server_hostname=name),
-        server.wrap_bio(to_server, to_client, server_side=True),
-    ]
-    done = set()
-    for _ in range(6):
-        for number, end in enumerate(ends):
-            try:
-                end.do_handshake()
-                done.add(number)
-            except ssl.SSLWantReadError:
-                continue
-    return len(done) == 2
 
 
 @pytest.mark.nats

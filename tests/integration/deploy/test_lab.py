@@ -16,9 +16,10 @@ import pytest
 
 from deploy.lab.guest import build_guest
 from deploy.lab.hosts import Lab, LabConfig, LabHost, default_cache
-from deploy.lab.network import GUESTS_BRIDGE, LabNetwork
+from deploy.lab.network import GUESTS_BRIDGE
 from deploy.lab.preflight import LabFailed, LabUnavailable, lab_unavailable_reason
 from deploy.lab.processes import command_of, wait_until
+from tests.support.lab.leftovers import remains
 from tests.support.lab.networks import own_network
 
 REASON = lab_unavailable_reason()
@@ -122,43 +123,6 @@ def running(host: LabHost) -> list[str]:
     with connect(host) as connection:
         active = connection.listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE)
         return sorted(domain.name() for domain in active)
-
-
-def remains(data: Path, *names: str) -> list[str]:
-    """Whatever of the named labs in the data folder is still on this machine."""
-    links = subprocess.run(["ip", "-o", "link"], check=True, capture_output=True, text=True).stdout
-    netns = subprocess.run(["ip", "netns"], check=True, capture_output=True, text=True).stdout
-    rules = subprocess.run(["ip", "rule"], check=True, capture_output=True, text=True).stdout
-    found = [
-        line
-        for name in names
-        for line in (*links.splitlines(), *netns.splitlines(), *rules.splitlines())
-        if LabNetwork(name).bridge in line
-        or f"{name}-host" in line
-        or str(LabNetwork(name).subnet) in line
-    ]
-    mounts = Path("/proc/mounts").read_text().splitlines()
-    found += [line for line in mounts if as_mounted(data) in line]
-    return found + processes_of(data)
-
-
-def as_mounted(folder: Path) -> str:
-    """Return how Linux writes a folder in its lists of mounts."""
-    return str(folder).replace(" ", r"\040")
-
-
-def processes_of(data: Path) -> list[str]:
-    """Processes that see the data folder mounted anywhere, or name it in their command line."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            command = (process / "cmdline").read_text(errors="replace")
-            mounts = (process / "mountinfo").read_text()
-        except OSError:
-            continue  # Unreachable, or a zombie on its way out.
-        if str(data) in command or as_mounted(data) in mounts:
-            found.append(f"{process.name} {command}")
-    return found
 
 
 def test_only_root_reaches_the_hosts_which_ask_for_no_password(lab: Lab) -> None:
@@ -301,7 +265,7 @@ def test_a_partitioned_host_is_unreachable_but_alive(lab: Lab) -> None:
     )
 
 
-def test_a_host_sees_itself_as_a_machine_of_its_own(lab: Lab) -> None:
+def test_a_host_appears_to_itself_as_a_separate_machine(lab: Lab) -> None:
     def said(host: LabHost, *argv: str) -> str:
         result = subprocess.run(lab.argv_in(host, argv), check=True, capture_output=True, text=True)
         return result.stdout.strip()
@@ -322,7 +286,7 @@ def test_a_host_sees_itself_as_a_machine_of_its_own(lab: Lab) -> None:
     assert Path("/etc/hosts").read_text() == before
 
 
-def test_bringing_up_a_standing_lab_repairs_only_its_dead_hosts(lab: Lab) -> None:
+def test_bringing_up_an_existing_lab_repairs_only_its_dead_hosts(lab: Lab) -> None:
     first, second = lab.hosts
     untouched = lab.processes_on(second)
     lab.kill_host(first)
@@ -339,7 +303,7 @@ def test_bringing_up_a_standing_lab_repairs_only_its_dead_hosts(lab: Lab) -> Non
     assert lab.processes_on(second) == untouched
 
 
-def test_a_second_lab_is_refused_a_name_in_use_and_lives_beside_under_its_own(
+def test_a_second_lab_can_run_only_under_a_different_name(
     lab: Lab, other: str, tmp_path: Path
 ) -> None:
     with pytest.raises(LabUnavailable, match="another name"):

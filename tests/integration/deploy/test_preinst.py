@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.test_house_rules import ROOT
+from tests.source_files import ROOT
 from vmpool.machine.config.plan import FIRST_PLAN_FORMAT, new_plan
 
 pytestmark = pytest.mark.skipif(shutil.which("dpkg") is None, reason="needs dpkg")

@@ -24,7 +24,7 @@ from shared.xenapi.refs import PoolRef, SubjectRef
 from tests.support.logins import LoginPool, empty_store
 from tests.support.slapd import SUFFIX, running_slapd
 from tests.support.spec import given
-from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, subject
+from tests.unit.pool_master.shell.sessions.subjects import OLD_HASH, subject
 from vmpool.machine.config.certificate_authority import Authority
 
 

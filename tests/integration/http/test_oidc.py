@@ -18,9 +18,7 @@ from joserfc import jwt
 from joserfc.jwk import OctKey, RSAKey
 from starlette.applications import Starlette
 
-from pool_master.core.log import subject_events as sev
 from pool_master.core.log.hash_chain import EMPTY_TAIL
-from pool_master.core.state.subject import SubjectConfig
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.sources import REAL_SOURCES
@@ -31,10 +29,8 @@ from pool_master.shell.sessions.oidc import LoginAttempt, OidcProvider, Provider
 from pool_master.shell.sessions.sessions import Sessions
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionAuthenticationFailed
-from shared.xenapi.refs import SubjectRef
-from tests.support import facts
+from tests.integration.http.group_roles import a_pool
 from tests.support.http import TIMEOUT_S
-from tests.support.spec import Example, given
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 
 # The provider is built on what its authors deprecate.
@@ -61,24 +57,6 @@ def issuer() -> Iterator[str]:
 @pytest.fixture
 def provider(issuer: str) -> OidcProvider:
     return OidcProvider(issuer, "vmpool", secret="between us")
-
-
-def a_pool(*groups: str) -> Example:
-    def subject(name: str, role: Role, credential: str = "") -> sev.SubjectCreated:
-        return sev.SubjectCreated(
-            subject=SubjectRef(f"OpaqueRef:{name}"),
-            uuid=name,
-            roles=(role,),
-            config=SubjectConfig(subject_identifier=name),
-            credential=credential,
-        )
-
-    return given(
-        *facts.a_pool(1),
-        subject("operations", Role.POOL_OPERATOR),
-        subject("local", Role.VM_ADMIN, "hash"),
-        *(subject(group, Role.POOL_ADMIN) for group in groups),
-    )
 
 
 async def token_of(provider: OidcProvider, subject: str) -> str:
@@ -113,7 +91,7 @@ async def test_a_token_is_a_password_with_the_roles_of_its_users_groups(
         await taken.authenticate("", await token_of(provider, "1"), "192.0.2.1", a_pool().pool)
 
 
-async def test_only_tokens_of_this_provider_for_this_client_count(
+async def test_only_tokens_of_this_provider_for_this_client_are_accepted(
     provider: OidcProvider, issuer: str
 ) -> None:
     token = await token_of(provider, "1")

@@ -29,7 +29,7 @@ from pool_master.shell.log.verify import verify
 from shared.messaging.bus import StoredMessage
 from shared.messaging.streams import WrongStream
 from shared.messaging.topics import Topics
-from tests.integration.log.test_follower import an_example, copy_in, records_of
+from tests.integration.log.followers import an_example, copy_in, records_of
 from tests.support.facts import BEGINNING_US, MASTER
 from tests.support.nats import connected, running_nats
 from vmpool.simulator.memory.broker import MemoryBroker

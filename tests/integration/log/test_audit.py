@@ -20,7 +20,7 @@ from pool_master.shell.audit.queries import DETAILS_BYTES_MAX, AuditLog
 from pool_master.shell.audit.text import audit_text
 from pool_master.shell.log.changes import ChangeNotifier
 from shared.xenapi.enums import VmOperation
-from tests.integration.log.test_follower import copy_in, follow_and_save, records_of
+from tests.integration.log.followers import copy_in, follow_and_save, records_of
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -88,7 +88,9 @@ async def explained(folder: Path, example: Example, ref: str, state: str) -> lis
     return [event for event in told if event["state"] == state]
 
 
-async def test_a_lack_of_capacity_is_explained_by_what_has_taken_it(tmp_path: Path) -> None:
+async def test_a_lack_of_capacity_is_explained_by_the_events_that_used_it_up(
+    tmp_path: Path,
+) -> None:
     short = ev.FailoverPlanned(pool=POOL, plan_exists_for=0, is_overcommitted=True)
     example = given(*a_pool(3), ev.HaEnabled(pool=POOL), ev.HostDisabled(host=HOST), short)
     state = "High availability cannot protect all VMs"
@@ -111,7 +113,7 @@ async def test_a_vm_that_has_left_its_host_is_explained_by_the_evacuation(
     assert found == ["VmMigrated", "OperationAccepted", "EvacuationAccepted"]
 
 
-async def test_a_vm_that_could_not_be_started_is_explained_by_that(tmp_path: Path) -> None:
+async def test_a_halted_vm_is_explained_by_its_failed_start(tmp_path: Path) -> None:
     failed = ev.TaskFailed(task=task(1), error_info=("SR_BACKEND_FAILURE", "", "", "it is gone"))
     example = given(*a_pool(), vm_created(), operation_accepted(VmOperation.START), failed)
     found = await led_to(tmp_path, example, VM, "vm is Halted")
@@ -131,7 +133,7 @@ async def test_a_missing_backup_is_explained_by_who_has_set_the_schedule(
     assert json.loads(found["detail"]).get("name", "") == name
 
 
-async def test_a_snapshot_is_no_reason_why_its_vm_is_as_it_is(tmp_path: Path) -> None:
+async def test_a_snapshot_is_not_listed_as_a_cause_of_its_vms_state(tmp_path: Path) -> None:
     snapshot = vm_created(OTHER_VM, OTHER_VM_UUID, name_label="snapshot")
     events = [vm_created(name_label="web"), with_changes(snapshot, snapshot_of=VM)]
     example = given(*a_pool(1), *events)

@@ -24,7 +24,7 @@ from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.changes import ChangeNotifier
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from tests.golden.samples import _EVENTS
-from tests.integration.log.test_follower import change, copy_in, follow_and_save, records_of
+from tests.integration.log.followers import change, copy_in, follow_and_save, records_of
 from tests.support.facts import HOST, MASTER, OTHER_VM, OTHER_VM_UUID, VM, a_pool, vm_created
 from tests.support.spec import Example, given
 

@@ -11,7 +11,7 @@ from pool_master.shell.log.restore import mark_restored_from_backup
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import HostStillBooting
-from tests.integration.log.test_follower import an_example, copy_in, records_of
+from tests.integration.log.followers import an_example, copy_in, records_of
 from tests.support.facts import ALICE, BEGINNING_US, HOST, HOST_2, MASTER, operation_accepted
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 

@@ -1,17 +1,12 @@
 """Signed checkpoints detect a replaced history, even if its hash chain is valid."""
 
 import asyncio
-import threading
-from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
-from datetime import UTC, datetime
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from pool_master.core.log.hash_chain import hash_of
 from pool_master.shell.log.integrity.checkpoint_loop import (
     CheckpointDestinations,
     CheckpointLoop,
@@ -20,43 +15,16 @@ from pool_master.shell.log.integrity.checkpoint_loop import (
 )
 from pool_master.shell.log.integrity.checkpoints import (
     CHECKPOINTS,
-    Checkpoint,
     CheckpointFile,
     parse_checkpoints,
-    sign_checkpoint,
 )
 from pool_master.shell.log.verify import Runbook, VerifyReport, verify
 from shared.messaging.nkeys import Nkey
 from shared.process.periodic_jobs import PeriodicJobs
-from tests.integration.log.test_log_verify import (
-    EVENTS_EACH,
-    TOPICS,
-    copy_all,
-    history,
-    open_replica,
-)
+from tests.integration.log.checkpoints import KEY, RECORDS, archive, checkpoint
+from tests.integration.log.histories import EVENTS_EACH, TOPICS, copy_all, history, open_replica
 from tests.support.nats import connected, running_nats
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
-
-KEY = Nkey.generate()
-RECORDS = history()
-NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
-
-
-def checkpoint(record: int, key: Nkey = KEY) -> Checkpoint:
-    """What a master signed when the true history had this many records."""
-    return sign_checkpoint(
-        Checkpoint(
-            pool=TOPICS.pool,
-            master="master1",
-            time=NOON,
-            record=record,
-            event=record * EVENTS_EACH,
-            hash=hash_of(RECORDS[record - 1]).hex(),
-            key="",
-        ),
-        key,
-    )
 
 
 async def verified(records: list[bytes]) -> VerifyReport:
@@ -64,7 +32,7 @@ async def verified(records: list[bytes]) -> VerifyReport:
     return await verify(MemoryLog(MemoryRecords(records)), None, checkpoints=signed_before)
 
 
-async def test_the_true_history_agrees_with_what_was_signed() -> None:
+async def test_an_unchanged_history_matches_its_checkpoints() -> None:
     report = await verified(RECORDS)
 
     assert report.is_intact, report.summary
@@ -116,28 +84,6 @@ def test_a_file_of_checkpoints_keeps_the_newest_and_a_part_of_the_old(tmp_path: 
     assert kept == sorted(kept)
     assert kept[-1] == 24
     assert kept[0] < 25 - 8
-
-
-@contextmanager
-def archive() -> Iterator[tuple[str, list[bytes]]]:
-    """An HTTP server that keeps what is posted to it; give its URL, and that."""
-    posted: list[bytes] = []
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            posted.append(self.rfile.read(int(self.headers["Content-Length"])))
-            self.send_response(204)
-            self.end_headers()
-
-        def log_message(self, *_: object) -> None:
-            """Say nothing."""
-
-    with HTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_port}", posted
-        finally:
-            server.shutdown()
 
 
 @pytest.mark.nats

@@ -13,17 +13,17 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostUnresponsive
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.shell.log.replica import LogReplica
-from tests.integration.log.test_follower import follow_and_save, records_of
+from tests.integration.log.followers import follow_and_save, records_of
 from tests.support.facts import HOST, HOST_2, HOST_3
 from tests.support.spec import Example
-from tests.unit.pool_master.core.ha.test_daily_forecast import (
+from tests.unit.pool_master.core.ha.forecasts import (
     DAY_S,
     a_protected_pool,
     case,
     next_day,
     outcome,
 )
-from tests.unit.pool_master.core.ha.test_restart import look, started_there, vm_ref
+from tests.unit.pool_master.core.ha.restarts import look, started_there, vm_ref
 from vmpool.cli.app import app_for
 from vmpool.cli.commands import ha_report
 from vmpool.client.errors import NotFound, OperationError

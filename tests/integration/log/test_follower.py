@@ -1,9 +1,6 @@
 """A master starts from its log replica, and uses a savepoint only if it is intact."""
 
 import asyncio
-import sqlite3
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import cast
 
@@ -11,14 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from pool_master.core.apply.record import apply_record
-from pool_master.core.log.codec import event_to_plain
 from pool_master.core.log.hash_chain import (
     FIRST_FORMAT,
-    GENESIS_HASH,
-    LOG_FORMAT,
-    UnsealedRecord,
-    hash_of,
-    seal,
     unseal,
 )
 from pool_master.core.state.pool import Pool
@@ -36,54 +27,16 @@ from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.replica_verify import verify_derived_data
 from pool_master.shell.log.restore import plan_restore, restore
 from pool_master.shell.log.verify import Runbook, verify
-from tests.support.facts import a_pool, running
-from tests.support.spec import Example, given
+from tests.integration.log.followers import (
+    FLIP,
+    an_example,
+    change,
+    copy_in,
+    follow_and_save,
+    records_of,
+)
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.memory.replica import MemoryLogReplica, MemoryReplicaDisk
-
-
-def an_example() -> Example:
-    return given(*a_pool(2), *running(name_label="web"))
-
-
-def records_of(example: Example, log_format: int = LOG_FORMAT) -> list[bytes]:
-    """Return a log with a record for each event."""
-    sealed: list[bytes] = []
-    for recorded in example.log:
-        record = UnsealedRecord(
-            term=recorded.term,
-            first_sequence=recorded.sequence,
-            previous_hash=hash_of(sealed[-1]) if sealed else GENESIS_HASH,
-            events=[event_to_plain(recorded)],
-            schema_version=log_format,
-        )
-        sealed.append(seal(record))
-    return sealed
-
-
-@asynccontextmanager
-async def copy_in(folder: Path, *, is_synced: bool = False) -> AsyncIterator[LogReplica]:
-    replica = await LogReplica.open(folder / "log.sqlite", is_synced=is_synced)
-    try:
-        yield replica
-    finally:
-        await replica.close()
-
-
-async def follow_and_save(folder: Path, records: list[bytes], *ends: int) -> None:
-    """Follow the log up to each of these ends, and save a savepoint there."""
-    async with copy_in(folder) as replica:
-        for end in ends:
-            follower = Follower(MemoryLog(MemoryRecords(records[:end])), replica)
-            await follower.load()
-            await follower.save_savepoint()
-
-
-def change(folder: Path, sql: str) -> None:
-    with sqlite3.connect(folder / "log.sqlite") as connection:
-        changed = connection.execute(sql).rowcount
-    connection.close()
-    assert changed > 0
 
 
 async def load(folder: Path, records: list[bytes]) -> tuple[Follower, list[int]]:
@@ -93,10 +46,6 @@ async def load(folder: Path, records: list[bytes]) -> tuple[Follower, list[int]]
         with capture_logs() as told:
             await follower.load()
     return follower, [x["position"] for x in told if x["event"] == "follower.savepoint_ignored"]
-
-
-# "web" becomes "wec": bytes that decode as well as before, and say another thing.
-FLIP = "UPDATE savepoints SET data = CAST(replace(data, x'776562', x'776563') AS BLOB)"
 
 
 @pytest.mark.parametrize(
@@ -125,7 +74,7 @@ async def test_an_altered_savepoint_never_becomes_the_pools_state(
     assert warned == sorted(ends, reverse=True)[:ignored]
 
 
-async def test_the_pool_is_as_it_was_at_every_position_in_whatever_order_it_is_asked(
+async def test_past_states_are_correct_in_any_order_of_requests(
     tmp_path: Path,
 ) -> None:
     records = records_of(an_example())
@@ -140,7 +89,7 @@ async def test_the_pool_is_as_it_was_at_every_position_in_whatever_order_it_is_a
             assert await past.query_at(position, encode_pool) == encode_pool(then)
 
 
-async def test_savepoints_of_an_older_version_are_passed_over(tmp_path: Path) -> None:
+async def test_savepoints_of_an_older_version_are_skipped(tmp_path: Path) -> None:
     example = an_example()
     records = records_of(example)
     await follow_and_save(tmp_path, records, len(records))
@@ -180,7 +129,7 @@ async def test_a_log_from_before_the_first_release_is_refused_and_stays_as_it_is
             assert finding.runbook == Runbook.OTHER_FORMAT
 
 
-async def test_foreign_records_are_copied_and_passed_over_at_every_start(tmp_path: Path) -> None:
+async def test_foreign_records_are_copied_and_skipped_at_every_start(tmp_path: Path) -> None:
     example = an_example()
     records = records_of(example)
     records = [b"foreign", *records[:2], b"foreign", *records[2:], b"foreign"]

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from pool_master.core.log.hash_chain import FIRST_FORMAT
-from tests.integration.log.test_checkpoints import archive
-from tests.integration.log.test_follower import an_example, records_of
+from tests.integration.log.checkpoints import archive
+from tests.integration.log.followers import an_example, records_of
 from tests.support.pool import until
 from vmpool.cli.log.destinations import Destination, open_destination
 from vmpool.cli.log.export import LogExporter
@@ -88,7 +88,7 @@ def test_a_write_that_fails_halfway_leaves_no_incomplete_line(tmp_path: Path, ap
     assert target.stat().st_mode & 0o077 == 0
 
 
-def test_another_log_than_before_is_not_exported(tmp_path: Path) -> None:
+def test_an_export_does_not_resume_on_a_different_log(tmp_path: Path) -> None:
     resume = tmp_path / "position"
     destination = open_destination(str(tmp_path / "events"), Format.JSON, append=True)
     LogExporter("lab", Format.JSON, destination, resume, follows=False).export_batch(RECORDS[:3])

@@ -22,7 +22,7 @@ from pool_master.shell.log.stream import JetStreamLog
 from pool_master.shell.log.verify import verify
 from shared.messaging.jetstream import JetStream
 from shared.messaging.nats_bus import NatsBus, NatsKeyValue
-from tests.integration.log.test_log_verify import RECORDS, TOPICS, copy_all, history
+from tests.integration.log.histories import RECORDS, TOPICS, copy_all, history
 from tests.support.nats import RESPONSE_TIMEOUT_S, connected, running_nats
 from tests.support.pool import WAIT_TIMEOUT_S
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
@@ -107,7 +107,7 @@ async def test_a_concurrent_write_aborts_the_restore(tmp_path: Path) -> None:
 
 
 @pytest.mark.nats
-async def test_a_leader_that_renews_is_seen_and_one_that_is_gone_is_not(tmp_path: Path) -> None:
+async def test_only_a_leader_that_renews_its_lease_is_detected(tmp_path: Path) -> None:
     async with messaging(tmp_path) as (bus, _):
         key = NatsKeyValue(bus, TOPICS.leader_bucket, "leader")
         probe = NatsKeyValue(bus, TOPICS.leader_bucket, "probe")

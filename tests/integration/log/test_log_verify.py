@@ -8,9 +8,6 @@ from pathlib import Path
 import pytest
 
 from pool_master.core.log.hash_chain import (
-    UnsealedRecord,
-    hash_of,
-    seal,
     unseal,
 )
 from pool_master.shell.archive.records import replica_record
@@ -19,39 +16,16 @@ from pool_master.shell.log.restore import plan_restore, restore
 from pool_master.shell.log.stream import JetStreamLog, LogDamaged
 from pool_master.shell.log.verify import VerifyReport, verify
 from shared.messaging.bus import StoredMessage
-from shared.messaging.topics import Topics
+from tests.integration.log.histories import (
+    EVENTS_EACH,
+    RECORDS,
+    TOPICS,
+    copy_all,
+    history,
+    open_replica,
+)
 from tests.support.nats import connected, running_nats
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
-
-TOPICS = Topics("verify")
-RECORDS = 20
-EVENTS_EACH = 3
-
-
-def history(count: int = RECORDS, *, marker: str = "event") -> list[bytes]:
-    sealed: list[bytes] = []
-    previous_hash = bytes(32)
-    for position in range(1, count + 1):
-        first_sequence = (position - 1) * EVENTS_EACH + 1
-        events = [f"{marker}-{first_sequence + n:04}-" + "x" * 100 for n in range(EVENTS_EACH)]
-        sealed.append(
-            seal(
-                UnsealedRecord(
-                    term=1,
-                    first_sequence=first_sequence,
-                    previous_hash=previous_hash,
-                    events=list(events),
-                )
-            )
-        )
-        previous_hash = hash_of(sealed[-1])
-    return sealed
-
-
-async def copy_all(replica: LogReplica, records: list[bytes]) -> None:
-    """Have the records in the copy, as a master that follows the log leaves them."""
-    copied = enumerate(records, start=1)
-    await replica.append([replica_record(n, unseal(data), data) for n, data in copied], [])
 
 
 def flip(file: Path, marker: bytes) -> None:
@@ -70,15 +44,6 @@ async def open_log(folder: Path) -> AsyncIterator[JetStreamLog]:
     async with running_nats(folder) as server, connected(server) as bus:
         await bus.ensure_streams(TOPICS)
         yield JetStreamLog(bus, TOPICS)
-
-
-@asynccontextmanager
-async def open_replica(folder: Path) -> AsyncIterator[LogReplica]:
-    replica = await LogReplica.open(folder / "log.sqlite")
-    try:
-        yield replica
-    finally:
-        await replica.close()
 
 
 async def write(folder: Path, *, is_copied: bool = True) -> None:
@@ -129,7 +94,7 @@ async def test_a_flipped_byte_in_the_stream_is_located_although_the_store_is_sil
 
 
 @pytest.mark.nats
-async def test_a_flipped_byte_in_the_last_record_does_not_pass_for_an_empty_log(
+async def test_a_flipped_byte_in_the_last_record_is_not_mistaken_for_an_empty_log(
     tmp_path: Path,
 ) -> None:
     await write(tmp_path)
@@ -257,7 +222,7 @@ class GrowingLog(MemoryLog):
         return last
 
 
-async def test_a_pool_that_writes_meanwhile_has_lost_nothing(tmp_path: Path) -> None:
+async def test_concurrent_writes_are_not_reported_as_lost_records(tmp_path: Path) -> None:
     records = history()
     async with open_replica(tmp_path) as replica:
         log = GrowingLog(records[:5], replica, records[5:10])

@@ -14,13 +14,7 @@ from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.metrics import Metrics
 from shared.messaging.topics import Topics
-from tests.integration.log.test_follower import (
-    an_example,
-    change,
-    copy_in,
-    follow_and_save,
-    records_of,
-)
+from tests.integration.log.followers import an_example, change, copy_in, follow_and_save, records_of
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords

@@ -14,8 +14,6 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.merkle_tree import MerkleTree, leaf_hash, root_from_path
 from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.integrity import tree_builder
-from pool_master.shell.log.integrity.checkpoint_loop import CheckpointDestinations, CheckpointLoop
-from pool_master.shell.log.integrity.checkpoints import Checkpoint
 from pool_master.shell.log.integrity.proofs import (
     InvalidProof,
     TrustedKey,
@@ -23,11 +21,10 @@ from pool_master.shell.log.integrity.proofs import (
     verify_proof,
 )
 from pool_master.shell.log.integrity.tree_builder import TREE_FILE_NAME, LogTree, TreeIncomplete
-from pool_master.shell.log.replica import LogReplica, LogReplicaDamaged
-from shared.messaging.bus import BusUnavailable
+from pool_master.shell.log.replica import LogReplicaDamaged
 from shared.messaging.nkeys import Nkey
-from shared.messaging.topics import Topics
 from shared.xenapi.errors import InvalidValue, ValueNotSupported
+from tests.integration.log.tree_checkpoints import checkpoint_of
 from tests.support.signed_logs import (
     KEY,
     POOL_NAME,
@@ -215,22 +212,6 @@ async def test_a_tree_shrinks_with_its_replica(tmp_path: Path) -> None:
         with pytest.raises(TreeIncomplete, match="ends at event"):
             await tree.prove(1_000)
         await assert_proves(tree, LOG[:100], 1, 300)
-
-
-async def checkpoint_of(replica: LogReplica, directory: Path) -> Checkpoint:
-    async def request(*_: object, **__: object) -> bytes:
-        raise BusUnavailable("there is no other master")
-
-    loop = CheckpointLoop(
-        "master1",
-        KEY,
-        replica,
-        bus=cast("Any", SimpleNamespace(request=request)),
-        topics=Topics("pool"),
-        destinations=CheckpointDestinations(directory=directory),
-    )
-    await loop.create_checkpoint()
-    return loop.stored_checkpoints().checkpoints[-1]
 
 
 async def test_a_checkpoint_has_a_note_that_its_signature_covers(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from pool_master.shell.log.integrity.proofs import TrustedKey
 from shared.messaging.nkeys import Nkey
-from tests.integration.log.test_proofs import checkpoint_of
+from tests.integration.log.tree_checkpoints import checkpoint_of
 from tests.support.signed_logs import POOL_NAME, RESTORED, TRUSTED, events, open_tree, records
 
 GO_LIBRARIES = Path("/usr/share/gocode")

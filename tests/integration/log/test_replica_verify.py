@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pool_master.shell.log.replica_verify import verify_derived_data
-from tests.integration.log.test_follower import (
+from tests.integration.log.followers import (
     FLIP,
     an_example,
     change,

@@ -10,7 +10,7 @@ from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.writer import Deposed, Proposal, Writer
 from shared.xenapi.enums import VmOperation
-from tests.integration.log.test_follower import an_example, copy_in, records_of
+from tests.integration.log.followers import an_example, copy_in, records_of
 from tests.support.facts import ALICE, BEGINNING_US, operation_accepted
 from vmpool.simulator.memory.log import NO_FAULT, CallOutcome, Fault, MemoryLog, MemoryRecords
 

@@ -24,7 +24,7 @@ from pool_master.shell.log.integrity.time_stamps import (
     load_authorities,
     request_time_stamp,
 )
-from tests.integration.log.test_checkpoints import KEY, checkpoint
+from tests.integration.log.checkpoints import KEY, checkpoint
 
 pytest.importorskip("rfc3161_client")
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")

@@ -28,9 +28,9 @@ from shared.protocol.authorities import validate_authority
 from shared.protocol.certificate import HostCa
 from shared.tls.certificates import ensure_certificate, key_fingerprint, renew_self_signed
 from shared.tls.contexts import CRL_NAME, TlsSettings
-from tests.integration.http.test_oidc import a_pool
+from tests.integration.http.group_roles import a_pool
 from tests.support.service_keys import signed_keys, with_certificate
-from tests.unit.vmpool.machine.config.test_certificate_authority import NAMES, OWN, connect, written
+from tests.support.tls import NAMES, OWN, connect, written
 from vmpool.client.connections import open_connection
 from vmpool.client.settings import Target
 from vmpool.machine import service

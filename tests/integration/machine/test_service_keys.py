@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from shared.process.files import write_atomically
 from shared.tls.contexts import TlsSettings
-from tests.integration.deploy.test_deploy import greet
-from tests.unit.vmpool.machine.joining.test_joining import NotedPrograms
+from tests.support.tls import greet
+from tests.unit.vmpool.machine.joining.programs import NotedPrograms
 from vmpool.machine import service
 from vmpool.machine.config import certificate_authority
 from vmpool.machine.config.certificate_authority import revoked_serials, serial_of

@@ -5,22 +5,19 @@ if all clients share one account.
 """
 
 import asyncio
-import json
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
-from nats.aio.client import Client
 from nats.errors import TimeoutError as NatsTimeoutError
 
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.nats_bus import Credentials, NatsBus, connect_in_background
-from shared.messaging.nkeys import Nkey
-from shared.messaging.topics import Topics
+from tests.integration.nats.attacks import POOL, TOPICS, attacks, intruder
 from tests.support.nats import RESPONSE_TIMEOUT_S, connect_with_long_timeouts, running_nats
 from tests.support.plans import write_files
 from tests.support.pool import until
@@ -30,8 +27,6 @@ from vmpool.machine.config.plan import Plan, revoke
 
 pytestmark = pytest.mark.nats
 
-POOL = "lab"
-TOPICS = Topics(POOL)
 MACHINES = {"n1": "10.0.0.1", "n2": "10.0.0.2"}
 
 
@@ -64,35 +59,6 @@ def login(folder: Path, plan: Plan, who: str, machine: str = "n1") -> Credential
     if who == LISTENER:
         return Credentials(user=who, password=plan.nats_passwords[who])
     return Credentials(nkey_seed_file=str(folder / f"plan/{machine}/etc/vmpool/{who}.seed"))
-
-
-def attacks(
-    own: str, victim: str, topics: Topics = TOPICS
-) -> Iterator[tuple[str, bytes, str, dict[str, str]]]:
-    """Return messages that would have the server write where the sender may not: subject, data, reply, headers."""
-    targets = [topics.log, topics.commands(victim), topics.reports(victim)]
-    events = topics.event_stream
-    asked = [
-        f"$JS.API.STREAM.INFO.{events}",
-        f"$JS.API.DIRECT.GET.{events}",
-        f"$JS.API.DIRECT.GET.{events}.{topics.event('vm', '1', 'add')}",
-        topics.reports(own),
-        topics.lease(own),
-    ]
-    for target in targets:
-        yield target, b"foreign", "", {}
-        for subject in asked:
-            yield subject, b"{}", target, {}
-            yield subject, b"{}", "", {"Nats-Trace-Dest": target}
-    # A consumer that pushes what it finds to a subject of its maker's choice, and beats there with
-    # empty messages.
-    for target in (*targets, f"$JS.API.STREAM.DELETE.{topics.log_stream}"):
-        name, subject = f"host-{own}", topics.all_events
-        config: dict[str, object] = {"name": name, "deliver_subject": target}
-        config |= {"filter_subject": subject, "idle_heartbeat": 100_000_000}
-        config |= {"ack_policy": "none", "max_ack_pending": 1}
-        request = json.dumps({"stream_name": events, "config": config}).encode()
-        yield f"$JS.API.CONSUMER.CREATE.{events}.{name}.{subject}", request, "answers", {}
 
 
 @pytest.mark.parametrize("who", [LISTENER, "host"])
@@ -185,32 +151,7 @@ async def test_a_listener_receives_events_and_reads_earlier_ones(tmp_path: Path)
         assert (first.data, last.data) == (b"before", b"now")
 
 
-@asynccontextmanager
-async def intruder(url: str, who: Credentials, *, tries: int = 60) -> AsyncIterator[Any]:
-    async def refused(_: Exception) -> None:
-        """Refusals are what is hoped for."""
-
-    client, signature = Client(), None
-    if who.nkey_seed_file:
-        key = Nkey.from_seed(Path(who.nkey_seed_file).read_text())  # noqa: ASYNC240
-        client._public_nkey, signature = key.public, lambda nonce: key.sign(nonce.encode())
-    user, password = who.user or None, who.password or None
-    await client.connect(
-        url,
-        user=user,
-        password=password,
-        signature_cb=signature,
-        error_cb=refused,
-        tls=who.tls,
-        max_reconnect_attempts=tries,
-    )
-    try:
-        yield client
-    finally:
-        await client.close()
-
-
-async def test_a_revoked_host_is_cut_off_and_let_in_no_more(tmp_path: Path) -> None:
+async def test_a_revoked_host_is_disconnected_and_cannot_reconnect(tmp_path: Path) -> None:
     async with deployed(tmp_path) as (url, plan, master):
         victim, stolen = plan.machines[1], login(tmp_path, plan, "host", "n2")
         async with logged_in(url, stolen) as host:

@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 from typing import Final
 
-from tests.sim.planted.test_checks_can_fail import BUGS, Bug, seeds_that_see
+from tests.sim.planted.catalog import BUGS, Bug, seeds_that_see
 
 SEEDS_MAX: Final = 200
 

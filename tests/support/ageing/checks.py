@@ -18,7 +18,7 @@ from pool_master.core.state.pool import TABLE_TYPES
 from pool_master.shell.leader.task_expiry import FINISHED_MAX
 from shared.backup.restore_points import RestorePoint, restore_points_of
 from shared.protocol.codec import encode
-from tests.e2e.sdk.test_disk_transfers import get
+from tests.e2e.sdk.transfers import get
 from tests.support.ageing.disks import ExpectedDisk
 from tests.support.ageing.workload import (
     BACKUPS_RETAINED,

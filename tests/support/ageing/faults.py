@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from tests.e2e.sdk.test_disk_transfers import MIB
+from tests.e2e.sdk.transfers import MIB
 from tests.support.ageing.workload import STORAGE, Workload
 from tests.support.pool import processes_naming
 from vmpool.machine.jobs import worker

@@ -17,8 +17,8 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 
 from deploy.lab.guest import build_guest
-from tests.e2e.sdk.test_consoles import cookie, locations
-from tests.e2e.sdk.test_disk_transfers import MIB, put
+from tests.e2e.sdk.consoles import cookie, locations
+from tests.e2e.sdk.transfers import MIB, put
 from tests.support.ageing.disks import BLOCK, GUEST_AREA, GUEST_ARGUMENTS, SECTOR, ExpectedDisk
 from tests.support.ageing.pool import PoolWithClock
 from tests.support.cli import vmpool

@@ -10,8 +10,8 @@ import json
 import subprocess
 from typing import Final
 
-from tests.e2e.sdk.test_disk_transfers import get, put
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
+from tests.e2e.sdk.devices import a_disk, plugged
+from tests.e2e.sdk.transfers import get, put
 from tests.support.lab.guests import FAST_TICKS, MIB, OUTPUT_TIMEOUT_S, LabPool
 from tests.support.pool import until
 

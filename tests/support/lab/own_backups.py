@@ -5,9 +5,8 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from tests.e2e.sdk.test_disk_transfers import put
-from tests.e2e.sdk.test_sdk_storage import a_disk, plugged
-from tests.e2e.sdk.test_vifs import vif
+from tests.e2e.sdk.devices import a_disk, plugged, vif
+from tests.e2e.sdk.transfers import put
 from tests.support.cli import json_output
 from tests.support.lab.guests import MIB, Guest, LabPool
 

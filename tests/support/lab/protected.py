@@ -14,7 +14,7 @@ from host_agent.shell.simulated.fabric import RunningGuest, SimulatedFabric
 from host_agent.shell.simulated.fabric_store import DirectoryStore
 from shared.process.programs import die_with_parent
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT
-from tests.e2e.lab.test_joining import START_S_MAX, client_of, is_replicated, joins, live
+from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, joins, live
 from tests.support.lab.machines import CleanMachine, clean_machines
 from tests.support.lab.outages import METRICS_ENVIRONMENT, wait_for_leases
 from tests.support.pool import until

@@ -115,7 +115,7 @@ from tests.support.storage import (
 )
 from tests.support.store_alerts import QueuedAlerts
 from tests.support.vms import vm_record
-from tests.unit.pool_master.core.protection.host_replication.test_controller import go_on, ordered
+from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.site import _report_clock_skew
 from vmpool.backup.site.clocks import ClockSkew

@@ -11,7 +11,7 @@ from shared.hardware.hardware_allow_list import DOMAIN, HARDWARE_RULE, Node, _is
 from shared.protocol.requests.found_domains import HARDWARE
 from tests.support.facts import VM, a_pool, running, vm_created
 from tests.support.spec import given
-from tests.unit.host_agent.core.domains.test_adoption import MAC, definition, found, started
+from tests.unit.host_agent.core.domains.foreign_domains import MAC, definition, found, started
 
 MIB = 1 << 20
 NUMA = "<cpu><numa><cell id='0' cpus='0' memory='2' unit='GiB'/></numa></cpu>"

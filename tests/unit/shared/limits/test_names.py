@@ -11,7 +11,7 @@ from shared.limits import names
 from shared.limits.names import validate
 from shared.xenapi.errors import InvalidValue
 from tests.fuzz.texts import HOSTILE
-from tests.test_house_rules import PRODUCT
+from tests.source_files import PRODUCT
 
 ROOT: Final = Path(__file__).parents[4]
 UUID: Final = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70"

@@ -18,8 +18,7 @@ from shared.storage.disk_images import (
     read_qcow2_header,
 )
 from shared.storage.image_files import identify_image_file
-
-MIB = 1024 * 1024
+from tests.unit.shared.storage.image_headers import MIB, overlay
 
 
 def reading(data: bytes) -> ReadAt:
@@ -112,19 +111,6 @@ def test_any_content_of_whole_sectors_may_be_a_disk(data: bytes) -> None:
 
 
 BASE = "0f8a3c52-64de-4b0f-9d3e-2a7b1c9e5f04.qcow2"
-
-
-def overlay(name: str, image_format: str, *, version: int = 3) -> bytes:
-    """A qcow2 that is built on another image, as QEMU writes it."""
-    length = 104 if version > 2 else 72
-    extension = struct.pack(">II", 0xE2792ACA, len(image_format)) + image_format.encode()
-    extension += bytes(-len(extension) % 8 + 8)
-    place = length + len(extension)
-    head = struct.pack(">4sIQIIQI", b"QFI\xfb", version, place, len(name), 16, MIB, 0)
-    head = head.ljust(72, b"\0")
-    if version > 2:
-        head = head.ljust(96, b"\0") + struct.pack(">II", 4, length)
-    return head + extension + name.encode()
 
 
 @pytest.mark.parametrize("version", [2, 3])

@@ -25,10 +25,8 @@ from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.golden.domains import SAMPLES
 from tests.support.lab.libvirt_calls import migration_call
 from tests.support.spec import given
-from tests.unit.host_agent.core.domains.test_domain_xml import KVM, TCG, VM, config, tree
-from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
-    DRIVER,
-)
+from tests.unit.host_agent.core.domains.definitions import KVM, TCG, VM, config, tree
+from tests.unit.host_agent.core.incoming_migration.arrivals import DRIVER
 
 CURRENT: Final = {HARDWARE_VERSION: "2"}
 WINDOWS: Final = {**CURRENT, "viridian": "true"}

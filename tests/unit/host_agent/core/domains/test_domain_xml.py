@@ -32,34 +32,7 @@ from shared.protocol.messages import (
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
 from shared.xenapi.errors import BootloaderFailed, InvalidValue, UnknownBootloader
-
-VM = "5b6bd8d8-8f0c-4a7c-a9f2-8a1e6dd0c0de"
-TCG = DomainEmulation(driver="qemu", accelerator="tcg")
-KVM = DomainEmulation(driver="qemu", accelerator="kvm")
-
-
-def config(**changes: object) -> DomainConfig:
-    values: dict[str, object] = {
-        "vm_uuid": VM,
-        "name_label": "guest",
-        "incarnation": 4,
-        "memory_static_max": 512 << 20,
-        "memory_target": 256 << 20,
-        "vcpus_max": 4,
-        "vcpus_at_startup": 2,
-    }
-    return DomainConfig(**{**values, **changes})  # type: ignore[arg-type]
-
-
-def tree(given: DomainConfig, emulation: DomainEmulation = TCG) -> Element:
-    parsed: Element = defusedxml.ElementTree.fromstring(domain_xml(given, emulation))
-    return parsed
-
-
-def attributes(parent: Element, path: str) -> dict[str, str]:
-    found = parent.find(path)
-    assert found is not None
-    return found.attrib
+from tests.unit.host_agent.core.domains.definitions import KVM, TCG, VM, attributes, config, tree
 
 
 def text_of(domain: Element, path: str) -> str | None:
@@ -92,9 +65,7 @@ configs = st.builds(
 
 
 @given(wanted=configs, driver=st.sampled_from(["qemu", "test", "xen"]))
-def test_whatever_a_vm_is_called_its_definition_parses_and_gives_the_config_back(
-    wanted: DomainConfig, driver: str
-) -> None:
+def test_a_definition_round_trips_for_any_vm_name(wanted: DomainConfig, driver: str) -> None:
     xml = domain_xml(wanted, DomainEmulation(driver=driver, console_directory="/console"))
 
     assert read_metadata(xml) == DomainMetadata(
@@ -134,7 +105,7 @@ def test_a_definition_that_is_not_ours_has_no_metadata(xml: str) -> None:
     assert read_metadata(xml) is None
 
 
-def test_memory_is_the_ceiling_and_the_target_and_vcpus_the_ceiling_and_the_start() -> None:
+def test_memory_and_vcpus_have_a_maximum_and_a_current_value() -> None:
     domain = tree(config())
 
     assert text_of(domain, "memory") == str(512 << 20)
@@ -179,7 +150,7 @@ def test_a_bare_kernel_has_neither_ramdisk_nor_arguments() -> None:
     assert domain.find("os/cmdline") is None
 
 
-def test_firmware_tries_all_disks_drives_and_interfaces_in_the_order_of_the_letters() -> None:
+def test_firmware_tries_all_disks_drives_and_interfaces_in_the_boot_order() -> None:
     disks = (
         DiskConfig(device="vda", source="/data"),
         DiskConfig(device="hdc", source="/cd", is_cdrom=True),
@@ -212,27 +183,27 @@ def test_firmware_tries_the_disk_with_a_boot_sector_before_the_others() -> None:
     assert [boot.get("order") for boot in found] == ["2", "1", "3"]
 
 
-def test_firmware_of_xen_gets_the_order_of_the_letters() -> None:
+def test_xen_firmware_gets_the_boot_order() -> None:
     boots = tree(config(boot_order="dnxdc"), DomainEmulation(driver="xen")).findall("os/boot")
 
     assert [boot.get("dev") for boot in boots] == ["cdrom", "network", "hd"]
 
 
-def test_a_paravirtual_xen_guest_boots_its_kernel_as_one() -> None:
+def test_a_xen_guest_with_a_kernel_is_paravirtual() -> None:
     xen = DomainEmulation(driver="xen")
 
     assert text_of(tree(config(kernel="/k"), xen), "os/type") == "linux"
     assert text_of(tree(config(), xen), "os/type") == "hvm"
 
 
-def test_scheduling_is_left_alone_unless_asked_for() -> None:
+def test_cpu_scheduling_is_not_tuned_by_default() -> None:
     domain = tree(config())
 
     assert domain.find("cputune") is None
     assert "cpuset" not in attributes(domain, "vcpu")
 
 
-def test_xens_weight_cap_and_mask_become_shares_a_quota_of_the_whole_and_a_set_of_cpus() -> None:
+def test_xens_weight_cap_and_mask_become_shares_a_global_quota_and_a_cpuset() -> None:
     domain = tree(config(vcpus_params={"weight": "512", "cap": "150", "mask": "0,2-3"}))
 
     assert text_of(domain, "cputune/shares") == "200"
@@ -253,7 +224,7 @@ def test_a_cap_alone_sets_no_shares() -> None:
 @pytest.mark.parametrize(
     "params", [{"weight": "heavy"}, {"cap": "-1"}, {"mask": "0;rm"}, {"cap": "9" * 10}]
 )
-def test_scheduling_parameters_that_make_no_sense_are_refused(params: dict[str, str]) -> None:
+def test_invalid_scheduling_parameters_are_refused(params: dict[str, str]) -> None:
     with pytest.raises(InvalidValue):
         domain_xml(config(vcpus_params=params), TCG)
 
@@ -278,14 +249,16 @@ def test_libvirt_never_restarts_a_crashed_guest_by_itself(
 @pytest.mark.parametrize(
     ("action", "on_reboot"), [(OnNormalExit.RESTART, "restart"), (OnNormalExit.DESTROY, "destroy")]
 )
-def test_a_reboot_is_a_reset_in_place_or_an_end(action: OnNormalExit, on_reboot: str) -> None:
+def test_a_reboot_resets_or_destroys_the_domain_as_configured(
+    action: OnNormalExit, on_reboot: str
+) -> None:
     domain = tree(config(actions_after_reboot=action, actions_after_shutdown=OnNormalExit.RESTART))
 
     assert text_of(domain, "on_reboot") == on_reboot
     assert text_of(domain, "on_poweroff") == "destroy"
 
 
-def test_a_qemu_guest_can_be_balloned_watched_and_seen_to_crash() -> None:
+def test_a_qemu_guest_has_a_balloon_a_panic_device_and_consoles() -> None:
     domain = tree(config(), DomainEmulation(driver="qemu", console_directory="/console"))
 
     assert domain.find("devices/memballoon[@model='virtio']") is not None
@@ -473,7 +446,7 @@ def test_a_domain_that_does_not_run_has_no_consoles(devices: str) -> None:
     assert (consoles.rfb, consoles.vt100) == ("", "")
 
 
-def test_a_guest_agents_socket_is_where_the_host_wants_it_or_where_libvirt_puts_it() -> None:
+def test_the_guest_agent_socket_has_the_configured_path_or_libvirts_default() -> None:
     emulation = DomainEmulation(driver="qemu", socket_directory="/short/agents")
     wanted = config()
     path = f"/short/agents/{wanted.vm_uuid}"

@@ -16,13 +16,7 @@ from shared.protocol.messages import DomainObservation, DomainState
 from shared.xenapi.enums import ConsoleProtocol
 from tests.support.http import short_directory
 from tests.support.lab.libvirt_calls import migration_call
-from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
-    ARRIVAL,
-    CONSOLE,
-    DRIVER,
-    VM,
-    XML,
-)
+from tests.unit.host_agent.core.incoming_migration.arrivals import ARRIVAL, CONSOLE, DRIVER, VM, XML
 from vmpool.machine.doctor.consoles import assess_tcp_consoles
 
 TCP: Final = (

@@ -15,7 +15,7 @@ from host_agent.core.domains.xml import (
 from shared.protocol.messages import AttachedDisk, NicConfig, UefiConfig
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import InvalidValue
-from tests.unit.host_agent.core.domains.test_domain_xml import TCG, attributes, config, tree
+from tests.unit.host_agent.core.domains.definitions import TCG, attributes, config, tree
 
 
 def drive(device: str) -> DiskConfig:
@@ -92,7 +92,7 @@ def test_a_restored_guest_has_its_variables_in_its_memory() -> None:
     assert metadata.config == config(incarnation=9, uefi=UefiConfig(has_secure_boot=True))
 
 
-def test_a_restored_guest_has_its_disks_on_the_images_that_the_pool_knows_now() -> None:
+def test_a_restored_guest_uses_the_current_images_of_its_disks() -> None:
     layers = ("merged-since.qcow2", "base.qcow2")
     then = DiskConfig(device="vda", source="/sr/disk.qcow2", format="qcow2", layers=layers)
     now = replace(then, layers=("base.qcow2",))

@@ -7,10 +7,10 @@ import pytest
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
 from shared.protocol.messages import GuestCpu
 from shared.xenapi.errors import InvalidValue
-from tests.unit.host_agent.core.domains.test_domain_xml import KVM, TCG, attributes, config, tree
+from tests.unit.host_agent.core.domains.definitions import KVM, TCG, attributes, config, tree
 
 
-def test_a_platform_says_what_kind_of_pc_it_is() -> None:
+def test_platform_keys_set_the_features_the_cpu_flags_and_the_clock() -> None:
     plain = tree(config(), KVM)
     assert [each.tag for each in plain.findall("features/*")] == ["acpi", "apic"]
     assert attributes(plain, "clock") == {"offset": "utc"}

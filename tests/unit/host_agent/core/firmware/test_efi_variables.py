@@ -2,7 +2,6 @@
 
 import base64
 import struct
-from typing import Final
 
 import pytest
 from hypothesis import given
@@ -10,27 +9,15 @@ from hypothesis import strategies as st
 
 from host_agent.core.firmware.efi_variables import export_variables, nvram_image
 from shared.xenapi.errors import InvalidValue
-
-GUID: Final = bytes(range(16))
-ADDED, REPLACED, DELETED = 0x3F, 0x3E, 0x3C
-SPACE: Final = 4096
-HEADER: Final = 72
-
-
-def variable(name: str, data: bytes, state: int = ADDED) -> bytes:
-    """A variable as EDK2 stores it, aligned."""
-    text = f"{name}\0".encode("utf-16-le")
-    head = struct.pack("<HBBIQ16sIII", 0x55AA, state, 0, 7, 0, bytes(16), 0, len(text), len(data))
-    record = head + GUID + text + data
-    return record + b"\xff" * (-len(record) % 4)
-
-
-def nvram(*variables: bytes, space: int = SPACE) -> bytes:
-    """An image with these variables, and what the firmware needs behind them to write safely."""
-    volume = bytes(40) + b"_FVH" + bytes(4) + struct.pack("<H", HEADER) + bytes(HEADER - 50)
-    kind = bytes.fromhex("782cf3aa7b949a43a1802e144ec37792")
-    store = kind + struct.pack("<IBB6x", 28 + space, 0x5A, 0xFE)
-    return volume + store + b"".join(variables).ljust(space, b"\xff") + b"working area"
+from tests.unit.host_agent.core.firmware.nvram_images import (
+    ADDED,
+    DELETED,
+    GUID,
+    REPLACED,
+    SPACE,
+    nvram,
+    variable,
+)
 
 
 def names(saved: str) -> list[str]:

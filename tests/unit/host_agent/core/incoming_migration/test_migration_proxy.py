@@ -14,40 +14,21 @@ from host_agent.core.incoming_migration.definitions import (
     assert_expected,
     with_local_backing_chains,
 )
-from shared.protocol.messages import DomainConfig, IncomingVmPermit, NicConfig, UefiConfig
-from shared.protocol.storage import DiskConfig
-from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
+from shared.protocol.messages import IncomingVmPermit, UefiConfig
 from tests.support.lab.libvirt_calls import message, migration_call, open_call
+from tests.unit.host_agent.core.incoming_migration.arrivals import (
+    ARRIVAL,
+    CONFIG,
+    CONSOLE,
+    DISK,
+    DRIVER,
+    KERNEL,
+    OTHER,
+    VM,
+    XML,
+)
 
 EMPTY: Final[Mapping[str, str]] = {}
-DRIVER: Final = "qemu:///system"
-VM, OTHER = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70", "11111111-7d52-4a09-9c1e-5b2a8d4f6e70"
-DISK, KERNEL, CONSOLE = "/srv/vms/a.qcow2", "/srv/kernel/vmlinuz", f"/consoles/vmpool-{VM}.log"
-RBD: Final = DiskConfig(
-    device="vdb",
-    source="rbd:pool/b",
-    format="raw",
-    network_access=NetworkAccess(protocol=NetworkProtocol.RBD, hosts=("mon:6789",)),
-)
-CONFIG: Final = DomainConfig(
-    vm_uuid=VM,
-    name_label="</title>",
-    incarnation=3,
-    memory_static_max=1 << 30,
-    memory_target=1 << 30,
-    vcpus_max=2,
-    vcpus_at_startup=1,
-    kernel=KERNEL,
-    kernel_args="root=/dev/vda1",
-    disks=(DiskConfig(device="vda", source=DISK, format="qcow2"), RBD),
-    nics=(NicConfig(device="0", mac="02:00:00:00:00:01", bridge="br0", mtu=1500),),
-)
-ARRIVAL: Final = IncomingVmPermit(
-    vm_uuid=VM, source="10.0.0.1", files=(DISK, "rbd:pool/b", KERNEL), networks=("br0",)
-)
-XML: Final = domain_xml(
-    CONFIG, DomainEmulation(driver="qemu", accelerator="kvm", console_directory="/consoles")
-)
 
 
 def arrive(
@@ -88,7 +69,7 @@ def test_a_guest_from_another_pool_has_at_most_its_declared_memory() -> None:
             arrive_with(larger, declared)
 
 
-def test_dimms_arrive_only_in_ordinary_memory_and_count_as_the_guest_s_memory() -> None:
+def test_dimms_must_be_ordinary_memory_and_count_towards_the_guests_memory() -> None:
     def arrive_with(dimm: str, memory_max: int | None) -> None:
         memory = "<memory>1048576</memory><cpu><numa><cell memory='1048576'/></numa></cpu>"
         xml = XML.replace(f'<memory unit="b">{1 << 30}</memory>', memory)
@@ -108,7 +89,7 @@ def test_dimms_arrive_only_in_ordinary_memory_and_count_as_the_guest_s_memory() 
             arrive_with(other, memory_max)
 
 
-def test_a_guest_with_uefi_and_an_adopted_one_s_devices_arrives() -> None:
+def test_a_guest_with_uefi_and_adopted_devices_is_accepted() -> None:
     adopted = replace(CONFIG, kernel="", has_vtpm=True, uefi=UefiConfig())
     xml = domain_xml(adopted, DomainEmulation(driver="qemu"))
     with_files = xml.replace(
@@ -153,7 +134,9 @@ def test_a_guest_with_uefi_and_an_adopted_one_s_devices_arrives() -> None:
         ("</domain>", ""),
     ],
 )  # fmt: skip
-def test_a_definition_with_anything_else_of_this_host_is_refused(old: str, new: str) -> None:
+def test_a_definition_that_names_other_resources_of_this_host_is_refused(
+    old: str, new: str
+) -> None:
     changed = XML.replace(old, new, 1)
     assert changed != XML
     with pytest.raises(NotAllowed):

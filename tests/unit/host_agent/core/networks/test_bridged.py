@@ -8,7 +8,7 @@ import pytest
 from host_agent.core.networks import ifupdown, iproute, network_manager, networkd
 from host_agent.core.networks.change import NetworkChangeError
 from host_agent.core.networks.ip_state import IPV4, parse_state
-from tests.unit.host_agent.core.networks.test_stanzas import BR0, ETH0, plan
+from tests.unit.host_agent.core.networks.bridge_plans import BR0, ETH0, plan
 
 LAN = Path("/etc/systemd/network/10-lan.network")
 

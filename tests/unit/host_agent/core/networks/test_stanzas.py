@@ -5,19 +5,11 @@ from pathlib import Path
 import pytest
 
 from host_agent.core.networks import ifupdown
-from host_agent.core.networks.change import Change, Interface, NetworkChangeError
-from host_agent.core.networks.references import check_files, check_firewall, split_lines
-from host_agent.core.networks.stanzas import parse_stanzas
-from shared.limits.names import InterfaceName
+from host_agent.core.networks.change import NetworkChangeError
+from host_agent.core.networks.references import check_files, check_firewall
+from tests.unit.host_agent.core.networks.bridge_plans import ETH0, plan
 
-BR0 = InterfaceName("br0")
-ETH0 = Interface(name=InterfaceName("eth0"), mac="52:54:00:00:00:01", mtu=9000)
 DHCP = "auto eth0\niface eth0 inet dhcp\n"
-
-
-def plan(text: str, file: Path = ifupdown.MAIN_FILE) -> Change:
-    stanzas = parse_stanzas(split_lines(file, text))
-    return ifupdown.bridge_change(ETH0, BR0, ifupdown.Configuration(stanzas=stanzas))
 
 
 def converted(text: str) -> list[str]:

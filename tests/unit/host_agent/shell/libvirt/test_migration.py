@@ -15,13 +15,7 @@ from host_agent.core.incoming_migration.definitions import assert_expected, with
 from host_agent.shell.libvirt.migration import migration_parameters
 from host_agent.shell.libvirt.settings import MigrationTarget
 from tests.support.lab.libvirt_calls import migration_call
-from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
-    ARRIVAL,
-    CONSOLE,
-    DRIVER,
-    VM,
-    XML,
-)
+from tests.unit.host_agent.core.incoming_migration.arrivals import ARRIVAL, CONSOLE, DRIVER, VM, XML
 
 TARGET: Final = MigrationTarget(
     destination_uri="qemu+tls://10.0.0.2/system", migrate_uri="tcp://10.0.0.2"

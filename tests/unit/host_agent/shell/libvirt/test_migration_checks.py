@@ -8,12 +8,7 @@ from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.migration_checks import MigrationChecker
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from shared.protocol.requests.migration_checks import CheckIncomingMigration
-from tests.unit.host_agent.core.incoming_migration.test_migration_proxy import (
-    ARRIVAL,
-    CONSOLE,
-    DISK,
-    XML,
-)
+from tests.unit.host_agent.core.incoming_migration.arrivals import ARRIVAL, CONSOLE, DISK, XML
 
 
 async def problem(definition: str, disk: Path, *, is_guarded: bool = True) -> str:

@@ -21,8 +21,7 @@ from shared.xenapi.secure_boot import (
 )
 from shared.xenapi.varstored import EfiVariable, decode_variables, encode_variables
 from tests.support.secure_boot import old_variables
-from tests.unit.host_agent.core.firmware.test_efi_variables import nvram
-from tests.unit.host_agent.shell.qemu.test_firmware import describe
+from tests.unit.host_agent.core.firmware.nvram_images import describe, nvram
 from vmpool.machine.doctor.qemu import check_secure_boot_certificates
 
 

@@ -1,8 +1,6 @@
 """Which UEFI firmware a host has, and that the NVRAM of a guest counts only once it has run."""
 
-import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,22 +14,7 @@ from host_agent.shell.qemu.firmware import (
 )
 from shared.protocol.messages import UefiConfig
 from shared.xenapi.errors import VmIncompatibleWithThisHost
-from tests.unit.host_agent.core.firmware.test_efi_variables import nvram, variable
-
-
-def describe(folder: Path, name: str, *features: str, **changes: Any) -> Path:
-    """Write QEMU's description of a firmware, and its template."""
-    folder.mkdir(exist_ok=True)
-    template = folder / f"{name}.fd"
-    template.write_bytes(nvram(*(variable(each, b"1") for each in features)))
-    described = {
-        "interface-types": ["uefi"],
-        "mapping": {"nvram-template": {"filename": str(template), "format": "raw"}},
-        "targets": [{"architecture": "x86_64", "machines": ["pc-q35-*"]}],
-        "features": ["acpi-s3", *features],
-    }
-    (folder / f"{name}.json").write_text(json.dumps({**described, **changes}))
-    return template
+from tests.unit.host_agent.core.firmware.nvram_images import describe, nvram, variable
 
 
 @pytest.fixture

@@ -21,10 +21,9 @@ from shared.protocol.storage import DetachStorage, DiskSpec, ImportDisk, Storage
 from shared.storage.disk_images import RAW
 from shared.storage.luns import LunError, LunFault
 from shared.xenapi.errors import SrBackendFailure, SrNotEmpty
-from tests.contract.storage.test_memory_san import SCSI_ID, MemoryGroupHost, memory_san
-from tests.integration.agent.test_storage_commands import pending_for
+from tests.contract.storage.simulated_san import SCSI_ID, MemoryGroupHost, memory_san
 from tests.support.cleanups import next_report, reports_within
-from tests.support.commands import runner_on
+from tests.support.commands import pending_for, runner_on
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 from vmpool.simulator.memory.luns import MemoryLuns
 from vmpool.simulator.memory.lvm import MemoryLvm

@@ -324,7 +324,7 @@ steps = st.lists(
 
 
 @given_any(steps=steps)
-def test_following_tokens_gives_the_same_picture_as_reading_everything(
+def test_following_tokens_gives_the_same_state_as_a_full_read(
     steps: list[tuple[str, int]],
 ) -> None:
     """A client that asks now and then ends with the refs that there are, and has seen each in its last state."""

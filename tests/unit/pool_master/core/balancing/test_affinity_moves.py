@@ -6,16 +6,12 @@ import pytest
 from hypothesis import given as given_any
 from hypothesis import strategies as st
 
-from pool_master.core.balancing.affinity_moves import decide_moves
 from pool_master.core.log import events as ev
 from pool_master.core.log import vm_group_events as gev
-from pool_master.core.log.context import Context
 from pool_master.core.migration.pool_migration import pool_migrate
 from pool_master.core.rules.capacity.placement import memory_needed
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
-from shared.protocol.codec import datetime_from_us
-from shared.settings.definitions import FAILBACK_DELAY
 from shared.xenapi.enums import PlacementPolicy
 from shared.xenapi.errors import VmIncompatibleWithThisHost
 from shared.xenapi.refs import NULL, NULL_HOST, HostRef, VmGroupRef, VmRef, derive
@@ -24,7 +20,6 @@ from tests.support.facts import (
     HOST,
     HOST_2,
     HOST_3,
-    MASTER,
     POOL,
     VM,
     a_pool,
@@ -35,27 +30,12 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_vm_groups import vm_ref
-from tests.unit.pool_master.core.maintenance.test_evacuation import look as look_at_evacuations
-from tests.unit.pool_master.core.rules.scheduling.test_affinity import LICENCE, grouped, wishing
-
-WAIT_S = FAILBACK_DELAY.default
+from tests.unit.pool_master.core.balancing.affinity_moves import WAIT_S, look
+from tests.unit.pool_master.core.ha.vm_groups import vm_ref
+from tests.unit.pool_master.core.maintenance.evacuations import look as look_at_evacuations
+from tests.unit.pool_master.core.rules.scheduling.affinity_rules import LICENCE, grouped, wishing
 
 PREFERS_2: Final[dict[str, Any]] = {"affinity": HOST_2}
-
-
-def look(example: Example) -> dict[VmRef, HostRef]:
-    """The leader looks once; return which VMs begin to move, and where to."""
-    before = set(example.pool.in_flight(Operation))
-    context = Context(
-        command_id=f"places/{example.pool.sequence}",
-        now=datetime_from_us(example.now_us),
-        actor=MASTER,
-        label="places",
-    )
-    example.record(decide_moves(example.pool, context), MASTER)
-    begun = example.pool.in_flight(Operation)
-    return {x.vm: x.destination for task, x in begun.items() if task not in before}
 
 
 def arrived(example: Example) -> None:
@@ -93,7 +73,7 @@ PLACES = given_any(
 )
 
 
-def test_a_vm_returns_to_the_host_that_it_prefers_once_that_has_been_well_for_a_while() -> None:
+def test_a_vm_returns_to_its_preferred_host_once_that_has_been_healthy_for_a_while() -> None:
     example = given(*a_pool(3), ev.HostDisabled(host=HOST_2), *running(**PREFERS_2))
     example.after(2 * WAIT_S)
     assert look(example) == {}
@@ -126,7 +106,7 @@ def test_a_manual_migration_overrides_the_preferred_host() -> None:
     assert look(example.after(WAIT_S)) == {VM: HOST_3}
 
 
-def test_a_rule_that_is_made_later_is_kept_even_by_a_vm_that_a_user_has_moved() -> None:
+def test_a_rule_created_after_a_manual_migration_applies() -> None:
     example = given(*a_pool(3), *running()).after(WAIT_S)
     example.when_called("VM.pool_migrate", VM, HOST_3, {}).then_apply()
     arrived(example)
@@ -158,7 +138,7 @@ def test_a_preference_set_after_a_manual_migration_applies(wish: tuple[str, Any]
 
 
 @pytest.mark.parametrize("wished", [1, 2, 3])
-def test_a_strict_group_goes_to_the_host_that_some_prefer_as_a_whole_or_not_at_all(
+def test_a_strict_group_moves_to_a_preferred_host_as_a_whole_or_not_at_all(
     wished: int,
 ) -> None:
     together = grouped(PlacementPolicy.STRICT_AFFINITY, HOST, HOST, HOST)
@@ -173,7 +153,7 @@ def test_a_strict_group_goes_to_the_host_that_some_prefer_as_a_whole_or_not_at_a
     assert {vm.resident_on for vm in example.guests.values()} == {HOST_2}
 
 
-def test_the_last_of_a_strict_group_that_a_user_has_moved_leads() -> None:
+def test_a_strict_group_follows_the_member_that_a_user_moved_last() -> None:
     example = given(*a_pool(3), *grouped(PlacementPolicy.STRICT_AFFINITY, HOST, HOST, HOST))
     for name, host in (("vm0", HOST_2), ("vm2", HOST_3), ("vm1", HOST_2)):
         example.after(1).when_called("VM.pool_migrate", vm_ref(name), host, {}).then_apply()
@@ -183,7 +163,7 @@ def test_the_last_of_a_strict_group_that_a_user_has_moved_leads() -> None:
 
 
 @PLACES
-def test_moves_end_with_all_strict_groups_kept(
+def test_moves_stop_with_all_strict_groups_satisfied(
     places: list[HostRef], preferred: list[HostRef], moved: list[tuple[int, HostRef]]
 ) -> None:
     """Two groups of three that are each together; the first of one and the first of the other are apart."""
@@ -210,7 +190,7 @@ def test_moves_end_with_all_strict_groups_kept(
 
 
 @pytest.mark.parametrize("policy", [PlacementPolicy.AFFINITY, PlacementPolicy.STRICT_AFFINITY])
-def test_vms_that_belong_together_come_together_and_follow_a_user_who_moves_one(
+def test_an_affinity_group_gathers_on_one_host_and_follows_a_manual_migration(
     policy: Any,
 ) -> None:
     example = given(*a_pool(3), *grouped(policy, HOST, HOST_2, HOST_2)).after(WAIT_S)

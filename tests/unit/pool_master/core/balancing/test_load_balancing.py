@@ -69,7 +69,7 @@ from tests.support.load import (
 )
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vbd_created, vdi_created
-from tests.unit.pool_master.core.devices.test_vusb import KEY
+from tests.unit.pool_master.core.devices.usb_devices import KEY
 
 AUTO: Final = pool_setting("balance", "auto")
 FIXED: Final[dict[str, Any]] = {"other_config": {"balance": "off"}}
@@ -382,7 +382,7 @@ def test_no_move_leaves_a_group_less_satisfied(policy: PlacementPolicy, mate: Ho
     assert_blocked(example, "placement rules (1 VM)")
 
 
-def test_no_vm_moves_to_a_host_that_a_strict_opponent_has_not_left_yet() -> None:
+def test_no_vm_moves_to_a_host_that_a_strict_anti_affinity_member_has_not_left_yet() -> None:
     """The opponent's migration may fail, and both VMs would then share the host."""
     apart = group(PlacementPolicy.STRICT_ANTI_AFFINITY, "web", "mate")
     example = migrate(busy_pool(*guest("mate", HOST_2, 1), *apart, hosts=3), "mate", HOST_3)

@@ -9,13 +9,7 @@ from shared.protocol.messages import AttachNic, NicConfig
 from shared.xenapi.refs import VifRef
 from tests.support.facts import HOST, VM, domain_observation, task
 from tests.support.spec import Example
-from tests.unit.pool_master.core.devices.test_vif_plug import (
-    MAC,
-    a_vm_with_a_vif,
-    answered,
-    plugged,
-    record,
-)
+from tests.unit.pool_master.core.devices.vifs import MAC, a_vm_with_a_vif, answered, plugged, record
 
 OPEN = NicConfig(device="0", mac=MAC, bridge="br0")
 ADDRESS = "10.0.0.5"
@@ -57,7 +51,7 @@ def test_a_disconnected_vif_starts_with_its_link_down_and_connecting_lifts_no_lo
     assert changed_live(example, 500, "VIF.set_disconnected", vif, value=False).is_cut
 
 
-def test_a_locked_guest_has_its_addresses_and_without_any_nothing_passes() -> None:
+def test_a_locked_vif_allows_only_its_addresses_and_blocks_all_traffic_without_any() -> None:
     example, vif = plugged()
     assert changed_live(example, 200, "VIF.set_locking_mode", vif, "locked").is_cut
     allowed = changed_live(example, 300, "VIF.add_ipv4_allowed", vif, ADDRESS)

@@ -1,84 +1,37 @@
 """VIF.plug and VIF.unplug: a device of a running VM is changed by its host, in the VM's lane."""
 
-from typing import Any
-
 import pytest
 
-from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.log import events as ev
 from pool_master.core.log.network_events import PifUnplugged
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
 from pool_master.core.state.savepoint import decode_pool, encode_pool
-from pool_master.core.state.task import DeviceOperation
 from shared.protocol.messages import (
     AttachNic,
-    CommandFailed,
     CommandSucceeded,
     DetachNic,
-    DomainObservation,
-    HostNetwork,
     NicConfig,
 )
 from shared.xenapi.enums import TaskStatus, VmOperation
-from shared.xenapi.refs import VifRef
 from tests.support.facts import (
     HOST,
     VM,
     VM_UUID,
-    a_pool,
     domain_observation,
     inventory,
     operation_accepted,
-    running,
     task,
 )
-from tests.support.spec import Example, given
+from tests.unit.pool_master.core.devices.vifs import (
+    MAC,
+    a_vm_with_a_vif,
+    answered,
+    plugged,
+    plugging,
+    record,
+)
 
-MAC = "02:00:00:00:00:0a"
-BRIDGE = HostNetwork(bridge="br0")
 VIF_TASK = task(101)
-
-
-def a_vm_with_a_vif() -> tuple[Example, VifRef]:
-    """A VM with a VIF on a network that host 1 has."""
-    example = given(*a_pool(), *running())
-    example.when_host_reports(inventory(1, domain_observation(), networks=(BRIDGE,))).then_apply()
-    (network,) = example.pool.networks
-    config = {"device": "0", "network": network, "VM": VM, "MAC": MAC.upper(), "other_config": {}}
-    example.when_called("VIF.create", config).then_apply()
-    (vif,) = example.pool.vifs
-    return example, vif
-
-
-def plugging() -> tuple[Example, VifRef]:
-    example, vif = a_vm_with_a_vif()
-    example.skip_commands(100).when_called("VIF.plug", vif).then_apply()
-    return example, vif
-
-
-def plugged() -> tuple[Example, VifRef]:
-    example, vif = plugging()
-    answered(example, domain_observation(nics=(MAC,)))
-    return example, vif
-
-
-def answered(example: Example, observation: DomainObservation | None, code: str = "") -> None:
-    """The host ends the operation in flight."""
-    (operation,) = example.pool.in_flight(DeviceOperation).values()
-    about: dict[str, Any] = {
-        "command_id": f"{operation.task}/device",
-        "task": operation.task,
-        "vm_uuid": VM_UUID,
-        "incarnation": operation.incarnation,
-        "observation": observation,
-    }
-    body = CommandFailed(**about, code=code, parameters=("VIF", MAC)) if code else None
-    example.when_host_reports(body or CommandSucceeded(**about)).then_apply()
-
-
-def record(example: Example, vif: VifRef) -> dict[str, Any]:
-    built: dict[str, Any] = RECORD_BUILDERS["VIF"](example.pool, example.pool.vifs[vif])
-    return built
 
 
 def test_plug_is_sent_to_the_host_and_marks_only_the_vif() -> None:
@@ -191,7 +144,7 @@ def test_a_redundant_plug_or_unplug_is_refused() -> None:
 
 
 @pytest.mark.parametrize("event", [ev.VmPaused(vm=VM), ev.VmHalted(vm=VM, reason="test")])
-def test_only_a_running_guest_is_plugged_into(event: ev.Event) -> None:
+def test_plug_requires_a_running_guest(event: ev.Event) -> None:
     example, vif = a_vm_with_a_vif()
     example.and_given(event)
 

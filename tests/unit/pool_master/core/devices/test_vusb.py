@@ -26,8 +26,8 @@ from tests.support.facts import (
 from tests.support.facts import domain_observation as domain_seen
 from tests.support.spec import Example, given
 from tests.support.storage import record
+from tests.unit.pool_master.core.devices.usb_devices import KEY
 
-KEY = UsbDevice(path="1-2", vendor_id="1050", product_id="0407", product="Key")
 DISK = UsbDevice(path="2-1.3", vendor_id="0781", product_id="5581")
 
 
@@ -122,7 +122,7 @@ def test_a_guest_with_a_device_stays_on_its_host_until_that_is_unplugged() -> No
     assert command.action.device.path == "1-2"
 
 
-def test_an_unplugged_device_is_forgotten_once_no_vm_is_to_have_it() -> None:
+def test_an_unplugged_device_is_forgotten_once_no_vm_is_assigned_to_it() -> None:
     example, vusb = a_vm_with_a_key()
     with_devices(example=example)
     pusb, group = ids(example)

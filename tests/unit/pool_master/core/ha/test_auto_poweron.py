@@ -13,7 +13,6 @@ from tests.support.facts import (
     HOST,
     HOST_2,
     OTHER_VM,
-    POOL,
     VM,
     a_pool,
     domain_observation,
@@ -21,7 +20,8 @@ from tests.support.facts import (
     running,
 )
 from tests.support.spec import Example, given, request_for
-from tests.unit.pool_master.core.ha.test_restart import (
+from tests.unit.pool_master.core.ha.restarts import (
+    POOL_ON,
     begun,
     failed_there,
     kinds,
@@ -30,9 +30,6 @@ from tests.unit.pool_master.core.ha.test_restart import (
 )
 
 ON: Final[dict[str, Any]] = {"other_config": {"auto_poweron": "true"}}
-POOL_ON: Final = ev.FieldSet(
-    object_class="pool", ref=POOL, field="other_config", value={"auto_poweron": "true"}
-)
 
 
 def after_power_failure(*facts: ev.Event) -> Example:

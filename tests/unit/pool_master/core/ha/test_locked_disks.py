@@ -22,7 +22,7 @@ from shared.xenapi.errors import DiskLocked, InternalError, XenApiError
 from shared.xenapi.refs import VmRef
 from tests.support.facts import HOST_2, VM, a_pool, domain_observation, running
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_restart import (
+from tests.unit.pool_master.core.ha.restarts import (
     BEST_EFFORT,
     PROTECTED,
     a_loss,

@@ -11,13 +11,12 @@ from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.ha.restart import RestartCause
 from shared.settings.definitions import ALLOWED_HOSTS
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
-from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import HostRef, derive
 from tests.support.controllers import context_of
 from tests.support.facts import HOST, HOST_2, HOST_3, POOL, a_pool, host_described, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
-from tests.unit.pool_master.core.ha.test_reservations import (
+from tests.unit.pool_master.core.ha.reservations import (
     APP,
     OTHER,
     PLAIN,
@@ -26,11 +25,10 @@ from tests.unit.pool_master.core.ha.test_reservations import (
     refusal,
     tolerating,
 )
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, begun, guest, look, memory
-from tests.unit.pool_master.core.migration.test_disk_migration import THERE
-from tests.unit.pool_master.core.recovery.test_waits import busy, finish_operations, protected
+from tests.unit.pool_master.core.ha.restarts import BREAKS_PLAN, ENABLED, begun, guest, look, memory
+from tests.unit.pool_master.core.migration.local_storage import THERE
+from tests.unit.pool_master.core.recovery.controller_steps import busy, finish_operations, protected
 
-BREAKS_PLAN: Final = HaOperationWouldBreakFailoverPlan.code
 BLOCKED: Final[dict[str, Any]] = {"blocked_operations": {VmOperation.START: "no"}}
 
 

@@ -8,40 +8,20 @@ from typing import Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.recovery.power_schedules import decide_power_schedules
-from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.replication import SiteReplication
 from shared.backup.managed_state import HeldReplica
 from shared.xenapi.enums import PowerState
-from tests.support.controllers import alerts, run_until_stable
-from tests.support.facts import HOST, a_pool
-from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, started_there, vm_ref
-from tests.unit.pool_master.core.rules.scheduling.test_dependencies import (
-    agent_answers,
-    halted,
-    runs,
-)
+from tests.support.controllers import alerts
+from tests.support.facts import HOST
+from tests.support.spec import Example
+from tests.unit.pool_master.core.ha.power_schedules import acting, scheduled
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED, started_there, vm_ref
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import agent_answers, halted, runs
 
 HOUR_S: Final = 3_600
 TIMES: Final = {"start-at": "13:00", "stop-at": "15:00"}
 APP: Final = vm_ref("app")
-
-
-def scheduled(*facts: ev.Event) -> Example:
-    example = given(*a_pool(1), *facts)
-    assert acting(example) == []
-    return example
-
-
-def acting(example: Example) -> list[str]:
-    run_until_stable(example, decide_power_schedules, decide_restarts)
-    return sorted(
-        f"{operation} {vm.config.name_label}"
-        for vm in example.guests.values()
-        for operation in vm.current_operations.values()
-    )
 
 
 def stopped(example: Example, name: str) -> None:

@@ -20,12 +20,10 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 from tests.support.storage import OTHER_VBD, OTHER_VDI, SR, VDI, an_sr, vbd_created, vdi_created
-from tests.unit.pool_master.core.ha.test_overcommit_guard import BREAKS_PLAN
-from tests.unit.pool_master.core.ha.test_reservations import refusal, tolerating
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED
-from tests.unit.pool_master.core.migration.test_disk_migration import THERE
-from tests.unit.pool_master.core.migration.test_ejected_media import CD, LIBRARY
-from tests.unit.pool_master.core.storage.test_suspend_images import saved
+from tests.unit.pool_master.core.ha.reservations import refusal, tolerating
+from tests.unit.pool_master.core.ha.restarts import BREAKS_PLAN, ENABLED, PROTECTED
+from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY, THERE
+from tests.unit.pool_master.core.storage.suspend_images import saved
 
 IMAGES = SrRef(derive_ref("images", "SR"))
 

@@ -15,7 +15,6 @@ from pool_master.core.log.ha_events import (
     HostUnresponsive,
     HostWatchdogChanged,
 )
-from pool_master.core.log.vm_group_events import VmGroupsSet
 from pool_master.core.state.ha.restart import HELD_BACK_TEXT, RestartCause
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
@@ -30,13 +29,24 @@ from tests.support.facts import (
     host_described,
     host_ref,
     memory_overcommit_set,
-    vm_created,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_auto_poweron import POOL_ON
-from tests.unit.pool_master.core.ha.test_restart import (
+from tests.unit.pool_master.core.ha.reservations import (
+    APP,
+    BATCH,
+    DB,
+    OTHER,
+    PLAIN,
+    grouped,
+    halted,
+    refusal,
+    setting,
+    tolerating,
+)
+from tests.unit.pool_master.core.ha.restarts import (
     BEST_EFFORT,
     ENABLED,
+    POOL_ON,
     a_loss,
     begun,
     failed_there,
@@ -45,36 +55,11 @@ from tests.unit.pool_master.core.ha.test_restart import (
     memory,
     vm_ref,
 )
-from tests.unit.pool_master.core.ha.test_vm_groups import GROUP, made
-from tests.unit.pool_master.core.networks.test_networks import with_vif
+from tests.unit.pool_master.core.networks.interfaces import with_vif
 
-DB, APP, BATCH, OTHER = map(vm_ref, ("db", "app", "batch", "other"))
-PLAIN: Final[dict[str, Any]] = {"ha_restart_priority": "", "ha_always_run": False}
 SPARE: Final[dict[str, Any]] = {**PLAIN, **BEST_EFFORT}
 WITH_HOST: Final[dict[str, Any]] = {**PLAIN, "other_config": {"auto_poweron": "true"}}
 NO_MEMORY: Final = "HOST_NOT_ENOUGH_FREE_MEMORY"
-
-
-def setting(field: str, value: object) -> ev.Event:
-    return ev.FieldSet(object_class="pool", ref=POOL, field=field, value=value)
-
-
-def tolerating(failures: int) -> ev.Event:
-    return setting("ha_host_failures_to_tolerate", failures)
-
-
-def grouped(placement: PlacementPolicy, *names: str) -> list[ev.Event]:
-    members = (VmGroupsSet(vm=vm_ref(name), groups=(GROUP,)) for name in names)
-    return [made(GROUP, placement), *members]
-
-
-def halted(name: str, gib: int) -> ev.Event:
-    return vm_created(vm_ref(name), derive(name, "VM"), **memory(gib))
-
-
-def refusal(example: Example, method: str, *arguments: object) -> str:
-    error = example.when_called(method, *arguments).refusal
-    return error.description[0] if error else ""
 
 
 def plan_for_first_host(example: Example, *vms: str) -> Any:

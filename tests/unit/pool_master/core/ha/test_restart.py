@@ -1,11 +1,8 @@
 """High availability: what is restarted, where, in which order, and what is left alone."""
 
-from typing import Any, Final
-
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.context import Context
 from pool_master.core.recovery.crashes import CRASH_LOOP_WINDOW_S
 from pool_master.core.recovery.restarts import (
     ATTEMPTS_MAX,
@@ -14,18 +11,15 @@ from pool_master.core.recovery.restarts import (
     LATE_ATTEMPTS_MAX,
     LATE_RETRY_DELAY_S,
     STORM_STARTS_MAX,
-    decide_restarts,
 )
-from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import DomainChange, DomainChanged, DomainState
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, PowerState, VmOperation
-from shared.xenapi.refs import NULL_HOST, HostRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL_HOST
 from tests.support.facts import (
     GIB,
     HOST,
     HOST_2,
     HOST_3,
-    MASTER,
     POOL,
     VM,
     a_pool,
@@ -37,80 +31,26 @@ from tests.support.facts import (
     running,
     task,
     vm_created,
-    vm_started,
 )
-from tests.support.spec import Example, given, request_for
-
-ENABLED: Final = ev.HaEnabled(pool=POOL)
-PROTECTED: Final[dict[str, Any]] = {"ha_restart_priority": "restart", "ha_always_run": True}
-BEST_EFFORT: Final[dict[str, Any]] = {"ha_restart_priority": "best-effort"}
-
-
-def vm_ref(name: str) -> VmRef:
-    return VmRef(derive_ref(name, "VM"))
-
-
-def guest(name: str, host: HostRef = HOST, **config: Any) -> list[ev.Event]:
-    """A running VM of that name; protected unless said otherwise."""
-    created = vm_created(vm_ref(name), derive(name, "VM"), **{**PROTECTED, **config})
-    return [created, vm_started(vm_ref(name), host)]
-
-
-def memory(gib: int) -> dict[str, Any]:
-    names = ("memory_static_max", "memory_dynamic_max", "memory_dynamic_min")
-    return dict.fromkeys(names, gib * GIB)
+from tests.support.spec import given, request_for
+from tests.unit.pool_master.core.ha.restarts import (
+    BEST_EFFORT,
+    ENABLED,
+    NO_ROOM,
+    PROTECTED,
+    a_loss,
+    begun,
+    failed_there,
+    guest,
+    kinds,
+    look,
+    memory,
+    started_there,
+    vm_ref,
+)
 
 
-def look(example: Example) -> list[ev.Event]:
-    """The leader looks once, and what it decides becomes true; the planner's word is left out."""
-    context = Context(
-        command_id=f"ha/{example.pool.sequence}",
-        now=datetime_from_us(example.now_us),
-        actor=MASTER,
-        label="high availability",
-    )
-    events = decide_restarts(example.pool, context)
-    example.record(events, MASTER)
-    return [event for event in events if not isinstance(event, ev.FailoverPlanned)]
-
-
-def begun(events: list[ev.Event]) -> dict[VmRef, HostRef]:
-    """Which VMs were begun, and where."""
-    return {x.vm: x.host for x in events if isinstance(x, ev.OperationAccepted)}
-
-
-def kinds(events: list[ev.Event]) -> list[str]:
-    return [type(event).__name__ for event in events]
-
-
-def started_there(example: Example, vm: VmRef = VM) -> None:
-    """The host says that it runs."""
-    (operation,) = example.pool.operations_of(example.vm(vm))
-    example.record(
-        [
-            vm_started(vm, operation.host, operation.incarnation),
-            ev.TaskSucceeded(task=operation.task),
-        ]
-    )
-
-
-def failed_there(example: Example, vm: VmRef = VM) -> HostRef:
-    (operation,) = example.pool.operations_of(example.vm(vm))
-    example.record([ev.TaskFailed(task=operation.task, error_info=("INTERNAL_ERROR", "no"))])
-    return operation.host
-
-
-# With this event, the pool's second host is live but accepts no VMs.
-NO_ROOM: Final = ev.HostDisabled(host=HOST_2)
-
-
-def a_loss(*facts: ev.Event, hosts: int = 3, **described: Any) -> Example:
-    """A pool with high availability on, whose first host is lost."""
-    example = given(*a_pool(hosts, **described), ENABLED, *facts).after(1_000)
-    return example.when_lost(HOST).then_apply()
-
-
-def test_a_protected_vm_of_a_lost_host_is_reset_on_the_proof_and_started_elsewhere() -> None:
+def test_a_protected_vm_is_reset_and_started_elsewhere_once_its_host_is_declared_dead() -> None:
     example = a_loss(*running(**PROTECTED))
     events = look(example)
     assert kinds(events) == [
@@ -217,7 +157,7 @@ def test_a_start_delay_holds_back_the_next_order() -> None:
     assert list(begun(look(example.after(2)))) == [vm_ref("web")]
 
 
-def test_best_effort_comes_after_all_protected_ones_and_not_at_all_when_found_halted() -> None:
+def test_best_effort_vms_restart_after_protected_vms_and_not_if_found_halted() -> None:
     example = a_loss(*guest("maybe", **BEST_EFFORT, ha_always_run=False), *guest("must"))
     assert list(begun(look(example))) == [vm_ref("must")]
     started_there(example, vm_ref("must"))
@@ -298,7 +238,7 @@ def test_small_vms_that_start_first_leave_capacity_for_the_large_one() -> None:
     assert list(begun(look(example))) == [vm_ref("big")]
 
 
-def test_a_storm_of_lost_hosts_restarts_few_at_a_time() -> None:
+def test_restarts_after_many_host_failures_run_a_few_at_a_time() -> None:
     guests = [x for n in range(8) for x in guest(f"vm{n}", host_ref(1 + n % 2))]
     example = given(*a_pool(5), ENABLED, *guests)
     for number in (1, 2):

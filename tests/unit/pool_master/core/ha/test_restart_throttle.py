@@ -17,14 +17,7 @@ from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import HostRef
 from tests.support.facts import ALICE, MASTER, POOL, a_pool, host_ref, inventory, master_elected
 from tests.support.spec import Example, given, request_for
-from tests.unit.pool_master.core.ha.test_restart import (
-    BEST_EFFORT,
-    ENABLED,
-    begun,
-    guest,
-    look,
-    vm_ref,
-)
+from tests.unit.pool_master.core.ha.restarts import BEST_EFFORT, ENABLED, begun, guest, look, vm_ref
 
 FIVE: Final = (*a_pool(5), ENABLED, *(x for n in range(1, 6) for x in guest(f"vm{n}", host_ref(n))))
 
@@ -74,7 +67,7 @@ def test_up_to_half_of_the_pool_is_restarted_without_waiting(hosts: int, lost: l
     assert restarted(example) == {f"vm{n}" for n in lost}
 
 
-def test_two_of_three_are_waited_for_unless_the_pool_is_to_tolerate_that() -> None:
+def test_losing_two_of_three_hosts_delays_restarts_unless_two_failures_are_tolerated() -> None:
     guests = [*guest("vm1", host_ref(1)), *guest("vm2", host_ref(2))]
     example = lose(given(*a_pool(3), ENABLED, *guests), 1, 2)
     assert restarted(example) == set()
@@ -139,7 +132,7 @@ def test_power_fencing_confirms_a_host_that_was_declared_dead_by_timeout() -> No
     assert decide_host_dead(example.pool, host_ref(1), "again") == []
 
 
-def test_hosts_that_die_one_after_another_are_no_storm() -> None:
+def test_successive_host_failures_do_not_throttle_restarts() -> None:
     example = given(*FIVE)
     for number in (1, 2, 3, 4):
         lose(example, number)
@@ -178,7 +171,7 @@ def test_the_share_can_be_set_and_the_throttle_turned_off(
     assert restarted(example) == (set() if is_throttled else {"vm1", "vm2", "vm3"})
 
 
-def test_a_storm_raises_one_alert_with_advice() -> None:
+def test_throttled_restarts_raise_one_alert_with_advice() -> None:
     example = lose(given(*FIVE), 1, 2, 3)
     look(example)
     example.when_host_reports(inventory(1), number=1).then_apply()

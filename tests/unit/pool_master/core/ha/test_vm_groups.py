@@ -8,9 +8,8 @@ from pool_master.core.log import vm_group_events as gev
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.rules.scheduling.scheduler import GroupRule, Guest, HostCapacity, place_all
-from pool_master.core.state.vm_group import VmGroupConfig
 from shared.xenapi.enums import PlacementPolicy
-from shared.xenapi.refs import HostRef, VmGroupRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import HostRef, VmGroupRef, derive
 from tests.support.facts import (
     GIB,
     HOST,
@@ -24,21 +23,10 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, begun, look
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED, begun, look
+from tests.unit.pool_master.core.ha.vm_groups import GROUP, made, vm_ref
 
-GROUP: Final = VmGroupRef("OpaqueRef:group")
 OTHER: Final = VmGroupRef("OpaqueRef:other-group")
-
-
-def made(
-    group: VmGroupRef = GROUP, placement: PlacementPolicy = PlacementPolicy.ANTI_AFFINITY
-) -> ev.Event:
-    config = VmGroupConfig(name_label="web", placement=placement)
-    return gev.VmGroupCreated(group=group, uuid=f"uuid of {group}", config=config)
-
-
-def vm_ref(name: str) -> VmRef:
-    return VmRef(derive_ref(name, "VM"))
 
 
 def member(name: str, host: HostRef | None = None, **config: Any) -> list[ev.Event]:
@@ -161,7 +149,7 @@ def test_restarts_of_a_lost_host_are_spread() -> None:
     assert sorted(begun(look(example)).values()) == sorted((HOST_2, HOST_3))
 
 
-def test_a_packing_that_spreading_would_spoil_is_found_without_it() -> None:
+def test_placement_ignores_anti_affinity_if_the_vms_would_not_fit_otherwise() -> None:
     hosts = frozenset({HOST, HOST_2})
     guests = [
         Guest(vm_ref(str(n)), need, hosts, ties=(GroupRule(GROUP),))

@@ -52,9 +52,9 @@ from tests.support.storage import (
     host_succeeded,
     storage_observation,
 )
-from tests.unit.pool_master.core.balancing import test_affinity_moves as moves
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, guest, memory, vm_ref
-from tests.unit.pool_master.core.maintenance import test_reboot as maintenance
+from tests.unit.pool_master.core.balancing import affinity_moves as moves
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED, guest, memory, vm_ref
+from tests.unit.pool_master.core.maintenance import reboots as maintenance
 
 NEW_DISK: Final = {
     "SR": SR,

@@ -16,7 +16,7 @@ from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import TaskStatus, VmOperation
-from shared.xenapi.refs import NULL, HostRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL, HostRef, VmRef
 from tests.support.facts import (
     GIB,
     HOST,
@@ -36,20 +36,9 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given
+from tests.unit.pool_master.core.maintenance.evacuations import arrived, failed, guest, look, vm_ref
 
 EVACUATION: Final = task(1)
-
-
-def vm_ref(name: str) -> VmRef:
-    return VmRef(derive_ref(name, "VM"))
-
-
-def guest(name: str, gib: int = 1, host: HostRef = HOST, **config: Any) -> list[ev.Event]:
-    """A running VM with so much memory, its overhead included."""
-    size = gib * GIB * 100 // 102 - 20 * 2**20
-    memory = dict.fromkeys(("memory_static_max", "memory_dynamic_max", "memory_dynamic_min"), size)
-    created = vm_created(vm_ref(name), derive(name, "VM"), **{**memory, **config})
-    return [created, vm_started(vm_ref(name), host)]
 
 
 def guests(count: int, gib: int = 1) -> list[ev.Event]:
@@ -62,38 +51,9 @@ def evacuating(*facts: ev.Event, hosts: int = 3, batch_size: int = 0) -> Example
     return example.when_called("host.evacuate", HOST, NULL, batch_size).then_apply()
 
 
-def look(example: Example) -> list[ev.Event]:
-    """The leader looks once, and what it decides becomes true."""
-    context = Context(
-        command_id=f"evacuation/{example.pool.sequence}",
-        now=datetime_from_us(example.now_us),
-        actor=MASTER,
-        label="evacuation",
-    )
-    events = decide_evacuations(example.pool, context)
-    example.record(events, MASTER)
-    return events
-
-
 def moving(example: Example) -> dict[VmRef, HostRef]:
     """Which VMs move, and where to."""
     return {x.vm: x.destination for x in example.pool.in_flight(Operation).values()}
-
-
-def arrived(example: Example, vm: VmRef) -> None:
-    (operation,) = example.pool.operations_of(example.vm(vm))
-    example.record(
-        [
-            ev.VmMigrated(vm=vm, host=operation.destination, domid=1),
-            ev.TaskSucceeded(task=operation.task),
-        ]
-    )
-
-
-def failed(example: Example, vm: VmRef, *error: str) -> HostRef:
-    (operation,) = example.pool.operations_of(example.vm(vm))
-    example.record([ev.TaskFailed(task=operation.task, error_info=error or ("X", "no"))])
-    return operation.destination
 
 
 def waits_for(example: Example) -> str:
@@ -108,7 +68,7 @@ def outcome(example: Example) -> tuple[TaskStatus, tuple[str, ...]]:
 # --- how it begins
 
 
-def test_the_host_takes_no_guests_from_then_on_and_its_own_begin_to_move() -> None:
+def test_an_evacuation_disables_the_host_and_starts_migrating_its_guests() -> None:
     example = given(*a_pool(3), *running())
     events = example.when_called("host.evacuate", HOST, NULL, 0).events
     assert events[:2] == [
@@ -142,7 +102,7 @@ def test_the_default_batch_size_is_ten() -> None:
     assert len(moving(evacuating(*guests(12)))) == 10
 
 
-def test_nothing_starts_on_it_or_moves_to_it_meanwhile_and_it_is_not_enabled() -> None:
+def test_a_host_under_evacuation_accepts_no_guests_and_cannot_be_enabled() -> None:
     example = evacuating(*guests(2), *guest("elsewhere", host=HOST_2), vm_created())
     busy = ("OTHER_OPERATION_IN_PROGRESS", "host", HOST, "evacuate", EVACUATION)
     start = example.when_called("VM.start_on", VM, HOST, False, False)
@@ -170,7 +130,7 @@ def test_all_guests_fit_together_or_none_is_moved() -> None:
 # --- who cannot go
 
 
-def test_a_vm_that_cannot_move_refuses_it_and_is_named_with_its_reason() -> None:
+def test_a_vm_that_cannot_migrate_prevents_the_evacuation_and_is_named_with_a_reason() -> None:
     facts = [
         *guest("fine"),
         *guest("nailed", platform={"nomigrate": "true"}),
@@ -197,7 +157,7 @@ def test_a_vm_that_cannot_move_refuses_it_and_is_named_with_its_reason() -> None
     may.then_refused("CANNOT_EVACUATE_HOST", reasons)
 
 
-def test_where_no_other_host_takes_guests_that_is_the_reason() -> None:
+def test_the_refusal_says_so_if_no_other_host_accepts_guests() -> None:
     example = given(*a_pool(2), *running(), ev.HostDisabled(host=HOST_2))
     prevent = example.answer("host.get_vms_which_prevent_evacuation", HOST)
     assert prevent == {VM: ("NO_HOSTS_AVAILABLE", VM)}
@@ -214,14 +174,14 @@ def test_no_vm_prevents_evacuation_if_the_host_is_empty_or_all_guests_fit() -> N
     example.when_called("host.assert_can_evacuate", HOST).then()
 
 
-def test_a_dead_host_and_a_network_of_its_own_are_refused() -> None:
+def test_a_dead_host_and_an_unknown_network_are_refused() -> None:
     example = given(*a_pool(2), *running()).when_lost(HOST_2).then_apply()
     example.when_called("host.evacuate", HOST_2, NULL, 0).then_refused("HOST_OFFLINE", HOST_2)
     unknown = example.when_called("host.evacuate", HOST, "OpaqueRef:lan", 0)
     unknown.then_refused("HANDLE_INVALID", "network", "OpaqueRef:lan")
 
 
-def test_what_would_break_the_failover_plan_is_refused_and_that_is_said_before() -> None:
+def test_an_evacuation_that_would_break_the_failover_plan_is_refused_and_predicted() -> None:
     wish: dict[str, Any] = {"ha_restart_priority": "restart", "ha_always_run": True}
     tolerates = ev.FieldSet(
         object_class="pool", ref=POOL, field="ha_host_failures_to_tolerate", value=1
@@ -256,7 +216,7 @@ def test_allow_overcommit_permits_maintenance_in_a_protected_pool_of_two(
 # --- how it goes on
 
 
-def test_its_progress_is_the_share_of_guests_that_have_left() -> None:
+def test_progress_is_the_share_of_guests_that_have_left() -> None:
     example = evacuating(*guests(4), batch_size=1)
     seen = []
     while example.pool.in_flight(Evacuation):
@@ -272,7 +232,7 @@ def test_an_empty_host_is_evacuated_at_once() -> None:
     assert outcome(evacuating()) == (TaskStatus.SUCCESS, ())
 
 
-def test_its_migrations_are_its_subtasks() -> None:
+def test_migrations_are_subtasks_of_the_evacuation() -> None:
     example = evacuating(*guests(2))
     moves = list(example.pool.in_flight(Operation))
     assert [example.pool.tasks[move].subtask_of for move in moves] == [EVACUATION] * 2
@@ -285,7 +245,7 @@ def test_its_migrations_are_its_subtasks() -> None:
     assert example.answer("task.get_subtasks", EVACUATION) == moves[1:]
 
 
-def test_a_guest_that_something_else_happens_to_is_waited_for() -> None:
+def test_the_evacuation_waits_for_a_guest_with_another_operation() -> None:
     rebooting = operation_accepted(VmOperation.CLEAN_REBOOT, 90, incarnation=2)
     example = evacuating(*running(), rebooting)
     assert moving(example) == {VM: NULL}
@@ -305,7 +265,7 @@ def test_a_guest_that_was_starting_there_is_moved_once_it_runs() -> None:
     assert outcome(example) == (TaskStatus.SUCCESS, ())
 
 
-def test_a_guest_that_stops_by_itself_has_left() -> None:
+def test_a_guest_that_powers_off_counts_as_evacuated() -> None:
     example = evacuating(*guests(1))
     failed(example, vm_ref("vm0"))
     example.record([ev.VmHalted(vm=vm_ref("vm0"), reason="it powered itself off")])
@@ -351,7 +311,7 @@ def test_a_failed_migration_is_retried_with_backoff() -> None:
     assert waits_for(example) == ""
 
 
-def test_a_migration_that_somebody_cancels_does_not_cancel_all_of_it() -> None:
+def test_cancelling_one_migration_does_not_cancel_the_evacuation() -> None:
     example = evacuating(*guests(1))
     for _ in range(ATTEMPTS_WITHOUT_BACKOFF):
         failed(example, vm_ref("vm0"), "TASK_CANCELLED", task(9))
@@ -361,7 +321,7 @@ def test_a_migration_that_somebody_cancels_does_not_cancel_all_of_it() -> None:
     assert vm_ref("vm0") in moving(example)
 
 
-def test_one_that_became_immobile_meanwhile_is_waited_for_and_named() -> None:
+def test_a_guest_that_has_become_immobile_is_waited_for_and_named() -> None:
     example = evacuating(*guests(2), batch_size=1)
     (first,) = moving(example)
     (other,) = (vm for vm in (vm_ref("vm0"), vm_ref("vm1")) if vm != first)
@@ -392,7 +352,7 @@ def test_the_evacuation_waits_for_memory_that_was_taken_meanwhile() -> None:
     assert moving(example) == {other: HOST_2}
 
 
-def test_what_an_earlier_migration_left_at_the_destination_is_dropped_first() -> None:
+def test_a_stale_domain_on_the_destination_is_dropped_first() -> None:
     stale = ev.StaleDomainFound(host=HOST_2, vm_uuid=VM_UUID, incarnation=1)
     example = evacuating(*running(), stale, hosts=2)
     assert (moving(example), look(example)) == ({}, [])
@@ -404,7 +364,7 @@ def test_what_an_earlier_migration_left_at_the_destination_is_dropped_first() ->
 # --- how it is stopped
 
 
-def test_cancelling_begins_no_more_and_lets_what_moves_arrive() -> None:
+def test_cancelling_starts_no_more_migrations_and_lets_running_ones_finish() -> None:
     example = evacuating(*guests(3), batch_size=1)
     (first,) = moving(example)
     example.when_called("task.cancel", EVACUATION).then(ev.CancelRequested(task=EVACUATION))
@@ -418,7 +378,7 @@ def test_cancelling_begins_no_more_and_lets_what_moves_arrive() -> None:
     assert not example.host().enabled
 
 
-def test_one_that_is_cancelled_while_somebody_elses_migration_leaves_is_cancelled() -> None:
+def test_an_evacuation_cancelled_during_an_unrelated_migration_ends_as_cancelled() -> None:
     """That migration may still fail, so the host must not be reported as empty."""
     leaving = operation_accepted(VmOperation.POOL_MIGRATE, 90, destination=HOST_2)
     example = evacuating(*running(), leaving)
@@ -427,7 +387,7 @@ def test_one_that_is_cancelled_while_somebody_elses_migration_leaves_is_cancelle
     assert outcome(example) == (TaskStatus.CANCELLED, ("TASK_CANCELLED", EVACUATION))
 
 
-def test_somebody_elses_migration_off_the_host_is_waited_for() -> None:
+def test_the_evacuation_waits_for_an_unrelated_migration_off_the_host() -> None:
     leaving = operation_accepted(VmOperation.POOL_MIGRATE, 90, destination=HOST_2)
     example = evacuating(*running(), leaving)
     assert look(example) == []
@@ -436,7 +396,7 @@ def test_somebody_elses_migration_off_the_host_is_waited_for() -> None:
     assert outcome(example) == (TaskStatus.SUCCESS, ())
 
 
-def test_one_that_is_cancelled_too_late_is_done() -> None:
+def test_an_evacuation_that_is_cancelled_too_late_succeeds() -> None:
     example = evacuating(*guests(1))
     example.record([ev.CancelRequested(task=EVACUATION)])
     arrived(example, vm_ref("vm0"))
@@ -444,7 +404,7 @@ def test_one_that_is_cancelled_too_late_is_done() -> None:
     assert outcome(example) == (TaskStatus.SUCCESS, ())
 
 
-def test_it_fails_after_the_loss_of_its_host_once_its_migrations_end() -> None:
+def test_an_evacuation_fails_after_the_loss_of_its_host_once_its_migrations_end() -> None:
     example = evacuating(*guests(2), batch_size=1)
     (first,) = moving(example)
     (move,) = example.pool.in_flight(Operation)
@@ -465,7 +425,7 @@ def test_a_destination_that_is_lost_is_replaced_by_another() -> None:
     assert moving(example)[vm_ref("vm0")] not in {there, HOST}
 
 
-def test_the_next_leader_knows_all_of_it_from_the_log() -> None:
+def test_the_next_leader_continues_the_evacuation_from_the_log() -> None:
     example = evacuating(*guests(3), batch_size=1)
     failed(example, next(iter(moving(example))))
     again = decode_pool(encode_pool(example.pool))
@@ -476,7 +436,7 @@ def test_the_next_leader_knows_all_of_it_from_the_log() -> None:
     assert decide_evacuations(again, context) == decide_evacuations(example.pool, context) != []
 
 
-def test_a_host_says_that_it_is_being_emptied_and_may_be_again_afterwards() -> None:
+def test_the_current_and_allowed_operations_of_a_host_reflect_its_evacuation() -> None:
     example = evacuating(*guests(1))
     assert example.answer("host.get_allowed_operations", HOST) == []
     assert example.answer("host.get_current_operations", HOST) == {EVACUATION: "evacuate"}

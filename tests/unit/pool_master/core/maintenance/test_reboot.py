@@ -5,46 +5,43 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.context import Context
-from pool_master.core.maintenance.evacuation_steps import decide_evacuations
-from pool_master.core.maintenance.failback import RETRY_DELAY_S, decide_returns
-from pool_master.core.reconciler.commands import plan_all_commands
+from pool_master.core.maintenance.failback import RETRY_DELAY_S
 from pool_master.core.rules.scheduling.wait_limits import OPERATION_WAIT_MAX
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
-from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import (
-    CommandFailed,
-    CommandSucceeded,
-    HostCommand,
     MachineStopping,
     StopMachine,
 )
 from shared.settings.definitions import GUESTS_AT_HOST_STOP
 from shared.xenapi.enums import PowerState, TaskStatus, VmOperation
-from shared.xenapi.refs import NULL, HostRef, derive
+from shared.xenapi.refs import NULL, derive
 from tests.support.facts import (
     HOST,
     HOST_2,
     HOST_3,
-    MASTER,
     POOL,
     VM,
     a_pool,
     host_described,
-    host_uuid,
-    inventory,
     running,
     task,
     vm_created,
     vm_started,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_vm_groups import vm_ref
+from tests.unit.pool_master.core.ha.vm_groups import vm_ref
+from tests.unit.pool_master.core.maintenance.reboots import (
+    BOOTED,
+    answered,
+    arrived,
+    boots,
+    look,
+    told,
+)
 
 REBOOT: Final = task(1)
-BOOTED: Final = with_changes(host_described(1), boot_id="before")
 
 
 def stopping(
@@ -55,61 +52,11 @@ def stopping(
     return example.when_called(f"host.{method}", HOST, guests).then_apply()
 
 
-def look(example: Example) -> list[ev.Event]:
-    """Run the leader's controllers for evacuation and failback once."""
-    found = []
-    for decide in (decide_evacuations, decide_returns):
-        context = Context(
-            command_id=f"{decide.__name__}/{example.pool.sequence}",
-            now=datetime_from_us(example.now_us),
-            actor=MASTER,
-            label="test",
-        )
-        events = decide(example.pool, context)
-        example.record(events, MASTER)
-        found += events
-    return found
-
-
-def arrived(example: Example) -> HostRef:
-    """The guest has arrived where it migrates to."""
-    (operation,) = example.pool.in_flight(Operation).values()
-    place = operation.destination
-    example.record(
-        [ev.VmMigrated(vm=VM, host=place, domid=1), ev.TaskSucceeded(task=operation.task)]
-    )
-    return place
-
-
 def stopped(example: Example, *events: ev.Event) -> VmOperation:
     """The guest's operation ends with these events."""
     (operation,) = example.pool.in_flight(Operation).values()
     example.record([*events, ev.TaskSucceeded(task=operation.task)])
     return operation.kind
-
-
-def told(example: Example) -> list[HostCommand]:
-    return [x for _, x in plan_all_commands(example.pool) if isinstance(x.action, StopMachine)]
-
-
-def answered(example: Example, code: str = "") -> None:
-    """The host obeys, or fails with the code."""
-    (command,) = told(example)
-    done = CommandSucceeded(
-        command_id=command.command_id, task=command.task, vm_uuid=host_uuid(1), incarnation=0
-    )
-    failed = CommandFailed(
-        command_id=command.command_id,
-        task=command.task,
-        vm_uuid=host_uuid(1),
-        incarnation=0,
-        code=code,
-    )
-    example.when_host_reports(failed if code else done).then_apply()
-
-
-def boots(example: Example) -> None:
-    example.when_host_reports(inventory(1, boot_id="after")).then_apply()
 
 
 def status(example: Example) -> TaskStatus:
@@ -139,7 +86,7 @@ def test_without_the_guests_parameter_the_host_must_be_disabled_and_empty() -> N
 # --- what becomes of the guests
 
 
-def test_its_guests_leave_first_and_come_back_after_its_boot() -> None:
+def test_guests_migrate_away_before_the_reboot_and_return_afterwards() -> None:
     example = stopping()
     assert told(example) == []
     assert arrived(example) in {HOST_2, HOST_3}
@@ -212,7 +159,7 @@ def test_guests_default_uses_the_pool_setting() -> None:
     wrong.then_refused("INVALID_VALUE", "guests", "dance")
 
 
-def test_a_guest_that_cannot_leave_refuses_it_before_anything_changes() -> None:
+def test_a_guest_that_cannot_migrate_prevents_the_reboot_before_anything_changes() -> None:
     alone = given(*a_pool(1), *running()).when_called("host.reboot", HOST, "migrate")
     alone.then_refused("NO_HOSTS_AVAILABLE", VM).when_called("host.enable", HOST).then()
     paused = given(*a_pool(1), *running(), ev.VmPaused(vm=VM))
@@ -247,7 +194,7 @@ def done(example: Example, name: str, *events: ev.Event) -> None:
     example.record([*events, ev.TaskSucceeded(task=task)])
 
 
-def test_guests_of_all_hosts_that_stop_do_so_in_the_reverse_of_their_order() -> None:
+def test_guests_of_all_stopping_hosts_shut_down_in_reverse_start_order() -> None:
     example = in_order(shutdown_delay=20)
     for host in (HOST_2, HOST):
         example.when_called("host.shutdown", host, "shutdown").then_apply()
@@ -258,7 +205,7 @@ def test_guests_of_all_hosts_that_stop_do_so_in_the_reverse_of_their_order() -> 
         example.after(1)
 
 
-def test_they_start_in_their_order_once_their_hosts_are_back() -> None:
+def test_guests_start_in_their_start_order_once_their_hosts_are_back() -> None:
     example = in_order(start_delay=20)
     for host in (HOST_2, HOST):
         example.when_called("host.shutdown", host, "shutdown").then_apply()
@@ -277,7 +224,7 @@ def test_they_start_in_their_order_once_their_hosts_are_back() -> None:
         example.after(1)
 
 
-def test_one_that_does_not_stop_or_cannot_holds_the_next_up_for_a_while_at_most() -> None:
+def test_a_guest_that_does_not_stop_delays_the_next_for_a_limited_time() -> None:
     example = in_order()
     for host in (HOST_2, HOST):
         example.when_called("host.shutdown", host, "shutdown").then_apply()
@@ -299,7 +246,7 @@ def test_one_that_does_not_stop_or_cannot_holds_the_next_up_for_a_while_at_most(
 # --- where the machine's own system stops it
 
 
-def test_a_machine_that_is_stopped_by_its_own_system_is_emptied_as_far_as_that_goes() -> None:
+def test_a_system_shutdown_evacuates_the_host_as_far_as_possible() -> None:
     roomy = given(*a_pool(3), BOOTED, *running()).when_host_reports(MachineStopping()).then_apply()
     (operation,) = roomy.pool.in_flight(Operation).values()
     assert operation.kind is VmOperation.POOL_MIGRATE
@@ -314,7 +261,7 @@ def test_a_machine_that_is_stopped_by_its_own_system_is_emptied_as_far_as_that_g
     assert stopped(example, vm_started(VM, HOST, 2)) is VmOperation.START_ON
 
 
-def test_one_that_boots_before_it_was_empty_is_not_stopped_again() -> None:
+def test_a_host_that_boots_before_its_evacuation_ends_is_not_stopped_again() -> None:
     example = stopping(hosts=2)
     (move,) = example.pool.in_flight(Operation).values()
     example.record([ev.TaskFailed(task=move.task, error_info=("X",))])
@@ -333,7 +280,7 @@ def test_a_host_that_boots_while_it_is_evacuated_takes_no_guests_before_it_is_em
     assert not example.host().enabled
 
 
-def test_a_host_that_cannot_stop_says_so_and_its_guests_come_back_when_it_is_enabled() -> None:
+def test_a_failed_host_stop_is_reported_and_the_guests_return_when_it_is_enabled() -> None:
     example = stopping()
     arrived(example)
     look(example)
@@ -353,7 +300,7 @@ def test_a_stop_succeeds_if_the_host_is_lost_before_it_responds() -> None:
     assert status(example) is TaskStatus.SUCCESS
 
 
-def test_a_stop_that_was_announced_is_no_failure_and_a_later_one_is() -> None:
+def test_a_planned_stop_is_not_a_host_failure_but_a_later_loss_is() -> None:
     example = stopping()
     arrived(example)
     look(example)
@@ -378,7 +325,7 @@ def test_a_stop_that_was_announced_is_no_failure_and_a_later_one_is() -> None:
         ev.VmDestroyed(vm=VM),
     ],
 )
-def test_a_guest_that_somebody_has_moved_or_stopped_stays_so(meanwhile: ev.Event) -> None:
+def test_a_guest_that_a_user_has_moved_or_stopped_does_not_return(meanwhile: ev.Event) -> None:
     example = given(*a_pool(3), BOOTED, *running(), ev.HostDisabled(host=HOST_3))
     example.when_called("host.evacuate", HOST, NULL, 0).then_apply()
     assert arrived(example) == HOST_2
@@ -388,7 +335,7 @@ def test_a_guest_that_somebody_has_moved_or_stopped_stays_so(meanwhile: ev.Event
     assert look(example) == [ev.FailbackEnded(host=HOST, vms=(VM,))]
 
 
-def test_one_that_cannot_come_back_is_tried_again_for_an_hour() -> None:
+def test_a_failed_return_is_retried_for_an_hour() -> None:
     example = given(*a_pool(2), BOOTED, *running())
     example.when_called("host.evacuate", HOST, NULL, 0).then_apply()
     arrived(example)
@@ -404,7 +351,7 @@ def test_one_that_cannot_come_back_is_tried_again_for_an_hour() -> None:
     assert look(example.after(3_600)) == [ev.FailbackEnded(host=HOST, vms=(VM,))]
 
 
-def test_one_that_a_user_sends_to_where_it_is_stays_there() -> None:
+def test_migrating_a_guest_to_its_current_host_cancels_its_return() -> None:
     example = stopping()
     place = arrived(example)
     look(example)
@@ -417,7 +364,7 @@ def test_one_that_a_user_sends_to_where_it_is_stays_there() -> None:
     assert (example.vm().current_operations, example.host().evacuated) == ({}, {})
 
 
-def test_one_that_is_moved_on_by_the_next_hosts_maintenance_still_returns_to_its_own() -> None:
+def test_a_guest_that_is_evacuated_twice_returns_to_its_original_host() -> None:
     example = given(*a_pool(3), BOOTED, *running(), ev.HostDisabled(host=HOST_3))
     example.when_called("host.evacuate", HOST, NULL, 0).then_apply()
     arrived(example)
@@ -433,7 +380,7 @@ def test_one_that_is_moved_on_by_the_next_hosts_maintenance_still_returns_to_its
     assert arrived(example) == HOST
 
 
-def test_one_that_the_next_hosts_maintenance_moves_to_its_own_is_back() -> None:
+def test_a_guest_that_is_evacuated_to_its_original_host_counts_as_returned() -> None:
     example = given(*a_pool(3), BOOTED, *running(), ev.HostDisabled(host=HOST_3))
     example.when_called("host.evacuate", HOST, NULL, 0).then_apply()
     assert arrived(example) == HOST_2
@@ -446,7 +393,7 @@ def test_one_that_the_next_hosts_maintenance_moves_to_its_own_is_back() -> None:
     assert not example.pool.hosts[HOST].evacuated
 
 
-def test_one_that_two_hosts_have_shut_down_starts_only_where_it_was_last() -> None:
+def test_a_guest_that_two_hosts_have_shut_down_starts_only_on_the_last_one() -> None:
     """A user has started the VM elsewhere between the two shutdowns."""
     example = stopping(guests="shutdown")
     for home in (HOST, HOST_2):

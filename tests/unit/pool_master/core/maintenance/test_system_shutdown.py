@@ -21,8 +21,8 @@ from tests.support.controllers import context_of
 from tests.support.facts import GIB, HOST, HOST_2, POOL, a_pool, host_ref, task, vm_started
 from tests.support.spec import Example, given
 from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
-from tests.unit.pool_master.core.maintenance.test_evacuation import arrived, failed, guest, vm_ref
-from tests.unit.pool_master.core.maintenance.test_reboot import BOOTED, answered, boots, look
+from tests.unit.pool_master.core.maintenance.evacuations import arrived, failed, guest, vm_ref
+from tests.unit.pool_master.core.maintenance.reboots import BOOTED, answered, boots, look
 
 MIGRATE, SHUTDOWN = VmOperation.POOL_MIGRATE, VmOperation.SHUTDOWN
 A, B, C = map(vm_ref, "abc")

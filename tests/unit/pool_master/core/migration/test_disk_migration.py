@@ -8,7 +8,6 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.log.storage_events import VdiMeasured
-from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.hand_over import decide_space_exhausted, incoming_permits
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.reconciler.storage.scans import has_pending_scans
@@ -29,7 +28,6 @@ from tests.support.facts import (
     VM,
     a_pool,
     domain_observation,
-    host_described,
     inventory,
     task,
     vm_created,
@@ -48,28 +46,10 @@ from tests.support.storage import (
     vbd_created,
     vdi_created,
 )
+from tests.unit.pool_master.core.migration.local_storage import THERE, apart
 
-THERE: Final = SrRef(derive_ref("there", "SR"))
 NEW: Final = VdiRef(derive_ref("c1", "VDI/0"))
 TO_HOST_2: Final[dict[str, str]] = {"host": HOST_2}
-
-
-def apart(*more: ev.Event) -> Example:
-    """Two hosts with an SR of their own each, and a VM that runs on the first one with a disk there."""
-    return given(
-        *a_pool(),
-        *(
-            host_described(number, capabilities=(STORAGE_MIGRATION_CAPABILITY,))
-            for number in (1, 2)
-        ),
-        *an_sr(1),
-        *an_sr(2, sr=THERE, device_config={"location": "/srv/there"}),
-        vdi_created(),
-        vm_created(),
-        vbd_created(),
-        vm_started(),
-        *more,
-    )
 
 
 def migrating() -> Example:
@@ -132,7 +112,7 @@ def test_a_destination_disk_cannot_be_used_during_the_migration() -> None:
 
 
 @pytest.mark.parametrize("begin", [migrating, moving])
-def test_a_migration_that_fails_leaves_the_guest_its_disk_and_deletes_the_other(
+def test_a_failed_migration_keeps_the_source_disk_and_deletes_the_copy(
     begin: Callable[[], Example],
 ) -> None:
     example = begin()
@@ -174,7 +154,7 @@ def test_a_guest_that_ends_before_it_has_left_keeps_its_disk() -> None:
     assert (disk_of(example), deleted(example)) == (VDI, [(NEW, HOST_2)])
 
 
-def test_a_source_that_is_lost_leaves_the_guest_its_disk() -> None:
+def test_a_guest_keeps_its_original_disk_if_the_source_host_is_lost() -> None:
     """The guest may have written to it after the last of what has arrived."""
     example = moving().when_lost(HOST).then_apply()
     assert (disk_of(example), deleted(example)) == (VDI, [(NEW, HOST_2)])
@@ -282,7 +262,7 @@ def test_the_medium_in_the_drive_of_a_running_guest_does_not_move() -> None:
     )
 
 
-def test_a_failure_within_its_host_never_has_the_guest_itself_removed() -> None:
+def test_a_failed_disk_move_within_a_host_never_removes_the_guest() -> None:
     example = beside().when_called("VDI.pool_migrate", VDI, BESIDE, {}).then_apply()
     example.when_done(1).then_apply()
     example.when_failed(1, "SR_BACKEND_FAILURE", observation=domain_observation()).then_apply()
@@ -352,7 +332,7 @@ def test_a_disk_that_the_guest_only_reads_does_not_move_with_it() -> None:
     )
 
 
-def test_a_check_refuses_what_the_migration_would() -> None:
+def test_assert_can_migrate_refuses_what_the_migration_would_refuse() -> None:
     example = apart()
     asked: tuple[Any, ...] = (TO_HOST_2, True, {VDI: THERE}, {}, {}, {})
     example.when_called("VM.assert_can_migrate", VM, *asked).then()

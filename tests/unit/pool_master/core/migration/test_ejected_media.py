@@ -1,13 +1,10 @@
 """A CD does not tie a running VM to a host. It is ejected if the destination lacks it."""
 
-from typing import Any
-
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.commands import plan_commands
 from shared.protocol.messages import AttachedDisk, MigrateDomain
 from shared.protocol.storage import DiskConfig
-from shared.xenapi.enums import VbdMode, VbdType
-from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive_ref
+from shared.xenapi.refs import NULL_VDI, VdiRef
 from tests.support.facts import HOST, HOST_2, HOST_3, VM, a_pool, domain_observation, running, task
 from tests.support.spec import Example, given
 from tests.support.storage import (
@@ -17,9 +14,7 @@ from tests.support.storage import (
     vbd_created,
     vdi_created,
 )
-
-LIBRARY = SrRef(derive_ref("library", "SR"))
-CD: dict[str, Any] = {"userdevice": "3", "type": VbdType.CD, "mode": VbdMode.RO}
+from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY
 
 
 def installed(*hosts_with_library: int) -> Example:

@@ -41,7 +41,7 @@ from tests.support.storage import (
     vbd_created,
     vdi_created,
 )
-from tests.unit.pool_master.core.protection.host_replication.test_controller import (
+from tests.unit.pool_master.core.protection.host_replication.steps import (
     EVERY,
     THERE,
     THIRD,

@@ -17,7 +17,7 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NetworkRef, PifRef
 from tests.support.facts import HOST, HOST_2, a_pool, inventory, live_host
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.networks.test_vlans import answer, commands, record
+from tests.unit.pool_master.core.networks.interfaces import answer, commands, record
 
 BRIDGE = HostNetwork(bridge="br0", device="eth0")
 BONDED = ConnectNetwork(
@@ -90,7 +90,7 @@ def test_a_destroyed_bond_leaves_its_interfaces_free() -> None:
     example.when_called("PIF.forget", members[0]).then_apply()
 
 
-def test_what_cannot_be_bonded_is_refused() -> None:
+def test_an_invalid_bond_is_refused() -> None:
     example, storage, (first, second) = a_pool_with_free_interfaces()
     uplink = next(x.ref for x in example.pool.pifs.values() if x.currently_attached)
     example.when_called("PIF.introduce", HOST_2, "02:00:00:00:02:01").then_apply()

@@ -15,7 +15,7 @@ from pool_master.core.state.storage import Pbd, Sr
 from shared.protocol.requests.frame_filter import FRAME_FILTER, Attachment, FilterReport, GuestNic
 from shared.xenapi.refs import HostRef, PbdRef, SrRef
 from tests.support.facts import HOST
-from tests.unit.pool_master.core.devices.test_vif_plug import MAC, plugged
+from tests.unit.pool_master.core.devices.vifs import MAC, plugged
 
 
 def test_the_policy_names_exempt_vifs_and_masters() -> None:

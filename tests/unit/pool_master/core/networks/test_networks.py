@@ -25,7 +25,6 @@ from shared.xenapi.errors import (
     VmBadPowerState,
     VmRequiresNetwork,
 )
-from shared.xenapi.refs import NetworkRef, VifRef
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -40,6 +39,7 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given, request_for
+from tests.unit.pool_master.core.networks.interfaces import the_network, vif, with_vif
 
 BRIDGE = HostNetwork(
     bridge="br0", device="eth0", mac="52:54:00:00:00:01", mtu=9000, libvirt_network="lan"
@@ -53,25 +53,10 @@ def a_pool_with_a_network(*more: Any) -> Example:
     return example
 
 
-def the_network(example: Example) -> NetworkRef:
-    (network,) = example.pool.networks
-    return network
-
-
 def record(example: Example, name: str, ref: str) -> dict[str, Any]:
     tables: Any = example.pool.tables
     built: dict[str, Any] = RECORD_BUILDERS[name](example.pool, tables[name][ref])
     return built
-
-
-def with_vif(example: Example, device: str = "0", mac: str = "", vm: str = VM) -> VifRef:
-    example.when_called("VIF.create", vif(example, device, mac, vm)).then_apply()
-    return list(example.pool.vifs)[-1]
-
-
-def vif(example: Example, device: str = "0", mac: str = "", vm: str = VM) -> dict[str, Any]:
-    network = the_network(example)
-    return {"device": device, "network": network, "VM": vm, "MAC": mac, "other_config": {}}
 
 
 # --- what hosts have
@@ -90,7 +75,7 @@ def test_a_hosts_bridge_becomes_a_network_and_a_pif() -> None:
     assert record(example, "host", HOST)["PIFs"] == [ref]
 
 
-def test_a_bridge_without_an_uplink_has_a_device_of_the_name_that_clients_look_for() -> None:
+def test_a_bridge_without_an_uplink_gets_a_conventional_unused_device_name() -> None:
     """As XenServer has xenbr0 for eth0; but never the name of an interface that is there."""
     uplink = HostNetwork(bridge="br7", device="eth1")
     bridges = (*(HostNetwork(bridge=name) for name in ("lan", "virbr0", "xenbr0", "br1")), uplink)
@@ -137,7 +122,7 @@ def test_a_network_without_a_bridge_gets_the_next_free_name() -> None:
     assert bridges == ["br0", "xapi0", "xapi1"]
 
 
-def test_a_bridge_is_one_network_and_its_name_is_one_of_linux() -> None:
+def test_a_bridge_name_must_be_unique_and_valid_on_linux() -> None:
     example = a_pool_with_a_network()
 
     example.when_called("network.create", {"bridge": "br0"}).then_refused(
@@ -161,7 +146,7 @@ def test_a_bridge_is_one_network_and_its_name_is_one_of_linux() -> None:
         )
 
 
-def test_a_network_that_a_host_or_a_running_vm_has_stays() -> None:
+def test_a_network_that_a_host_or_a_running_vm_uses_cannot_be_destroyed() -> None:
     example = a_pool_with_a_network(vm_created())
     network = the_network(example)
     (pif,) = example.pool.pifs
@@ -173,7 +158,7 @@ def test_a_network_that_a_host_or_a_running_vm_has_stays() -> None:
     example.when_called("network.destroy", network).then_refused(NetworkContainsVif.code, ref)
 
 
-def test_a_network_goes_with_the_vifs_that_wait_on_it() -> None:
+def test_destroying_a_network_destroys_its_unattached_vifs() -> None:
     example = given(*a_pool(), vm_created())
     example.when_called("network.create", {"name_label": "n"}).then_apply()
     network = the_network(example)
@@ -198,14 +183,14 @@ def test_a_vif_is_seen_from_its_vm_and_its_network() -> None:
     assert (shown["device"], shown["VM"], shown["currently_attached"]) == ("3", VM, False)
 
 
-def test_an_address_is_made_from_the_vms_seed_as_xapi_makes_it() -> None:
+def test_a_mac_address_is_derived_from_the_vms_seed_as_in_xapi() -> None:
     # MD5 2 * device + 1 times, and once more for the last two octets: reckoned with openssl.
     assert generated_mac("seed", 1) == "ee:ce:60:c9:09:aa"
     # 0xfe is libvirt's own, and what xapi has instead of it is a group's.
     assert generated_mac("seed", 0) == "fa:4c:0f:30:75:c6"
 
 
-def test_made_addresses_are_local_unicast_and_differ_by_device() -> None:
+def test_generated_mac_addresses_are_local_unicast_and_differ_by_device() -> None:
     made = [generated_mac(f"seed {seed}", device) for seed in range(200) for device in range(16)]
 
     assert len(set(made)) == len(made)
@@ -214,7 +199,7 @@ def test_made_addresses_are_local_unicast_and_differ_by_device() -> None:
     assert not any(mac.startswith("fe:") for mac in made)
 
 
-def test_a_vif_without_an_address_gets_one_and_says_so() -> None:
+def test_a_vif_without_a_mac_address_gets_one_that_is_marked_as_generated() -> None:
     example = a_pool_with_a_network(vm_created())
 
     generated = record(example, "VIF", with_vif(example, "1"))
@@ -225,7 +210,7 @@ def test_a_vif_without_an_address_gets_one_and_says_so() -> None:
 
 
 @pytest.mark.parametrize("mac", ["x", "02:00:00:00:00", "01:00:00:00:00:01", "02-00-00-00-00-01"])
-def test_what_is_no_address_of_an_interface_is_refused(mac: str) -> None:
+def test_an_invalid_mac_address_is_refused(mac: str) -> None:
     example = a_pool_with_a_network(vm_created())
 
     example.when_called("VIF.create", vif(example, mac=mac)).then_refused(MacInvalid.code, mac)
@@ -237,7 +222,7 @@ def test_without_a_seed_an_address_must_be_given() -> None:
     example.when_called("VIF.create", vif(example)).then_refused(MacInvalid.code, "")
 
 
-def test_a_device_number_is_given_once_and_is_a_number() -> None:
+def test_a_device_number_must_be_unique_and_numeric() -> None:
     example = a_pool_with_a_network(vm_created())
     with_vif(example, "0", "02:00:00:00:00:01")
 
@@ -253,7 +238,7 @@ def test_a_device_number_is_given_once_and_is_a_number() -> None:
     assert tuple(allowed) == tuple(str(number) for number in range(1, 16))
 
 
-def test_a_destroyed_vm_takes_its_vifs_with_it() -> None:
+def test_destroying_a_vm_destroys_its_vifs() -> None:
     example = a_pool_with_a_network(vm_created())
     with_vif(example)
 
@@ -324,7 +309,7 @@ def two_vms_on_an_internal_network(**network: Any) -> Example:
     return example
 
 
-def test_a_network_that_no_host_has_is_made_by_the_host_on_which_its_vms_run() -> None:
+def test_an_internal_network_is_created_by_the_host_on_which_its_vms_run() -> None:
     example = two_vms_on_an_internal_network()
     assert list(example.answer("VM.get_possible_hosts", VM)) == [HOST, HOST_2]
 
@@ -355,7 +340,7 @@ def test_vms_on_an_internal_network_stay_together() -> None:
     assert example.pool.vms[OTHER_VM].scheduled_to_be_resident_on == HOST
 
 
-def test_an_internal_network_goes_where_its_vms_start_next() -> None:
+def test_an_internal_network_moves_to_the_host_where_its_vms_start_next() -> None:
     example = two_vms_on_an_internal_network()
     example.and_given(
         vm_started(nics=("02:00:00:00:00:0a",)), ev.VmHalted(vm=VM, reason="the guest powered off")
@@ -381,7 +366,7 @@ def test_a_network_that_the_pool_does_not_manage_waits_for_a_host_that_has_its_b
     assert list(example.answer("VM.get_possible_hosts", VM)) == [HOST]
 
 
-def test_a_network_that_is_assumed_to_be_everywhere_is() -> None:
+def test_a_network_that_is_assumed_to_be_shared_allows_every_host() -> None:
     example = a_pool_with_a_network(vm_created())
     with_vif(example)
     network = the_network(example)
@@ -392,7 +377,7 @@ def test_a_network_that_is_assumed_to_be_everywhere_is() -> None:
     assert list(example.answer("VM.get_possible_hosts", VM)) == [HOST, HOST_2]
 
 
-def test_no_host_makes_the_bridge_of_a_network_that_is_assumed_to_be_there() -> None:
+def test_no_host_creates_the_bridge_of_a_network_that_is_assumed_to_be_shared() -> None:
     example = two_vms_on_an_internal_network(other_config={"assume_network_is_shared": "true"})
 
     example.when(request_for("VM.start", vm=VM, start_paused=False, force=False)).then_apply()
@@ -480,7 +465,7 @@ def test_a_vif_of_a_suspended_vm_cannot_be_moved() -> None:
         (4, "DHCP", "", "", ("INVALID_VALUE", "mode", "DHCP")),
     ],
 )
-def test_an_address_that_nobody_gives_the_guest_is_refused(
+def test_configuring_a_guest_ip_address_is_refused(
     version: int, mode: str, address: str, gateway: str, refused: tuple[str, ...]
 ) -> None:
     example = a_pool_with_a_network(vm_created(other_config={"mac_seed": "seed"}))

@@ -1,19 +1,12 @@
 """VLANs: one call connects a network on all hosts, and on those that join or come back."""
 
-from typing import Any
-
 import pytest
 
-from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import network_events as nev
-from pool_master.core.reconciler.commands import plan_commands
 from shared.protocol.messages import (
-    CommandFailed,
-    CommandSucceeded,
     ConnectNetwork,
     DisconnectNetwork,
-    HostCommand,
     HostNetwork,
 )
 from shared.xenapi.enums import BondMode
@@ -43,6 +36,7 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, bind, given
+from tests.unit.pool_master.core.networks.interfaces import answer, commands, record
 
 TAG = 5
 VLAN = HostNetwork(bridge="xapi0", device="eth0", vlan=TAG, mac="52:54:00:00:00:05")
@@ -65,31 +59,6 @@ def a_pool_with_an_office(hosts: int = 2) -> tuple[Example, NetworkRef]:
 def report(example: Example, number: int, *networks: HostNetwork, is_first: bool = False) -> None:
     example.when_host_reports(
         inventory(number, networks=networks, is_first=is_first), number=number
-    ).then_apply()
-
-
-def record(example: Example, name: str, ref: str) -> dict[str, Any]:
-    tables: Any = example.pool.tables
-    built: dict[str, Any] = RECORD_BUILDERS[name](example.pool, tables[name][ref])
-    return built
-
-
-def commands(example: Example) -> dict[str, HostCommand]:
-    """What the hosts are told now."""
-    return dict(plan_commands(example.pool, list(example.pool.operations)))
-
-
-def answer(example: Example, host: str = HOST, code: str = "") -> None:
-    command, number = commands(example)[host], 1 if host == HOST else 2
-    about: Any = {
-        "command_id": command.command_id,
-        "task": command.task,
-        "vm_uuid": command.vm_uuid,
-        "incarnation": 0,
-    }
-    failed = CommandFailed(**about, code=code, parameters=("xapi0", "no VLANs"))
-    example.when_host_reports(
-        failed if code else CommandSucceeded(**about), number=number
     ).then_apply()
 
 
@@ -134,7 +103,7 @@ def test_a_vlan_can_be_named_by_its_interface() -> None:
     assert list(commands(example)) == [HOST, HOST_2]
 
 
-def test_a_host_that_joins_connects_it_too_and_one_that_has_lost_it_once_it_is_back() -> None:
+def test_a_joining_or_returning_host_connects_the_vlan() -> None:
     example, office = a_pool_with_an_office(1)
     example.when_called("pool.create_VLAN", "eth0", office, TAG).then_apply()
     answer(example)
@@ -153,7 +122,7 @@ def test_a_host_that_joins_connects_it_too_and_one_that_has_lost_it_once_it_is_b
     assert list(commands(example)) == [HOST]
 
 
-def test_a_host_that_could_not_connect_it_tries_again_when_asked() -> None:
+def test_a_host_that_could_not_connect_a_vlan_retries_on_request() -> None:
     example, office = a_pool_with_an_office(1)
     (trunk_pif,) = example.pool.pifs
     example.when_called("pool.create_VLAN", "eth0", office, TAG).then_apply()
@@ -183,7 +152,7 @@ def test_a_host_that_could_not_connect_it_tries_again_when_asked() -> None:
     example.when_called("PIF.plug", trunk_pif).then()
 
 
-def test_a_vlan_gets_the_network_s_mtu_by_unplugging_and_plugging_it() -> None:
+def test_a_vlan_gets_the_mtu_of_its_network_when_it_is_plugged_again() -> None:
     """Xen Orchestra does this when a user changes the MTU."""
     example, office = a_pool_with_an_office(1)
     example.when_called("pool.create_VLAN", "eth0", office, TAG).then_apply()
@@ -205,7 +174,7 @@ def test_a_vlan_gets_the_network_s_mtu_by_unplugging_and_plugging_it() -> None:
     )
 
 
-def test_a_host_that_is_away_and_an_interface_of_the_machine_are_not_plugged() -> None:
+def test_plug_is_refused_for_an_offline_host_and_for_a_physical_interface() -> None:
     example, office = a_pool_with_an_office(1)
     example.when_called("pool.create_VLAN", "eth0", office, TAG).then_apply()
     trunk_pif, pif = example.pool.pifs
@@ -218,7 +187,7 @@ def test_a_host_that_is_away_and_an_interface_of_the_machine_are_not_plugged() -
     example.when_called("PIF.plug", pif).then_refused(HostOffline.code, HOST)
 
 
-def test_vlan_create_ends_with_its_own_host_and_finds_done_what_another_call_did() -> None:
+def test_vlan_create_waits_only_for_its_own_host_and_accepts_an_existing_vlan() -> None:
     example, office = a_pool_with_an_office()
     first, second = example.pool.pifs
 
@@ -317,7 +286,7 @@ def test_an_invalid_vlan_is_refused() -> None:
     example.when_called(call, vlan, other, 6).then_refused(PifIsVlan.code, vlan)
 
 
-def test_a_destroyed_vlan_is_removed_from_its_host_and_comes_to_no_other() -> None:
+def test_a_destroyed_vlan_is_removed_from_its_host_and_created_on_no_other() -> None:
     example, office = a_pool_with_an_office(1)
     example.when_called("pool.create_VLAN", "eth0", office, TAG).then_apply()
     answer(example)
@@ -350,7 +319,7 @@ def test_a_vlan_stays_while_a_guest_uses_it() -> None:
     )
 
 
-def test_a_host_that_does_not_respond_connects_it_when_it_is_back() -> None:
+def test_an_unresponsive_host_connects_the_vlan_when_it_returns() -> None:
     example, office = a_pool_with_an_office()
     (_, second) = example.pool.pifs
     example.when_lost(HOST_2).then_apply()
@@ -363,7 +332,7 @@ def test_a_host_that_does_not_respond_connects_it_when_it_is_back() -> None:
 
 
 @pytest.mark.parametrize("device", ["eth0", "gone"])
-def test_a_host_that_leaves_takes_its_vlans_with_it(device: str) -> None:
+def test_removing_a_host_removes_its_vlans(device: str) -> None:
     example, office = a_pool_with_an_office(1)
     (pif,) = example.pool.pifs
     example.when_called("pool.create_VLAN", "eth0", office, TAG).then_apply()

@@ -23,15 +23,9 @@ from tests.support.controllers import context_of, run_until_stable
 from tests.support.facts import HOST, HOST_2, POOL, VM, VM_UUID, vm_started
 from tests.support.spec import Example
 from tests.support.storage import a_disk, record
-from tests.unit.pool_master.core.protection.host_replication.test_controller import (
-    EVERY,
-    go_on,
-    ordered,
-)
-from tests.unit.pool_master.core.protection.site_replication import test_recovery_site as held
-from tests.unit.pool_master.core.protection.snapshot_schedules import (
-    test_snapshot_schedules as vmss,
-)
+from tests.unit.pool_master.core.protection.host_replication.steps import EVERY, go_on, ordered
+from tests.unit.pool_master.core.protection.site_replication import replicas as held
+from tests.unit.pool_master.core.protection.snapshot_schedules import runs as vmss
 
 STORE: Final = "0f6b1c52-7d0e-4a39-9c41-52e8a7b3d6f0"
 OTHER_STORE: Final = "aaaaaaaa-7d0e-4a39-9c41-52e8a7b3d6f0"

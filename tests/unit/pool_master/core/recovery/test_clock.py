@@ -24,14 +24,12 @@ from shared.settings.definitions import SITE_REPLICA_RETENTION
 from tests.support.controllers import alerts, context_of, run_until_stable
 from tests.support.facts import HOST, VM, a_pool
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha import test_power_schedules as power
-from tests.unit.pool_master.core.ha.test_restart import ENABLED
-from tests.unit.pool_master.core.protection.host_replication import test_controller as replication
-from tests.unit.pool_master.core.protection.site_replication import test_recovery_site as held
-from tests.unit.pool_master.core.protection.snapshot_schedules import (
-    test_snapshot_schedules as snapshots,
-)
-from tests.unit.pool_master.core.rules.scheduling.test_dependencies import runs
+from tests.unit.pool_master.core.ha import power_schedules as power
+from tests.unit.pool_master.core.ha.restarts import ENABLED
+from tests.unit.pool_master.core.protection.host_replication import steps as replication
+from tests.unit.pool_master.core.protection.site_replication import replicas as held
+from tests.unit.pool_master.core.protection.snapshot_schedules import runs as snapshots
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import runs
 
 HOUR_S: Final = 3_600
 DAY_S: Final = 24 * HOUR_S
@@ -105,7 +103,7 @@ def test_every_stored_time_has_a_rule_for_steps_of_the_clock() -> None:
 # --- the hold
 
 
-def test_a_hold_is_reported_daily_and_ends_after_as_long_as_the_jump() -> None:
+def test_a_retention_hold_is_reported_daily_and_lasts_as_long_as_the_clock_jump() -> None:
     example = jump(given(*a_pool(1)), 3 * DAY_S)
     for _ in range(3):
         assert "jumped forwards by 3 days" in example.pool.record.retention_hold
@@ -171,7 +169,7 @@ def test_backups_resume_on_a_log_that_is_a_month_ahead() -> None:
     assert decide_scheduled_backup(example.pool, context_of(example.after(HOUR_S)), "") != []
 
 
-def test_a_jump_costs_no_snapshot_and_the_newest_is_the_last_made() -> None:
+def test_a_clock_jump_deletes_no_snapshot_and_the_last_created_counts_as_newest() -> None:
     example = snapshots.scheduled()
     snapshots.hours(example, 2)
     first, second = snapshots.snapshots(example)

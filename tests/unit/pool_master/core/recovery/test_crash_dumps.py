@@ -1,9 +1,8 @@
 """A crashed guest's memory is dumped if its VM says so. The guest is ended in any case."""
 
-from typing import Any, Final
+from typing import Final
 
 import pytest
-from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
@@ -12,71 +11,32 @@ from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.recovery.crashes import max_dump_size
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
-from shared.protocol import messages as says
-from shared.protocol.messages import DestroyDomain, DomainChange, DomainState, DumpDomain
-from shared.protocol.storage import DiskObservation
+from shared.protocol.messages import DestroyDomain, DomainState, DumpDomain
 from shared.xenapi.enums import OnCrashBehaviour, PowerState, VmOperation
-from shared.xenapi.refs import TaskRef, VdiRef
+from shared.xenapi.refs import VdiRef
 from tests.support.facts import (
     HOST,
     HOST_2,
     VM,
-    VM_UUID,
     a_pool,
     domain_observation,
     inventory,
     running,
 )
-from tests.support.spec import Example, Outcome, given
-from tests.support.storage import SR, SR_UUID, an_sr, pbd_ref, record, storage_observation
+from tests.support.spec import Example, given
+from tests.support.storage import SR, SR_UUID, an_sr, pbd_ref, record
+from tests.unit.pool_master.core.recovery.crashes import (
+    DESTROY,
+    POOL,
+    STANDING,
+    a_guest,
+    answered,
+    crashed,
+    ending,
+)
 
-DESTROY: Final = OnCrashBehaviour.COREDUMP_AND_DESTROY
 RESTART: Final = OnCrashBehaviour.COREDUMP_AND_RESTART
-STANDING: Final = replace(domain_observation(DomainState.CRASHED), domid=7)
 GONE: Final = domain_observation(DomainState.CRASHED, domid=-1)
-POOL: Final = "crash_dump_SR"
-
-
-def a_guest(action: OnCrashBehaviour, *plugged: int, **changes: Any) -> Example:
-    """A guest that has run for a while on the first host, and an SR for dumps that these hosts have plugged."""
-    events = [*a_pool(2), *an_sr(*(plugged or (1, 2)))]
-    example = given(*events, *running(actions_after_crash=action, **changes))
-    ref = next(iter(example.pool.pools))
-    named = ev.FieldSet(object_class="pool", ref=ref, field=POOL, value=SR)
-    return example.and_given(named).after(600)
-
-
-def crashed(example: Example, observation: says.DomainObservation = STANDING) -> Outcome:
-    change = says.DomainChanged(change=DomainChange.CRASHED, observation=observation)
-    return example.when_host_reports(change)
-
-
-def ending(example: Example) -> TaskRef:
-    """The task of the operation that ends the guest."""
-    ((task, operation),) = example.pool.in_flight(Operation).items()
-    assert operation.kind is VmOperation.HARD_SHUTDOWN
-    return task
-
-
-def answered(example: Example, *, code: str = "", parameters: tuple[str, ...] = ()) -> Outcome:
-    """The host says that it has done what the operation in flight wants now, or not."""
-    operation = example.pool.in_flight(Operation)[ending(example)]
-    words: dict[str, Any] = {
-        "command_id": f"{operation.task}/{operation.step}",
-        "task": operation.task,
-        "vm_uuid": VM_UUID,
-        "incarnation": 1,
-    }
-    if code:
-        failed = says.CommandFailed(**words, code=code, parameters=parameters, observation=STANDING)
-        return example.when_host_reports(failed)
-    images = [x.location for x in example.pool.vdis.values()]
-    disks = [DiskObservation(location=x, virtual_size=9, physical_utilisation=9) for x in images]
-    is_dump = operation.step == 0
-    observation = STANDING if is_dump else None
-    storage = storage_observation(*disks) if is_dump else None
-    done = says.CommandSucceeded(**words, observation=observation, storage=storage)
-    return example.when_host_reports(done)
 
 
 def the_dump(example: Example) -> VdiRef:
@@ -112,7 +72,7 @@ def test_a_crashed_guest_is_dumped_then_ended_then_started_again() -> None:
     assert record(example, "VM", VM)["crash_dumps"] == [dump]
 
 
-def test_one_that_is_to_be_destroyed_is_only_ended() -> None:
+def test_a_crashed_guest_that_is_set_to_be_destroyed_is_not_restarted() -> None:
     example = answered(crashed(a_guest(DESTROY)).then_apply()).then_apply()
     task = ending(example)
     answered(example).then(
@@ -121,7 +81,7 @@ def test_one_that_is_to_be_destroyed_is_only_ended() -> None:
     )
 
 
-def test_one_that_crashed_just_after_its_boot_is_dumped_and_not_restarted() -> None:
+def test_a_guest_that_crashed_just_after_its_boot_is_dumped_and_not_restarted() -> None:
     example = given(*a_pool(2), *an_sr(1, 2), *running(actions_after_crash=RESTART))
     ref = next(iter(example.pool.pools))
     example.and_given(ev.FieldSet(object_class="pool", ref=ref, field=POOL, value=SR))
@@ -131,7 +91,7 @@ def test_one_that_crashed_just_after_its_boot_is_dumped_and_not_restarted() -> N
 
 
 @pytest.mark.parametrize("action", [DESTROY, RESTART])
-def test_a_dump_that_fails_is_told_and_leaves_nothing_and_the_guest_is_ended(
+def test_a_failed_dump_is_reported_and_removed_and_the_guest_is_ended(
     action: OnCrashBehaviour,
 ) -> None:
     example = crashed(a_guest(action)).then_apply()
@@ -148,7 +108,7 @@ def test_a_dump_that_fails_is_told_and_leaves_nothing_and_the_guest_is_ended(
     )
 
 
-def test_without_an_sr_for_dumps_it_is_told_and_the_guest_is_ended() -> None:
+def test_a_missing_dump_sr_is_reported_and_the_guest_is_ended() -> None:
     example = crashed(a_guest(RESTART, 2)).then_apply()
     failed = [x.event for x in example.log if isinstance(x.event, sev.CrashdumpFailed)]
     assert failed == [sev.CrashdumpFailed(vm=VM, error_info=("VM_NO_CRASHDUMP_SR", VM))]
@@ -188,7 +148,7 @@ def test_a_crash_that_was_missed_is_found_by_the_inventory() -> None:
 
 
 @pytest.mark.parametrize("is_well", [True, False])
-def test_a_crash_that_the_end_of_another_operation_shows_is_not_missed(is_well: bool) -> None:
+def test_a_crash_is_detected_from_the_result_of_another_operation(is_well: bool) -> None:
     example = a_guest(DESTROY).when_called("VM.send_sysrq", VM, "c").then_apply()
     crashed(example).then()
     if is_well:
@@ -221,7 +181,7 @@ def test_a_crashdump_is_destroyed_with_its_vdi() -> None:
     example.when_called("crashdump.destroy", dump).then_refused("HANDLE_INVALID", "crashdump", dump)
 
 
-def test_a_destroyed_vm_leaves_the_disk_of_its_dump_as_all_its_disks() -> None:
+def test_destroying_a_vm_keeps_the_vdi_of_its_crash_dump() -> None:
     example = finished().when_called("VM.destroy", VM).then_apply()
     assert list(example.pool.crashdumps) == []
     assert record(example, "VDI", the_dump(example))["crash_dumps"] == []

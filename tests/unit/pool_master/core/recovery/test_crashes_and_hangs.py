@@ -22,7 +22,7 @@ from tests.support.facts import (
     running,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.recovery.test_guest_loops import finish_start
+from tests.unit.pool_master.core.recovery.crashes import finish_start
 from vmpool.client.vm_record import vm_record
 
 SILENT, RESPONDS = "VM_GUEST_AGENT_UNRESPONSIVE", "VM_GUEST_AGENT_RECOVERED"

@@ -16,7 +16,7 @@ from tests.support.controllers import alerts, context_of, run_until_stable
 from tests.support.facts import HOST, HOST_2, HOST_3, MASTER, a_pool
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vbd_created, vdi_created
-from tests.unit.pool_master.core.ha.test_restart import (
+from tests.unit.pool_master.core.ha.restarts import (
     BEST_EFFORT,
     ENABLED,
     a_loss,
@@ -26,7 +26,7 @@ from tests.unit.pool_master.core.ha.test_restart import (
     started_there,
     vm_ref,
 )
-from tests.unit.pool_master.core.rules.scheduling.test_dependencies import uuid
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import uuid
 
 ERP: Final = vm_ref("erp")
 BLOCKED: Final = {VmOperation.START: "ask first"}

@@ -10,7 +10,6 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import CrashdumpFailed
 from pool_master.core.recovery.crashes import CRASH_LOOP_WINDOW_S, DUMPS_MAX
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.state.task import Operation
 from shared.protocol import messages as says
 from shared.protocol.guest_limits import RESTARTS
 from shared.protocol.messages import DomainChange, DomainState
@@ -26,28 +25,14 @@ from tests.support.facts import (
     running,
     vm_started,
 )
-from tests.support.spec import Example, given
-from tests.unit.pool_master.core.recovery.test_crash_dumps import (
+from tests.support.spec import given
+from tests.unit.pool_master.core.recovery.crashes import (
     DESTROY,
     a_guest,
     answered,
     crashed,
+    finish_start,
 )
-
-
-def finish_start(example: Example) -> bool:
-    """Let the host start the VM if the pool has requested that, and return whether it has."""
-    for start in example.pool.in_flight(Operation).values():
-        done = says.CommandSucceeded(
-            command_id=start.command_id,
-            task=start.task,
-            vm_uuid=VM_UUID,
-            incarnation=start.incarnation,
-            observation=domain_observation(incarnation=start.incarnation),
-        )
-        example.when_host_reports(done).then_apply()
-        return True
-    return False
 
 
 @pytest.mark.parametrize(

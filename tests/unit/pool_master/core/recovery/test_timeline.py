@@ -11,7 +11,7 @@ from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.with_changes import with_changes
 from tests.support.facts import HOST, HOST_2, a_pool, host_described, inventory
 from tests.support.spec import given
-from tests.unit.pool_master.core.ha.test_restart import (
+from tests.unit.pool_master.core.ha.restarts import (
     ENABLED,
     NO_ROOM,
     guest,

@@ -18,12 +18,7 @@ from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import HOST, POOL, VM, a_pool, domain_changed, vm_created, vm_started
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, pbd_ref, vbd_created, vdi_created
-from tests.unit.pool_master.core.ha.test_restart import (
-    ENABLED,
-    PROTECTED,
-    guest,
-    started_there,
-)
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED, guest, started_there
 
 
 def after(example: Example, seconds: float) -> list[str]:

@@ -11,11 +11,8 @@ from pool_master.core.ha import planner
 from pool_master.core.ha.planner import layout_of, plan_exists
 from pool_master.core.log import events as ev
 from pool_master.core.maintenance import evacuation_steps
-from pool_master.core.maintenance.evacuation_steps import decide_evacuations
-from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.recovery import power_schedules, restarts
-from pool_master.core.recovery.power_schedules import decide_power_schedules
-from pool_master.core.recovery.restarts import STORM_STARTS_MAX, decide_restarts
+from pool_master.core.recovery.restarts import STORM_STARTS_MAX
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState, VmOperation
@@ -24,7 +21,6 @@ from tests.support.facts import (
     GIB,
     HOST,
     HOST_2,
-    MASTER,
     a_pool,
     host_described,
     host_ref,
@@ -32,39 +28,13 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_restart import (
-    ENABLED,
-    a_loss,
-    guest,
-    memory,
-    started_there,
-    vm_ref,
-)
-from tests.unit.pool_master.core.rules.scheduling.test_dependencies import after_power_failure, runs
+from tests.unit.pool_master.core.ha.restarts import ENABLED, a_loss, guest, memory, vm_ref
+from tests.unit.pool_master.core.recovery.controller_steps import busy, finish_operations, protected
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import after_power_failure, runs
 
 MINUTE_S: Final = 60
 HUGE: Final = 10**12
 STOP_AT_13: Final = {"stop-at": "13:00"}
-
-
-def protected(name: str, *arguments: Any, **config: Any) -> list[ev.Event]:
-    return guest(name, *arguments, name_label=name, **config)
-
-
-def busy(example: Example) -> list[str]:
-    """Run the controllers, and return the names of the VMs that have an operation in flight."""
-    for decide in (decide_power_schedules, decide_restarts, decide_evacuations, decide_returns) * 2:
-        example.record(decide(example.pool, context_of(example)), MASTER)
-    return sorted(x.config.name_label for x in example.guests.values() if x.current_operations)
-
-
-def finish_operations(example: Example) -> None:
-    for vm in example.guests.values():
-        if vm.current_operations and vm.power_state is PowerState.HALTED:
-            started_there(example, vm.ref)
-        elif vm.current_operations:
-            (task,) = vm.current_operations
-            example.record([ev.VmHalted(vm=vm.ref, reason="x"), ev.TaskSucceeded(task=task)])
 
 
 def minutes_until_all(example: Example, state: PowerState) -> int:

@@ -37,6 +37,7 @@ from tests.support.storage import (
     pbd_ref,
     record,
     vdi_created,
+    vdi_record,
 )
 
 MASTER: Final = ev.Actor(ev.ActorKind.MASTER, "master1")
@@ -57,7 +58,7 @@ SR_CREATE: tuple[Any, ...] = (
 )
 
 
-def test_an_sr_is_in_the_log_when_its_host_can_use_it_and_then_spreads() -> None:
+def test_an_sr_is_recorded_once_its_host_has_attached_it_and_then_other_hosts_attach_it() -> None:
     example = given(*a_pool(2)).when_called("SR.create", *SR_CREATE).then_apply()
     assert list(example.pool.srs) == []
     action = action_of(example, 1)
@@ -113,7 +114,7 @@ def test_a_plugged_sr_is_neither_forgotten_nor_destroyed() -> None:
     example.when_called("SR.destroy", SR).then_refused("SR_HAS_PBD", SR)
 
 
-def test_an_unplugged_sr_is_forgotten_with_what_was_known_of_it() -> None:
+def test_an_unplugged_sr_is_forgotten_with_its_dependent_records() -> None:
     example = a_disk(hosts=1).and_given(sev.PbdDetached(pbd=pbd_ref(1)))
     example.when_called("SR.destroy", SR).then_refused("SR_NOT_EMPTY")
     example = example.when_called("SR.forget", SR).then(sev.SrForgotten(sr=SR))
@@ -122,7 +123,7 @@ def test_an_unplugged_sr_is_forgotten_with_what_was_known_of_it() -> None:
     assert list(example.pool.links) == [("host.host_CPUs", HOST)]
 
 
-def test_an_sr_is_destroyed_by_a_host_that_knows_it() -> None:
+def test_an_sr_is_destroyed_by_a_host_with_a_pbd_for_it() -> None:
     example = given(*a_pool(1), *an_sr(1), sev.PbdDetached(pbd=pbd_ref(1)))
     example = example.when_called("SR.destroy", SR).then_apply()
     assert action_of(example, 1) == DetachStorage(
@@ -139,7 +140,7 @@ def test_nothing_begins_on_a_host_from_the_moment_its_pbd_is_unplugged() -> None
     assert example.pool.pbds[pbd_ref(1)].currently_attached
 
 
-def test_a_pbd_is_not_unplugged_under_a_guest() -> None:
+def test_a_pbd_is_not_unplugged_while_a_guest_uses_it() -> None:
     example = a_disk(vm_started())
     example.when_called("PBD.unplug", pbd_ref(1)).then_refused("VDI_IN_USE", VDI, "unplug")
     example.when_called("PBD.unplug", pbd_ref(2)).then_apply()
@@ -158,7 +159,7 @@ def test_a_shared_sr_is_under_the_same_path_on_every_host() -> None:
     )
 
 
-def test_a_scan_marks_what_is_not_there_any_more() -> None:
+def test_a_scan_marks_missing_disks() -> None:
     example = a_disk(hosts=1).when_called("SR.scan", SR).then_apply()
     example = host_succeeded(example, 1).then_apply()
     assert record(example, "VDI", VDI)["missing"]
@@ -174,11 +175,6 @@ def test_a_scan_marks_what_is_not_there_any_more() -> None:
 # --- disks
 
 
-def vdi_record(**changes: Any) -> dict[str, Any]:
-    values = {"SR": SR, "virtual_size": str(GIB), "name_label": "disk", "type": "user"}
-    return {**values, "sharable": False, "read_only": False, "other_config": {}, **changes}
-
-
 @pytest.mark.parametrize(("code", "is_unknown"), [("HOST_NOT_LIVE", True), ("SR_FULL", False)])
 def test_a_host_scans_the_sr_after_losing_its_lease_during_an_operation(
     code: str, is_unknown: bool
@@ -189,7 +185,7 @@ def test_a_host_scans_the_sr_after_losing_its_lease_during_an_operation(
     assert has_pending_scans(example.pool) is is_unknown
 
 
-def test_a_disk_is_in_the_log_when_it_is_whole() -> None:
+def test_a_disk_is_recorded_only_when_it_is_complete() -> None:
     example = given(*a_pool(1), *an_sr(1)).when_called("VDI.create", vdi_record()).then_apply()
     assert not example.pool.vdis
     assert record(example, "SR", SR)["current_operations"] == {task(1): "vdi_create"}
@@ -258,7 +254,7 @@ def test_an_invalid_disk_is_refused(wrong: Any, refusal: Any) -> None:
     example.when_called("VDI.create", vdi_record(**wrong)).then_refused(*refusal)
 
 
-def test_a_lost_host_fails_what_it_was_to_do_with_storage_exactly_once() -> None:
+def test_the_storage_operations_of_a_lost_host_fail_exactly_once() -> None:
     example = given(*a_pool(1), *an_sr(1)).when_called("VDI.create", vdi_record()).then_apply()
     example = example.when_lost().then(
         ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
@@ -321,7 +317,7 @@ def test_a_disk_grows_and_never_shrinks() -> None:
 
 
 @pytest.mark.parametrize("method", ["resize", "resize_online"])
-def test_a_disk_grows_under_its_guest_where_the_host_can_do_that(method: str) -> None:
+def test_a_disk_is_resized_online_if_the_host_supports_it(method: str) -> None:
     able = host_described(1, capabilities=(LIVE_RESIZE_CAPABILITY,))
     example = a_disk(able, vm_started(), hosts=1)
     assert method in record(example, "VDI", VDI)["allowed_operations"]
@@ -341,7 +337,7 @@ def test_a_disk_grows_under_its_guest_where_the_host_can_do_that(method: str) ->
         ("VDI.resize", (str(2 * GIB),), "resize"),
     ],
 )
-def test_a_disk_that_a_guest_has_is_left_alone_and_says_so(
+def test_operations_on_a_disk_in_use_are_refused_and_not_advertised(
     method: str, arguments: tuple[Any, ...], word: str
 ) -> None:
     example = a_disk(vm_started())

@@ -32,7 +32,7 @@ from tests.support.facts import (
     running,
     task,
 )
-from tests.support.spec import Example, Outcome, given
+from tests.support.spec import Example, given
 from tests.support.storage import (
     SR,
     SR_UUID,
@@ -43,9 +43,9 @@ from tests.support.storage import (
     storage_observation,
     vbd_record,
 )
+from tests.unit.pool_master.core.storage.suspend_images import FILE, saved
 
 IMAGE: Final = VdiRef(derive_ref("c1", "suspend_VDI"))
-FILE: Final = f"{derive('c1', 'suspend_VDI')}.raw"
 STANDING: Final = domain_observation(DomainState.PAUSED, incarnation=2, domid=9)
 OTHER_SR: Final = SrRef(derive_ref("other", "SR"))
 DEFAULT: Final = ev.FieldSet(
@@ -56,20 +56,6 @@ DEFAULT: Final = ev.FieldSet(
 def a_guest(*plugged: int, **changes: Any) -> Example:
     """Two hosts, a guest that runs on the first, and an SR that is for images, plugged on these."""
     return given(*a_pool(2), *an_sr(*(plugged or (1, 2))), DEFAULT, *running(**changes))
-
-
-def saved(example: Example, number: int = 1) -> Outcome:
-    """The host says that it has saved the guest."""
-    disk = DiskObservation(location=FILE, virtual_size=99, physical_utilisation=9, format="raw")
-    operation = example.operation(number)
-    body = says.CommandSucceeded(
-        command_id=f"{operation.task}/0",
-        task=operation.task,
-        vm_uuid=VM_UUID,
-        incarnation=1,
-        storage=storage_observation(disk),
-    )
-    return example.when_host_reports(body)
 
 
 def suspended(*plugged: int, **changes: Any) -> Example:
@@ -124,7 +110,7 @@ def test_the_vdi_exists_from_acceptance_and_is_assigned_once_saved() -> None:
 
 
 @pytest.mark.parametrize("named", ["VM", "pool", "pool's default", "host", "nobody"])
-def test_the_sr_is_the_first_that_is_named_for_it_and_plugged(named: str) -> None:
+def test_the_first_configured_suspend_sr_that_is_plugged_is_used(named: str) -> None:
     unplugged = an_sr(2, sr=OTHER_SR)
     here = {"VM": 0, "pool": 1, "pool's default": 2, "host": 3, "nobody": 9}[named]
     pool = derive_ref("pool", "pool")
@@ -161,7 +147,7 @@ def test_a_suspend_that_failed_leaves_no_vdi() -> None:
     assert IMAGE not in example.pool.vdis
 
 
-def test_what_a_host_that_died_has_written_is_removed_by_another() -> None:
+def test_the_image_of_a_dead_host_is_removed_by_another_host() -> None:
     example = a_guest().when_called("VM.suspend", VM).then_apply()
     example = example.when_lost().then_apply()
     host, action = removal(example)
@@ -181,7 +167,7 @@ def test_a_returning_host_removes_its_image_if_no_other_host_could() -> None:
     assert IMAGE not in removed(example).pool.vdis
 
 
-def test_a_scan_begins_the_removal_of_what_nobody_could_remove() -> None:
+def test_a_scan_starts_the_removal_of_an_image_that_no_host_could_remove() -> None:
     example = suspended(1)
     example = example.and_given(
         sev.PbdDetached(pbd=pbd_ref(1)),
@@ -195,7 +181,7 @@ def test_a_scan_begins_the_removal_of_what_nobody_could_remove() -> None:
     assert host == HOST
 
 
-def test_a_resume_reads_it_and_removes_it_when_the_guest_runs() -> None:
+def test_a_resume_reads_the_image_and_removes_it_when_the_guest_runs() -> None:
     example = suspended()
     example = example.when_called("VM.resume_on", VM, HOST_2, False, True).then_apply()
     operation = next(iter(example.pool.in_flight(Operation).values()))
@@ -217,7 +203,7 @@ def test_a_resume_reads_it_and_removes_it_when_the_guest_runs() -> None:
     assert IMAGE not in removed(example).pool.vdis
 
 
-def test_a_resume_that_failed_keeps_it() -> None:
+def test_a_failed_resume_keeps_the_image() -> None:
     example = suspended()
     example = example.when_called("VM.resume_on", VM, HOST_2, False, True).then_apply()
     number = _number(next(iter(example.pool.operations)))
@@ -234,7 +220,7 @@ def _number(wanted: str) -> int:
     return next(number for number in range(1, 20) if task(number) == wanted)
 
 
-def test_a_host_that_dies_after_the_log_has_the_guest_leaves_no_image_behind() -> None:
+def test_a_host_that_dies_after_a_recorded_resume_leaves_no_image_behind() -> None:
     example = suspended()
     example = example.when_called("VM.resume_on", VM, HOST_2, False, True).then_apply()
     number = _number(next(iter(example.pool.operations)))
@@ -244,7 +230,7 @@ def test_a_host_that_dies_after_the_log_has_the_guest_leaves_no_image_behind() -
     assert host == HOST
 
 
-def test_only_a_host_that_has_its_sr_resumes_it() -> None:
+def test_only_a_host_with_the_sr_of_the_image_resumes_the_vm() -> None:
     example = suspended(1)
     example.when_called("VM.resume_on", VM, HOST_2, False, True).then_refused(
         "VM_REQUIRES_SR", VM, SR
@@ -255,7 +241,7 @@ def test_only_a_host_that_has_its_sr_resumes_it() -> None:
 
 
 @pytest.mark.parametrize("method", ["hard_shutdown", "shutdown", "destroy", "power_state_reset"])
-def test_the_end_of_the_suspended_vm_is_the_end_of_its_vdi(method: str) -> None:
+def test_discarding_a_suspended_vm_deletes_its_suspend_vdi(method: str) -> None:
     example = suspended().when_called(f"VM.{method}", VM).then_apply()
     assert not example.pool.in_flight(Operation)
     removal(example)
@@ -265,7 +251,7 @@ def test_the_end_of_the_suspended_vm_is_the_end_of_its_vdi(method: str) -> None:
     assert IMAGE not in removed(example).pool.vdis
 
 
-def test_it_is_halted_even_where_nobody_can_reach_its_memory() -> None:
+def test_a_suspended_vm_can_be_halted_although_no_host_can_reach_its_image() -> None:
     example = suspended(1).when_lost().then_apply()
     example = example.when_called("VM.hard_shutdown", VM).then_apply()
     assert example.vm().power_state is PowerState.HALTED
@@ -286,7 +272,7 @@ def test_an_image_in_the_hosts_suspend_directory_is_deleted_too(method: str) -> 
 
 
 @pytest.mark.parametrize("method", ["destroy", "clone", "copy", "snapshot", "resize"])
-def test_nothing_is_done_to_a_vdi_with_a_guests_memory(method: str) -> None:
+def test_operations_on_a_suspend_vdi_are_refused(method: str) -> None:
     example = suspended()
     more: dict[str, tuple[object, ...]] = {
         "clone": ({},),
@@ -306,14 +292,14 @@ def test_a_pbd_is_not_unplugged_while_memory_is_written_to_its_sr() -> None:
     example.when_called("PBD.unplug", pbd_ref(1)).then_refused("VDI_IN_USE", IMAGE, "unplug")
 
 
-def test_a_scan_does_not_miss_what_is_being_written() -> None:
+def test_a_scan_does_not_mark_an_image_that_is_being_written_as_missing() -> None:
     example = a_guest(1).when_called("VM.suspend", VM).then_apply()
     example = example.when_called("SR.scan", SR).then_apply()
     example = host_succeeded(example, 2).then_apply()
     assert not record(example, "VDI", IMAGE)["missing"]
 
 
-def test_a_vm_whose_sr_was_forgotten_says_that_its_memory_is_gone() -> None:
+def test_a_vm_whose_sr_was_forgotten_reports_that_its_image_is_missing() -> None:
     example = suspended().and_given(sev.SrForgotten(sr=SR))
     assert record(example, "VM", VM)["suspend_VDI"] == NULL_VDI
     example.when_called("VM.resume", VM, False, True).then_refused(
@@ -323,7 +309,7 @@ def test_a_vm_whose_sr_was_forgotten_says_that_its_memory_is_gone() -> None:
     assert example.vm().power_state is PowerState.HALTED
 
 
-def test_a_vdi_of_that_type_that_a_user_made_is_the_users() -> None:
+def test_a_suspend_vdi_that_a_user_created_is_not_deleted() -> None:
     config = VdiConfig(SR=SR, virtual_size=1, type=VdiType.SUSPEND)
     uuid = derive("users", "VDI")
     made = sev.VdiCreated(vdi=IMAGE, uuid=uuid, config=config, location="x.raw", format="raw")

@@ -40,7 +40,7 @@ from tests.support.facts import (
     running,
 )
 from tests.support.spec import Example, bind, given
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, begun, look, memory
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED, begun, look, memory
 
 CAPABILITIES: Final = (HOTPLUG,)
 PLATFORM: Final = {"hardware-version": "2"}

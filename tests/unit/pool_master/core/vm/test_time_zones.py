@@ -20,15 +20,15 @@ from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import POOL, VM, a_pool
 from tests.support.spec import Example, given
 from tests.support.storage import a_disk, record
-from tests.unit.pool_master.core.ha.test_power_schedules import acting
-from tests.unit.pool_master.core.protection.backup import test_backups as backups
-from tests.unit.pool_master.core.protection.snapshot_schedules.test_snapshot_schedules import (
+from tests.unit.pool_master.core.ha.power_schedules import acting
+from tests.unit.pool_master.core.protection.backup import schedules as backups
+from tests.unit.pool_master.core.protection.snapshot_schedules.runs import (
     HOURLY,
     VMSS,
     snapshots,
     work,
 )
-from tests.unit.pool_master.core.rules.scheduling.test_dependencies import halted, runs
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import halted, runs
 
 BERLIN: Final = "Europe/Berlin"
 NIGHTLY: Final = HOURLY | {"frequency": "daily", "schedule": {"hour": "2", "min": "30"}}

@@ -1,52 +1,13 @@
 """A session does only what its role allows."""
 
-import asyncio
-from types import SimpleNamespace
-from typing import Any, cast
-
 import pytest
 
-from pool_master.shell.api.dispatch import Api
-from pool_master.shell.api.shell_calls import ShellCalls
-from pool_master.shell.http.calls import Call, Failure, Success
+from pool_master.shell.http.calls import Failure, Success
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.peers import Remote
-from pool_master.shell.sessions.accounts import User
-from pool_master.shell.sessions.sessions import Sessions
-from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionInvalid
-from tests.support.facts import VM, a_pool, vm_created
-from tests.support.spec import given
-
-PEER = Remote(address="192.0.2.9")
-
-
-USERS = {
-    "rita": User.with_password("rita", "secret", Role.READ_ONLY),
-    "root": User.with_password("root", "secret"),
-}
-
-
-class Leader:
-    """An API that leads, on a pool with one VM."""
-
-    def __init__(self) -> None:
-        self.sessions = Sessions(USERS)
-        self.api = Api(
-            self.sessions, ShellCalls(self.sessions, cast("Any", None), cast("Any", None))
-        )
-        pool = given(*a_pool(1), vm_created()).pool
-        self.writer: Any = SimpleNamespace(
-            pool=pool, is_open=True, enqueue=lambda _: asyncio.Future()
-        )
-        services = SimpleNamespace(writer=self.writer, is_current=lambda: True)
-        self.api.leader.services = cast("Any", services)
-
-    async def log_in(self, name: str) -> str:
-        return await self.sessions.login(name, "secret", "", peer=PEER, writer=self.writer)
-
-    async def call(self, method: str, *parameters: Any) -> Success | Failure:
-        return await self.api.call(Call(method=method, parameters=list(parameters)), PEER)
+from tests.support.facts import VM
+from tests.unit.pool_master.shell.api.callers import PEER, Leader
 
 
 @pytest.mark.parametrize("prefix", ["", "Async."])

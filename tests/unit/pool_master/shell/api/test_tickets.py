@@ -2,22 +2,20 @@
 
 import pytest
 
-from pool_master.core.api.accounts.session import Session
 from pool_master.core.cross_pool.migrate_send import MigrateReceive
 from pool_master.core.log.network_events import NetworkCreated
 from pool_master.core.state.network import NetworkConfig
 from pool_master.shell.api.tickets import Tickets
-from shared.xenapi.enums import Role
 from shared.xenapi.errors import HandleInvalid
-from shared.xenapi.refs import NULL, NetworkRef, SessionRef
+from shared.xenapi.refs import NULL, NetworkRef
 from tests.support.facts import HOST, a_pool
 from tests.support.spec import given
+from tests.unit.pool_master.shell.api.callers import SESSION
 
 ASKED = MigrateReceive(host=HOST, network=NetworkRef(NULL))
-SESSION = Session(ref=SessionRef(NULL), uuid="1", role=Role.POOL_ADMIN)
 
 
-async def test_a_pool_without_networks_receives_vms_and_one_with_networks_wants_one_named() -> None:
+async def test_migrate_receive_requires_a_network_only_if_the_pool_has_networks() -> None:
     bare = given(*a_pool(1)).pool
     assert not bare.networks
     assert Tickets().issue(bare, ASKED, SESSION, ())["host"] == HOST

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any, cast
 
 import pytest
-from starlette.requests import Request
 
 from pool_master.shell.http.calls import Failure, Success
 from pool_master.shell.http.peers import peer_of
@@ -14,15 +13,7 @@ from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.sessions import sessions
 from pool_master.shell.transfers.access import TransferAccess
 from shared.limits.quotas import EVENT_WAITS, POOL, SESSIONS, TRANSFERS, ServerBusy
-from tests.unit.pool_master.shell.api.test_roles import USERS, Leader
-
-MASTER, ELSEWHERE = "192.0.2.1", "192.0.2.9"
-
-
-def request_from(address: str, session: str = "") -> Request:
-    scope = {"type": "http", "method": "PUT", "path": "/import", "headers": []}
-    ends = {"client": (address, 1), "server": (MASTER, 443)}
-    return Request({**scope, **ends, "query_string": f"session_id={session}".encode()})
+from tests.unit.pool_master.shell.api.callers import ELSEWHERE, MASTER, USERS, Leader, request_from
 
 
 async def log_in(leader: Leader, name: str, address: str) -> str:

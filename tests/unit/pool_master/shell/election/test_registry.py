@@ -1,8 +1,7 @@
 """During a rolling update, a master may lead only if all live masters can read its log."""
 
 import asyncio
-import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
@@ -11,31 +10,9 @@ from pool_master.core.log.hash_chain import FIRST_FORMAT
 from pool_master.shell.election.registry import (
     ANNOUNCE_INTERVAL_S,
     LIVENESS_TIMEOUT_S,
-    MasterEntry,
     MasterRegistry,
 )
-from shared.messaging.topics import Topics
-from vmpool.simulator.memory.broker import MemoryBroker
-from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
-from vmpool.simulator.world.virtual_time import run_virtual
-
-BUCKET = Topics("sim").leader_bucket
-
-
-def on_one_key(story: Callable[[Callable[[str, int], MasterRegistry]], Awaitable[None]]) -> None:
-    """Tell a story with rosters of masters, by name and format."""
-
-    async def tell() -> None:
-        broker = MemoryBroker(random.Random(1))
-        broker.ensure_streams(Topics("sim"))
-
-        def master_registry(name: str, reads: int) -> MasterRegistry:
-            key = MemoryKeyValue(MemoryBus(broker, name), BUCKET, "masters")
-            return MasterRegistry(key, MasterEntry(name=name, address=name, reads=reads))
-
-        await story(master_registry)
-
-    run_virtual(tell())
+from tests.unit.pool_master.shell.election.registries import on_one_key
 
 
 def test_a_newer_master_waits_until_no_older_one_lives() -> None:

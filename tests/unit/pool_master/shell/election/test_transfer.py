@@ -14,7 +14,7 @@ from pool_master.shell.election.registry import ANNOUNCE_INTERVAL_S, MasterRegis
 from pool_master.shell.election.transfer import TRANSFER_DRAIN_TIMEOUT_S, LeadershipTransfer
 from shared.messaging.topics import Topics
 from shared.xenapi.errors import HaAbortNewMaster
-from tests.unit.pool_master.shell.election.test_registry import on_one_key
+from tests.unit.pool_master.shell.election.registries import on_one_key
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
 

@@ -32,21 +32,16 @@ from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionAuthenticationFailed
 from shared.xenapi.refs import SubjectRef, derive
 from tests.support.spec import Example, given
-
-HERE, THERE = "192.0.2.7", "198.51.100.9"
-# The hash of "correct horse", with obsolete parameters.
-OLD_HASH: Final = (
-    "$scrypt$ln=4,r=8,p=1$AAECAwQFBgcICQoLDA0ODw==$Q7EcH175P/kcU7JE2HRU+qTRrq/BS6UbCRYPdBaC5y8="
+from tests.unit.pool_master.shell.sessions.subjects import (
+    HERE,
+    OLD_HASH,
+    THERE,
+    TOKEN,
+    UUID,
+    subject,
 )
-UUID: Final = derive("ci", "subject")
-TOKEN: Final = new_token(UUID)
+
 NOW: Final = EPOCH + timedelta(days=20_000)
-
-
-def subject(name: str, **more: Any) -> Event:
-    named = {"subject": SubjectRef(f"OpaqueRef:{name}"), "uuid": name, "roles": (Role.VM_ADMIN,)}
-    config = SubjectConfig(subject_identifier=name)
-    return sev.SubjectCreated(**{**named, "config": config, **more})
 
 
 def of_kind(name: str, *, is_group: bool) -> Event:
@@ -214,7 +209,7 @@ async def test_cross_site_requests_have_their_own_rate_limit(
     assert found.role is Role.POOL_ADMIN
 
 
-def test_a_password_is_known_by_its_hash_alone() -> None:
+def test_a_password_is_verified_against_its_hash() -> None:
     hashed = hash_password("correct horse")
     assert verify_password("correct horse", hashed)
     assert not verify_password("correct hors", hashed)
@@ -236,7 +231,7 @@ def test_guesses_from_many_addresses_are_limited_for_their_user_alone() -> None:
     assert limits.retry_after_s("anna", "203.0.113.1", USER_LIMIT.interval_s) == 0
 
 
-def test_an_attacker_has_one_ipv6_network_and_not_its_addresses() -> None:
+def test_ipv6_clients_are_rate_limited_by_network_and_not_by_address() -> None:
     limits = LoginRateLimiter()
     for number in range(ADDRESS_LIMIT.burst):
         limits.record_failure("", f"2001:db8::{number:x}", 0.0)

@@ -19,7 +19,7 @@ from pool_master.shell.sessions.rate_limits import ADDRESS_LIMIT, RateLimit
 from shared.xenapi.errors import SessionAuthenticationFailed
 from tests.support.logins import LoginPool
 from tests.support.spec import given
-from tests.unit.pool_master.shell.sessions.test_accounts import HERE, OLD_HASH, THERE, subject
+from tests.unit.pool_master.shell.sessions.subjects import HERE, OLD_HASH, THERE, subject
 
 WIDE_ANNA = "\N{FULLWIDTH LATIN SMALL LETTER A}nna"
 

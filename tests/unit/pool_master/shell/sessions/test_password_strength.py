@@ -9,7 +9,7 @@ import zxcvbn.matching
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.password_strength import ADVICE, password_weakness
 from tests.support.logins import LoginPool
-from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, subject
+from tests.unit.pool_master.shell.sessions.subjects import OLD_HASH, subject
 from vmpool.cli.up.options import UpError, UpOptions, validate_options
 from vmpool.machine.doctor.passwords import check_passwords
 

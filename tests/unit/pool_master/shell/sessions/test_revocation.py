@@ -22,8 +22,8 @@ from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionInvalid
 from shared.xenapi.refs import SubjectRef, VdiRef, role_ref
 from tests.support.logins import PEER, LoginPool
-from tests.unit.pool_master.shell.api.test_user_quotas import request_from
-from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, TOKEN, UUID, subject
+from tests.unit.pool_master.shell.api.callers import request_from
+from tests.unit.pool_master.shell.sessions.subjects import OLD_HASH, TOKEN, UUID, subject
 
 PASSWORD: Final = "correct horse"
 ANNA: Final = SubjectRef("OpaqueRef:anna")

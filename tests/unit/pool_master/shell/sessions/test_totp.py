@@ -24,7 +24,7 @@ from pool_master.shell.sessions.totp import FAILURE_BURST, FAILURE_INTERVAL_S, S
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import XenApiError
 from tests.support.logins import PEER, LoginPool, empty_store
-from tests.unit.pool_master.shell.sessions.test_accounts import OLD_HASH, TOKEN, UUID, subject
+from tests.unit.pool_master.shell.sessions.subjects import OLD_HASH, TOKEN, UUID, subject
 
 PASSWORD: Final = "correct horse"
 ANNA: Final = "OpaqueRef:anna"

@@ -30,7 +30,7 @@ from shared.xenapi.refs import NULL, NetworkRef, TaskRef, derive_ref
 from tests.support.facts import HOST, a_pool
 from tests.support.http import LIMITS, LOOPBACK, TIMEOUT_S, FakeApi
 from tests.support.spec import given
-from tests.unit.pool_master.shell.api.test_tickets import SESSION
+from tests.unit.pool_master.shell.api.callers import SESSION
 
 BEGUN = MigrationRequest(ticket="of an earlier leader", move="1", stage=Stage.CHECK)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.vmpool.client.output.test_output import HOSTS, printed, vm_of
+from tests.unit.vmpool.client.output.records import HOSTS, printed, vm_of
 from vmpool.cli.vm.command import _vm_table
 from vmpool.cli.vm.listing import ListedVm, listed_vm
 from vmpool.cli.vm.pending import pending_advice

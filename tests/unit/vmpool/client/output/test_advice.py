@@ -23,6 +23,7 @@ from tests.support.facts import (
     task,
     vm_created,
 )
+from tests.support.named_commands import commands_in, unknown_word
 from tests.support.spec import Example, given
 from tests.support.storage import (
     OTHER_VBD,
@@ -34,13 +35,9 @@ from tests.support.storage import (
     vbd_created,
     vdi_created,
 )
-from tests.test_named_commands import commands_in, unknown_word
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED
-from tests.unit.pool_master.core.migration.test_disk_migration import THERE, apart
-from tests.unit.pool_master.core.protection.snapshot_schedules.test_snapshot_schedules import (
-    VMSS,
-    scheduled,
-)
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED
+from tests.unit.pool_master.core.migration.local_storage import THERE, apart
+from tests.unit.pool_master.core.protection.snapshot_schedules.runs import VMSS, scheduled
 from vmpool.cli import app as cli
 from vmpool.client.errors import ApiError
 from vmpool.client.output.advice import ADVICE, explain
@@ -223,7 +220,7 @@ LOOKING = re.compile(r"(\S+[ -])?(list|show|status|doctor|plan)\b")
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.code}: {case.named}")
-def test_a_command_that_a_refusal_names_helps(case: Case) -> None:
+def test_the_command_that_a_refusal_suggests_resolves_it(case: Case) -> None:
     example: Example = given(*case.facts)
     refusal = example.when_called(*case.refused).refusal
     assert refusal is not None
@@ -261,7 +258,7 @@ def test_a_vm_is_free_once_the_task_that_keeps_it_busy_is_cancelled() -> None:
     example.when_called("VM.pause", VM).then_apply()
 
 
-def test_all_advice_to_change_something_is_followed_here() -> None:
+def test_all_advice_that_changes_the_pool_has_a_test() -> None:
     texts = {code: explain(ApiError([code, "VM", "1", "2", "3"])) for code in ADVICE}
     acting = {
         code for code, text in texts.items() if not all(map(LOOKING.match, commands_in(text)))
@@ -270,7 +267,7 @@ def test_all_advice_to_change_something_is_followed_here() -> None:
 
 
 @pytest.mark.parametrize("name", ["VM", "VBD", "VM_group", "host"])
-def test_every_command_in_advice_exists_once_the_names_are_in_it(name: str) -> None:
+def test_every_command_in_advice_exists_after_names_are_substituted(name: str) -> None:
     vmpool = typer.main.get_command(cli.app_for([]))
     for code in ADVICE:
         text = explain(ApiError([code, name, "x", "y", "z"]))

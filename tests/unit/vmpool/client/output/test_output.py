@@ -26,6 +26,7 @@ from pool_master.shell.log.event_descriptions import (
 )
 from shared.process.control_characters import REPLACEMENT, sanitize_line
 from shared.xenapi import errors
+from tests.unit.vmpool.client.output.records import HOSTS, MIB, host_of, printed, vm_of
 from vmpool.cli.vm import command as vm
 from vmpool.cli.vm.listing import ListedVm
 from vmpool.client.errors import ApiError, UsageError
@@ -43,11 +44,8 @@ from vmpool.client.output.sizes import (
 from vmpool.client.pool_client import leader_url
 from vmpool.client.vm_record import vm_record
 
-NULL = "OpaqueRef:NULL"
-MIB = 2**20
 
-
-def test_hosts_that_are_waited_for_are_named_with_what_to_do() -> None:
+def test_awaited_hosts_are_named_with_advice() -> None:
     hosts = {"a": {"name_label": "host1"}, "b": {"name_label": "host2"}, "c": {"name_label": "x"}}
     names = view.awaited_hosts({"ha_awaited_hosts": ["a", "b"]}, hosts)
     assert view.awaited_hosts_notice(names).startswith(
@@ -63,7 +61,9 @@ def test_a_pause_of_high_availability_is_shown_while_it_lasts() -> None:
     assert view.ha_pause_notice({"ha_paused_until": "19700101T00:00:00Z"}) == ""
 
 
-def test_a_name_steers_no_terminal_and_begins_no_row(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_name_cannot_inject_escape_sequences_or_table_rows(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     terminal, rows = Terminal(), table("NAME", "STATE")
     name = "data\x1b[1A\x1b[2K\nfake  Running"
     rows.add_row(name, "Halted")
@@ -75,7 +75,7 @@ def test_a_name_steers_no_terminal_and_begins_no_row(capsys: pytest.CaptureFixtu
     assert [line[:4] for line in shown.splitlines()] == ["NAME", "data", "data", "data", "fake"]
 
 
-def test_programs_get_a_name_as_it_is_and_a_terminal_without_what_steers_it(
+def test_control_characters_in_names_are_kept_for_programs_and_removed_for_terminals(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = "a\x1b[2J\x9bb\tc\n"
@@ -130,12 +130,12 @@ def test_a_live_host_that_lacks_a_network_of_others_is_named() -> None:
         ("512k", 512 * 1024),
     ],
 )
-def test_sizes_are_read_as_people_write_them(text: str, amount: int) -> None:
+def test_sizes_are_parsed_in_common_notations(text: str, amount: int) -> None:
     assert parse_size(text) == amount
 
 
 @pytest.mark.parametrize("text", ["", "lots", "-1", "1.2.3M", "5 parsecs", "1e3", "99999999999TiB"])
-def test_what_is_no_size_is_a_usage_error(text: str) -> None:
+def test_an_invalid_size_is_a_usage_error(text: str) -> None:
     with pytest.raises(UsageError):
         parse_size(text)
 
@@ -147,11 +147,11 @@ def test_memory_without_its_unit_is_refused() -> None:
 
 
 @given(st.integers(0, 2**50))
-def test_a_shown_size_is_close_to_what_it_stands_for(amount: int) -> None:
+def test_a_formatted_size_is_close_to_the_exact_value(amount: int) -> None:
     assert parse_size(format_size(amount)) == pytest.approx(amount, rel=0.06)
 
 
-def test_sizes_and_spans_are_shown_short() -> None:
+def test_sizes_and_durations_are_formatted_compactly() -> None:
     assert [format_size(x) for x in (0, 96 * MIB, 1536 * MIB)] == ["0 B", "96 MiB", "1.5 GiB"]
     assert [format_span(x) for x in (3, 130, 9_000, 200_000)] == ["3 s", "2 min", "2 h", "2 d"]
 
@@ -170,39 +170,6 @@ def test_times_are_relative_or_iso() -> None:
 # --- states
 
 
-def vm_of(name: str, host: str = NULL, **members: Any) -> dict[str, Any]:
-    plain: dict[str, Any] = {
-        "uuid": f"{name}-uuid",
-        "name_label": name,
-        "power_state": "Halted" if host == NULL else "Running",
-        "resident_on": host,
-        "scheduled_to_be_resident_on": NULL,
-        "is_control_domain": False,
-        "is_a_template": False,
-        "is_a_snapshot": False,
-        "VCPUs_max": "2",
-        "memory_static_max": str(96 * MIB),
-        "current_operations": {},
-    }
-    return {**plain, **members}
-
-
-def host_of(name: str) -> dict[str, Any]:
-    return {
-        "uuid": f"{name}-uuid",
-        "name_label": name,
-        "address": "",
-        "enabled": True,
-        "metrics": f"m-{name}",
-        "resident_VMs": [],
-        "is_unreachable": False,
-        "is_unresponsive": False,
-        "has_watchdog": True,
-        "pending_power_action": "",
-    }
-
-
-HOSTS = {"h1": host_of("alive"), "h2": host_of("dead"), "h3": host_of("unheard-of")}
 METRICS = {
     "m-alive": {"live": True, "memory_total": str(2**30)},
     "m-dead": {"live": False, "memory_total": str(2**30)},
@@ -247,7 +214,7 @@ def test_templates_and_snapshots_are_not_halted_vms_nor_control_domains_listed()
     assert view.count_states(rows) == {}
 
 
-def test_hosts_say_whether_they_live_and_what_they_promised() -> None:
+def test_host_rows_show_the_state_and_the_reserved_memory() -> None:
     hosts = {**HOSTS, "h4": {**host_of("resting"), "enabled": False, "metrics": "m-alive"}}
     rows = {row.name: row for row in view.host_rows(hosts, METRICS, {"h1": MIB}, "h1")}
     assert [rows[x].state for x in ("alive", "dead", "unheard-of", "resting")] == [
@@ -261,7 +228,7 @@ def test_hosts_say_whether_they_live_and_what_they_promised() -> None:
     assert (rows["alive"].reserved_memory, rows["alive"].memory_total) == (MIB, 2**30)
 
 
-def test_a_host_that_may_run_guests_in_silence_is_not_called_lost() -> None:
+def test_an_unreachable_host_without_a_watchdog_is_not_shown_as_lost() -> None:
     hosts = {"h2": {**HOSTS["h2"], "is_unreachable": True, "has_watchdog": False}}
     (row,) = view.host_rows(hosts, METRICS, {}, "h1")
     assert (row.state, row.has_watchdog) == ("unreachable", False)
@@ -287,13 +254,6 @@ def test_a_task_is_shown_with_the_vm_that_it_holds() -> None:
     vms = {"1": vm_of("web", current_operations={"t": "start"})}
     (row,) = view.task_rows({"t": task}, vms)
     assert (row.about, row.progress, row.is_running) == ("web", 0.5, True)
-
-
-def printed(renderable: Any, width: int = 120) -> str:
-    console = Console(file=io.StringIO(), width=width, markup=False, highlight=False)
-    console.print(renderable)
-    assert isinstance(console.file, io.StringIO)
-    return console.file.getvalue()
 
 
 def test_a_name_is_never_read_as_markup() -> None:
@@ -322,7 +282,7 @@ def test_a_terminal_shows_the_states_in_a_table_in_their_colours() -> None:
     assert "web   \x1b[32mRunning\x1b[0m" in shown.getvalue()
 
 
-def test_a_bar_is_as_full_as_its_share() -> None:
+def test_a_bar_is_filled_in_proportion_to_its_value() -> None:
     assert [usage_bar(share, 4).plain for share in (-1, 0, 0.5, 1, 7)] == [
         "░░░░",
         "░░░░",
@@ -332,7 +292,7 @@ def test_a_bar_is_as_full_as_its_share() -> None:
     ]
 
 
-def test_json_is_made_of_rows_as_they_are() -> None:
+def test_json_output_contains_the_unformatted_rows() -> None:
     (row,) = view.vm_rows({"1": vm_of("web", "h1")}, HOSTS, frozenset())
     told = json.loads(as_json([row]))
     assert told[0]["memory"] == 96 * MIB
@@ -354,7 +314,7 @@ def test_the_advice_for_a_locked_disk_names_the_image() -> None:
     assert "locked by another process (/srv/a.qcow2)" in explain(refusal)
 
 
-def test_advice_names_what_the_references_stand_for() -> None:
+def test_advice_replaces_references_with_names() -> None:
     refusal = ApiError(["VM_BAD_POWER_STATE", "OpaqueRef:1", "halted", "running"])
     refusal.names["OpaqueRef:1"] = "web"
     assert explain(refusal) == "VM_BAD_POWER_STATE: web is running, but must be halted."
@@ -365,7 +325,7 @@ def test_advice_gives_memory_in_readable_units() -> None:
     assert "96 MiB of free memory, but 2 GiB is required" in told
 
 
-def test_advice_knows_a_vm_that_fits_on_no_other_host() -> None:
+def test_advice_covers_a_vm_that_fits_on_no_other_host() -> None:
     told = explain(ApiError(["HOST_NOT_ENOUGH_FREE_MEMORY", "web"]))
     assert "no other host has enough memory for web" in told
 
@@ -410,14 +370,14 @@ def _is_record(field_type: object) -> bool:
     return isinstance(field_type, type) and issubclass(field_type, msgspec.Struct)
 
 
-def test_every_event_has_its_sentence_even_where_defaults_are_left_out() -> None:
+def test_every_event_has_a_description_even_if_default_fields_are_omitted() -> None:
     for name, event_type in EVENT_TYPES.items():
         chapter = sentence_of(event_of(name, mandatory_detail(event_type), str))
         assert not chapter.text.startswith(f"{name}:")
         assert "{" not in chapter.text
 
 
-def test_a_sentence_uses_names_and_says_where() -> None:
+def test_an_event_description_uses_names_and_gives_the_host() -> None:
     names = {
         "OpaqueRef:1": "web",
         "OpaqueRef:h": "host1",
@@ -443,28 +403,28 @@ def test_a_sentence_uses_names_and_says_where() -> None:
     assert (started.actor, started.cause) == ("host1", "the host completed a command")
 
 
-def test_an_event_of_a_newer_server_is_told_by_its_fields() -> None:
+def test_an_event_of_a_newer_server_is_described_by_its_fields() -> None:
     chapter = sentence_of(
         event_of("VmTeleported", {"vm": "OpaqueRef:1", "far": True}, lambda _: "web")
     )
     assert chapter.text == "VmTeleported: vm web, far true"
 
 
-def test_bookkeeping_is_made_of_events_that_exist() -> None:
+def test_all_bookkeeping_event_types_exist() -> None:
     assert EVENT_TYPES.keys() >= BOOKKEEPING_EVENTS
 
 
 # --- records, out and in
 
 
-def test_a_vm_record_has_every_member_that_create_insists_on() -> None:
+def test_a_vm_record_has_every_field_that_create_requires() -> None:
     model = CLASS_BY_NAME["VM"]
     fields = {field.name: field for field in model.fields}
     needed = {name for name in CONSTRUCTOR_MEMBERS if fields[name].default is MANDATORY}
     assert needed - vm_record(name="x").keys() == set()
 
 
-def test_options_win_over_the_file_and_the_file_over_the_template() -> None:
+def test_options_override_the_file_and_the_file_overrides_the_template() -> None:
     given = {"memory_static_max": 5, "VCPUs_max": 3, "PV_args": "file", "name_label": "file"}
     record = vm_record(name="option", memory=7, base=given, PV_args="")
     assert (record["name_label"], record["PV_args"], record["VCPUs_max"]) == ("option", "file", 3)
@@ -490,14 +450,14 @@ def test_secure_boot_implies_uefi_and_leaves_the_other_settings() -> None:
         {"name": "x", "firmware": "bios", "secure_boot": True},
     ],
 )
-def test_a_vm_without_name_or_with_a_strange_way_to_boot_is_refused(
+def test_a_vm_without_a_name_or_with_an_unknown_boot_mode_is_refused(
     options: dict[str, Any],
 ) -> None:
     with pytest.raises(UsageError):
         vm_record(**options)
 
 
-def test_records_for_programs_have_iso_dates_where_nobody_has_written_them() -> None:
+def test_plain_records_convert_date_fields_to_iso_but_not_user_text() -> None:
     date = "20240420T12:00:00Z"
     record = {"start_time": date, "name_label": date, "VCPUs": 2, "other_config": {"mine": date}}
     assert plain_record(record) == {**record, "start_time": "2024-04-20T12:00:00Z"}
@@ -513,7 +473,7 @@ def test_records_for_programs_have_iso_dates_where_nobody_has_written_them() -> 
         ("http://a:80", "http://b:81", "http://b:81"),
     ],
 )
-def test_a_standbys_word_leads_to_the_master_on_the_same_road(
+def test_the_leader_url_combines_the_redirect_address_with_the_original_url(
     server: str, address: str, master: str
 ) -> None:
     assert leader_url(server, address) == master

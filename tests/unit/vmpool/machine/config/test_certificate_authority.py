@@ -10,15 +10,12 @@ from shared.tls.certificates import ensure_certificate, missing_extensions_in_pe
 from shared.tls.contexts import TlsSettings
 from shared.tls.trust import api_client_context, explain_verification_error
 from tests.support.legacy_certificates import legacy_authority, sign_legacy_certificate
+from tests.support.tls import NAMES, OWN, connect, written
 from vmpool.machine.config.certificate_authority import Authority, public_key_of
-from vmpool.machine.config.machine_files import Identity
 from vmpool.machine.doctor.examination import check_certificate
 
-NAMES = ("n1",)
-OWN = Identity.new()
 
-
-def test_strict_clients_and_servers_take_the_certificates_of_a_pool(tmp_path: Path) -> None:
+def test_strict_clients_and_servers_accept_the_certificates_of_a_pool(tmp_path: Path) -> None:
     """As Python 3.13 checks them, whatever this one does; also with a list of revoked ones."""
     authority = Authority.create("lab")
     tls = written(tmp_path, authority, authority.sign(NAMES, public_key_of(OWN.tls)))
@@ -66,31 +63,3 @@ def test_pool_clients_also_trust_the_system_cas(
         connect(server, api_client_context(text=pool.certificate))
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca"))
     connect(server, api_client_context(text=pool.certificate))
-
-
-def connect(server: ssl.SSLContext, client: ssl.SSLContext, *, is_strict: bool = True) -> None:
-    """Let both shake hands, as strictly as Python 3.13 does or as leniently as those before it."""
-    for context in (server, client):
-        strict = ssl.VerifyFlags.VERIFY_X509_STRICT
-        context.verify_flags = (context.verify_flags & ~strict) | (strict if is_strict else 0)
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = (
-        client.wrap_bio(to_client, to_server, server_hostname=NAMES[0]),
-        server.wrap_bio(to_server, to_client, server_side=True),
-    )
-    for _ in range(3):
-        for end in ends:
-            try:
-                end.do_handshake()
-            except ssl.SSLWantReadError:
-                continue
-    assert all(end.version() for end in ends)
-
-
-def written(folder: Path, authority: Authority, certificate: str) -> TlsSettings:
-    """Write the files of a machine with this certificate."""
-    files = {"ca": authority.certificate, "certificate": certificate, "key": OWN.tls.decode()}
-    for name, content in files.items():
-        (folder / name).write_text(content)
-    paths = {name: str(folder / name) for name in files}
-    return TlsSettings(certificate=paths["certificate"], key=paths["key"], authority=paths["ca"])

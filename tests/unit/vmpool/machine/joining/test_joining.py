@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from tests.unit.vmpool.machine.joining.programs import NotedPrograms
 from vmpool.machine import service
 from vmpool.machine.config import certificate_authority
 from vmpool.machine.config import plan as plans
@@ -335,22 +336,6 @@ def test_a_deleted_nats_configuration_is_recreated(
     (tmp_path / NATS).unlink()
     Member(store, FIRST, SystemdServices())._apply_plan(plan, plan.machines[0])
     assert (tmp_path / NATS).read_bytes() == held
-
-
-class NotedPrograms(SystemdServices):
-    """Programs that are not there; the process that uses them dies before it restarts any, until `is_well`."""
-
-    def __init__(self) -> None:
-        self.is_well = False
-        self.done: list[str] = []
-
-    def reload_nats(self) -> None:
-        self.done.append("reload")
-
-    def restart(self, unit: str) -> None:
-        if not self.is_well:
-            raise KeyboardInterrupt
-        self.done.append(unit)
 
 
 def test_pending_restarts_survive_a_crash_of_the_machine_service(

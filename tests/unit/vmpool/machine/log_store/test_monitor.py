@@ -9,17 +9,14 @@ import pytest
 
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.stores import StoreState, fetch_store_state
-from shared.messaging.topics import Topics
 from shared.process.background import in_background
 from tests.support.store_alerts import QueuedAlerts
+from tests.unit.vmpool.machine.log_store.stores import TOPICS, Unrepairable
 from vmpool.machine.log_store import monitor as store_keeper
 from vmpool.machine.log_store.files import StoreScanner
 from vmpool.machine.log_store.monitor import StoreMonitor
-from vmpool.machine.log_store.resync import RepairError
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
-
-TOPICS = Topics("sim")
 
 
 class LongStore(StoreScanner):
@@ -30,22 +27,6 @@ class LongStore(StoreScanner):
     def scan(self, *, is_urgent: bool = False) -> StoreState:
         self.is_read.wait()
         return StoreState(damage="a bit")
-
-
-class Unrepairable:
-    def __init__(self) -> None:
-        self.silent = 0
-
-    async def expected_end(self) -> int:
-        return 0
-
-    async def repair(self) -> None:
-        raise RepairError("no other is there")
-
-    async def finish(self) -> None:
-        if self.silent:
-            self.silent -= 1
-            raise BusUnavailable("no answer")
 
 
 async def told_to_others(bus: MemoryBus) -> str:

@@ -12,7 +12,7 @@ from shared.messaging.stores import fetch_store_state
 from shared.process.background import in_background
 from tests.support.http import LOOPBACK
 from tests.support.store_alerts import QueuedAlerts
-from tests.unit.vmpool.machine.log_store.test_monitor import TOPICS, Unrepairable
+from tests.unit.vmpool.machine.log_store.stores import TOPICS, Unrepairable
 from vmpool.machine.doctor.local_master import check_log_store
 from vmpool.machine.log_store.files import StoreScanner
 from vmpool.machine.log_store.monitor import StoreMonitor

@@ -14,7 +14,7 @@ from shared.xenapi.errors import InvalidValue
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support.facts import VM_UUID
 from tests.support.spec import Example
-from tests.unit.pool_master.core.protection.backup.test_backups import (
+from tests.unit.pool_master.core.protection.backup.schedules import (
     AT_ONE,
     DAY_S,
     TARGET,

@@ -1,14 +1,11 @@
 """VM backups: due once across leaders, overdue if missed, and with a recorded outcome."""
 
 from datetime import timedelta
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
-from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
-from pool_master.core.log.context import Context
-from pool_master.core.protection.backup.backups import decide_scheduled_backup
 from pool_master.core.protection.backup.schedules import backup_that_resolves_alert, overdue_backups
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
@@ -19,36 +16,18 @@ from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.jobs import BackupTargetJob, JobStatus
 from shared.xenapi.refs import TaskRef
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
-from tests.support.facts import ALICE, POOL, VM, VM_UUID, a_pool, task, vm_created
+from tests.support.facts import POOL, VM, VM_UUID, a_pool, task
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
 from tests.support.storage import SR_UUID, an_sr
-
-TARGET: Final = {"target": "/srv/backups"}
-# The examples begin at noon.
-AT_ONE: Final = {**TARGET, "time": "13:00"}
-HOUR_S: Final = 3_600.0
-DAY_S: Final = 24 * HOUR_S
-
-
-def scheduled(schedule: dict[str, str], **vm: Any) -> Example:
-    """A pool with one VM, which is backed up by this schedule."""
-    example = given(*a_pool(1), vm_created(**vm))
-    return example.when_called("pool.set_backup_schedule", POOL, schedule).then_apply()
-
-
-def context(example: Example, name: str) -> Context:
-    now = datetime_from_us(example.now_us)
-    return Context(
-        command_id=f"backup/{name}/{now}", now=now, actor=ALICE, label="Scheduled backup"
-    )
-
-
-def due(example: Example, name: str = "") -> list[TaskRef]:
-    """The task of what a leader begins at this moment; it is recorded."""
-    events = decide_scheduled_backup(example.pool, context(example, name), name)
-    example.record(events)
-    return [event.task for event in events if isinstance(event, bev.BackupJobAccepted)]
+from tests.unit.pool_master.core.protection.backup.schedules import (
+    AT_ONE,
+    DAY_S,
+    HOUR_S,
+    TARGET,
+    due,
+    scheduled,
+)
 
 
 def seen(example: Example, state: str = "untested", schedule: str = "") -> str:

@@ -4,7 +4,7 @@ The replicating account gets VMs only by requesting them from this pool.
 """
 
 from datetime import timedelta
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -23,65 +23,34 @@ from pool_master.core.state.subject import SubjectConfig
 from shared.settings.definitions import SITE_HANDOVER, SITE_REPLICA_RETENTION
 from shared.xenapi.enums import Role
 from shared.xenapi.jobs import JobStatus, SiteReplicationJob
-from shared.xenapi.refs import SubjectRef, VmRef, derive
-from tests.support.facts import GIB, POOL, VM, a_pool, vm_created, vm_started
+from shared.xenapi.refs import SubjectRef
+from tests.support.facts import GIB, VM, a_pool, vm_created, vm_started
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
 from tests.support.storage import (
     SR,
-    an_sr,
     disk_observation,
     host_succeeded,
     record,
     vbd_created,
     vdi_created,
 )
-from tests.support.vms import vm_record
+from tests.unit.pool_master.core.protection.site_replication.replicas import (
+    HOURS,
+    UUID,
+    a_replica,
+    completed,
+    kept,
+    original,
+    pruned,
+    replica_of,
+    setting,
+)
 
-UUID: Final = "11111111-2222-3333-4444-555555555555"
-HOURS: Final = 3_600.0
 DISKS: Final = {
     "0": {"name": "root", "size": str(GIB), "type": "system", "bootable": "true"},
     "1": {"name": "data", "size": str(2 * GIB), "type": "user", "bootable": "false"},
 }
-
-
-def original(number: int) -> str:
-    """The uuid of a snapshot in the other pool."""
-    return derive(f"original {number}", "VM")
-
-
-def setting(key: str, value: str) -> ev.Event:
-    return ev.MapKeySet(object_class="pool", ref=POOL, field="other_config", key=key, value=value)
-
-
-def replica_of(example: Example) -> VmRef:
-    return VmRef(example.pool.uuids["VM", UUID])
-
-
-def a_replica(*more: ev.Event, keep: tuple[int, ...] = (1,)) -> Example:
-    """A replica without disks, of which some last complete ones are ordered to stay."""
-    asked = ("VM.prepare_replica", UUID, vm_record("db"), "home", False)
-    default = ev.FieldSet(object_class="pool", ref=POOL, field="default_SR", value=SR)
-    example = given(*a_pool(1), *an_sr(1), default, *more).when_called(*asked).then_apply()
-    order = ("VM.replicate_to_pool", replica_of(example), "home", 900, [*keep])
-    return example.when_called(*order).then_apply()
-
-
-def completed(example: Example, number: int, **asked: Any) -> Example:
-    moment = asked.get("snapshot_time", example.next_context("").now)
-    asked_for = ("VM.complete_replica", replica_of(example), original(number), moment)
-    return example.when_called(*asked_for).then_apply()
-
-
-def kept(example: Example) -> list[str]:
-    """The originals of the complete replicas, the newest first."""
-    found = complete_replicas(example.pool, example.pool.vms[replica_of(example)])
-    return [record(example, "VM", each.ref)["held_replica"]["copied"] for each in found]
-
-
-def pruned(example: Example) -> Example:
-    return example.and_given(*decide_replica_retention(example.pool, example.next_context("prune")))
 
 
 def test_the_primary_site_sets_retention_but_the_minimum_period_applies() -> None:
@@ -110,7 +79,7 @@ def test_an_accounts_minimum_retention_overrides_the_pool_wide_setting() -> None
     assert len(kept(pruned(example.after(2 * HOURS)))) == 1
 
 
-def test_the_disks_of_an_old_replica_go_with_it() -> None:
+def test_the_disks_of_an_old_replica_are_deleted_with_it() -> None:
     example = a_replica()
     example = example.and_given(*a_disk_of(example))
     disk = example.pool.vbds[next(iter(example.pool.vbds))].config.VDI

@@ -3,68 +3,28 @@
 Examples begin on a Saturday at 12:00.
 """
 
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.protection.snapshot_schedules.runs import BUSY_TIMEOUT, decide_snapshots
 from pool_master.core.state.schedule import SnapshotRun
-from pool_master.core.state.storage import StorageOperationRecord
-from pool_master.core.state.vm import Vm
-from shared.protocol.messages import CommandFailed, CommandSucceeded
 from shared.xenapi.enums import TaskStatus, VmOperation
-from shared.xenapi.refs import NULL, VmRef, VmssRef, derive_ref
-from tests.support.controllers import ROUNDS_MAX, alerts, run_until_stable
+from shared.xenapi.refs import NULL
+from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import OTHER_VM, VM, operation_accepted, task
-from tests.support.spec import Example
-from tests.support.storage import a_disk, disk_observation, record, storage_observation
-
-HOUR_S: Final = 3_600
-VMSS: Final = VmssRef(derive_ref("c1", "VMSS"))
-HOURLY: Final[dict[str, Any]] = {
-    "name_label": "often",
-    "type": "snapshot",
-    "frequency": "hourly",
-    "retained_snapshots": "2",
-}
-
-
-def scheduled(**changes: Any) -> Example:
-    """A halted VM with a disk, and its schedule."""
-    example = a_disk(hosts=1).when_called("VMSS.create", HOURLY | changes).then_apply()
-    return example.when_called("VM.set_snapshot_schedule", VM, VMSS).then_apply()
-
-
-def work(example: Example, fails_with: str = "") -> None:
-    """The leader and the host do all that there is to do."""
-    run_until_stable(example, decide_snapshots)
-    for _ in range(ROUNDS_MAX):
-        it = next(iter(example.pool.in_flight(StorageOperationRecord).values()), None)
-        if it is None:
-            return
-        about: Any = {"command_id": it.command_id, "task": it.task, "vm_uuid": "", "incarnation": 0}
-        seen = storage_observation(*(disk_observation(new.uuid) for new in it.new_disks))
-        failed = CommandFailed(**about, code=fails_with)
-        example.when_host_reports(
-            failed if fails_with else CommandSucceeded(**about, storage=seen)
-        ).then_apply()
-        run_until_stable(example, decide_snapshots)
-    raise AssertionError("it never ends")
-
-
-def snapshots(example: Example, vm: VmRef = VM) -> list[Vm]:
-    return [example.vm(VmRef(ref)) for ref in example.pool.linked_refs("VM.snapshots", vm)]
-
-
-def names(example: Example, vm: VmRef = VM) -> list[str]:
-    found = (each.config.name_label for each in snapshots(example, vm))
-    return [name.replace("often 2024-04-", "").removesuffix(" UTC") for name in found]
-
-
-def hours(example: Example, count: int) -> None:
-    for _ in range(count):
-        work(example.after(HOUR_S))
+from tests.support.storage import record
+from tests.unit.pool_master.core.protection.snapshot_schedules.runs import (
+    HOUR_S,
+    HOURLY,
+    VMSS,
+    hours,
+    names,
+    scheduled,
+    snapshots,
+    work,
+)
 
 
 def test_one_snapshot_is_taken_for_each_time() -> None:
@@ -84,7 +44,7 @@ def test_a_weekly_schedule_runs_on_its_days() -> None:
     assert names(example) == ["22 03:00"]
 
 
-def test_old_snapshots_go_with_their_disks() -> None:
+def test_old_snapshots_are_deleted_with_their_disks() -> None:
     example = scheduled()
     hours(example, 4)
     assert names(example) == ["20 15:00", "20 16:00"]
@@ -144,7 +104,7 @@ def test_a_busy_vm_is_waited_for_up_to_a_limit(is_in_time: bool) -> None:
     )
 
 
-def test_snapshot_now_ends_when_they_are_taken_and_leaves_the_times_as_they_are() -> None:
+def test_snapshot_now_waits_for_the_snapshots_and_does_not_shift_the_schedule() -> None:
     example = scheduled().after(60).when_called("VMSS.snapshot_now", VMSS).then_apply()
     again = example.when_called("VMSS.snapshot_now", VMSS).refusal
     assert again is not None

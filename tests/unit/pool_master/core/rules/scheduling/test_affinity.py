@@ -5,12 +5,10 @@ from typing import Any
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log import vm_group_events as gev
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.rules.capacity.placement import choose_host
-from pool_master.core.state.vm_group import VmGroupConfig
 from shared.xenapi.enums import PlacementPolicy
-from shared.xenapi.refs import HostRef, VmGroupRef, derive
+from shared.xenapi.refs import HostRef, derive
 from tests.support.facts import (
     GIB,
     HOST,
@@ -26,19 +24,11 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, begun, look
-from tests.unit.pool_master.core.ha.test_vm_groups import vm_ref
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED, begun, look
+from tests.unit.pool_master.core.ha.vm_groups import vm_ref
+from tests.unit.pool_master.core.rules.scheduling.affinity_rules import grouped, wishing
 
 HOST_4 = host_ref(4)
-LICENCE = VmGroupRef("OpaqueRef:licence")
-
-
-def wishing(**hosts: tuple[int, ...]) -> dict[str, Any]:
-    """Settings of a VM that names these hosts."""
-    named = {
-        key.replace("_", "-"): ", ".join(map(host_uuid, numbers)) for key, numbers in hosts.items()
-    }
-    return {"other_config": {"mac_seed": "seed", **named}}
 
 
 def where_it_starts(*facts: ev.Event, **config: Any) -> HostRef:
@@ -125,18 +115,6 @@ def test_placement_uses_the_measured_load_of_guests() -> None:
     assert chosen() == HOST_2
     example.and_given(ev.VmLoadReported(vm=VM, vcpus=(1.0,) * 8))
     assert chosen() != HOST_2
-
-
-def grouped(policy: PlacementPolicy, *hosts: HostRef | None) -> list[ev.Event]:
-    """VMs vm0, vm1 and so on of one group, each running on a host, or Halted."""
-    config = VmGroupConfig(name_label="g", placement=policy)
-    facts: list[ev.Event] = [gev.VmGroupCreated(group=LICENCE, uuid="g", config=config)]
-    for number, host in enumerate(hosts):
-        vm = vm_ref(f"vm{number}")
-        facts += [vm_created(vm, derive(f"vm{number}", "VM"))]
-        facts += [gev.VmGroupsSet(vm=vm, groups=(LICENCE,))]
-        facts += [] if host is None else [vm_started(vm, host)]
-    return facts
 
 
 def starting(example: Example, name: str) -> Any:

@@ -1,6 +1,6 @@
 """The pool starts a VM when its dependencies respond, and stops it before them."""
 
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
@@ -12,34 +12,26 @@ from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.vm.readiness import decide_readiness, port_probe_for
 from shared.protocol.requests.metrics import ProbePort
-from shared.xenapi.refs import derive
 from tests.support.controllers import alerts, context_of, run_until_stable
-from tests.support.facts import HOST, HOST_2, a_pool, inventory, vm_created, vm_started
+from tests.support.facts import HOST, HOST_2, a_pool, inventory, vm_started
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.ha.test_auto_poweron import POOL_ON
-from tests.unit.pool_master.core.ha.test_restart import ENABLED, PROTECTED, started_there, vm_ref
+from tests.unit.pool_master.core.ha.restarts import (
+    ENABLED,
+    POOL_ON,
+    PROTECTED,
+    started_there,
+    vm_ref,
+)
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import (
+    after_power_failure,
+    agent_answers,
+    halted,
+    runs,
+    uuid,
+)
 
 WAIT_S: Final = 300
 PORT: Final = {"ready-port": "5432"}
-
-
-def uuid(name: str) -> str:
-    return derive(name, "VM")
-
-
-def halted(name: str, *needs: str, keys: dict[str, str] | None = None, **config: Any) -> ev.Event:
-    other = {"auto_poweron": "true", "needs": ",".join(map(uuid, needs)), **(keys or {})}
-    return vm_created(vm_ref(name), uuid(name), name_label=name, other_config=other, **config)
-
-
-def runs(name: str, *needs: str, **config: Any) -> list[ev.Event]:
-    return [halted(name, *needs, **config), vm_started(vm_ref(name))]
-
-
-def after_power_failure(*facts: ev.Event) -> Example:
-    return (
-        given(*a_pool(1), POOL_ON, *facts).after(1_000).when_host_reports(inventory(1)).then_apply()
-    )
 
 
 def acting(example: Example) -> list[str]:
@@ -51,10 +43,6 @@ def acting(example: Example) -> list[str]:
 def starts(example: Example, name: str) -> None:
     assert acting(example) == [name]
     started_there(example, vm_ref(name))
-
-
-def agent_answers(example: Example, name: str) -> None:
-    example.record([ev.VmGuestInfoReported(vm=vm_ref(name), live=True)])
 
 
 def port_answers(example: Example, *names: str) -> None:
@@ -73,7 +61,7 @@ def test_only_a_prompt_first_report_of_a_guest_agent_counts_as_the_boot_time() -
     assert example.vm(vm_ref("db")).agent_boot_s == measured_s
 
 
-def test_a_vm_starts_when_the_guest_agent_of_the_one_that_it_needs_answers() -> None:
+def test_a_vm_starts_when_the_guest_agent_of_its_dependency_responds() -> None:
     example = after_power_failure(*runs("app", "db"), *runs("db"))
     starts(example, "db")
     assert acting(example.after(WAIT_S - 1)) == []
@@ -110,7 +98,7 @@ def test_the_wait_for_a_vm_that_is_never_ready_times_out_with_one_alert() -> Non
     assert (acting(example), len(alerts(example, "VM_READINESS_TIMEOUT"))) == (["app"], 1)
 
 
-def test_a_chain_starts_link_by_link_however_long_each_takes_and_whatever_its_order() -> None:
+def test_a_dependency_chain_starts_in_sequence_regardless_of_delays_and_start_order() -> None:
     chain = (*runs("app", "db", order=1), *runs("db", "nas", order=2), *runs("nas", order=3))
     example = after_power_failure(*chain)
     for name in ("nas", "db", "app"):

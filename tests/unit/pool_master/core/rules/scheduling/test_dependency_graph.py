@@ -26,8 +26,8 @@ from shared.settings.definitions import NEEDS_MAX
 from tests.support.controllers import context_of, run_until_stable
 from tests.support.facts import MASTER, a_pool
 from tests.support.spec import given
-from tests.unit.pool_master.core.ha.test_restart import a_loss, guest, memory, vm_ref
-from tests.unit.pool_master.core.rules.scheduling.test_dependencies import halted, uuid
+from tests.unit.pool_master.core.ha.restarts import a_loss, guest, memory, vm_ref
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import halted, uuid
 
 VMS: Final = 60
 
@@ -85,7 +85,7 @@ def test_a_chain_may_be_deeper_than_the_stack() -> None:
 
 @settings(max_examples=50)
 @for_all(st.lists(st.sets(st.integers(0, 5), max_size=2), min_size=6, max_size=6))
-def test_only_the_vms_of_a_cycle_need_nothing(graph: list[set[int]]) -> None:
+def test_dependencies_are_ignored_only_for_the_vms_of_a_cycle(graph: list[set[int]]) -> None:
     pool = given(*a_pool(1), *(halted(str(i), *map(str, x)) for i, x in enumerate(graph))).pool
     for index, named in enumerate(graph):
         reached = set(named)
@@ -111,7 +111,9 @@ def _set(field: str, value: Any) -> ev.Event:
         (ev.VmDestroyed(vm=vm_ref("db")), (False, 0, 0)),
     ],
 )
-def test_a_change_is_seen_only_where_it_was_applied(change: ev.Event, order: object) -> None:
+def test_a_change_in_a_draft_does_not_affect_the_pool_until_it_is_committed(
+    change: ev.Event, order: object
+) -> None:
     example = given(*a_pool(1), halted("app", "db", "imported"), halted("db"))
     app = example.vm(vm_ref("app"))
     assert start_order(example.pool, app) == (False, 0, 1)

@@ -1,0 +1,61 @@
+"""Finds `vmpool` commands in a text, and checks that they exist."""
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from vmpool.cli import app as cli
+from vmpool.cli.xe.command import validate_verb
+from vmpool.client.errors import UsageError
+
+QUOTED = re.compile(r"(?:`|'|<code>)(?:sudo )?vmpool ([^`'<\n\\]+)")
+BLOCK = re.compile(r"```console\n(.*?)```", re.DOTALL)
+TYPED = re.compile(r"^\s*(?:sudo )?vmpool (.+)$", re.MULTILINE)
+OPTION = re.compile(r"--?[a-z][a-z-]*")
+# Matches a placeholder for the reader's own value, in documents or in code.
+PLACEHOLDER = re.compile(r"[^a-z]|.*[^\w-]")
+
+
+def commands_in(text: str) -> Iterator[str]:
+    """Return the arguments of each command in a text."""
+    yield from QUOTED.findall(text)
+    for block in BLOCK.findall(text):
+        yield from TYPED.findall(block)
+
+
+def is_xe_command(word: str) -> bool:
+    """Return whether the word is a supported `xe` command."""
+    try:
+        validate_verb(word)
+    except UsageError:
+        return False
+    return True
+
+
+def unknown_word(command: Any, arguments: str) -> str:
+    """Return the first unknown subcommand or option in `arguments`, or "" if there is none.
+
+    For `xe` commands, only the command name is checked.
+    """
+    known = {"--help", "-h"}
+    words = re.split(r" [|>#] ?", f"{arguments} ")[0].split()
+    for word in words:
+        known |= {name for parameter in command.params for name in parameter.opts}
+        if OPTION.fullmatch(word.partition("=")[0]):
+            continue
+        if not hasattr(command, "commands"):
+            break
+        if PLACEHOLDER.match(word):
+            return ""
+        if "-" in word and word not in [*cli.NATIVE_HYPHENATED_COMMANDS, *command.commands]:
+            return "" if is_xe_command(word) else word
+        if word not in command.commands:
+            return word
+        command = command.commands[word]
+    known |= {
+        name
+        for parameter in command.params
+        for name in (*parameter.opts, *parameter.secondary_opts)
+    }
+    options = (word.partition("=")[0] for word in words)
+    return next((word for word in options if OPTION.fullmatch(word) and word not in known), "")

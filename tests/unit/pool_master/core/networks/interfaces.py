@@ -1,0 +1,50 @@
+"""Creates VIFs, and responds to network commands as hosts do."""
+
+from typing import Any
+
+from pool_master.core.api.classes import RECORD_BUILDERS
+from pool_master.core.reconciler.commands import plan_commands
+from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
+from shared.xenapi.refs import NetworkRef, VifRef
+from tests.support.facts import HOST, VM
+from tests.support.spec import Example
+
+
+def the_network(example: Example) -> NetworkRef:
+    (network,) = example.pool.networks
+    return network
+
+
+def with_vif(example: Example, device: str = "0", mac: str = "", vm: str = VM) -> VifRef:
+    example.when_called("VIF.create", vif(example, device, mac, vm)).then_apply()
+    return list(example.pool.vifs)[-1]
+
+
+def vif(example: Example, device: str = "0", mac: str = "", vm: str = VM) -> dict[str, Any]:
+    network = the_network(example)
+    return {"device": device, "network": network, "VM": vm, "MAC": mac, "other_config": {}}
+
+
+def record(example: Example, name: str, ref: str) -> dict[str, Any]:
+    tables: Any = example.pool.tables
+    built: dict[str, Any] = RECORD_BUILDERS[name](example.pool, tables[name][ref])
+    return built
+
+
+def commands(example: Example) -> dict[str, HostCommand]:
+    """What the hosts are told now."""
+    return dict(plan_commands(example.pool, list(example.pool.operations)))
+
+
+def answer(example: Example, host: str = HOST, code: str = "") -> None:
+    command, number = commands(example)[host], 1 if host == HOST else 2
+    about: Any = {
+        "command_id": command.command_id,
+        "task": command.task,
+        "vm_uuid": command.vm_uuid,
+        "incarnation": 0,
+    }
+    failed = CommandFailed(**about, code=code, parameters=("xapi0", "no VLANs"))
+    example.when_host_reports(
+        failed if code else CommandSucceeded(**about), number=number
+    ).then_apply()
