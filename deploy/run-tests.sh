@@ -16,10 +16,13 @@ shopt -s nullglob extglob
 # no worker is idle. A unit is a file, or a directory that tests/conftest.py groups together.
 readonly QUICK=(tests/linters/test_linters.py tests/test_*.py tests/unit tests/golden tests/mutants)
 readonly SYSTEM=(
-    tests/e2e/test_ageing.py tests/e2e/cluster tests/e2e/lab/test_!(demo).py tests/fuzz tests/sim/planted
+    tests/e2e/test_!(first_hour|web_ui_dashboard|web_ui_forms|web_ui_tables).py tests/e2e/lab/test_!(demo).py
+    tests/e2e/cluster/test_!(hosts).py tests/fuzz tests/sim/planted tests/integration/backup
+    tests/integration/agent/test_watchdog*.py
+    tests/e2e/sdk/test_@(cancelled_storage|coalescing|disk_transfers|largest_inputs).py
 )
 readonly FIRST=(
-    tests/e2e/test_*.py tests/e2e/lab tests/e2e/sdk tests/linters tests/integration
+    tests/e2e/sdk tests/e2e/test_*.py tests/e2e/cluster tests/e2e/lab tests/linters tests/integration
     tests/sim tests/contract tests/property tests/test_*.py
 )
 readonly WORKERS_MAX=8
