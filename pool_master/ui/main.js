@@ -1,1 +1,1 @@
-import"./chunk-RNATCEVG.js";
+import"./chunk-EU65GZAP.js";

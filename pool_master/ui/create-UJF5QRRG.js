@@ -1,1 +1,0 @@
-import{a,b,c}from"./chunk-EYZOU56T.js";import"./chunk-76XR4IET.js";import"./chunk-7ZFMV3BN.js";import"./chunk-KFDQU3Q6.js";import"./chunk-C5PNYFSX.js";import"./chunk-RNATCEVG.js";export{a as CreateVm,c as images,b as isos};

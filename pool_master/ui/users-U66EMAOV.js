@@ -1,1 +1,0 @@
-import{a,b}from"./chunk-F3N52ITZ.js";import"./chunk-QUGAGJ5F.js";import"./chunk-RJ3IQL2C.js";import"./chunk-SHCENUBH.js";import"./chunk-THFFB6AA.js";import"./chunk-RNATCEVG.js";export{a as UsersView,b as issueToken};
