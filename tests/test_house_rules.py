@@ -1,7 +1,8 @@
 """Project rules that linters do not check.
 
 They cover function length, package size, deterministic cores, empty __init__ files, golden events,
-admission control on every port, and the sandboxing of untrusted files.
+imports of test modules, admission control on every port, the sandboxing of untrusted files, and the
+backup engine's typed API calls.
 """
 
 import ast
@@ -15,19 +16,19 @@ from typing import Final
 import pytest
 
 from pool_master.core.log.events import EVENT_TYPES
+from shared.alerts.catalog import ALERT_TYPES
 from tests.golden.write import path_of
+from tests.source_files import PACKAGES, PRODUCT, ROOT, name_of, python_files, text_files
 
-ROOT: Final = Path(__file__).parent.parent
-PACKAGES: Final = ("pool_master", "host_agent", "vmpool", "shared", "deploy", "bench", "tests")
 FILE_LINES_USUAL: Final = 450
 FUNCTION_LINES_MAX: Final = 50
 PACKAGE_MODULES_MAX: Final = 30
+LINE_COLUMNS_MAX: Final = 125  # the same as ruff's max-line-length
 
 # Matches paths that exist only on a developer's own machine.
 FORBIDDEN: Final = re.compile(
     r"/(?:home|Users|work)(?<![\w.]/home)(?<![\w.]/Users)(?<![\w.]/work)/\w"
 )
-TEXT_SUFFIXES: Final = (".py", ".md", ".toml", ".yml", ".yaml", ".sh", ".conf", ".service", ".json")
 BARE_TODO: Final = re.compile(r"#\s*(?:TODO|FIXME|XXX)\b", re.IGNORECASE)
 LONG_STRING: Final = re.compile(r'""".*?"""', re.DOTALL)
 # Matches a `def` and the following lines that are indented further or close its brackets. This is
@@ -38,7 +39,7 @@ PROSE_LINE: Final = re.compile(r"""\n *#|(?<=["'])\n *f?["'](?! *\n)""")
 _SR_TYPE: Final = r"""(?:FILE|NFS|LVM\w*|RBD|ISO|"(?:file|nfs|lvm\w*|rbd|iso)")(?!\w)"""
 # Matches a comparison of an SR's type with a name, and a test for a block device by its path.
 SR_TYPE_TEST: Final = re.compile(
-    r"""(?:(?:sr|storage|srs\[[\w.]+\])(?:\.type|\["type"\])|sr_type|kind\.name|get_type".*\))"""
+    r"""(?:(?:sr|storage|srs\[[\w.]+\])(?:\.type|\["type"\])|sr_type|kind\.name|get_type["(].*\))"""
     rf""" (?:[=!]=|in|not in) [(\[{{]?{_SR_TYPE}|startswith\("/dev/"\)"""
 )
 # For each pattern, the only files and packages in which it may occur.
@@ -59,17 +60,13 @@ DRIVER_KNOWLEDGE: Final = {
         "host_agent/shell/storage/lvm/",
     ),
 }
+# Matches an import statement that is relative or names the package `tests`.
+TESTS_IMPORT: Final = re.compile(
+    r"from (?:tests\b|\.)[\w.]* import (?:\([^)]*|.*)|import (?:[\w.]+, )*tests\..*"
+)
+TEST_MODULE: Final = re.compile(r"\btest_\w+")
 UNORDERED_CALLS: Final = ("set", "frozenset")
 KEEPING_ORDER: Final = ("list", "tuple", "enumerate", "iter", "next", "zip", "map", "filter")
-
-
-def python_files(*directories: str) -> Iterator[Path]:
-    for directory in directories:
-        yield from sorted((ROOT / directory).rglob("*.py"))
-
-
-def name_of(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
 
 
 MARGIN: Final = " " * 99
@@ -123,10 +120,51 @@ def test_no_package_has_too_many_modules() -> None:
     assert {name: count for name, count in counts.items() if count > PACKAGE_MODULES_MAX} == {}
 
 
+def test_no_line_of_the_web_ui_is_too_long() -> None:
+    """The formatter does not wrap strings and comments. Only a data URL cannot be split."""
+    found = [
+        f"{name_of(path)}:{number}"
+        for path in (*ROOT.glob("ui/src/**/*.ts*"), *ROOT.glob("ui/src/**/*.css"))
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
+        if len(line) > LINE_COLUMNS_MAX and 'url("data:' not in line
+    ]
+    assert found == []
+
+
 def test_each_directory_of_unit_tests_mirrors_a_package() -> None:
     unit = ROOT / "tests/unit"
     directories = {path.parent.relative_to(unit) for path in python_files("tests/unit")}
     assert sorted(x for x in directories if not any((ROOT / x).glob("*.py")) and x.parts) == []
+
+
+def imported_test_modules(text: str) -> list[str]:
+    """Return the `test_*` modules that the code imports, also inside functions and strings."""
+    return [name for found in TESTS_IMPORT.findall(text) for name in TEST_MODULE.findall(found)]
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Move the shared code to a support module, and a shared fixture to a conftest.py."""
+    found = [
+        f"{name_of(path)}: {module}"
+        for path in python_files(*PACKAGES, "docs")
+        if path != Path(__file__)
+        for module in imported_test_modules(path.read_text(encoding="utf-8"))
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from tests.unit.test_x import helper",
+        "from tests.unit import named, test_x as x",
+        "from tests import (\n    named,\n    test_x,\n)",
+        "from .test_x import helper",
+        "run('import sys, tests.test_x')",
+    ],
+)
+def test_an_import_of_a_test_module_is_found(source: str) -> None:
+    assert imported_test_modules(source) == ["test_x"]
 
 
 def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
@@ -148,11 +186,27 @@ def test_no_code_decides_on_the_name_of_an_sr_type() -> None:
         "sr.type not in (FILE, NFS)",
         'srs[ref]["type"] == "iso"',
         'client.call("SR.get_type", sr) != "lvmohba"',
+        'api(client).SR.get_type(sr) == "rbd"',
         'disk.source.startswith("/dev/")',
     ],
 )
 def test_a_decision_on_the_name_of_an_sr_type_is_recognized(source: str) -> None:
     assert SR_TYPE_TEST.search(source)
+
+
+def test_only_the_catalog_spells_the_name_of_an_alert() -> None:
+    """A misspelled or renamed alert would silently match nothing (ADR 102)."""
+    # XenAPI has error codes with the same names.
+    names = "|".join(x for x in ALERT_TYPES if x not in {"INTERNAL_ERROR", "UNSAFE_IMAGE"})
+    literal = re.compile(rf"""["'`](?:{names})\b(?!`)""")
+    products = python_files("pool_master", "host_agent", "vmpool", "shared")
+    found = [
+        f"{name_of(path)}: {name}"
+        for path in (*products, *ROOT.glob("ui/src/**/*.ts*"))
+        if name_of(path.with_suffix("")) not in {"shared/alerts/catalog", "ui/src/alerts/catalog"}
+        for name in literal.findall(LONG_STRING.sub("", path.read_text(encoding="utf-8")))
+    ]
+    assert found == []
 
 
 def test_only_a_driver_knows_its_sr_type() -> None:
@@ -249,14 +303,6 @@ def test_there_are_no_todo_comments() -> None:
     assert found == []
 
 
-def text_files() -> Iterator[Path]:
-    for directory in (*PACKAGES, "docs", ".github"):
-        for path in sorted((ROOT / directory).rglob("*")):
-            if path.suffix in TEXT_SUFFIXES and "__pycache__" not in path.parts:
-                yield path
-    yield from sorted(path for path in ROOT.iterdir() if path.suffix in TEXT_SUFFIXES)
-
-
 def test_no_file_contains_a_path_of_a_developers_machine() -> None:
     found = [
         f"{name_of(path)}: {match[0]}"
@@ -281,15 +327,6 @@ OPENERS: Final = (
     "start_http_server",
 )
 ADMISSION_CONTROL_MODULES: Final = ("shared/network/listener.py",)
-# The packages that run in production: all but the simulator.
-PRODUCT: Final = (
-    *("pool_master", "host_agent", "shared"),
-    *(
-        name_of(path.parent)
-        for path in sorted(ROOT.glob("vmpool/*/__init__.py"))
-        if path.parent.name != "simulator"
-    ),
-)
 
 
 def unprotected_listeners(tree: ast.Module) -> Iterator[int]:
@@ -352,6 +389,45 @@ def test_every_port_has_admission_control() -> None:
 )
 def test_a_port_without_admission_control_is_found(source: str) -> None:
     assert list(unprotected_listeners(ast.parse(source))) == [1]
+
+
+# The client's functions that take the name of a method, or return a result without a type.
+UNTYPED_CALLS: Final = (
+    *("call", "call_with_password", "next_events", "set_other_config_key"),
+    *("start_task", "run_task", "ensure_destroyed", "disk_vbds", "owned_disks"),
+)
+# The modules of the backup engine that need `Any`, for something other than an API record.
+MODULES_WITH_ANY: Final = {
+    "vmpool/backup/file_restore/file_reader.py": "libguestfs has no types",
+    "vmpool/backup/restore/verify.py": "RE2 has no types",
+    "vmpool/backup/store/description.py": "the records in a backup come from any earlier build",
+}
+
+
+def names_in(source: str) -> set[str]:
+    """Return the attributes that a module uses, and the names that it imports."""
+    nodes = list(ast.walk(ast.parse(source)))
+    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    return attributes | {node.name for node in nodes if isinstance(node, ast.alias)}
+
+
+def test_the_backup_engine_calls_the_api_only_through_typed_functions() -> None:
+    """Use `api` or `task_api`, and pass records on with their types (ADR 105)."""
+    names = {name_of(x): names_in(x.read_text("utf-8")) for x in python_files("vmpool/backup")}
+    assert [(path, x) for path, used in names.items() for x in UNTYPED_CALLS if x in used] == []
+    assert {path for path, used in names.items() if "Any" in used} == MODULES_WITH_ANY.keys()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'self.remote.call("VM.destroy", vm)',
+        "partial(client.call, method)",
+        "from vmpool.client.tasks import run_task as run",
+    ],
+)
+def test_an_untyped_api_call_is_found(source: str) -> None:
+    assert not names_in(source).isdisjoint(UNTYPED_CALLS)
 
 
 # Parsers of untrusted files, each with the only modules that may call it. These modules limit its

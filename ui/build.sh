@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Builds the web UI from ui/src into pool_master/ui, from where the masters serve it. Requires npm.
 #
+# The build fails if the formatter, the linter or the type checker finds a fault.
+#
 # The output is committed, so that vmpool can be installed without npm. sources.sha256 records the
 # checksums of its sources. tests/linters/test_web_ui_build.py repeats the build and compares the
 # results.
@@ -17,11 +19,10 @@ command -v npm >/dev/null || {
 # Download only the files in package-lock.json. Install scripts and npx could download other files
 # without a hash check.
 npm ci --ignore-scripts --prefer-offline --no-fund --no-audit --loglevel=error
+node_modules/.bin/biome ci --error-on-warnings
 node_modules/.bin/tsc
 rm -rf "$OUT"
-# Code splitting moves lazily loaded modules, such as consoles and charts, into separate files.
-node_modules/.bin/esbuild src/main.tsx src/main.css --bundle --minify --splitting --format=esm --target=es2022 --legal-comments=none \
-    --chunk-names='[name]-[hash]' --loader:.woff2=file --log-level=warning --outdir="$OUT"
+node bundle.js "$OUT"
 # Add preload links, so that the browser fetches the imports of main.js in parallel with main.js.
 readonly SCRIPT='<script type="module"'
 {

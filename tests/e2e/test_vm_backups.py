@@ -13,16 +13,16 @@ from urllib.parse import urlencode
 
 import pytest
 
+from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
 from shared.backup.restore_points import restore_points_of
 from shared.xenapi.enums import JobPurpose
 from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.refs import derive
-from shared.xenapi.vm_keys import BACKUP_FAILED
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.test_disk_transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
-from tests.e2e.test_update import target_of
+from tests.e2e.maintenance import target_of
+from tests.e2e.sdk.transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from tests.support.cli import argv, json_output, vmpool
 from tests.support.disks import assert_same_disks
@@ -35,7 +35,7 @@ from vmpool.backup.restore.verify import remove_job_objects
 from vmpool.backup.store import directory as store_module
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
-from vmpool.backup.transfer import run, snapshots
+from vmpool.backup.transfer import run
 from vmpool.cli.backup.pool_backups import select_in_pool
 from vmpool.client import disks as client_disks
 from vmpool.client.alerts import AlertingBatch
@@ -84,7 +84,7 @@ def messages(xenapi: Any, name: str) -> list[str]:
     return [x["body"] for x in xenapi.message.get_all_records().values() if x["name"] == name]
 
 
-def test_each_backup_is_restored_as_the_disk_was_then_with_vmpool_or_without(
+def test_each_backup_restores_its_point_in_time_with_or_without_vmpool(
     pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
     store = tmp_path / "backups"
@@ -264,7 +264,7 @@ def test_a_disk_is_found_by_its_name_after_a_backup(
     assert find(client, "VDI", "named") == disk
 
 
-def test_a_backup_that_is_stopped_leaves_nothing_and_harms_none(
+def test_a_stopped_backup_leaves_nothing_and_damages_no_other_backup(
     client: PoolClient, xenapi: Any, vm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, progress = Store(tmp_path / "backups"), BackgroundProgress()
@@ -332,7 +332,7 @@ def test_a_change_of_the_master_after_a_backup_neither_repeats_it_nor_makes_it_a
             away()
 
     monkeypatch.setattr(run, "destroy_with_disks", away)
-    attempts = AlertingBatch(client, progress, BACKUP_FAILED)
+    attempts = AlertingBatch(client, progress, catalog.VM_BACKUP_FAILED)
     back_up_each(attempts, store, {vm: client.call("VM.get_record", vm)}, tell)
 
     assert (store.backups() * 2, attempts.failed) == (told, [])
@@ -351,7 +351,7 @@ def test_a_backup_waits_while_another_schedule_takes_its_snapshot(
             raise ApiError(["OTHER_OPERATION_IN_PROGRESS", "VM", vm, "snapshot", NULL])
         return run_task(*asked, **how)
 
-    monkeypatch.setattr(snapshots, "run_task", busy_once)
+    monkeypatch.setattr("vmpool.client.api.run_task", busy_once)
     backup = back_up(client, progress, vm, store)
     assert (store.backups(), refused) == ([backup], [vm])
 
@@ -366,7 +366,7 @@ def test_a_snapshot_that_an_interrupted_backup_asked_for_may_still_appear(
         xenapi.VM.create_working_snapshot(vm, "backup", store.identity)
         return run_task(client, *asked, **how)
 
-    monkeypatch.setattr(snapshots, "run_task", after_a_late_one)
+    monkeypatch.setattr("vmpool.client.api.run_task", after_a_late_one)
     backup = back_up(client, progress, vm, store)
 
     (left,) = xenapi.VM.get_snapshots(vm)
@@ -412,7 +412,7 @@ def test_the_pool_backs_up_vms_itself_and_continues_when_its_master_has_died(
         vmpool(pool, "vm", "destroy", ref, "--yes")
 
 
-def test_the_queue_shows_what_waits_and_a_backup_that_is_cancelled_there_ends(
+def test_the_queue_lists_waiting_backups_and_they_can_be_cancelled(
     pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
     (own,), store = xenapi.pool.get_all(), Store(tmp_path)
@@ -520,7 +520,7 @@ def test_a_partial_restore_of_a_dead_machine_is_removed(
     xenapi.VDI.destroy(other)
 
 
-def test_files_of_a_backup_come_through_the_pool(
+def test_files_of_a_backup_are_downloaded_through_the_pool(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepare_helper_vm(tmp_path, monkeypatch)

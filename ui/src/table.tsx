@@ -51,7 +51,10 @@ export interface BulkAction<Row> {
   label: string;
   /** The API method that the action calls, for the permission check. */
   method: string;
-  /** Runs the action. It either rejects, or calls `onFailure` for each row that fails, which shows the error below that row. */
+  /**
+   * Runs the action. It either rejects, or calls `onFailure` for each row that fails, which shows
+   * the error below that row.
+   */
   run: (rows: Row[], onFailure: (row: Row, error: unknown) => void) => Promise<unknown>;
   /** Returns whether the action is possible for a row. Other selected rows are skipped. */
   appliesTo?: (row: Row) => boolean;
@@ -282,7 +285,10 @@ function setSelected(
   keys.value = next;
 }
 
-/** Return the ref for a table's frame, and signals for its scroll position and height. It is measured only if `width` is given. */
+/**
+ * Return the ref for a table's frame, and signals for its scroll position and height. It is
+ * measured only if `width` is given.
+ */
 function useViewport(width?: Signal<number>) {
   const frame = useRef<HTMLDivElement>(null);
   const [top, height] = [useSignal(0), useSignal(0)];
@@ -486,7 +492,10 @@ function Heading<Row>({
       aria-sort={direction}
     >
       {column.value ? (
-        <button onClick={() => updateRoute({ order: `${table}.${column.label}.${next}` })}>
+        <button
+          type="button"
+          onClick={() => updateRoute({ order: `${table}.${column.label}.${next}` })}
+        >
           {column.label}
           {direction && <Icon name={direction} />}
         </button>
@@ -529,7 +538,9 @@ function Footer({ shown, total, onMore }: { shown: number; total?: number; onMor
         {formatCount(shown)}
         {total && ` of ${formatCount(total)}`} shown
       </span>
-      <button onClick={onMore}>Show more</button>
+      <button type="button" onClick={onMore}>
+        Show more
+      </button>
     </div>
   );
 }
@@ -553,6 +564,7 @@ function SelectionBar<Row>({
         : undefined;
     return (
       <button
+        type="button"
         key={action.label}
         class={action.isDestructive ? "danger" : ""}
         disabled={eligible.length === 0}
@@ -588,6 +600,9 @@ export const forEachRow =
           `Stopped after ${failures} failures`,
           `${rows.length - index} of the selected rows are unchanged.`,
         );
-      await operate(row).catch((error) => ((failures += 1), onFailure(row, error)));
+      await operate(row).catch((error) => {
+        failures += 1;
+        onFailure(row, error);
+      });
     }
   };

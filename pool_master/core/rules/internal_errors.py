@@ -17,12 +17,11 @@ from pool_master.core.log.events import Event, TaskFailed
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.vm import Vm
+from shared.alerts import catalog
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.errors import InternalError
 from shared.xenapi.refs import TaskRef
 
-ALERT: Final = InternalError.code
-PRIORITY: Final = 2
 # Limits the number of these alerts when everything fails.
 ALERTS_MAX: Final = 50
 # The lengths are limited because hosts supply some of the names.
@@ -110,7 +109,9 @@ def step_of_vm(step: str, vm: Vm) -> VmStep:
 
 def has_internal_error(pool: Pool, vm: Vm) -> bool:
     """Return whether an INTERNAL_ERROR alert exists for a step that concerns this VM."""
-    return any(x.name == ALERT and x.about == vm.uuid for x in pool.alerts.values())
+    return any(
+        x.name == catalog.INTERNAL_ERROR.name and x.about == vm.uuid for x in pool.alerts.values()
+    )
 
 
 def internal_error_alert(pool: Pool, subject: Subject, text: str) -> list[Event]:
@@ -121,10 +122,12 @@ def internal_error_alert(pool: Pool, subject: Subject, text: str) -> list[Event]
     """
     step, text = str(subject)[:NAME_CHARACTERS_MAX], text[:TEXT_CHARACTERS_MAX]
     about = subject.vm_uuid if isinstance(subject, VmStep) else step
-    known = [alert.about for alert in pool.alerts.values() if alert.name == ALERT]
+    known = [
+        alert.about for alert in pool.alerts.values() if alert.name == catalog.INTERNAL_ERROR.name
+    ]
     if len(known) >= ALERTS_MAX or about in known:
         return []
-    identity = f"{ALERT}/{pool.sequence}/{about}"
+    identity = f"{catalog.INTERNAL_ERROR}/{pool.sequence}/{about}"
     body = (
         f"{step}: failed because of an internal error in vmpool: {text}. The rest of the pool "
         "keeps working. Please report this bug, and attach the file that `vmpool support-bundle` "
@@ -133,9 +136,8 @@ def internal_error_alert(pool: Pool, subject: Subject, text: str) -> list[Event]
     return [
         new_alert_event(
             identity,
-            ALERT,
+            catalog.INTERNAL_ERROR,
             body,
-            priority=PRIORITY,
             cls=MessageClass.POOL,
             obj_uuid=pool.record.uuid,
             about=about,

@@ -9,8 +9,8 @@ import { IconButton } from "../icon";
 import { SeverityIcon, type Tone } from "../severity";
 import { TextWithCode } from "../text-with-code";
 import { formatInstant, formatTimeOrDate } from "../time";
-import { severityOf } from "./alert-state";
-import { remedyFor, type Remedy } from "./remedies";
+import { severityOf } from "./alert-lists";
+import { remedyFor, type Remedy } from "./alert-links";
 import { formatCount, parseTime } from "../model/view";
 
 export const textOf = (alert: Alert): string => alert.body || alert.name;
@@ -80,7 +80,10 @@ export function AlertRow({ alerts }: { alerts: Alert[] }) {
   );
 }
 
-/** The remedy for a group of identical alerts and, with permission, a button that dismisses them. The history has neither. */
+/**
+ * The remedy for a group of identical alerts and, with permission, a button that dismisses them.
+ * The history has neither.
+ */
 export function AlertActions({ alerts }: { alerts: Alert[] }) {
   if (pastRecords.value) return null;
   const dismiss = () =>
@@ -106,7 +109,12 @@ export function AlertActions({ alerts }: { alerts: Alert[] }) {
 
 export function RemedyButton({ label, to, action, method = "" }: Remedy) {
   return action ? (
-    <button disabled={!isPermitted(method)} title={permissionError(method)} onClick={action}>
+    <button
+      type="button"
+      disabled={!isPermitted(method)}
+      title={permissionError(method)}
+      onClick={action}
+    >
       {label}
     </button>
   ) : (

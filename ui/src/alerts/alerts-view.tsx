@@ -1,6 +1,5 @@
 // The Alerts view: the active alerts, most urgent first, and the resolved alerts.
 
-import "../main"; // see lazy.tsx
 import { pastRecords } from "../api/live";
 import type { Alert } from "../api/records";
 import { isPermitted } from "../api/role";
@@ -10,7 +9,7 @@ import { Badge, SEVERITIES, SEVERITY_LABELS } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { formatMoment } from "../time";
-import { activeAlerts, allAlerts, severityOf } from "./alert-state";
+import { activeAlerts, allAlerts, severityOf } from "./alert-lists";
 import { AlertActions, AlertText, groupAlerts, textOf } from "./alert-rows";
 import { formatCount, parseTime } from "../model/view";
 
@@ -102,7 +101,10 @@ function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
   return (
-    <button onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}>
+    <button
+      type="button"
+      onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}
+    >
       Dismiss all
     </button>
   );

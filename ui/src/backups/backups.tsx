@@ -1,6 +1,5 @@
 // The Backups view: the backup schedules, followed by each VM's restore points.
 
-import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import { runAndReport } from "../api/tasks";
@@ -9,7 +8,8 @@ import { FormDialog } from "../form-dialog";
 import { RequirePermission } from "../require-permission";
 import { Notice } from "../severity";
 import { formatMoment } from "../time";
-import { activeAlerts, severityOf } from "../alerts/alert-state";
+import { activeAlerts, severityOf } from "../alerts/alert-lists";
+import { LINKS, VM_BACKUPS_COPIED } from "../alerts/catalog";
 import { groupAlerts, textOf } from "../alerts/alert-rows";
 import { TextWithCode } from "../text-with-code";
 import { NEW, ScheduleForm } from "./backup-schedule-form";
@@ -64,7 +64,7 @@ export function Backups() {
 /** The most urgent alerts about backups. Their buttons on the dashboard lead to this view. */
 function BackupAlerts() {
   const groups = groupAlerts(
-    activeAlerts.value.filter(({ name }) => name.startsWith("VM_BACKUP_")),
+    activeAlerts.value.filter(({ name }) => LINKS[name] === "backups"),
   ).slice(0, ALERTS_SHOWN_MAX);
   if (groups.length === 0) return null;
   return (
@@ -91,6 +91,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
       <div class="actions">
         <RequirePermission method="pool.set_backup_schedule">
           <button
+            type="button"
             disabled={!!pastRecords.value}
             aria-label={`Back up now${scheduleName}`}
             onClick={() => void runAndReport("Back up", "VM_backup.run", [], name)}
@@ -98,6 +99,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
             Back up now
           </button>
           <button
+            type="button"
             disabled={!!pastRecords.value}
             aria-label={`Scrub${scheduleName}`}
             title="Read all backups and verify their checksums."
@@ -130,7 +132,7 @@ function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule 
  */
 function OffsiteCopyStatus() {
   const copies = [...records.message.value.values()].filter(
-    ({ name }) => name === "VM_BACKUPS_COPIED",
+    ({ name }) => name === VM_BACKUPS_COPIED,
   );
   const last = copies.at(-1);
   return last ? (
@@ -167,5 +169,6 @@ function describeSchedule({
   const interval =
     hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";
   const when = time ? `${interval} ${time} ${time_zone}` : "On demand only";
-  return `${when}, to ${target}: ${selection}. Retention: ${retained.map(([count, unit]) => `${count} ${unit}`).join(", ")}.`;
+  const retention = retained.map(([count, unit]) => `${count} ${unit}`).join(", ");
+  return `${when}, to ${target}: ${selection}. Retention: ${retention}.`;
 }

@@ -1,6 +1,5 @@
 // The lower part of the dashboard: hosts, busiest VMs, protection and tasks.
 
-import "../main"; // see lazy.tsx
 import { pastRecords, records } from "../api/live";
 import { isInProgress } from "../api/tasks";
 import { Card, EmptyState } from "../card";
@@ -37,7 +36,10 @@ export function Cards() {
   );
 }
 
-/** The first hosts, beginning with those that are not available. In a larger pool, the busiest follow, and joining hosts are last. */
+/**
+ * The first hosts, beginning with those that are not available. In a larger pool, the busiest
+ * follow, and joining hosts are last.
+ */
 function Hosts() {
   const rank = (host: HostView) =>
     isJoining(host) ? 2 : Number(host.live && !host.is_unresponsive);

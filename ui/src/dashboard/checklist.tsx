@@ -1,6 +1,5 @@
 // The first-run checklist, which the dashboard shows until the pool has a VM.
 
-import "../main"; // see lazy.tsx
 import { pastRecords, records } from "../api/live";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
@@ -110,6 +109,7 @@ export function Checklist() {
               )}
               {step.action && (
                 <button
+                  type="button"
                   class={style}
                   disabled={!!pastRecords.value || !isPermitted(step.action.method)}
                   onClick={step.action.run}

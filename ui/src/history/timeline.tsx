@@ -1,6 +1,5 @@
 // The timeline: a slider over the event log, buttons that step through events, and the changes since the selected time.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { useMemo } from "preact/hooks";
 import { pastRecords } from "../api/live";
@@ -103,7 +102,7 @@ export function Timeline() {
             Viewing the past (read-only)
           </Badge>
         )}
-        <button class="primary" onClick={returnToPresent}>
+        <button type="button" class="primary" onClick={returnToPresent}>
           Return to present
         </button>
       </div>
@@ -145,7 +144,7 @@ function MomentSummary({ event }: { event: LogEvent }) {
           ))}
         </ul>
       </details>
-      <button class="quiet" onClick={() => void shareLink()}>
+      <button type="button" class="quiet" onClick={() => void shareLink()}>
         Share…
       </button>
     </div>

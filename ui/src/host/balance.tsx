@@ -1,6 +1,5 @@
 // The overloaded hosts, each with the migration that load balancing recommends.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
 import type { Ref } from "../api/records";
@@ -71,7 +70,7 @@ export function Recommendations() {
   const actions = (row: Recommendation) =>
     row.VM &&
     isPermitted(APPLY) && (
-      <button disabled={isApplying.value} onClick={() => void apply(row)}>
+      <button type="button" disabled={isApplying.value} onClick={() => void apply(row)}>
         Apply
       </button>
     );

@@ -58,6 +58,7 @@ export function Removal({
       <div class="buttons">
         {cancel}
         <button
+          type="button"
           class="primary danger"
           disabled={blocker !== ""}
           title={blocker && `Cannot remove: ${blocker}.`}
@@ -90,7 +91,8 @@ async function removeMachine(host: HostView): Promise<void> {
  */
 export async function removeMasterOnlyMachine(uuid: string, name: string): Promise<void> {
   const detail =
-    "This machine runs a master but no VMs. Until another machine joins, the pool becomes unavailable if one more master fails.";
+    "This machine runs a master but no VMs. Until another machine joins, the pool becomes " +
+    "unavailable if one more master fails.";
   if (
     !(await showDialog({
       title: `Remove ${name} from the pool`,
@@ -147,6 +149,7 @@ export function RemovalProgress({ host: { ref, name_label: name } }: { host: Hos
       </p>
       <RequirePermission method="task.cancel">
         <button
+          type="button"
           disabled={!task.allowed_operations.includes("cancel")}
           onClick={() => void callAndReport("Cancel removal", "task.cancel", task.ref)}
         >

@@ -76,7 +76,10 @@ const PERCENT_MINIMUMS: Record<string, number> = { "balance-above": 50, "ha-stor
 const scale = (text: string, factor: number) =>
   text && String(Number((Number(text) * factor).toPrecision(12)));
 
-/** Return the value of a setting's field. A text field shows the default of a setting that is not set; a list has an option for it. */
+/**
+ * Return the value of a setting's field. A text field shows the default of a setting that is not
+ * set; a list has an option for it.
+ */
 function shownValue({ key, choices, default: defaultValue }: Setting): string {
   const value = pool.value?.other_config[key] || (choices.length > 0 ? "" : defaultValue);
   return key === SUMMARY_AT
@@ -112,7 +115,9 @@ export function SettingField({ setting }: { setting: Setting }) {
   const [title, unit] = titleOf(setting);
   const value = shownValue(setting);
   return (
+    // biome-ignore lint/a11y/noLabelWithoutControl: each branch has a control
     <label class="wide">
+      {" "}
       <span title={`Key for the CLI: ${key}`}>
         {title}
         {unit && ` (${unit})`}
@@ -193,7 +198,7 @@ export function GeneralSettings() {
           ))}
           <div class="buttons">
             {cancel}
-            <button class="primary" disabled={!!pastRecords.value || isBusy.value}>
+            <button type="submit" class="primary" disabled={!!pastRecords.value || isBusy.value}>
               Save
             </button>
           </div>

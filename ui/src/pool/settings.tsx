@@ -1,6 +1,5 @@
 // The Pool view: general properties, high availability, software, settings, masters and notifications.
 
-import "../main"; // see lazy.tsx
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import type { Master } from "../api/records";
@@ -60,7 +59,11 @@ function General() {
       />
       <div class="actions">
         <RequirePermission method="pool.set_name_label">
-          <button disabled={!!pastRecords.value} onClick={() => void rename("pool", pool.value!)}>
+          <button
+            type="button"
+            disabled={!!pastRecords.value}
+            onClick={() => void rename("pool", pool.value!)}
+          >
             Rename…
           </button>
         </RequirePermission>
@@ -82,10 +85,16 @@ const masterAlertCount = () =>
  */
 function describeQuorum(count: number, unreachable: string[], removed: string[]): string {
   if (removed.length > 0)
-    return `${removed.join(" and ")} left the pool. Until another machine joins, the pool becomes unavailable if one more master fails.`;
+    return (
+      `${removed.join(" and ")} left the pool. Until another machine joins, the pool becomes ` +
+      "unavailable if one more master fails."
+    );
   if (unreachable.length > 0) {
     const names = unreachable.join(" and ");
-    return `${names} ${unreachable.length === 1 ? "is" : "are"} not responding. Check power and network. Until this is fixed, the pool becomes unavailable if another master fails.`;
+    return (
+      `${names} ${unreachable.length === 1 ? "is" : "are"} not responding. Check power and ` +
+      "network. Until this is fixed, the pool becomes unavailable if another master fails."
+    );
   }
   return count < 3
     ? "Three masters are required to tolerate the failure of one."
@@ -104,6 +113,7 @@ function RemoveMasterButton({ name }: { name: string }) {
   return (
     <RequirePermission method="pool.eject_machine">
       <button
+        type="button"
         class="danger"
         aria-label={`Remove ${name}`}
         disabled={!!pastRecords.value || machine!.needed !== ""}

@@ -31,7 +31,10 @@ const CLASS_LABELS: Record<string, string> = {
   subject: "User",
 };
 
-/** Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to "VM: start". Other task names are returned unchanged. */
+/**
+ * Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to
+ * "VM: start". Other task names are returned unchanged.
+ */
 function describeMethod(method: string): string {
   const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
   return kind
@@ -75,6 +78,7 @@ export function TaskRow({ task }: { task: Task }) {
       <span>{name}</span>
       <progress aria-label={name} value={task.progress || undefined} />
       <button
+        type="button"
         aria-label={`Cancel ${name}`}
         disabled={!!pastRecords.value || !task.allowed_operations.includes("cancel")}
         onClick={() => void callAndReport(`Cancel ${name}`, "task.cancel", task.ref)}

@@ -37,7 +37,8 @@ export const ConsoleLogTab = ({ vm }: { vm: Vm }) =>
   );
 
 export function Console({ vm }: { vm: Vm }) {
-  const preferred = useSignal<ConsoleRecord["protocol"]>(vm.is_control_domain ? "vt100" : "rfb"); // a host console shows only text
+  // A host console shows only text.
+  const preferred = useSignal<ConsoleRecord["protocol"]>(vm.is_control_domain ? "vt100" : "rfb");
   const consoles = vm.consoles.flatMap((ref) => records.console.value.get(ref) ?? []);
   const drives = vm.VBDs.flatMap((ref) => records.vbd.value.get(ref) ?? []).filter(
     (vbd) => vbd.type === "CD",
@@ -58,6 +59,7 @@ export function Console({ vm }: { vm: Vm }) {
         <div class="segments" role="group" aria-label="Console type">
           {consoles.map(({ protocol }) => (
             <button
+              type="button"
               key={protocol}
               aria-pressed={protocol === shown.protocol}
               onClick={() => (preferred.value = protocol)}
@@ -92,10 +94,12 @@ const isOtherModifierDown = ({ key, ctrlKey, altKey }: KeyboardEvent) =>
 function releaseKeyHandlers(release: () => void) {
   let isReleasing = false;
   return {
-    onKeyDownCapture: (event: KeyboardEvent) =>
-      void (isReleasing = isOtherModifierDown(event) === true),
+    onKeyDownCapture: (event: KeyboardEvent) => {
+      isReleasing = isOtherModifierDown(event) === true;
+    },
     onKeyUpCapture(event: KeyboardEvent) {
-      if (isReleasing && isOtherModifierDown(event) === false) setTimeout(release); // after the guest has received the key release
+      // After the guest has received the key release.
+      if (isReleasing && isOtherModifierDown(event) === false) setTimeout(release);
     },
   };
 }
@@ -115,7 +119,10 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
     const viewerModule = await KINDS[console.protocol].load().catch(() => undefined);
     const hasLog = viewerModule && console.protocol === "vt100" && !vm.is_control_domain;
     const earlierOutput = hasLog ? await fetchConsoleLog(vm.ref).catch(() => "") : "";
-    if (!viewerModule) return void (state.value = "refused");
+    if (!viewerModule) {
+      state.value = "refused";
+      return;
+    }
     const address = `${server.peek().replace("http", "ws")}/console`;
     const parameters = new URLSearchParams({
       ref: console.ref,
@@ -145,21 +152,32 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
           </span>
         )}
         {(state.value === "refused" || state.value === "ended") && (
-          <button class="primary" onClick={() => (viewer.value?.close(), void connect())}>
+          <button
+            type="button"
+            class="primary"
+            onClick={() => {
+              viewer.value?.close();
+              void connect();
+            }}
+          >
             Reconnect
           </button>
         )}
         {viewer.value?.sendCtrlAltDel && (
-          <button onClick={() => viewer.value?.sendCtrlAltDel?.()}>Ctrl+Alt+Del</button>
+          <button type="button" onClick={() => viewer.value?.sendCtrlAltDel?.()}>
+            Ctrl+Alt+Del
+          </button>
         )}
         {viewer.value?.openKeyboard && (
-          <button class="for-touch" onClick={() => viewer.value?.openKeyboard?.()}>
+          <button type="button" class="for-touch" onClick={() => viewer.value?.openKeyboard?.()}>
             Keyboard
           </button>
         )}
         {/* iPhones support full screen only for videos. */}
         {document.fullscreenEnabled && (
-          <button onClick={() => void frame.current?.requestFullscreen()}>Full screen</button>
+          <button type="button" onClick={() => void frame.current?.requestFullscreen()}>
+            Full screen
+          </button>
         )}
         {state.value === "open" && (
           <span class="detail">Press Ctrl+Alt to release the keyboard.</span>

@@ -1,6 +1,5 @@
 // The New VM dialog.
 
-import "../main"; // see lazy.tsx
 import { useSignal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails, records } from "../api/live";
@@ -122,7 +121,7 @@ export function CreateVm() {
           <button type="button" onClick={() => (isCreating.value = false)}>
             Cancel
           </button>
-          <button class="primary" disabled={isBusy}>
+          <button type="submit" class="primary" disabled={isBusy}>
             {isBusy ? "Creating…" : "Create"}
           </button>
         </div>
@@ -169,7 +168,8 @@ function Source({ selected }: { selected: Signal<string> }) {
           </button>
         </span>
       </label>
-      {/* Networks are loaded together with disks and every pool has one, so their presence means that loading has finished. */}
+      {/* Networks are loaded together with disks and every pool has one, so their presence means
+          that loading has finished. */}
       {isos().length + images().length === 0 && records.network.value.size > 0 && (
         <p class="detail">
           No installation media are available.{" "}
@@ -216,7 +216,10 @@ function StorageSelect({ source }: { source: Ref }) {
   );
 }
 
-/** Return the VDIs that users provide. Snapshots, base images, missing disks and the pool's own data, such as suspend images, are excluded. */
+/**
+ * Return the VDIs that users provide. Snapshots, base images, missing disks and the pool's own
+ * data, such as suspend images, are excluded.
+ */
 const media = () =>
   [...records.vdi.value.values()].filter(
     (vdi) =>

@@ -1,6 +1,5 @@
 // The VM panel: status, actions and tabs.
 
-import "../main"; // see lazy.tsx
 import { useSignal } from "@preact/signals";
 import { hasDetails, records } from "../api/live";
 import { isPermitted } from "../api/role";
@@ -109,6 +108,7 @@ function Actions({ vm }: { vm: Vm }) {
       {renderButtons(COMMON_ACTIONS.slice(0, 1))}
       <Menu label="More">
         <button
+          type="button"
           disabled={!isFullyLoaded(vm) || !isPermitted("VM.set_name_label")}
           onClick={() => (openForm.value = "settings")}
         >
@@ -168,7 +168,8 @@ async function clone(vm: Vm): Promise<void> {
 
 async function convertToTemplate(vm: Vm): Promise<void> {
   const detail =
-    "A template cannot be started; “New VM” creates VMs from it. Templates are listed in the VMs view, where you can convert them back.";
+    "A template cannot be started; “New VM” creates VMs from it. Templates are listed in the " +
+    "VMs view, where you can convert them back.";
   if (
     !(await showDialog({
       title: `Convert ${vm.name_label} to template`,

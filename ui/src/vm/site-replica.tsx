@@ -58,7 +58,10 @@ async function failOver(vms: Vm[], last: string, replicaTime = ""): Promise<void
 function describeRequest(action: FailoverAction, source: string): string {
   if (action === "test-failover") return "A test failover is in progress.";
   if (action === "unplanned-failover") return "The VM will start in this pool within seconds.";
-  return `The VM will start in this pool after ${source} has shut it down and sent the remaining changes. If it does not shut down, power it off there.`;
+  return (
+    `The VM will start in this pool after ${source} has shut it down and sent the remaining ` +
+    "changes. If it does not shut down, power it off there."
+  );
 }
 
 export function SiteReplica({ vm }: { vm: Vm }) {
@@ -91,6 +94,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
           ))}
         </select>
         <button
+          type="button"
           disabled={!!pastRecords.value}
           aria-label={`Fail over ${name}`}
           onClick={() => reportFailure(`Fail over ${name}`, failOver([vm], replicaTime, older))}
@@ -98,6 +102,7 @@ export function SiteReplica({ vm }: { vm: Vm }) {
           Fail over…
         </button>
         <button
+          type="button"
           disabled={!!pastRecords.value}
           aria-label={`Test failover of ${name}`}
           title="Boot a clone of this replica in an isolated network."
@@ -117,6 +122,7 @@ export function FailoverAllButton({ vms }: { vms: Vm[] }) {
   return (
     <RequirePermission method="VM.request_failover">
       <button
+        type="button"
         disabled={!!pastRecords.value}
         onClick={() => reportFailure("Fail over all", failOver(vms, ""))}
       >

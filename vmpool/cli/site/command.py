@@ -5,17 +5,18 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from shared.xenapi.jobs import SITE_FAILOVER_FAILED, TEST_FAILOVER_FAILED
+from shared.alerts import catalog
 from vmpool.backup.jobs.site import POLL_INTERVAL_S, run_due_site_jobs
 from vmpool.backup.restore.verify import BOOT_TIMEOUT_S, BootCriteria
 from vmpool.backup.site.failover import RESPONSE_TIMEOUT_S, Failover, open_failover
 from vmpool.backup.site.start_order import run_in_start_order
 from vmpool.backup.site.test_failover import boot_replica
 from vmpool.client.alerts import AlertingBatch
+from vmpool.client.api import VmRecord
 from vmpool.client.batch import Batch
 from vmpool.client.errors import ClientError, NotFound, UsageError
 from vmpool.client.lookup import find
@@ -73,11 +74,11 @@ def failover(
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client, ExitStack() as stack:
-        attempts, started = AlertingBatch(client, terminal, SITE_FAILOVER_FAILED), []
+        attempts, started = AlertingBatch(client, terminal, catalog.VM_SITE_FAILOVER_FAILED), []
         replicas = select_replicas(attempts, terminal, vms or [], tag or [], select_all=select_all)
         sources: dict[str, Failover | ClientError] = {}
 
-        def steps(ref: str, record: dict[str, Any]) -> Iterator[None]:
+        def steps(ref: str, record: VmRecord) -> Iterator[None]:
             name, source = record["name_label"], record["held_replica"]["source"]
             if source not in sources:
                 # An unreachable pool is tried only once, and only its own VMs fail.
@@ -140,7 +141,7 @@ def try_failover(
     terminal = Terminal(is_json=as_json)
     criteria = BootCriteria(expected=expect, port=port, timeout_s=timeout)
     with pool_session(context) as client:
-        attempts, booted = AlertingBatch(client, terminal, TEST_FAILOVER_FAILED), []
+        attempts, booted = AlertingBatch(client, terminal, catalog.VM_TEST_FAILOVER_FAILED), []
         for ref, record in select_replicas(
             attempts, terminal, vms or [], tag or [], select_all=select_all
         ):
@@ -250,7 +251,7 @@ def select_replicas(
     tags: list[str],
     *,
     select_all: bool,
-) -> list[tuple[str, dict[str, Any]]]:
+) -> list[tuple[str, VmRecord]]:
     """Return the reference and record of each replica that the arguments select.
 
     A replica of another pool's VM is selected if it is in `names`, has one of `tags`, or

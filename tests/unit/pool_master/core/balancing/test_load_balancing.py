@@ -8,7 +8,7 @@ import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from pool_master.core.balancing.load_balancing import ENDED, OVERLOADED, recommendations
+from pool_master.core.balancing.load_balancing import recommendations
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.ha.planner import layout_of
 from pool_master.core.log import events as ev
@@ -69,7 +69,7 @@ from tests.support.load import (
 )
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vbd_created, vdi_created
-from tests.unit.pool_master.core.devices.test_vusb import KEY
+from tests.unit.pool_master.core.devices.usb_devices import KEY
 
 AUTO: Final = pool_setting("balance", "auto")
 FIXED: Final[dict[str, Any]] = {"other_config": {"balance": "off"}}
@@ -94,13 +94,17 @@ def moves_after(example: Example, minutes: float) -> dict[str, HostRef]:
 
 
 def alerts(example: Example) -> list[tuple[str, str]]:
-    return [(x.name, x.body) for x in example.pool.alerts.values() if x.name in {OVERLOADED, ENDED}]
+    return [
+        (x.name, x.body)
+        for x in example.pool.alerts.values()
+        if x.name in {"HOST_OVERLOADED", "HOST_OVERLOAD_ENDED"}
+    ]
 
 
 def assert_blocked(example: Example, reason: str) -> None:
     assert moves_after(example, 15) == moves_after(example, 60) == {}
     ((name, body),) = alerts(example)
-    assert name == OVERLOADED
+    assert name == "HOST_OVERLOADED"
     assert reason in body
 
 
@@ -378,7 +382,7 @@ def test_no_move_leaves_a_group_less_satisfied(policy: PlacementPolicy, mate: Ho
     assert_blocked(example, "placement rules (1 VM)")
 
 
-def test_no_vm_moves_to_a_host_that_a_strict_opponent_has_not_left_yet() -> None:
+def test_no_vm_moves_to_a_host_that_a_strict_anti_affinity_member_has_not_left_yet() -> None:
     """The opponent's migration may fail, and both VMs would then share the host."""
     apart = group(PlacementPolicy.STRICT_ANTI_AFFINITY, "web", "mate")
     example = migrate(busy_pool(*guest("mate", HOST_2, 1), *apart, hosts=3), "mate", HOST_3)
@@ -514,11 +518,11 @@ def test_an_overload_has_one_alert_and_one_at_its_end_however_the_load_wavers() 
     for percent, minutes in ((30, 15), (20, 10), (30, 20), (20, 10), (30, 20), (20, 14)):
         run_controller(example.and_given(load_seen("web", percent)))
         moves_after(example, minutes)
-    assert [name for name, _ in alerts(example)] == [OVERLOADED]
+    assert [name for name, _ in alerts(example)] == ["HOST_OVERLOADED"]
     moves_after(example, 1)
     moves_after(example, 60)
     assert alerts(example)[1:] == [
-        (ENDED, "The overload of host-1 has ended: the host is 83 % busy.")
+        ("HOST_OVERLOAD_ENDED", "The overload of host-1 has ended: the host is 83 % busy.")
     ]
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.apply.alerts import GUEST_ALERTS_MAX
+from pool_master.core.apply.alert_store import GUEST_ALERTS_MAX
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.task import Operation
@@ -22,7 +22,7 @@ from tests.support.facts import (
     running,
 )
 from tests.support.spec import Example, given
-from tests.unit.pool_master.core.recovery.test_guest_loops import finish_start
+from tests.unit.pool_master.core.recovery.crashes import finish_start
 from vmpool.client.vm_record import vm_record
 
 SILENT, RESPONDS = "VM_GUEST_AGENT_UNRESPONSIVE", "VM_GUEST_AGENT_RECOVERED"

@@ -12,7 +12,7 @@ from pool_master.core.api.alerts.notifications import summary_day
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.power_schedules import decide_power_schedules
 from pool_master.core.state.savepoint import encode_pool
-from pool_master.core.vm.time_zones import UNKNOWN_ZONE_ALERT, decide_unknown_zones
+from pool_master.core.vm.time_zones import decide_unknown_zones
 from shared.protocol.codec import datetime_from_us
 from shared.schedules import time_zones
 from shared.settings.definitions import SUMMARY_AT
@@ -20,15 +20,15 @@ from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import POOL, VM, a_pool
 from tests.support.spec import Example, given
 from tests.support.storage import a_disk, record
-from tests.unit.pool_master.core.ha.test_power_schedules import acting
-from tests.unit.pool_master.core.protection.backup import test_backups as backups
-from tests.unit.pool_master.core.protection.snapshot_schedules.test_snapshot_schedules import (
+from tests.unit.pool_master.core.ha.power_schedules import acting
+from tests.unit.pool_master.core.protection.backup import schedules as backups
+from tests.unit.pool_master.core.protection.snapshot_schedules.runs import (
     HOURLY,
     VMSS,
     snapshots,
     work,
 )
-from tests.unit.pool_master.core.rules.scheduling.test_dependencies import halted, runs
+from tests.unit.pool_master.core.rules.scheduling.dependent_vms import halted, runs
 
 BERLIN: Final = "Europe/Berlin"
 NIGHTLY: Final = HOURLY | {"frequency": "daily", "schedule": {"hour": "2", "min": "30"}}
@@ -164,7 +164,7 @@ def test_a_master_without_the_zone_stops_no_vm_at_the_utc_hour() -> None:
 def test_a_master_without_the_zone_replays_the_log_backs_up_and_raises_an_alert() -> None:
     example = with_schedules(BERLIN)
     run_until_stable(example, decide_power_schedules, decide_unknown_zones)
-    assert alerts(example, UNKNOWN_ZONE_ALERT) == []
+    assert alerts(example, "TIME_ZONE_UNKNOWN") == []
     with without_zone_database():
         replayed = given(*(recorded.event for recorded in example.log))
         assert encode_pool(replayed.pool) == encode_pool(example.pool)
@@ -179,7 +179,7 @@ def test_a_master_without_the_zone_replays_the_log_backs_up_and_raises_an_alert(
             POOL,
             BACKUPS | {"time_zone": BERLIN, "verify": "0"},
         )
-    (text,) = alerts(example, UNKNOWN_ZONE_ALERT)
+    (text,) = alerts(example, "TIME_ZONE_UNKNOWN")
     assert f"{BERLIN}, which is used by the backup schedule, the snapshot schedule often" in text
 
 

@@ -3,73 +3,28 @@
 Examples begin on a Saturday at 12:00.
 """
 
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.protection.snapshot_schedules.runs import (
-    BUSY_TIMEOUT,
-    FAILED_ALERT,
-    MISSED_ALERT,
-    decide_snapshots,
-)
+from pool_master.core.protection.snapshot_schedules.runs import BUSY_TIMEOUT, decide_snapshots
 from pool_master.core.state.schedule import SnapshotRun
-from pool_master.core.state.storage import StorageOperationRecord
-from pool_master.core.state.vm import Vm
-from shared.protocol.messages import CommandFailed, CommandSucceeded
 from shared.xenapi.enums import TaskStatus, VmOperation
-from shared.xenapi.refs import NULL, VmRef, VmssRef, derive_ref
-from tests.support.controllers import ROUNDS_MAX, alerts, run_until_stable
+from shared.xenapi.refs import NULL
+from tests.support.controllers import alerts, run_until_stable
 from tests.support.facts import OTHER_VM, VM, operation_accepted, task
-from tests.support.spec import Example
-from tests.support.storage import a_disk, disk_observation, record, storage_observation
-
-HOUR_S: Final = 3_600
-VMSS: Final = VmssRef(derive_ref("c1", "VMSS"))
-HOURLY: Final[dict[str, Any]] = {
-    "name_label": "often",
-    "type": "snapshot",
-    "frequency": "hourly",
-    "retained_snapshots": "2",
-}
-
-
-def scheduled(**changes: Any) -> Example:
-    """A halted VM with a disk, and its schedule."""
-    example = a_disk(hosts=1).when_called("VMSS.create", HOURLY | changes).then_apply()
-    return example.when_called("VM.set_snapshot_schedule", VM, VMSS).then_apply()
-
-
-def work(example: Example, fails_with: str = "") -> None:
-    """The leader and the host do all that there is to do."""
-    run_until_stable(example, decide_snapshots)
-    for _ in range(ROUNDS_MAX):
-        it = next(iter(example.pool.in_flight(StorageOperationRecord).values()), None)
-        if it is None:
-            return
-        about: Any = {"command_id": it.command_id, "task": it.task, "vm_uuid": "", "incarnation": 0}
-        seen = storage_observation(*(disk_observation(new.uuid) for new in it.new_disks))
-        failed = CommandFailed(**about, code=fails_with)
-        example.when_host_reports(
-            failed if fails_with else CommandSucceeded(**about, storage=seen)
-        ).then_apply()
-        run_until_stable(example, decide_snapshots)
-    raise AssertionError("it never ends")
-
-
-def snapshots(example: Example, vm: VmRef = VM) -> list[Vm]:
-    return [example.vm(VmRef(ref)) for ref in example.pool.linked_refs("VM.snapshots", vm)]
-
-
-def names(example: Example, vm: VmRef = VM) -> list[str]:
-    found = (each.config.name_label for each in snapshots(example, vm))
-    return [name.replace("often 2024-04-", "").removesuffix(" UTC") for name in found]
-
-
-def hours(example: Example, count: int) -> None:
-    for _ in range(count):
-        work(example.after(HOUR_S))
+from tests.support.storage import record
+from tests.unit.pool_master.core.protection.snapshot_schedules.runs import (
+    HOUR_S,
+    HOURLY,
+    VMSS,
+    hours,
+    names,
+    scheduled,
+    snapshots,
+    work,
+)
 
 
 def test_one_snapshot_is_taken_for_each_time() -> None:
@@ -89,7 +44,7 @@ def test_a_weekly_schedule_runs_on_its_days() -> None:
     assert names(example) == ["22 03:00"]
 
 
-def test_old_snapshots_go_with_their_disks() -> None:
+def test_old_snapshots_are_deleted_with_their_disks() -> None:
     example = scheduled()
     hours(example, 4)
     assert names(example) == ["20 15:00", "20 16:00"]
@@ -109,7 +64,7 @@ def test_manual_blocked_and_other_schedules_snapshots_are_not_deleted() -> None:
     example.when_called("VM.add_to_blocked_operations", pinned, "destroy", "keep").then_apply()
     hours(example, 2)
     assert names(example) == ["mine", "20 13:00", "20 14:00", "20 16:00"]
-    assert alerts(example, FAILED_ALERT) == []
+    assert alerts(example, "VMSS_SNAPSHOT_FAILED") == []
 
 
 def test_a_failure_deletes_nothing_raises_an_alert_and_does_not_block_other_vms() -> None:
@@ -119,20 +74,22 @@ def test_a_failure_deletes_nothing_raises_an_alert_and_does_not_block_other_vms(
     example.when_called("VM.set_snapshot_schedule", OTHER_VM, VMSS).then_apply()
     work(example.after(HOUR_S), fails_with="SR_FULL")
     assert (names(example), names(example, OTHER_VM)) == (["20 13:00", "20 14:00"], ["20 15:00"])
-    assert alerts(example, FAILED_ALERT) == ["Schedule often: no snapshot of vm was taken: SR_FULL"]
+    assert alerts(example, "VMSS_SNAPSHOT_FAILED") == [
+        "Schedule often: no snapshot of vm was taken: SR_FULL"
+    ]
 
 
 def test_one_run_catches_up_on_missed_times_with_an_alert() -> None:
     example = scheduled()
     work(example.after(5.5 * HOUR_S))
-    assert (names(example), len(alerts(example, MISSED_ALERT))) == (["20 17:30"], 1)
+    assert (names(example), len(alerts(example, "VMSS_SNAPSHOT_MISSED_EVENT"))) == (["20 17:30"], 1)
 
 
 def test_times_missed_while_disabled_are_not_caught_up() -> None:
     example = scheduled(enabled=False)
     hours(example, 2)
     work(example.after(60).when_called("VMSS.set_enabled", VMSS, True).then_apply())
-    assert (names(example), alerts(example, MISSED_ALERT)) == ([], [])
+    assert (names(example), alerts(example, "VMSS_SNAPSHOT_MISSED_EVENT")) == ([], [])
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])
@@ -141,10 +98,13 @@ def test_a_busy_vm_is_waited_for_up_to_a_limit(is_in_time: bool) -> None:
     hours(example, 1)
     work(example.after(BUSY_TIMEOUT.total_seconds() - (60 if is_in_time else 0)))
     work(example.and_given(ev.TaskFailed(task=task(90), error_info=("INTERNAL_ERROR",))))
-    assert (len(names(example)), len(alerts(example, FAILED_ALERT))) == (is_in_time, not is_in_time)
+    assert (len(names(example)), len(alerts(example, "VMSS_SNAPSHOT_FAILED"))) == (
+        is_in_time,
+        not is_in_time,
+    )
 
 
-def test_snapshot_now_ends_when_they_are_taken_and_leaves_the_times_as_they_are() -> None:
+def test_snapshot_now_waits_for_the_snapshots_and_does_not_shift_the_schedule() -> None:
     example = scheduled().after(60).when_called("VMSS.snapshot_now", VMSS).then_apply()
     again = example.when_called("VMSS.snapshot_now", VMSS).refusal
     assert again is not None
