@@ -136,8 +136,8 @@ def _pbds(pool: Pool, host: Host, sr_uuid: str = "") -> list[Pbd]:
 def _has_all_paths(pool: Pool, host: Host, about: str) -> bool:
     # A single path may vanish from the list, so only MULTIPATH_RESTORED tells that it is back.
     sr_uuid = about.removesuffix(ALL_PATHS)
-    paths = [is_up for pbd in _pbds(pool, host, sr_uuid) for is_up in pbd.paths.values()]
-    return not paths or (about != sr_uuid and all(paths))
+    attached = (pbd for pbd in _pbds(pool, host, sr_uuid) if pbd.currently_attached)
+    return all(about != sr_uuid and x.paths and all(x.paths.values()) for x in attached)
 
 
 def _is_sr_plugged(pool: Pool, host: Host, about: str) -> bool:

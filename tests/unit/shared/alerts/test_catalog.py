@@ -600,6 +600,21 @@ def a_path_vanishes_and_returns() -> Steps:
     report_paths(example, True, True)
 
 
+@scenario(catalog.MULTIPATH_PERIODIC_ALERT)
+def all_paths_vanish_and_return() -> Steps:
+    example = a_lun_with_two_paths()
+    yield report_paths(example, False, False)
+    yield report_paths(example)
+    report_paths(example, True, True)
+
+
+@scenario(catalog.MULTIPATH_PERIODIC_ALERT)
+def a_host_without_paths_is_disconnected() -> Steps:
+    example = a_lun_with_two_paths()
+    yield report_paths(example)
+    example.and_given(*(sev.PbdDetached(pbd=x) for x in example.pool.pbds))
+
+
 @scenario(catalog.PBD_PLUG_FAILED_ON_SERVER_START)
 def a_host_connects_to_its_sr() -> Steps:
     example = report(given(*a_pool(2), *an_sr(1, shared=True)), inventory(2, is_first=True), 2)
