@@ -669,11 +669,12 @@ VM_BACKED_UP: Final = _BACKUPS.information(
 VM_BACKUP_FAILED: Final = _BACKUPS.condition(
     "VM_BACKUP_FAILED",
     WARNING,
-    "One VM or all VMs could not be [backed up](../how-to/back-up-vms.md).",
-    remedy="Fix the cause that the text gives, and back up manually.",
+    "One VM or all VMs could not be [backed up](../how-to/back-up-vms.md). `about` is the name of "
+    "the schedule.",
+    remedy="Fix the cause that the text gives, and repeat the backup under the same schedule.",
     resolved_by=(VM_BACKED_UP,),
-    until="its named schedule is removed, or the alert is a day old and no schedule repeats the "
-    "backup",
+    until="its named schedule is removed, or the alert is a day old and its schedule does not "
+    "repeat the backup",
     link=Link.BACKUPS,
 )
 VM_BACKUP_OVERDUE: Final = _BACKUPS.condition(

@@ -30,7 +30,7 @@ def create_alert(
 
     Args:
         vm: The VM's UUID.
-        about: The alert's `about` field. For an alert about the pool, it defaults to `vm`.
+        about: The alert's `about` field. If the VM no longer exists, `vm` replaces it.
         priority: Overrides the priority of the type.
     """
     name, priority = alert_type.name, priority or alert_type.priority
@@ -42,7 +42,7 @@ def create_alert(
                 raise
         else:
             return
-    client.call("message.create", name, priority, "Pool", pool_uuid(client), text, about or vm)
+    client.call("message.create", name, priority, "Pool", pool_uuid(client), text, vm or about)
 
 
 def resolve_alert(client: PoolClient, alert_type: AlertType, about: str) -> None:
@@ -77,9 +77,9 @@ class AlertingBatch:
     client: PoolClient
     progress: Progress
     alert_type: AlertType
-    # For failures that do not concern one VM: the prefix of the text, and the alert's `about`
-    # field.
+    # The prefix of the text for failures that do not concern one VM.
     subject: str = ""
+    # The alerts' `about` field. Only a success with the same value resolves them.
     about: str = ""
     failed: list[str] = field(default_factory=list)
 
@@ -102,9 +102,7 @@ class AlertingBatch:
             reason = describe_error(self.client, error)
             subject = name or self.subject
             text = f"{subject}: {reason}" if subject else reason
-            # Any later success for the VM resolves its alert, whichever schedule it belongs to.
-            about = "" if vm else self.about
-            create_alert(self.client, self.alert_type, text, vm=vm, about=about)
+            create_alert(self.client, self.alert_type, text, vm=vm, about=self.about)
             if not name:
                 raise
             self.progress.notify(text, Notice.ERROR)

@@ -217,12 +217,13 @@ def _is_old(alert: Alert, now: datetime) -> bool:
 
 
 def _is_backup_unscheduled(pool: Pool, alert: Alert, now: datetime) -> bool:
-    schedules = pool.record.schedules
-    if vm := pool.vm_of_uuid(alert.obj_uuid):
-        is_scheduled = any(is_in_backup_schedule(x.settings, vm) for x in schedules.values())
-        return not is_scheduled and _is_old(alert, now)
-    # A manual backup has the same empty `about` as the unnamed schedule.
-    return alert.about not in schedules and (alert.about != "" or _is_old(alert, now))
+    schedule = pool.record.schedules.get(alert.about)
+    if schedule is None:
+        # A manual backup has the same empty `about` as the unnamed schedule.
+        return alert.about != "" or _is_old(alert, now)
+    vm = pool.vm_of_uuid(alert.obj_uuid)
+    is_excluded = vm is not None and not is_in_backup_schedule(schedule.settings, vm)
+    return is_excluded and _is_old(alert, now)
 
 
 def _is_damage_forgotten(pool: Pool, alert: Alert, now: datetime) -> bool:

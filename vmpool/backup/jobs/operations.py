@@ -88,10 +88,10 @@ def back_up_each(
             size = format_size(target.bytes_used(backup))
             text = f"{backup.name} was backed up to {target.location_of(backup)} ({size})."
             # A leader change at this point must not make the completed backup count as failed.
-            for notify in (
-                partial(on_created, backup),
-                partial(create_alert, client, catalog.VM_BACKED_UP, text, vm=backup.vm),
-            ):
+            alert = partial(
+                create_alert, client, catalog.VM_BACKED_UP, text, vm=backup.vm, about=attempts.about
+            )
+            for notify in (partial(on_created, backup), alert):
                 retry_on_leader_change(client, notify, progress.notify)
             progress.notify(f"{backup.name}: {size}", Notice.RESULT)
 

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final, cast
 
 import msgspec
@@ -116,6 +117,7 @@ from tests.support.storage import (
 from tests.support.store_alerts import QueuedAlerts
 from tests.support.vms import vm_record
 from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
+from vmpool.backup.jobs import operations, site
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.site import _report_clock_skew
 from vmpool.backup.site.clocks import ClockSkew
@@ -958,6 +960,44 @@ def a_backup_schedule_is_removed() -> Steps:
         *(ev.TaskFailed(task=x, error_info=("x",)) for x in [*example.pool.operations])
     )
     call(example, "pool.set_backup_schedule", POOL, {})
+
+
+def back_up_under(example: Example, schedule: str, *, fails: bool = False) -> Example:
+    """Let the backup engine back up the VM under a schedule."""
+
+    def engine(*_: Any, **__: Any) -> Any:
+        if fails:
+            raise OperationError("it failed")
+        return SimpleNamespace(name="vm", vm=VM_UUID)
+
+    target: Any = SimpleNamespace(name="share", bytes_used=lambda _: 1, location_of=lambda _: "")
+    vms: Any = {VM: {"name_label": "vm", "uuid": VM_UUID}}
+    client, progress = client_of(example), BackgroundProgress()
+    batch = AlertingBatch(client, progress, catalog.VM_BACKUP_FAILED, about=schedule)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(operations, "back_up", engine)
+        operations.back_up_each(batch, target, vms, lambda _: None)
+    return example
+
+
+def a_vm_whose_offsite_backup_fails() -> Example:
+    example = a_backed_up_vm()
+    call(example, "pool.set_backup_schedule", POOL, {"target": "/srv/offsite"}, "offsite")
+    return back_up_under(example, "offsite", fails=True)
+
+
+@scenario(catalog.VM_BACKUP_FAILED)
+def the_failed_one_of_two_schedules_succeeds() -> Steps:
+    example = a_vm_whose_offsite_backup_fails()
+    yield back_up_under(example.after(2 * DAY_S), "")
+    back_up_under(example, "offsite")
+
+
+@scenario(catalog.VM_BACKUP_FAILED)
+def the_failed_one_of_two_schedules_is_removed() -> Steps:
+    example = a_vm_whose_offsite_backup_fails()
+    yield example
+    call(example, "pool.set_backup_schedule", POOL, {}, "offsite")
 
 
 @scenario(catalog.VM_BACKUP_OVERDUE)
