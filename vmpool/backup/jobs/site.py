@@ -117,8 +117,9 @@ def _replicate(target: Target, local: PoolClient, job: SiteReplicationJob) -> No
             if replicator.saved_resume_points:
                 # Progress was saved, so reset the backoff for the next attempt.
                 _report_progress(target, job.vm, job.progress)
-            with suppress(ClientError):
-                _report_clock_skew(local, job.pool, replicator.skew)
+            if replicator.skew is not None:
+                with suppress(ClientError):
+                    _report_clock_skew(local, job.pool, replicator.skew)
     # A replica with an omission is repeated even if the VM is halted, because the next one may be
     # able to include the missing part.
     incarnation = -1 if replicator.omission else job.halted_incarnation

@@ -26,7 +26,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from datetime import timedelta
 from functools import partial
 from typing import Final
 
@@ -164,7 +163,7 @@ class SiteReplicator:
         saved_resume_points: The number of resume points that this replicator has stored.
         sent_bytes: The number of bytes that were sent.
         omission: A description of anything that the completed replica lacks, or "".
-        skew: The clock skew between the pools, measured at the start of the transfer.
+        skew: The clock skew between the pools, measured at the start of the transfer; else None.
     """
 
     local: PoolClient
@@ -180,7 +179,7 @@ class SiteReplicator:
     saved_resume_points: int = 0
     sent_bytes: int = 0
     omission: str = ""
-    skew: ClockSkew = field(default_factory=lambda: ClockSkew(timedelta(0)))
+    skew: ClockSkew | None = None
     _report_at: float = 0.0
     mode: Mode = field(default=Mode.RESUMABLE, init=False)
     # The state of the current transfer: the local snapshot, the remote VM's reference, and its VBDs
@@ -286,6 +285,7 @@ class SiteReplicator:
         snapshot = self._snapshot
         self._copy_vifs()
         self._copy_vtpm()
+        assert self.skew is not None
         as_of = self.skew.to_remote_time(snapshot.taken_at)
         api(self.remote).VM.complete_replica(
             self._replica, snapshot.uuid, as_of, snapshot.quiescence.value

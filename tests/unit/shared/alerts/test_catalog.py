@@ -8,11 +8,13 @@ import asyncio
 import random
 import re
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, cast
+from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -121,6 +123,7 @@ from vmpool.backup.jobs import operations, site
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.site import _report_clock_skew
 from vmpool.backup.site.clocks import ClockSkew
+from vmpool.backup.site.replication import SiteReplicator
 from vmpool.backup.store.damage import report_damage
 from vmpool.cli.vm.actions import storage_errors
 from vmpool.client.alerts import AlertingBatch, alert_schedule_failure, create_alert, resolve_alert
@@ -887,6 +890,23 @@ def the_clocks_of_two_pools_agree_again() -> Steps:
         _report_clock_skew(client_of(example), "attic", ClockSkew(timedelta(hours=1)))
         yield example
         _report_clock_skew(client_of(example), "attic", ClockSkew(timedelta()))
+
+
+@scenario(catalog.SITE_CLOCK_SKEW)
+def a_replication_fails_before_it_compares_the_clocks() -> Steps:
+    def fail(_replicator: object) -> None:
+        raise OperationError("no snapshot")
+
+    example, anything = a_replicated_vm(), cast("Any", MagicMock(pool="attic", is_awaited=False))
+    _report_clock_skew(client_of(example), "attic", ClockSkew(timedelta(hours=1)))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(site, "lookup_site", anything)
+        patch.setattr(site, "_open_client", lambda _: nullcontext())
+        patch.setattr(SiteReplicator, "run", fail)
+        with pytest.raises(OperationError):
+            site._replicate(anything, client_of(example), anything)
+    yield example
+    _report_clock_skew(client_of(example), "attic", ClockSkew(timedelta()))
 
 
 @scenario(catalog.SITE_REPLICAS_REFUSED)
