@@ -8,7 +8,7 @@ stops cannot displace the alert about a failed host.
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from pool_master.core.apply.applies import applies, applies_placement_neutral
@@ -145,20 +145,31 @@ def _resolve(pool: Pool, alerts: Iterable[Alert], now: datetime) -> Touched:
 
 
 def _alerts_to_evict(pool: Pool) -> list[MessageRef]:
-    """Return the oldest routine alerts, or else the oldest alert, if possible not a current problem.
+    """Return the oldest routine alerts, or else the oldest one of the least important alerts.
 
     Routine alerts are evicted in batches of up to a tenth of ALERTS_MAX. Finding the first entry of
     a dict becomes slower and slower if the first entry is removed every time.
+
+    The other alerts are evicted in this order: inactive alerts, alerts that a newer active one
+    repeats, notices, and conditions. The newest tenth is exempt, because it may not have been sent.
     """
+    tenth = max(1, ALERTS_MAX // 10)
     routine = (alert.ref for alert in pool.alerts.values() if alert.priority >= ROUTINE)
-    if batch := list(islice(routine, max(1, ALERTS_MAX // 10))):
+    if batch := list(islice(routine, tenth)):
         return batch
-    past = (x.ref for x in pool.alerts.values() if not (x.is_active and x.name in _CONDITIONS))
-    return [next(past, None) or next(iter(pool.alerts))]
+    older = [*pool.alerts.values()][:-tenth]
+    if inactive := next((x for x in older if not x.is_active), None):
+        return [inactive.ref]
+    newest = {(x.name, x.obj_uuid, x.about): x for x in pool.alerts.values() if x.is_active}
+    repeated = (x for x in older if newest[x.name, x.obj_uuid, x.about] is not x)
+    notices = (x for x in older if x.name not in _CONDITIONS)
+    return [next(chain(repeated, notices, older)).ref]
 
 
 @applies
 def _(pool: Pool, event: AlertRaised, recorded: ev.RecordedEvent) -> Touched:
+    # A reactivated alert is not sent again, so it keeps the time at which it was first raised.
+    known = pool.alerts.get(event.message)
     alert = Alert(
         ref=event.message,
         uuid=event.uuid,
@@ -166,7 +177,7 @@ def _(pool: Pool, event: AlertRaised, recorded: ev.RecordedEvent) -> Touched:
         priority=event.priority,
         cls=event.object_class,
         obj_uuid=event.obj_uuid,
-        timestamp=datetime_from_us(recorded.time_us),
+        timestamp=known.timestamp if known else datetime_from_us(recorded.time_us),
         body=event.body,
         about=event.about,
         status=_initial_status(event.name, event.priority),

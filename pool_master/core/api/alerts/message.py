@@ -25,6 +25,8 @@ from shared.xenapi.errors import InvalidValue, UuidInvalid
 from shared.xenapi.refs import MessageRef, derive, derive_ref
 
 BODY_CHARACTERS_MAX: Final = 65_536
+# The name becomes a label of a metric, and a part of the daily summary.
+NAME_CHARACTERS_MAX: Final = 256
 _build = cached_record_builder(fields_of(Alert))
 Records = dict[str, dict[str, Any]]
 
@@ -53,6 +55,8 @@ def create(
     """
     if created_alert(context) in pool.alerts:
         return []
+    if len(name) > NAME_CHARACTERS_MAX:
+        raise InvalidValue("name", f"longer than {NAME_CHARACTERS_MAX} characters")
     for field, text in (("body", body), ("about", about)):
         if len(text) > BODY_CHARACTERS_MAX:
             raise InvalidValue(field, f"longer than {BODY_CHARACTERS_MAX} characters")

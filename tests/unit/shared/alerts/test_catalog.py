@@ -923,6 +923,11 @@ def an_sr_with_replicas_fills_up_twice_a_day() -> Steps:
         yield measure(95)
         measure(10)
     assert len(example.pool.alerts) == 1
+    for _ in range(2):
+        example.after(13 * HOUR_S)
+        yield measure(95)
+        measure(10)
+    assert len(example.pool.alerts) == 2, "the alert is sent again after a day"
 
 
 def retry(failure: AlertType, success: AlertType) -> Steps:

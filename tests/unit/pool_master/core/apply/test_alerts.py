@@ -400,6 +400,36 @@ def test_resolved_alerts_and_notices_are_evicted_before_current_problems(
     assert len(active_alerts(example)) == 3
 
 
+def test_a_new_notice_is_retained_among_many_current_problems(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(alert_store, "ALERTS_MAX", 20)
+    example = given(*a_pool(1), vm_created())
+    for number in range(20):
+        create(example, "VM_FILESYSTEM_FULL", about=f"/{number}")
+    create(example, "VM_CRASHED", 2)
+    create(example, "OWN")
+    assert [name for name, _, _ in said(example)][-2:] == ["VM_CRASHED", "OWN"]
+
+
+@pytest.mark.parametrize("name", ["VM_BACKUP_FAILED", "VM_FILESYSTEM_OK"])
+def test_repetitions_and_recoveries_do_not_displace_active_alerts(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(alert_store, "ALERTS_MAX", 20)
+    example = given(*a_pool(2), vm_created()).when_lost(HOST_2).then_apply()
+    create(example, "VM_CRASHED", 2)
+    for _ in range(30):
+        create(example, name)
+    assert [x for x, _, _ in said(example)] == ["HA_HOST_FAILED", "VM_CRASHED", *[name] * 18]
+
+
+def test_the_name_of_an_alert_is_limited() -> None:
+    request = "message.create", "N" * 257, 3, "VM", VM_UUID, ""
+    refusal = "INVALID_VALUE", "name", "longer than 256 characters"
+    given(*a_pool(1), vm_created()).when_called(*request).then_refused(*refusal)
+
+
 def test_a_notice_and_an_alert_of_a_client_are_active_until_their_vm_is_destroyed() -> None:
     example = given(*a_pool(1), vm_created())
     for name, priority in (("VM_CRASHED", 2), ("OWN", 4), ("ROUTINE", 5), ("VM_FILESYSTEM_OK", 3)):
