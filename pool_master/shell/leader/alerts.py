@@ -13,6 +13,7 @@ from pool_master.shell.log.writer import Proposal, Writer
 from shared.alerts.alert_type import AlertType
 from shared.xenapi.enums import AlertStatus, MessageClass
 from shared.xenapi.errors import XenApiError
+from shared.xenapi.refs import MessageRef, derive_ref
 
 log = structlog.get_logger(__name__)
 
@@ -30,14 +31,21 @@ async def raise_alert(
     """Create an alert about `host` or the pool. A failure is only logged.
 
     Args:
-        command_id: identifies the alert. If it exists already, it is at most reactivated.
+        command_id: identifies the alert. If it exists already, a new one is created only if the
+            problem was resolved and has returned.
         about: the name of the affected part, such as a master or a schedule.
         priority: overrides the priority of the type.
     """
 
     def decide(pool: Pool) -> list[Event]:
+        # Only a new alert is sent, so a resolved one is not reused.
+        identity = command_id
+        while known := pool.alerts.get(MessageRef(derive_ref(identity, "message"))):
+            if known.status is not AlertStatus.RESOLVED:
+                return []
+            identity = f"{command_id}/{known.uuid}"
         event = new_alert_event(
-            command_id,
+            identity,
             alert_type,
             text,
             cls=MessageClass.HOST if host else MessageClass.POOL,
@@ -45,8 +53,7 @@ async def raise_alert(
             about=about,
             priority=priority,
         )
-        known = pool.alerts.get(event.message)
-        return [event] if known is None or known.status is AlertStatus.RESOLVED else []
+        return [event]
 
     await _submit(writer, alert_type, command_id, decide)
 

@@ -456,7 +456,9 @@ def the_log_is_repaired_and_verified() -> Steps:
     yield check()  # A restarted master has not verified the log yet.
     check(is_log_intact=True)
     yield check(log_damage=damage)
+    yield check(log_damage=damage)  # A new leader does not repeat the alert.
     check(is_log_intact=True)
+    assert len(example.pool.alerts) == 2, "only a new alert is sent"
 
 
 class Store:
