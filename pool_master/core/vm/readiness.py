@@ -10,6 +10,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.live_events import VmBecameReady
+from pool_master.core.rules.alerts import active_alerts
 from pool_master.core.rules.networks.vifs import nics_on
 from pool_master.core.rules.scheduling.dependencies import (
     dependencies_of,
@@ -36,16 +37,22 @@ ALERT_WINDOW: Final = timedelta(seconds=30)
 def vms_awaiting_readiness(pool: Pool, context: Context) -> list[Vm]:
     """Return the recently started VMs that other VMs depend on and that are not ready yet.
 
-    A VM is included while it runs, until ALERT_WINDOW after its readiness deadline.
+    A VM is included while it runs, until ALERT_WINDOW after its readiness deadline. If there is no
+    such VM, the result is the VMs with an active timeout alert, which only a probe can resolve.
     """
     dependents = vms_where(pool, _has_dependencies)
     needed = {each.ref: each for vm in dependents for each in dependencies_of(pool, vm)}
-    return [
-        vm
-        for vm in needed.values()
-        if is_running(pool, vm) and not is_vm_ready(pool, vm)
-        if context.now < ready_deadline(vm) + ALERT_WINDOW
-    ]
+    recent = [x for x in needed.values() if _is_unready(pool, x) and _is_recent(x, context)]
+    alerted = dict.fromkeys(x.obj_uuid for x in active_alerts(pool, catalog.VM_READINESS_TIMEOUT))
+    return recent or [vm for vm in map(pool.vm_of_uuid, alerted) if vm and _is_unready(pool, vm)]
+
+
+def _is_unready(pool: Pool, vm: Vm) -> bool:
+    return is_running(pool, vm) and not is_vm_ready(pool, vm)
+
+
+def _is_recent(vm: Vm, context: Context) -> bool:
+    return context.now < ready_deadline(vm) + ALERT_WINDOW
 
 
 def _has_dependencies(vm: Vm) -> bool:
@@ -93,7 +100,7 @@ def decide_readiness(pool: Pool, context: Context, ready_vms: list[Vm]) -> list[
     for vm in vms_awaiting_readiness(pool, context):
         if probed.get(vm.ref) == vm.incarnation:
             events.append(VmBecameReady(vm=vm.ref, incarnation=vm.incarnation))
-        elif context.now >= ready_deadline(vm):
+        elif context.now >= ready_deadline(vm) and _is_recent(vm, context):
             events += _timeout_alert(pool, vm)
     return events
 

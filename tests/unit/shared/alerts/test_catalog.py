@@ -52,7 +52,7 @@ from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
 from pool_master.core.vm.guest_alerts import decide_address_alerts, decide_filesystem_alerts
-from pool_master.core.vm.readiness import decide_readiness
+from pool_master.core.vm.readiness import decide_readiness, vms_awaiting_readiness
 from pool_master.core.vm.time_zones import decide_unknown_zones
 from pool_master.shell.election.registry import LogDamage, MasterEntry, MasterRegistry
 from pool_master.shell.leader.backups import run_backup_schedules
@@ -810,6 +810,17 @@ def a_guest_agent_responds_late() -> Steps:
     example = given(*a_pool(1), *running(other_config={"ready-wait-s": "40"}), app)
     yield run(example.after(41), partial(decide_readiness, ready_vms=[]))
     example.and_given(ev.VmGuestInfoReported(vm=VM, live=True))
+
+
+@scenario(catalog.VM_READINESS_TIMEOUT)
+def a_port_opens_late() -> Steps:
+    app = vm_created(OTHER_VM, OTHER_VM_UUID, other_config={"needs": VM_UUID})
+    settings = {"ready-wait-s": "40", "ready-port": "5432"}
+    example = given(*a_pool(1), *running(other_config=settings), app)
+    for seconds in (41, HOUR_S):
+        yield run(example.after(seconds), partial(decide_readiness, ready_vms=[]))
+    probed = vms_awaiting_readiness(example.pool, context_of(example))
+    run(example, partial(decide_readiness, ready_vms=probed))
 
 
 @scenario(catalog.VM_RESIZE_POSTPONED)
