@@ -11,12 +11,14 @@ from typing import Final
 # The suffixes in ascending order. A release has none.
 _STAGES: Final = ("dev", "rc", "")
 _VERSION: Final = re.compile(r"(?P<release>[0-9.]*?)(?:\.?(?P<stage>dev|rc)(?P<number>[0-9]+))?")
+# Clients and hosts supply versions, and `int` refuses a very long number.
+_CHARACTERS_MAX: Final = 100
 
 
 def version_key(version: str) -> tuple[list[int], int, int]:
     """Return the sort key of a version. A text that is not a version sorts before all versions."""
     found = _VERSION.fullmatch(version)
-    if found is None:
+    if found is None or len(version) > _CHARACTERS_MAX:
         return [], 0, 0
     release = [int(number) for number in found["release"].split(".") if number]
     return release, _STAGES.index(found["stage"] or ""), int(found["number"] or 0)

@@ -1119,7 +1119,7 @@ def test_every_alert_is_declared_under_its_own_name_and_is_used() -> None:
     assert {*declared} - {*re.findall(r"\bcatalog\.(\w+)", source)} == set()
 
 
-@pytest.mark.parametrize("about", ["", "x", "1.x/all", VM_UUID])
+@pytest.mark.parametrize("about", ["", "x", "1.x/all", VM_UUID, "1" * 5_000], ids=lambda x: x[:8])
 def test_no_alert_of_a_client_breaks_the_resolution(about: str) -> None:
     example = a_failed_snapshot()
     objects = [(cls, uuid) for cls, uuid in example.pool.uuids if cls in CLASSES]
