@@ -8,10 +8,13 @@ import asyncio
 import random
 import re
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final, cast
+from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -49,7 +52,7 @@ from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
 from pool_master.core.vm.guest_alerts import decide_address_alerts, decide_filesystem_alerts
-from pool_master.core.vm.readiness import decide_readiness
+from pool_master.core.vm.readiness import decide_readiness, vms_awaiting_readiness
 from pool_master.core.vm.time_zones import decide_unknown_zones
 from pool_master.shell.election.registry import LogDamage, MasterEntry, MasterRegistry
 from pool_master.shell.leader.backups import run_backup_schedules
@@ -116,9 +119,11 @@ from tests.support.storage import (
 from tests.support.store_alerts import QueuedAlerts
 from tests.support.vms import vm_record
 from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
+from vmpool.backup.jobs import operations, site
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.site import _report_clock_skew
 from vmpool.backup.site.clocks import ClockSkew
+from vmpool.backup.site.replication import SiteReplicator
 from vmpool.backup.store.damage import report_damage
 from vmpool.cli.vm.actions import storage_errors
 from vmpool.client.alerts import AlertingBatch, alert_schedule_failure, create_alert, resolve_alert
@@ -451,7 +456,9 @@ def the_log_is_repaired_and_verified() -> Steps:
     yield check()  # A restarted master has not verified the log yet.
     check(is_log_intact=True)
     yield check(log_damage=damage)
+    yield check(log_damage=damage)  # A new leader does not repeat the alert.
     check(is_log_intact=True)
+    assert len(example.pool.alerts) == 2, "only a new alert is sent"
 
 
 class Store:
@@ -598,6 +605,21 @@ def a_path_vanishes_and_returns() -> Steps:
     example = a_lun_with_two_paths()
     yield report_paths(example, True)
     report_paths(example, True, True)
+
+
+@scenario(catalog.MULTIPATH_PERIODIC_ALERT)
+def all_paths_vanish_and_return() -> Steps:
+    example = a_lun_with_two_paths()
+    yield report_paths(example, False, False)
+    yield report_paths(example)
+    report_paths(example, True, True)
+
+
+@scenario(catalog.MULTIPATH_PERIODIC_ALERT)
+def a_host_without_paths_is_disconnected() -> Steps:
+    example = a_lun_with_two_paths()
+    yield report_paths(example)
+    example.and_given(*(sev.PbdDetached(pbd=x) for x in example.pool.pbds))
 
 
 @scenario(catalog.PBD_PLUG_FAILED_ON_SERVER_START)
@@ -790,6 +812,17 @@ def a_guest_agent_responds_late() -> Steps:
     example.and_given(ev.VmGuestInfoReported(vm=VM, live=True))
 
 
+@scenario(catalog.VM_READINESS_TIMEOUT)
+def a_port_opens_late() -> Steps:
+    app = vm_created(OTHER_VM, OTHER_VM_UUID, other_config={"needs": VM_UUID})
+    settings = {"ready-wait-s": "40", "ready-port": "5432"}
+    example = given(*a_pool(1), *running(other_config=settings), app)
+    for seconds in (41, HOUR_S):
+        yield run(example.after(seconds), partial(decide_readiness, ready_vms=[]))
+    probed = vms_awaiting_readiness(example.pool, context_of(example))
+    run(example, partial(decide_readiness, ready_vms=probed))
+
+
 @scenario(catalog.VM_RESIZE_POSTPONED)
 def a_pending_size_is_withdrawn() -> Steps:
     example = call(given(*a_pool(1), *running()), "VM.resize", VM, 6 * GIB, 0)
@@ -872,6 +905,23 @@ def the_clocks_of_two_pools_agree_again() -> Steps:
         _report_clock_skew(client_of(example), "attic", ClockSkew(timedelta()))
 
 
+@scenario(catalog.SITE_CLOCK_SKEW)
+def a_replication_fails_before_it_compares_the_clocks() -> Steps:
+    def fail(_replicator: object) -> None:
+        raise OperationError("no snapshot")
+
+    example, anything = a_replicated_vm(), cast("Any", MagicMock(pool="attic", is_awaited=False))
+    _report_clock_skew(client_of(example), "attic", ClockSkew(timedelta(hours=1)))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(site, "lookup_site", anything)
+        patch.setattr(site, "_open_client", lambda _: nullcontext())
+        patch.setattr(SiteReplicator, "run", fail)
+        with pytest.raises(OperationError):
+            site._replicate(anything, client_of(example), anything)
+    yield example
+    _report_clock_skew(client_of(example), "attic", ClockSkew(timedelta()))
+
+
 @scenario(catalog.SITE_REPLICAS_REFUSED)
 def an_sr_with_replicas_fills_up_twice_a_day() -> Steps:
     def measure(used: int) -> Example:
@@ -886,6 +936,11 @@ def an_sr_with_replicas_fills_up_twice_a_day() -> Steps:
         yield measure(95)
         measure(10)
     assert len(example.pool.alerts) == 1
+    for _ in range(2):
+        example.after(13 * HOUR_S)
+        yield measure(95)
+        measure(10)
+    assert len(example.pool.alerts) == 2, "the alert is sent again after a day"
 
 
 def retry(failure: AlertType, success: AlertType) -> Steps:
@@ -943,6 +998,44 @@ def a_backup_schedule_is_removed() -> Steps:
         *(ev.TaskFailed(task=x, error_info=("x",)) for x in [*example.pool.operations])
     )
     call(example, "pool.set_backup_schedule", POOL, {})
+
+
+def back_up_under(example: Example, schedule: str, *, fails: bool = False) -> Example:
+    """Let the backup engine back up the VM under a schedule."""
+
+    def engine(*_: Any, **__: Any) -> Any:
+        if fails:
+            raise OperationError("it failed")
+        return SimpleNamespace(name="vm", vm=VM_UUID)
+
+    target: Any = SimpleNamespace(name="share", bytes_used=lambda _: 1, location_of=lambda _: "")
+    vms: Any = {VM: {"name_label": "vm", "uuid": VM_UUID}}
+    client, progress = client_of(example), BackgroundProgress()
+    batch = AlertingBatch(client, progress, catalog.VM_BACKUP_FAILED, about=schedule)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(operations, "back_up", engine)
+        operations.back_up_each(batch, target, vms, lambda _: None)
+    return example
+
+
+def a_vm_whose_offsite_backup_fails() -> Example:
+    example = a_backed_up_vm()
+    call(example, "pool.set_backup_schedule", POOL, {"target": "/srv/offsite"}, "offsite")
+    return back_up_under(example, "offsite", fails=True)
+
+
+@scenario(catalog.VM_BACKUP_FAILED)
+def the_failed_one_of_two_schedules_succeeds() -> Steps:
+    example = a_vm_whose_offsite_backup_fails()
+    yield back_up_under(example.after(2 * DAY_S), "")
+    back_up_under(example, "offsite")
+
+
+@scenario(catalog.VM_BACKUP_FAILED)
+def the_failed_one_of_two_schedules_is_removed() -> Steps:
+    example = a_vm_whose_offsite_backup_fails()
+    yield example
+    call(example, "pool.set_backup_schedule", POOL, {}, "offsite")
 
 
 @scenario(catalog.VM_BACKUP_OVERDUE)
@@ -1026,7 +1119,7 @@ def test_every_alert_is_declared_under_its_own_name_and_is_used() -> None:
     assert {*declared} - {*re.findall(r"\bcatalog\.(\w+)", source)} == set()
 
 
-@pytest.mark.parametrize("about", ["", "x", "1.x/all", VM_UUID])
+@pytest.mark.parametrize("about", ["", "x", "1.x/all", VM_UUID, "1" * 5_000], ids=lambda x: x[:8])
 def test_no_alert_of_a_client_breaks_the_resolution(about: str) -> None:
     example = a_failed_snapshot()
     objects = [(cls, uuid) for cls, uuid in example.pool.uuids if cls in CLASSES]
