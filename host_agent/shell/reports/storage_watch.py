@@ -43,6 +43,8 @@ class StorageWatch:
         self._report = report
         self._probe_started_at: dict[str, float] = {}
         self._reported: dict[str, tuple[str, ...]] = {}
+        # The guests that the previous agent may have reported as stalled. None before the first probe.
+        self._inherited: set[str] | None = None
         self._last_mounts: Mounts = {}
         self._responding_since: dict[str, float] = {}
 
@@ -58,6 +60,7 @@ class StorageWatch:
         `mounts` gives, by VM UUID and mount point, an open file to probe. The call does not wait
         for the probes. Only one probe runs per file system, which counts as stalled once that probe
         has run for STALL_THRESHOLD_S. A VM is reported whenever its set of stalled mounts changes.
+        A guest that the agent finds at its start is also reported once its storage has responded.
         The data for `responding_since` is updated too.
         """
         stalled = self._stalled_mounts(now)
@@ -65,15 +68,19 @@ class StorageWatch:
         self._responding_since = {
             mount: self._responding_since.get(mount, now) for mount in probed - stalled
         }
+        responded = probed - {*self._probe_started_at}
         self._last_mounts = mounts
+        self._inherited = {*mounts} if self._inherited is None else self._inherited & {*mounts}
         for mount, file in {pair for held in mounts.values() for pair in held.items()}:
             if mount not in self._probe_started_at:
                 self._probe_started_at[mount] = now
                 Thread(target=self._run_probe, args=(mount, file), daemon=True).start()
         for vm_uuid, files in mounts.items():
             seen = tuple(sorted(stalled & files.keys()))
-            if seen != self._reported.get(vm_uuid, ()):
+            is_confirmed = vm_uuid in self._inherited and files.keys() <= responded
+            if is_confirmed or seen != self._reported.get(vm_uuid, ()):
                 await self._report(StorageStalled(vm_uuid=vm_uuid, mounts=seen))
+                self._inherited.discard(vm_uuid)
             self._reported[vm_uuid] = seen
         self._reported = {vm: seen for vm, seen in self._reported.items() if vm in mounts}
 

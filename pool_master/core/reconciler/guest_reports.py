@@ -52,11 +52,7 @@ def decide_guest_report(
     if vm is None or vm.resident_on != host:
         return []
     if isinstance(report, StorageStalled):
-        # Each report has all stalled mounts, so it replaces the earlier ones.
-        earlier = (
-            x for x in active_alerts(pool, catalog.VM_STORAGE_STALLED) if x.obj_uuid == vm.uuid
-        )
-        return [*resolve(earlier), _storage_stall_alert(vm, ", ".join(report.mounts), context)]
+        return _record_stall(pool, vm, ", ".join(report.mounts), context)
     if vm.incarnation != report.incarnation:
         return []
     match report:
@@ -122,14 +118,20 @@ def decide_thaw_alert(
     ]
 
 
-def _storage_stall_alert(vm: Vm, mounts: str, context: Context) -> ev.Event:
-    """Return the alert that `mounts` do not respond or, if empty, that they have recovered."""
+def _record_stall(pool: Pool, vm: Vm, mounts: str, context: Context) -> list[ev.Event]:
+    """Return the alert that `mounts` do not respond or, if empty, that they have recovered.
+
+    Each report has all stalled mounts, so it resolves the earlier alerts.
+    """
+    earlier = [x for x in active_alerts(pool, catalog.VM_STORAGE_STALLED) if x.obj_uuid == vm.uuid]
+    if not (earlier or mounts):
+        return []
     text = (
         f"is waiting for its storage: {mounts} does not respond"
         if mounts
         else "can access its storage again"
     )
-    return new_alert_event(
+    alert = new_alert_event(
         context.command_id,
         catalog.VM_STORAGE_STALLED if mounts else catalog.VM_STORAGE_RECOVERED,
         f"{vm.config.name_label or vm.uuid} {text}.",
@@ -137,6 +139,7 @@ def _storage_stall_alert(vm: Vm, mounts: str, context: Context) -> ev.Event:
         obj_uuid=vm.uuid,
         about=mounts,
     )
+    return [*resolve(earlier), alert]
 
 
 def _record_load(pool: Pool, vm: Vm, reported: tuple[float, ...]) -> list[ev.Event]:

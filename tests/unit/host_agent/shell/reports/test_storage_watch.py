@@ -42,6 +42,26 @@ async def test_a_guest_is_reported_while_its_storage_does_not_respond(
     assert watch.responding_since(VM, STALL_THRESHOLD_S + 6) == {"/srv/vms": STALL_THRESHOLD_S + 5}
 
 
+async def test_a_new_agent_reports_once_that_the_storage_of_its_guests_responds(
+    tmp_path: Path,
+) -> None:
+    """A stall that the previous agent has reported may have ended while no agent ran."""
+    reports: list[StorageStalled] = []
+
+    async def report(said: StorageStalled) -> None:
+        reports.append(said)
+
+    watch, files = StorageWatch(dict, report), {"/": str(tmp_path)}
+    await watch.probe({VM: files}, 0.0)
+    assert reports == []
+    with anyio.fail_after(30.0):
+        while not reports:
+            await watch.probe({VM: files, "started-later": files}, 1.0)
+            await anyio.lowlevel.checkpoint()
+    await watch.probe({VM: files, "started-later": files}, 2.0)
+    assert reports == [StorageStalled(vm_uuid=VM)]
+
+
 async def test_an_iso_library_does_not_count_as_storage_with_a_guests_locks() -> None:
     async def report(_: StorageStalled) -> None:
         pass

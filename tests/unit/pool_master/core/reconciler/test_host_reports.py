@@ -502,3 +502,4 @@ def test_a_storage_stall_and_its_end_raise_alerts() -> None:
         example.when_host_reports(said, number=2).then()  # it does not run there
     alerts = [(alert.name, alert.priority) for alert in example.pool.alerts.values()]
     assert alerts[-2:] == [("VM_STORAGE_STALLED", 2), ("VM_STORAGE_RECOVERED", 5)]
+    example.when_host_reports(says.StorageStalled(vm_uuid=VM_UUID)).then()  # from a new agent
