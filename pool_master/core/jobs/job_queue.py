@@ -77,7 +77,7 @@ QueueEntries = Iterator[tuple[AnyJob, int]]
 
 @call(shell_call, name="get_jobs", role=Role.READ_ONLY, returns=set_of(map_of(STRING, STRING)))
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GetWork:
+class GetJobs:
     """vmpool extension: return the running and pending jobs of the leader's machine.
 
     Each job has an id, kind, name, status and further keys that depend on its kind.

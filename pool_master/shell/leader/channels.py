@@ -25,6 +25,7 @@ import msgspec
 from msgspec import Struct
 
 from pool_master.core.api.alerts.notifications import Notification
+from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.http.outbound import (
     external_address_filter,
     post_external,
@@ -240,7 +241,8 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 "type": "summary" if notice.day else "alerts",
                 "title": notice.title,
                 "text": notice.text,
-                "alerts": notice.alerts,
+                # `domain` is not a field of the API.
+                "alerts": [with_changes(alert, domain=None) for alert in notice.alerts],
             }
         )
         headers = {**JSON_HEADERS, "webhook-id": notice.identity, "webhook-timestamp": str(now_s)}
