@@ -108,8 +108,9 @@ def prepare_replica(
     existing = pool.vms.get(VmRef(pool.uuids.get(("VM", uuid), "")))
     old = None if existing is None else existing.config
     config, adjustments = adjust_vm(pool, context, Derivation.SITE_REPLICA, config, old=old)
-    reason = replica_block_reason(source)
-    blocked = {**config.blocked_operations, **dict.fromkeys(BLOCKED_OPERATIONS, reason)}
+    # A failover reverts the VM, which the other pool must not be able to prevent.
+    blocked = {k: x for k, x in config.blocked_operations.items() if k is not VmOperation.REVERTING}
+    blocked |= dict.fromkeys(BLOCKED_OPERATIONS, replica_block_reason(source))
     config = with_changes(config, is_a_template=False, blocked_operations=blocked)
     report = report_adjustments(uuid, config.name_label, adjustments, context.command_id)
     if existing is None:

@@ -12,7 +12,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.working_snapshots import decide_working_snapshots
 from shared.backup.managed_state import HeldReplica, OwningJob, WorkingSnapshot
 from shared.backup.resume_point import ResumePoint
-from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose
+from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose, VmOperation
 from shared.xenapi.refs import SrRef, VdiRef, VmRef
 from tests.support.facts import GIB, OTHER_VM, POOL, VM, VM_UUID, a_pool, vm_created
 from tests.support.spec import Example, given
@@ -265,3 +265,14 @@ def test_an_iso_or_a_shared_disk_is_never_a_vms_own() -> None:
     assert (
         example.and_given(vbd_created(OTHER_VBD, vm=OTHER_VM)).answer("VM.get_own_disks", VM) == ()
     )
+
+
+def test_the_primary_site_cannot_block_a_failover() -> None:
+    example, replica = a_complete_replica()
+    settings = record(example, "VM", VM) | {"blocked_operations": dict.fromkeys(VmOperation, "no")}
+    call(example, "VM.prepare_replica", VM_UUID, settings, "home")
+    call(example, "VM.clone_replica", replica, "test")
+    call(example, "VM.revert", replica)
+    call(example, "VM.promote_replica", VM)
+    assert "start" in record(example, "VM", VM)["allowed_operations"]
+    assert example.vm().config.blocked_operations[VmOperation.DESTROY] == "no"
