@@ -118,6 +118,7 @@ def prepare_replica(
         created = new_vm(context.command_id, config, vm=created_vm(context), uuid=uuid)
         replica, incarnation = HeldReplica(source=source), incarnation_upper_bound(pool)
         return [with_changes(created, held_replica=replica, last_incarnation=incarnation), *report]
+    _check_not_snapshot(existing)
     if existing.power_state is not PowerState.HALTED:
         raise VmBadPowerState(
             existing.ref, expected=(PowerState.HALTED,), actual=existing.power_state
@@ -135,6 +136,12 @@ def prepare_replica(
         changes.append(change_replica(existing, source=source))
     # The other pool repeats this call for every replica, so only a change is reported.
     return [*changes, *report] if changes else []
+
+
+def _check_not_snapshot(vm: Vm) -> None:
+    """Raise OperationNotAllowed for a snapshot, which may be a complete replica (I31)."""
+    if vm.is_a_snapshot:
+        raise OperationNotAllowed(f"{vm.config.name_label} is a snapshot. Specify its VM instead")
 
 
 def _check_replica(vm: Vm) -> None:
@@ -500,6 +507,7 @@ def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
 
     From then on, this pool runs the VM. XenAPI reference 6.9.
     """
+    _check_not_snapshot(self)
     blocked = {
         key: reason
         for key, reason in self.config.blocked_operations.items()

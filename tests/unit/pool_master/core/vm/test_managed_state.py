@@ -276,3 +276,10 @@ def test_the_primary_site_cannot_block_a_failover() -> None:
     call(example, "VM.promote_replica", VM)
     assert "start" in record(example, "VM", VM)["allowed_operations"]
     assert example.vm().config.blocked_operations[VmOperation.DESTROY] == "no"
+
+
+def test_a_complete_replica_is_neither_promoted_nor_overwritten() -> None:
+    example, replica = a_complete_replica()
+    overwrite = ("VM.prepare_replica", example.vm(replica).uuid, record(example, "VM", VM), "home")
+    for request in (("VM.promote_replica", replica), overwrite, (*overwrite, True)):
+        assert refusal(example, *request) == "OPERATION_NOT_ALLOWED", request
