@@ -22,9 +22,11 @@ from tests.support.storage import (
     VDI,
     a_disk,
     an_sr,
+    host_succeeded,
     record,
     vbd_created,
     vdi_created,
+    vdi_record,
 )
 
 UUID: Final = "11111111-2222-3333-4444-555555555555"
@@ -218,6 +220,16 @@ def test_only_an_operator_imports_a_vm_for_a_job(
     assert refusal(example, *request, role=role) == code
     if not code:
         assert newest(call(example, *request)).job == JOB
+
+
+def test_a_disk_and_a_network_belong_to_their_job_from_their_creation() -> None:
+    example = call(a_disk(hosts=1), "VDI.create_for_job", vdi_record(), "restore", UUID)
+    host_succeeded(example, 1).then_apply()
+    assert [vdi.job for vdi in example.pool.vdis.values()] == [None, JOB]
+    network: dict[str, Any] = {"other_config": {}}
+    call(example, "network.create_for_job", network, "restore", UUID)
+    assert [*example.pool.networks.values()][-1].job == JOB
+    assert refusal(example, "network.create_for_job", network, "restore", "x") == "INVALID_VALUE"
 
 
 def test_a_finished_restore_releases_its_vm_and_disks_together() -> None:
