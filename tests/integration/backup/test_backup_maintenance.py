@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from shared.settings.definitions import SCRUB_RATE
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from vmpool.backup.jobs.backup import BackupWorker
-from vmpool.backup.jobs.pool_records import report_prune
+from vmpool.backup.jobs.pool_records import report_problems, report_prune
 from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.store.damage import DamagedBackup
 from vmpool.backup.store.description import DESCRIPTION
@@ -126,24 +126,23 @@ def test_a_prune_obeys_the_retention_hold_of_a_reachable_pool(
 
 def test_an_incomplete_prune_raises_one_alert_a_day() -> None:
     alerts: list[dict[str, str]] = []
-
-    def call(method: str, *parameters: Any) -> Any:
-        if method == "message.create":
-            alerts.append(
-                {
-                    "body": parameters[4],
-                    "timestamp": datetime.now(UTC).isoformat(),
-                    "status": "active",
-                }
-            )
-        return dict(enumerate(alerts))
-
     for text in ("1 backup is kept", "2 backups are kept"):
-        report_prune(Mock(call=call), [Problem(text=text, vm=WEB)], "")
+        report_prune(fake_pool(alerts), [Problem(text=text, vm=WEB)], "")
     (alert,) = alerts
     alert["timestamp"] = (datetime.now(UTC) - timedelta(days=1)).isoformat()
-    report_prune(Mock(call=call), [Problem(text="1 backup is kept", vm=WEB)], "")
+    report_prune(fake_pool(alerts), [Problem(text="1 backup is kept", vm=WEB)], "")
     assert len(alerts) == 2
+
+
+def test_a_repeated_alert_is_not_recognized_by_the_beginning_of_its_text() -> None:
+    alerts: list[dict[str, str]] = []
+    for text in ("cannot read db.tmp", "cannot read db", "cannot read db"):
+        report_problems(fake_pool(alerts), [Problem(text=text, vm=WEB)])
+    assert len(alerts) == 2
+    report_prune(fake_pool(alerts), [Problem(text="1 backup is kept", vm=WEB)], "")
+    alerts[-1]["body"] = "another wording"
+    report_prune(fake_pool(alerts), [Problem(text="1 backup is kept", vm=WEB)], "")
+    assert len(alerts) == 3
 
 
 def fake_pool(alerts: list[dict[str, str]]) -> Mock:
@@ -152,9 +151,8 @@ def fake_pool(alerts: list[dict[str, str]]) -> Mock:
     def call(method: str, *parameters: Any) -> Any:
         if method == "message.create":
             now = datetime.now(UTC).isoformat()
-            alerts.append(
-                {"name": parameters[0], "body": parameters[4], "timestamp": now, "status": "active"}
-            )
+            fields = {"name": parameters[0], "body": parameters[4], "about": parameters[5]}
+            alerts.append(fields | {"timestamp": now, "status": "active"})
         if method == "message.get_all_records_where":
             return dict(enumerate(alerts))
         return ["pool"] if method == "pool.get_all" else {}

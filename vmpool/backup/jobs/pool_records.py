@@ -40,11 +40,11 @@ _EMPTY_RECORD: Final = VmBackupRecord(
 
 
 class _Alert(NamedTuple):
-    """An alert about a VM. `subject` is the prefix of `text` that identifies a duplicate."""
+    """An alert about a VM. `about` identifies a repetition whose text may differ."""
 
-    subject: str
     text: str
     vm: str
+    about: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +155,7 @@ class PoolRecords:
                     " read, so retention keeps it and all older backups of this VM. Repair it, or run"
                     f" `vmpool backup delete {vm} --damaged`. The cause: {last.damage}."
                 )
-                alerts.append(_Alert(text, text, vm))
+                alerts.append(_Alert(text, vm))
         _report_daily(self.client, catalog.VM_BACKUP_DAMAGED, alerts)
 
     def _handle_missing(
@@ -192,7 +192,7 @@ def report_problems(client: PoolClient, problems: Iterable[Problem]) -> None:
     """
     texts = {f"Backups: {problem.text}.": problem.vm for problem in problems}
     _report_daily(
-        client, catalog.VM_BACKUP_ITEM_SKIPPED, [_Alert(x, x, vm) for x, vm in texts.items()]
+        client, catalog.VM_BACKUP_ITEM_SKIPPED, [_Alert(x, vm) for x, vm in texts.items()]
     )
 
 
@@ -208,14 +208,16 @@ def report_prune(client: PoolClient, problems: Iterable[Problem], schedule: str)
     alerts = []
     for vm, vm_texts in texts.items():
         subject = f"{backup_schedule_label(schedule)}: the prune{vm and f' of {vm}'} is incomplete:"
-        alerts.append(_Alert(subject, f"{subject} {abbreviate(vm_texts, '; ')}.", vm))
+        text = f"{subject} {abbreviate(vm_texts, '; ')}."
+        alerts.append(_Alert(text, vm, about=f"prune/{schedule}/{vm}"))
     _report_daily(client, catalog.VM_BACKUP_ITEM_SKIPPED, alerts)
 
 
 def _report_daily(client: PoolClient, alert_type: AlertType, alerts: Sequence[_Alert]) -> None:
     """Raise up to ALERTS_MAX alerts of a type, skipping recent duplicates.
 
-    An alert is a duplicate if an active one with its subject was raised within REPEAT_INTERVAL.
+    An alert is a duplicate if an active one with the same `about`, or else with the same text, was
+    raised within REPEAT_INTERVAL.
     """
     if not alerts:
         return
@@ -223,12 +225,14 @@ def _report_daily(client: PoolClient, alert_type: AlertType, alerts: Sequence[_A
     earliest, latest = (now - REPEAT_INTERVAL).isoformat(), (now + REPEAT_INTERVAL).isoformat()
     raised = api(client).message.get_all_records_where(f'field "name" = "{alert_type}"').values()
     active = (x for x in raised if x["status"] == AlertStatus.ACTIVE)
-    recent = [x["body"] for x in active if earliest < to_iso_date(x["timestamp"]) < latest]
-    due = [x for x in alerts if not any(body.startswith(x.subject) for body in recent)]
+    recent = [x for x in active if earliest < to_iso_date(x["timestamp"]) < latest]
+    known = {key for x in recent for key in (x["about"], x["body"])}
+    due = [x for x in alerts if (x.about or x.text) not in known]
     for alert in due[:ALERTS_MAX]:
         create_alert(
             client,
             alert_type,
             alert.text,
             vm=alert.vm if is_uuid(alert.vm) else "",
+            about=alert.about,
         )
