@@ -108,8 +108,9 @@ def prepare_replica(
     existing = pool.vms.get(VmRef(pool.uuids.get(("VM", uuid), "")))
     old = None if existing is None else existing.config
     config, adjustments = adjust_vm(pool, context, Derivation.SITE_REPLICA, config, old=old)
-    reason = replica_block_reason(source)
-    blocked = {**config.blocked_operations, **dict.fromkeys(BLOCKED_OPERATIONS, reason)}
+    # A failover reverts the VM, which the other pool must not be able to prevent.
+    blocked = {k: x for k, x in config.blocked_operations.items() if k is not VmOperation.REVERTING}
+    blocked |= dict.fromkeys(BLOCKED_OPERATIONS, replica_block_reason(source))
     config = with_changes(config, is_a_template=False, blocked_operations=blocked)
     report = report_adjustments(uuid, config.name_label, adjustments, context.command_id)
     if existing is None:
@@ -117,6 +118,7 @@ def prepare_replica(
         created = new_vm(context.command_id, config, vm=created_vm(context), uuid=uuid)
         replica, incarnation = HeldReplica(source=source), incarnation_upper_bound(pool)
         return [with_changes(created, held_replica=replica, last_incarnation=incarnation), *report]
+    _check_not_snapshot(existing)
     if existing.power_state is not PowerState.HALTED:
         raise VmBadPowerState(
             existing.ref, expected=(PowerState.HALTED,), actual=existing.power_state
@@ -134,6 +136,12 @@ def prepare_replica(
         changes.append(change_replica(existing, source=source))
     # The other pool repeats this call for every replica, so only a change is reported.
     return [*changes, *report] if changes else []
+
+
+def _check_not_snapshot(vm: Vm) -> None:
+    """Raise OperationNotAllowed for a snapshot, which may be a complete replica (I31)."""
+    if vm.is_a_snapshot:
+        raise OperationNotAllowed(f"{vm.config.name_label} is a snapshot. Specify its VM instead")
 
 
 def _check_replica(vm: Vm) -> None:
@@ -499,6 +507,7 @@ def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
 
     From then on, this pool runs the VM. XenAPI reference 6.9.
     """
+    _check_not_snapshot(self)
     blocked = {
         key: reason
         for key, reason in self.config.blocked_operations.items()

@@ -12,7 +12,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.working_snapshots import decide_working_snapshots
 from shared.backup.managed_state import HeldReplica, OwningJob, WorkingSnapshot
 from shared.backup.resume_point import ResumePoint
-from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose
+from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose, VmOperation
 from shared.xenapi.refs import SrRef, VdiRef, VmRef
 from tests.support.facts import GIB, OTHER_VM, POOL, VM, VM_UUID, a_pool, vm_created
 from tests.support.spec import Example, given
@@ -22,9 +22,11 @@ from tests.support.storage import (
     VDI,
     a_disk,
     an_sr,
+    host_succeeded,
     record,
     vbd_created,
     vdi_created,
+    vdi_record,
 )
 
 UUID: Final = "11111111-2222-3333-4444-555555555555"
@@ -220,6 +222,16 @@ def test_only_an_operator_imports_a_vm_for_a_job(
         assert newest(call(example, *request)).job == JOB
 
 
+def test_a_disk_and_a_network_belong_to_their_job_from_their_creation() -> None:
+    example = call(a_disk(hosts=1), "VDI.create_for_job", vdi_record(), "restore", UUID)
+    host_succeeded(example, 1).then_apply()
+    assert [vdi.job for vdi in example.pool.vdis.values()] == [None, JOB]
+    network: dict[str, Any] = {"other_config": {}}
+    call(example, "network.create_for_job", network, "restore", UUID)
+    assert [*example.pool.networks.values()][-1].job == JOB
+    assert refusal(example, "network.create_for_job", network, "restore", "x") == "INVALID_VALUE"
+
+
 def test_a_finished_restore_releases_its_vm_and_disks_together() -> None:
     owned = {"object_class": "VDI", "ref": VDI, "field": "job"}
     mark = set_state(VM, "job", JOB)
@@ -265,3 +277,21 @@ def test_an_iso_or_a_shared_disk_is_never_a_vms_own() -> None:
     assert (
         example.and_given(vbd_created(OTHER_VBD, vm=OTHER_VM)).answer("VM.get_own_disks", VM) == ()
     )
+
+
+def test_the_primary_site_cannot_block_a_failover() -> None:
+    example, replica = a_complete_replica()
+    settings = record(example, "VM", VM) | {"blocked_operations": dict.fromkeys(VmOperation, "no")}
+    call(example, "VM.prepare_replica", VM_UUID, settings, "home")
+    call(example, "VM.clone_replica", replica, "test")
+    call(example, "VM.revert", replica)
+    call(example, "VM.promote_replica", VM)
+    assert "start" in record(example, "VM", VM)["allowed_operations"]
+    assert example.vm().config.blocked_operations[VmOperation.DESTROY] == "no"
+
+
+def test_a_complete_replica_is_neither_promoted_nor_overwritten() -> None:
+    example, replica = a_complete_replica()
+    overwrite = ("VM.prepare_replica", example.vm(replica).uuid, record(example, "VM", VM), "home")
+    for request in (("VM.promote_replica", replica), overwrite, (*overwrite, True)):
+        assert refusal(example, *request) == "OPERATION_NOT_ALLOWED", request
