@@ -24,21 +24,24 @@ from shared.xenapi.errors import InvalidValue
 Record = TypeVar("Record", bound=Struct)
 
 VALUE_CHARACTERS_MAX: Final = 60
+CREATING_METHODS: Final = ("create", "create_for_job")
 
 
 def with_ranges(method: ApiMethod, fields: tuple[Field, ...]) -> ApiMethod:
     """Return the method, wrapped so that its `decide` refuses or clamps out-of-range parameters.
 
     A method without `decide`, or without anything to check, is returned unchanged. The `value`
-    parameter of a setter has the range of its field, which must be among `fields`. For `create`,
-    the numbers in the record are checked too.
+    parameter of a setter has the range of its field, which must be among `fields`. For
+    CREATING_METHODS, the numbers in the record are checked too.
     """
     field = next((x for x in fields if x.range and method.name == f"set_{x.name}"), None)
     parameters = tuple(
         replace(x, range=field.range) if field and x.name == "value" else x
         for x in method.parameters
     )
-    records = [x for x in parameters if x.type.kind is Kind.RECORD and method.name == "create"]
+    records = [
+        x for x in parameters if x.type.kind is Kind.RECORD and method.name in CREATING_METHODS
+    ]
     decide = method.decide
     if decide is None or not (records or any(x.range for x in parameters)):
         return method

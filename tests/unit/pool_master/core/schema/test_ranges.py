@@ -10,6 +10,7 @@ from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.schema.datamodel import ApiMethod, Field, Kind, Parameter, Qualifier, WireType
 from pool_master.core.schema.default_records import PLAIN_VM
 from pool_master.core.schema.marshal import constructor_type
+from pool_master.core.schema.ranges import CREATING_METHODS
 from shared.limits.ranges import EVENT_TIMEOUT_RANGE, TIME_MIN
 from shared.settings.definitions import HA_STORM_FRACTION, READY_WAIT, SETTINGS
 from shared.xenapi.errors import InvalidValue
@@ -115,7 +116,7 @@ def test_every_numeric_parameter_and_field_has_a_range() -> None:
 
 def test_every_method_that_takes_a_record_refuses_or_clamps_its_numbers() -> None:
     """A `create` refuses through `with_ranges`. Any other message must call `adjust_record`."""
-    others = {name for name, _ in given_fields() if not name.endswith(".create")}
+    others = {name for name, _ in given_fields() if name.split(".")[1] not in CREATING_METHODS}
     assert others == {"VM.import_record", "VM.prepare_replica"}
 
 

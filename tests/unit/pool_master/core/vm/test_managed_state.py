@@ -230,6 +230,8 @@ def test_a_disk_and_a_network_belong_to_their_job_from_their_creation() -> None:
     call(example, "network.create_for_job", network, "restore", UUID)
     assert [*example.pool.networks.values()][-1].job == JOB
     assert refusal(example, "network.create_for_job", network, "restore", "x") == "INVALID_VALUE"
+    huge = network | {"MTU": 1 << 40}
+    assert refusal(example, "network.create_for_job", huge, "restore", UUID) == "INVALID_VALUE"
 
 
 def test_a_finished_restore_releases_its_vm_and_disks_together() -> None:
