@@ -1,1 +1,1 @@
-import"./chunk-EU65GZAP.js";
+import"./chunk-25QCUVVD.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-QT2HDKRT.js";import"./chunk-WESGC7ZB.js";import"./chunk-4F7CFXUW.js";import"./chunk-PVZUDKBH.js";import"./chunk-4FLSRKDK.js";import"./chunk-EU65GZAP.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-7JG4CJ2O.js";import"./chunk-UNYGD6NS.js";import"./chunk-UXIZV4VB.js";import"./chunk-VHFR4CQW.js";import"./chunk-WRDDMCHQ.js";import"./chunk-EU65GZAP.js";export{o as UsersView,r as issueToken};
