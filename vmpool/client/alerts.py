@@ -30,7 +30,7 @@ def create_alert(
 
     Args:
         vm: The VM's UUID.
-        about: The alert's `about` field. If the VM no longer exists, `vm` replaces it.
+        about: The alert's `about` field. If the VM no longer exists, it defaults to `vm`.
         priority: Overrides the priority of the type.
     """
     name, priority = alert_type.name, priority or alert_type.priority
@@ -42,7 +42,7 @@ def create_alert(
                 raise
         else:
             return
-    client.call("message.create", name, priority, "Pool", pool_uuid(client), text, vm or about)
+    client.call("message.create", name, priority, "Pool", pool_uuid(client), text, about or vm)
 
 
 def resolve_alert(client: PoolClient, alert_type: AlertType, about: str) -> None:
