@@ -39,8 +39,9 @@ from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.schema.restart_causes import HELD_BACK_TEXT
 from pool_master.core.state.alert import Alert
-from pool_master.core.state.ha.restart import HELD_BACK_TEXT, Restart
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool

@@ -4,8 +4,8 @@ from msgspec import field
 
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.ha.downtime import Downtime
-from pool_master.core.state.ha.restart import RestartCause
 from shared.forecast.summary import ForecastSummary
 from shared.protocol.machine import MachineIdentity
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef

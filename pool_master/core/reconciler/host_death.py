@@ -42,7 +42,7 @@ from pool_master.core.rules.internal_errors import (
 )
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.schema.datamodel import shell_call
-from pool_master.core.state.ha.restart import RestartCause
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.pool import AnyOperation, HostOperationRecord, Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation

@@ -28,8 +28,8 @@ from pool_master.core.rules.storage.disks import (
     missing_sr,
 )
 from pool_master.core.rules.storage.sr_types import can_store_memory_images
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state import arguments as args
-from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import VdiConfig
 from pool_master.core.state.task import Operation

@@ -39,8 +39,8 @@ from pool_master.core.rules.scheduling.wait_limits import (
     TOTAL_WAIT_MAX,
     shutdown_delay,
 )
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.alert import new_alert_event
-from pool_master.core.state.ha.restart import RestartCause
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.schedule import PowerScheduleState
 from pool_master.core.state.selection import vms_where

@@ -90,8 +90,9 @@ from pool_master.core.rules.scheduling.dependencies import (
 from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS, HostAssignments
 from pool_master.core.rules.scheduling.wait_limits import start_delay
 from pool_master.core.rules.storage.disks import attach_error, merge_error
+from pool_master.core.schema.restart_causes import HELD_BACK, RestartCause
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.state.ha.restart import HELD_BACK, Restart, RestartCause
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import accept_restart, accept_start_on

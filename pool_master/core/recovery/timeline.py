@@ -27,7 +27,7 @@ from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostResponsive, HostUnresponsive
 from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.recovery.downtime_causes import Cause, CauseKey, RestartQueue, cause_of
-from pool_master.core.state.ha.restart import HELD_BACK_TEXT
+from pool_master.core.schema.restart_causes import HELD_BACK_TEXT
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
+from pool_master.core.schema.restart_causes import RestartCause, describe_restart
 from pool_master.core.schema.units import describe_offset, format_size
-from pool_master.core.state.ha.restart import RestartCause, describe_restart
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import UTC_NAME, format_clock
 

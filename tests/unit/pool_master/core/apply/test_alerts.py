@@ -10,7 +10,7 @@ from pool_master.core.api.event_from import changes_since, parse_subscription
 from pool_master.core.apply import alert_store
 from pool_master.core.apply import alerts as alerting
 from pool_master.core.log import events as ev
-from pool_master.core.state.ha.restart import RestartCause
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord
 from shared.backup.managed_state import WorkingSnapshot

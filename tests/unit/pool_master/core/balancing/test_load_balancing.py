@@ -22,7 +22,7 @@ from pool_master.core.log.ha_events import (
 )
 from pool_master.core.log.usb_events import VusbCreated
 from pool_master.core.rules.capacity.placement import choose_host
-from pool_master.core.state.ha.restart import RestartCause
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
 from pool_master.shell.audit.phrases import phrase_of

@@ -7,8 +7,8 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.maintenance.failback import decide_returns
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.state.ha.restart import RestartCause
 from shared.settings.definitions import ALLOWED_HOSTS
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
 from shared.xenapi.refs import HostRef, derive

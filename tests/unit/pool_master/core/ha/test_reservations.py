@@ -15,7 +15,7 @@ from pool_master.core.log.ha_events import (
     HostUnresponsive,
     HostWatchdogChanged,
 )
-from pool_master.core.state.ha.restart import HELD_BACK_TEXT, RestartCause
+from pool_master.core.schema.restart_causes import HELD_BACK_TEXT, RestartCause
 from shared.xenapi.enums import PlacementPolicy, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import NULL_HOST, TaskRef, derive

@@ -19,7 +19,7 @@ from pool_master.core.log.ha_events import (
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.storage.scans import decide_scans, reassign_scans
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.state.ha.restart import RestartCause
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.pool import HostOperationRecord
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.nbd import plan_export

@@ -7,8 +7,8 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.reconciler.commands import plan_stale_removals
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state import arguments as args
-from pool_master.core.state.ha.restart import RestartCause
 from shared.protocol.messages import DomainChange, DomainState, ForgetDomain
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, PowerState, VmOperation
 from shared.xenapi.refs import HostRef, TaskRef, VmRef, derive, derive_ref

@@ -13,7 +13,7 @@ from pool_master.core.rules.storage.merges import (
     INTERRUPTIONS_TOLERATED,
     cancel_blocking_merges,
 )
-from pool_master.core.state.ha.restart import RestartCause
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY

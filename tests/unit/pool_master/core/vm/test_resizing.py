@@ -18,7 +18,7 @@ from pool_master.core.rules.capacity.placement import (
     memory_needed,
 )
 from pool_master.core.rules.hardware.sizes import memory_limit, vcpus_limit
-from pool_master.core.state.ha.restart import RestartCause
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.size import VmSize
 from shared.protocol.hotplug import ADDRESS_BITS, HOTPLUG
 from shared.protocol.messages import GrowDomain, RestartDomain, SetDomainVcpus, StartDomain
