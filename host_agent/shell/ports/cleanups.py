@@ -22,12 +22,21 @@ from msgspec import to_builtins
 
 from host_agent.shell.ports.notifier import Notifier
 from shared.process.backoff import Backoff
-from shared.protocol.cleanups import PROBLEM_LENGTH_MAX, Cleanup, CleanupChanged
+from shared.process.cache import store_newest
+from shared.protocol.cleanups import PROBLEM_LENGTH_MAX, Cleanup, CleanupChanged, CleanupKind
 from shared.xenapi.errors import XenApiError
 
 OVERDUE_AFTER_S: Final = 60.0
 RETRY_DELAY_S_MIN: Final = 1.0
 RETRY_DELAY_S_MAX: Final = 10.0
+# A new agent attempts these steps without knowing whether the previous one has reported them as
+# overdue, so it reports their first success.
+_ROUTINE_KINDS: Final = (
+    CleanupKind.MIGRATION_FIREWALL,
+    CleanupKind.RELEASE_VOLUMES,
+    CleanupKind.SAVE_VTPM,
+)
+SUCCEEDED_MAX: Final = 10_000
 
 Step = Callable[[], Awaitable[object]]
 
@@ -48,6 +57,7 @@ class Cleanups:
         self._open: dict[Cleanup, _OpenCleanup] = {}
         self._steps: dict[Cleanup, Step] = {}
         self._unreported: dict[Cleanup, CleanupChanged] = {}
+        self._succeeded: dict[Cleanup, None] = {}
         self._changed = Notifier()
 
     @contextmanager
@@ -62,7 +72,11 @@ class Cleanups:
                 log.warning("cleanup.failed", why=problem, **to_builtins(cleanup))
             state.error = problem
         else:
-            if (ended := self._open.pop(cleanup, None)) and ended.is_reported:
+            ended = self._open.pop(cleanup, None)
+            is_first = cleanup.kind in _ROUTINE_KINDS and cleanup not in self._succeeded
+            if is_first:
+                store_newest(self._succeeded, cleanup, None, size_max=SUCCEEDED_MAX)
+            if is_first or (ended and ended.is_reported):
                 self._queue_end(cleanup)
 
     def retry(self, cleanup: Cleanup, step: Step) -> None:

@@ -70,9 +70,10 @@ async def test_a_mirror_that_cannot_be_aborted_is_reported() -> None:
         reported: list[CleanupChanged] = []
         with anyio.fail_after(60):
             while not reported:
-                reported = bodies(await pool.leader.reports(), CleanupChanged)
+                changes = bodies(await pool.leader.reports(), CleanupChanged)
+                reported = [each for each in changes if each.is_overdue]
         (changed,) = reported
-        assert (changed.cleanup.kind, changed.is_overdue) == ("abort_mirror", True)
+        assert changed.cleanup.kind == "abort_mirror"
 
 
 async def test_a_completed_disk_switch_counts_although_its_response_was_lost() -> None:

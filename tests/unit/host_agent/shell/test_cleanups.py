@@ -58,6 +58,16 @@ async def test_the_migration_ports_are_closed_when_nftables_works_again(tmp_path
     assert rules.read_text()
 
 
+@virtual
+async def test_a_new_agent_reports_only_the_first_success_of_a_routine_step() -> None:
+    """The previous agent may have reported the step, and was restarted after the repair."""
+    cleanups, firewall = Cleanups(), Cleanup(kind=CleanupKind.MIGRATION_FIREWALL)
+    for expected in ([(firewall, False)], []):
+        with cleanups.attempt(firewall):
+            pass
+        assert await reports_within(cleanups) == expected
+
+
 async def test_a_staging_directory_that_cannot_be_deleted_is_reported(tmp_path: Path) -> None:
     cleanups = Cleanups()
     async with StagingFiles(tmp_path, "host", cleanups=cleanups).create(None, reserve=0) as file:
