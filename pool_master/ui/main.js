@@ -1,1 +1,1 @@
-import"./chunk-25QCUVVD.js";
+import"./chunk-MRUE4TTN.js";

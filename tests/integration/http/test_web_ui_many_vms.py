@@ -25,7 +25,7 @@ HOSTS: Final = 100
 VMS: Final = 3_000
 # As it is before it is compressed. All that is known of a VM is some 4,000 bytes.
 ANSWER_BYTES_PER_VM_MAX: Final = 300
-OBJECTS_AT_A_TIME: Final = 400
+OBJECTS_AT_A_TIME: Final = 500
 SIZES: Final = """() => performance.getEntriesByType("resource")
     .filter(({ name }) => name.endsWith("/jsonrpc")).map(({ decodedBodySize }) => decodedBodySize)"""
 TABLES: Final = "event.get_tables"

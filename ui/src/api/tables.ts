@@ -29,7 +29,7 @@ interface Result {
 }
 
 /** The number of objects per request in the second phase. Small batches keep the browser and the master responsive. */
-const BATCH_SIZE = 400;
+const BATCH_SIZE = 500;
 
 export const emptyTables = (names: ClassName[]) =>
   Object.fromEntries(names.map((name) => [name, signal(new Map())])) as unknown as Tables;

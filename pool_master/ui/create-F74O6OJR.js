@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-VEFKRPOM.js";import"./chunk-OKKVTQ2Z.js";import"./chunk-BUB3MU4O.js";import"./chunk-5INVANH3.js";import"./chunk-WQ45Q67X.js";import"./chunk-25QCUVVD.js";export{o as CreateVm,m as images,r as isos};

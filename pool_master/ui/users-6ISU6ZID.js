@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-TEJD34AZ.js";import"./chunk-DKMDR7G2.js";import"./chunk-5MZTZC5I.js";import"./chunk-KESKAX6M.js";import"./chunk-KM6B24S3.js";import"./chunk-25QCUVVD.js";export{o as UsersView,r as issueToken};
