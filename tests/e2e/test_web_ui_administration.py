@@ -291,6 +291,7 @@ def test_one_more_machine_is_added(page: Any, xenapi: Any) -> None:
             route.continue_()
 
     page.route("**/jsonrpc", answer_token)
+    page.reload()  # The page must know the machines before the button is pressed.
     page.get_by_role("button", name="Add host…").press("Enter")
     dialog = page.get_by_role("dialog")
     command = dialog.get_by_label("Command").input_value()

@@ -72,7 +72,8 @@ def test_a_refused_failover_does_not_prevent_the_others(
 def test_a_bulk_snapshot_names_the_selected_vm_that_it_left_out(
     page: Any, xenapi: Any, make_vm: MakeVm
 ) -> None:
-    vms = [make_vm("twin blocked", blocked_operations={"snapshot": "no"}), make_vm("twin free")]
+    vms = [make_vm("twin blocked"), make_vm("twin free")]
+    xenapi.VM.add_to_blocked_operations(vms[0], "snapshot", "no")
     page.reload()
     open_view(page, "VMs")
     for name in ("twin blocked", "twin free"):
@@ -83,8 +84,6 @@ def test_a_bulk_snapshot_names_the_selected_vm_that_it_left_out(
 
     page.get_by_role("dialog").get_by_role("button", name="Take snapshots").click()
 
-    page.wait_for_timeout(4000)
-    raise AssertionError(page.locator("body").inner_text()[:900].replace("\n", "|"))
     region(page, "Selected VMs").get_by_text("twin blocked:").wait_for()
     none, (snapshot,) = (xenapi.VM.get_snapshots(vm) for vm in vms)
     assert (none, xenapi.VM.get_name_label(snapshot)) == ([], "before")
