@@ -62,7 +62,7 @@ class Attack:
         return {ref: (name, x) for name in TABLE_OF_CLASS for ref, x in records(name).items()}
 
     def of_others(self) -> dict[str, Any]:
-        """Return what Anna must not change."""
+        """Return the state that the scoped user Anna must not change."""
         now = self.objects()
         return {
             ref: {
@@ -77,7 +77,7 @@ class Attack:
         }
 
     def told(self, answer: object, given: object) -> list[str]:
-        """Return what an answer discloses; it may repeat what was given."""
+        """Return the secrets that a response discloses, except those that the request contained."""
         named = self.ids.intersection(ids_in(str(answer))).difference(ids_in(str(given)))
         return [*named, *([SECRET] if SECRET in str(answer) and SECRET not in str(given) else [])]
 

@@ -25,7 +25,7 @@ CALLS: Final = ("/", "/RPC2", "/json", "/jsonrpc", "/{path:path}")
 
 
 def all_of_http(site: FuzzedPool) -> Starlette:
-    """Return what the master serves, with the API of this pool."""
+    """Return the master's HTTP application, connected to the API of this pool."""
     node = site.pool.cluster.masters[0]
     access = cast("Any", node.routes["/import_raw_vdi"]).access
     assert isinstance(access, TransferAccess)

@@ -53,7 +53,7 @@ def calm() -> CommandControl:
 
 
 async def opened(transfers: DiskTransfers, **asked: Any) -> TransferResponse:
-    """What a host says of the transfer `one` when that has begun: it is asked until then, as by a master."""
+    """Poll the host as a master does until the transfer `one` has begun, and return its response."""
     while (
         answer := await transfers.handle(OpenTransfer(transfer="one", **asked))
     ) == TransferPending():

@@ -92,7 +92,7 @@ class Bench:
         return target
 
     async def received(self, stream: Stream) -> bytes:
-        """What a client gets from the host."""
+        """Return the data that a client downloads from the host."""
         server, trusted = StreamServer(), self.tls.certificate
 
         def answer() -> bytes:

@@ -39,7 +39,7 @@ def pool_with_guests(
 
 
 def installs(package: Path) -> Callable[[BootedMachine], object]:
-    """Return what installs a package file on a machine."""
+    """Return a function that installs the package file on a machine."""
     return lambda machine: machine.install(package)
 
 
@@ -68,7 +68,7 @@ def become_a_pool(
 
 
 def versions(machines: Sequence[BootedMachine]) -> set[str]:
-    """Return those of all agents and masters."""
+    """Return the vmpool versions of all agents and masters."""
     with client_of(machines) as client:
         hosts = client.call("host.get_all_records").values()
         masters = client.call("pool.get_masters").values()

@@ -65,7 +65,7 @@ class Program:
 
     @property
     def watchdog_order(self) -> dict[str, Any]:
-        """What the newest watchdog has been told last."""
+        """Return the last instruction that the newest watchdog has received."""
         order: dict[str, Any] = json.loads((self.data / "watchdog.json").read_text())["order"]
         return order
 

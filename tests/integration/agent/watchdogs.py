@@ -37,7 +37,7 @@ def is_alive(process: subprocess.Popen[bytes]) -> bool:
 
 
 def state(folder: Path) -> dict[str, Any]:
-    """Return what the watchdog leaves for the next one."""
+    """Return the state that the watchdog has stored for its successor."""
     until((folder / "watchdog.json").exists, what="the watchdog has saved its state")
     found: dict[str, Any] = json.loads((folder / "watchdog.json").read_text())
     return found

@@ -17,7 +17,7 @@ NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
 
 
 def checkpoint(record: int, key: Nkey = KEY) -> Checkpoint:
-    """What a master signed when the true history had this many records."""
+    """Return a signed checkpoint of the unmodified log at position `record`."""
     return sign_checkpoint(
         Checkpoint(
             pool=TOPICS.pool,

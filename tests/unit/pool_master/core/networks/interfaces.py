@@ -32,7 +32,7 @@ def record(example: Example, name: str, ref: str) -> dict[str, Any]:
 
 
 def commands(example: Example) -> dict[str, HostCommand]:
-    """What the hosts are told now."""
+    """Return the pending commands for the hosts."""
     return dict(plan_commands(example.pool, list(example.pool.operations)))
 
 
