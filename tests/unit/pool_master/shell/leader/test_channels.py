@@ -17,15 +17,26 @@ from typing import Any
 import pytest
 
 from pool_master.core.api.alerts.notifications import Notification
+from pool_master.core.state.alert import Alert
 from pool_master.shell.leader.channels import DeliveryFailed, Mail, Webhook, read_channels
 from shared.limits.names import MailAddress, Server
 from shared.process.config import ConfigError
+from shared.xenapi.enums import AlertStatus
+from shared.xenapi.refs import MessageRef
+from tests.support.facts import HOST
 
 SENDER, RECEIVER = MailAddress("a@example.org"), MailAddress("b@example.org")
 KEY = b"sixteen bytes or more"
 SECRET = f"whsec_{base64.b64encode(KEY).decode()}"
+ALERT = Alert(
+    ref=MessageRef("OpaqueRef:1"), uuid="1", name="X", status=AlertStatus.ACTIVE, domain=(HOST, 1)
+)
 NOTICE = Notification(
-    identity="pool-42", title="host1\nis lost", text="host1 is lost: why", sequence=42
+    identity="pool-42",
+    title="host1\nis lost",
+    text="host1 is lost: why",
+    sequence=42,
+    alerts=(ALERT,),
 )
 
 
@@ -66,6 +77,9 @@ def test_a_webhook_is_signed_according_to_standard_webhooks() -> None:
         webhook.send(NOTICE, 1_700_000_001)
     headers, body = got[1]
     assert json.loads(body)["text"] == NOTICE.text
+    (alert,) = json.loads(body)["alerts"]
+    assert alert["status"] == "active"
+    assert "domain" not in alert
     signed = b"pool-42.1700000001." + body
     expected = base64.b64encode(hmac.new(KEY, signed, hashlib.sha256).digest()).decode()
     assert headers["webhook-signature"] == f"v1,{expected}"
