@@ -191,6 +191,7 @@ class JobPurpose(StrEnum):
 
     BOOT_TEST = "boot_test"
     RESTORE = "restore"
+    VALIDATION = "validation"
 
 
 class SnapshotPurpose(StrEnum):
