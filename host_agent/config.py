@@ -94,17 +94,12 @@ class AgentConfig:
     )
     storage_shared: bool = setting(
         False,
-        "whether all hosts share storage_directory, iso_directory and vtpm_directory under the same paths",
+        "whether all hosts share storage_directory and iso_directory under the same paths",
     )
     storage_share: str = setting(
         "",
         "NFS share that holds these directories, as SERVER:/PATH, which this host mounts below "
         "/run/vmpool/srs; empty: none",
-    )
-    vtpm_directory: str = setting(
-        "",
-        "directory for copies of VTPM state, so that a VM can start on any host; empty: vtpm in "
-        "storage_directory",
     )
     postinstall_directory: str = setting(
         "",

@@ -31,7 +31,7 @@ from host_agent.shell.power import Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
-from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory
+from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.images import SimulatedImages
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
@@ -57,6 +57,7 @@ from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 from shared.protocol.requests.migration_checks import MigrationCheckRequest, MigrationCheckResponse
 from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
+from shared.storage.sr_types import SrDriver
 
 SIMULATED_POLL_INTERVAL_S: Final = 0.5
 QEMU: Final = "qemu"
@@ -105,7 +106,7 @@ def choose_backends(config: AgentConfig) -> Backends:
     A simulated host is also marked as powered on.
 
     Raises:
-        ConfigError: the URI or `vtpm_directory` is invalid, or libvirt's Python binding is missing.
+        ConfigError: the URI is invalid, or libvirt's Python binding is missing.
     """
     uri = config.hypervisor_uri
     parts = urlsplit(uri)
@@ -123,13 +124,16 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.libvirt.meter import LibvirtMeter  # noqa: PLC0415
     from host_agent.shell.libvirt.migration_checks import MigrationChecker  # noqa: PLC0415
     from host_agent.shell.libvirt.taps import list_taps  # noqa: PLC0415
+    from host_agent.shell.storage.ceph_vtpms import CephVtpms  # noqa: PLC0415
     from host_agent.shell.storage.drivers import machine_storage  # noqa: PLC0415
+    from host_agent.shell.storage.volumes import PoolStorage  # noqa: PLC0415
 
     settings = _libvirt_settings(config)
     hypervisor, luns, lvm = LibvirtHypervisor(settings), MachineLuns(), LvmCommands()
     coordinator = PoolCoordinator(luns, lvm)
     groups = VolumeGroups(lvm, luns, coordinator, cleanups=hypervisor.cleanups)
-    hypervisor.vtpms.store.volumes = vtpm_volumes = LvmVtpms(groups)
+    lvm_vtpms, ceph_vtpms = LvmVtpms(groups), CephVtpms(PoolStorage(hypervisor))
+    hypervisor.vtpms.store.volumes |= {SrDriver.LVM: lvm_vtpms, SrDriver.CEPH: ceph_vtpms}
     console_log_path = hypervisor.console_logs.path if uses_migration_proxy(config) else None
     return Backends(
         hypervisor=hypervisor,
@@ -147,7 +151,8 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         probe_port=probe_port,
         # Other drivers than the system one share the machine's network with unrelated software.
         background_loops=(
-            vtpm_volumes.start,
+            lvm_vtpms.start,
+            ceph_vtpms.start,
             hypervisor.vtpms.run,
             hypervisor.quiescer.run,
             *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
@@ -169,9 +174,9 @@ def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:
         kernel_directory=config.kernel_directory,
         console_directory=console_directory(config),
         suspend_directory=config.suspend_directory,
-        vtpm_directory=vtpm_directory(config),
+        vtpm_directory=f"{config.storage_directory or config.data_dir}/vtpm",
         vtpm_location_file=f"{config.data_dir}/vtpm_directory",
-        shares_vtpms=config.storage_shared,
+        shares_vtpms=config.storage_shared and bool(config.storage_directory),
     )
 
 
@@ -196,22 +201,6 @@ def _frame_filter(config: AgentConfig, read_taps: ReadTaps) -> FrameFilter | Non
 
 async def _no_taps() -> dict[str, Tap]:
     return {}
-
-
-def vtpm_directory(config: AgentConfig) -> str:
-    """Return the directory for copies of VTPM state, or "" if this host cannot run VTPMs.
-
-    It is `vtpm_directory`, or else `vtpm` in `storage_directory`.
-
-    Raises:
-        ConfigError: the configured directory is libvirt's own swtpm directory.
-    """
-    if Path(config.vtpm_directory) == swtpm_directory(config.hypervisor_uri):
-        raise ConfigError(
-            "vtpm_directory: must not be libvirt's own swtpm directory, which is private to each host"
-        )
-    disks = config.storage_directory
-    return config.vtpm_directory or (f"{disks}/vtpm" if disks else "")
 
 
 def uses_migration_proxy(config: AgentConfig) -> bool:

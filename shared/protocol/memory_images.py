@@ -26,7 +26,7 @@ class ResumeDomain(Action, frozen=True, kw_only=True):
         disks: Replacements for the disks in the saved definition, matched by device name.
         own: The only host resources that the guest may use, because the image may have been
             tampered with.
-        vtpm_sr: The UUID of the SR that holds the TPM state (vtpm.py).
+        vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
     """
 
     starts_guest: ClassVar[bool] = True
@@ -36,7 +36,7 @@ class ResumeDomain(Action, frozen=True, kw_only=True):
     storage: StorageConfig | None = None
     disks: tuple[DiskConfig, ...] = ()
     own: IncomingVmPermit | None = None
-    vtpm_sr: str = ""
+    vtpm_storage: StorageConfig | None = None
 
 
 class CommitResume(Action, frozen=True, kw_only=True):

@@ -58,6 +58,7 @@ from shared.protocol.storage import (
     DiskConfig,
     DiskSpec,
     StorageAction,
+    StorageConfig,
     StorageObservation,
 )
 from shared.protocol.storage import DirectoryUsage as DirectoryUsage
@@ -126,7 +127,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         usb_devices: The host's USB devices to pass through.
         addresses: The addresses that the devices should have (hardware/device_addresses.py).
         vm_ref: The VM's reference, which owns its console log.
-        vtpm_sr: The UUID of the SR that holds the TPM state (vtpm.py).
+        vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
     """
 
     vm_uuid: str
@@ -163,7 +164,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     usb_devices: tuple[UsbDevice, ...] = ()
     addresses: dict[str, str] = field(default_factory=dict)
     vm_ref: str = ""
-    vtpm_sr: str = ""
+    vtpm_storage: StorageConfig | None = None
 
 
 class StartDomain(Action, frozen=True, kw_only=True):

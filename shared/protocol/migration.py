@@ -14,7 +14,7 @@ from shared.protocol.action import Action
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.devices import NicConfig
-from shared.protocol.storage import DiskConfig, DiskSpec
+from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
 
 
 class MigrateDomain(Action, frozen=True, kw_only=True):
@@ -36,6 +36,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
         tls_hostname: The name for which the destination's certificate must be valid. The source
             host sets it when it replaces the host name in `migrate_uri` with an address.
         qemu_version: The version of the destination's QEMU, or () if it is unknown.
+        vtpm_target: The SR to which the guest's TPM state moves, if any (ADR 110).
     """
 
     needs_lease: ClassVar[bool] = True
@@ -53,6 +54,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     address_policy: AddressPolicy | None = None
     tls_hostname: str = ""
     qemu_version: tuple[int, ...] = ()
+    vtpm_target: StorageConfig | None = None
 
 
 class CommitMigration(Action, frozen=True, kw_only=True):
@@ -63,14 +65,14 @@ class CommitMigration(Action, frozen=True, kw_only=True):
     observation.
 
     `moves_disks` is set if disks moved with the guest. The two outcomes then also determine which
-    images have its latest writes. `vtpm_sr` is the UUID of the SR that holds the guest's TPM state
-    (vtpm.py).
+    images have its latest writes. `vtpm_storage` is the SR that holds the guest's TPM state from
+    now on, if any (vtpm.py).
     """
 
     needs_lease: ClassVar[bool] = True
 
     moves_disks: bool = False
-    vtpm_sr: str = ""
+    vtpm_storage: StorageConfig | None = None
 
 
 class MoveDisk(Action, frozen=True, kw_only=True):
@@ -82,6 +84,7 @@ class MoveDisk(Action, frozen=True, kw_only=True):
         disk: The disk's new configuration. Its device name selects the disk to move.
         copy: The same disk described as a copy of its source, from which the host estimates its
             size.
+        vtpm_target: The SR to which the guest's TPM state moves, if any (ADR 110).
     """
 
     needs_lease: ClassVar[bool] = True
@@ -89,6 +92,7 @@ class MoveDisk(Action, frozen=True, kw_only=True):
 
     disk: DiskConfig
     copy: DiskSpec | None = None
+    vtpm_target: StorageConfig | None = None
 
 
 class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -7,7 +7,6 @@ from msgspec import Struct, field
 from shared.protocol.action import Action
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
-from shared.protocol.vtpm import CopyVtpm
 from shared.storage.drivers.device_config import DeviceConfig, NetworkAccess
 from shared.storage.sr_types import SrType, type_named, type_or_default
 from shared.xenapi.enums import Quiescence
@@ -17,6 +16,7 @@ class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An SR as one host accesses it: XenAPI's SR.type and PBD.device_config.
 
     `space_reserve` is the number of bytes that bulk writes leave free; 0 selects the default.
+    `vtpm_key` is set if the SR is given as the location of TPM state that must be encrypted there.
     """
 
     sr_uuid: str
@@ -24,6 +24,7 @@ class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     shared: bool = False
     device_config: dict[str, str] = field(default_factory=dict)
     space_reserve: int = 0
+    vtpm_key: str = ""
 
     @property
     def kind(self) -> SrType:
@@ -43,6 +44,18 @@ class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def location(self) -> str:
         """Return the SR's location on the host."""
         return self.parsed.location
+
+
+class CopyVtpm(Struct, frozen=True, kw_only=True):
+    """Copy the TPM state of the VM `source` to the VM `target` (vtpm.py).
+
+    Either one VM is a snapshot of the other, or both are the same VM, whose state moves to an SR.
+    """
+
+    source: str
+    target: str
+    source_storage: StorageConfig | None = None
+    target_storage: StorageConfig | None = None
 
 
 class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):

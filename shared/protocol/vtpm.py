@@ -1,7 +1,7 @@
-"""Messages that read, write, copy and delete the state of VTPMs.
+"""Messages that read, write and delete the state of VTPMs.
 
-In each message, an SR's UUID names the SR on a shared LUN that holds the state. It is "" if the
-state is in the hosts' VTPM directory.
+In each message, `storage` is the shared SR that holds the state. It is None if the state is in the
+hosts' VTPM directory. An SR that the host has not plugged has only its UUID, and no type.
 """
 
 from typing import Final
@@ -9,10 +9,11 @@ from typing import Final
 from msgspec import Struct
 
 from shared.protocol.action import Action
+from shared.protocol.storage import StorageConfig
 
-# The capability of hosts that support VTPMs and keep their state on storage that all hosts share.
+# The capability of hosts that support VTPMs, and whose VTPM directory all hosts share.
 VTPM: Final = "vtpm"
-# The capability of hosts that support VTPMs but keep their state locally.
+# The capability of hosts that support VTPMs, and whose VTPM directory is local.
 LOCAL_VTPM: Final = "local-vtpm"
 
 
@@ -20,7 +21,7 @@ class ReadVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request the state of a VM's TPM."""
 
     vm_uuid: str
-    sr_uuid: str = ""
+    storage: StorageConfig | None = None
 
 
 class WriteVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -28,7 +29,7 @@ class WriteVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True)
 
     vm_uuid: str
     contents: bytes
-    sr_uuid: str = ""
+    storage: StorageConfig | None = None
 
 
 class VtpmResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -41,19 +42,14 @@ class VtpmResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
 VtpmRequest = ReadVtpm | WriteVtpm
 
 
-class CopyVtpm(Struct, frozen=True, kw_only=True):
-    """Copy the TPM state of the VM `source` to the VM `target`; one is a snapshot of the other."""
-
-    source: str
-    target: str
-    source_sr: str = ""
-    target_sr: str = ""
-
-
 class DiscardVtpm(Action, frozen=True, kw_only=True):
-    """Delete the state of a VM's former VTPM."""
+    """Delete the state of a VM's former VTPM.
 
-    sr_uuid: str = ""
+    With `is_copy`, the VTPM still exists elsewhere, and only the copy in `storage` is deleted.
+    """
+
+    storage: StorageConfig | None = None
+    is_copy: bool = False
 
 
 # The incarnation in commands that remove a VTPM's state; no domain has it.

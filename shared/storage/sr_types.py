@@ -106,6 +106,11 @@ class SrType:
         return self.driver is SrDriver.LVM
 
     @property
+    def is_open_to_guests(self) -> bool:
+        """Return whether each guest's QEMU process has credentials for all volumes of the SR."""
+        return self.driver is SrDriver.CEPH
+
+    @property
     def has_overlays(self) -> bool:
         """Return whether a disk can be an overlay on another image of the SR."""
         return QCOW2 in self.formats

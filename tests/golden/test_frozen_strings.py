@@ -34,6 +34,8 @@ FROZEN: Final = {
         *("leased_boot_id", "no_watchdog"),
         # The mark in a LUN's multipath configuration.
         "# vmpool-added-wwid",
+        # The subdirectory of an SR with TPM state.
+        "tpm",
     ),
     "# Format of backups: do not reword.": (),
     "# Value that guests see: do not reword.": ("vmpool-disk-{}",),

@@ -1,4 +1,4 @@
-"""The format of a logical volume that holds the TPM state of one VM (ADR 94).
+"""The format of an LVM or Ceph volume that holds the TPM state of one VM (ADR 94).
 
 Problem: a volume has no atomic rename, so a write can be torn by a power failure. During a live
 migration, the source and the destination may also write at the same time.

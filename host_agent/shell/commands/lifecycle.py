@@ -89,7 +89,9 @@ async def _(host: Host, pending: PendingCommand, forget: ForgetDomain) -> Result
 
 @command_handler
 async def _(host: Host, pending: PendingCommand, discard: DiscardVtpm) -> Result:
-    await host.hypervisor.discard_vtpm(pending.command.vm_uuid, discard.sr_uuid)
+    await host.hypervisor.discard_vtpm(
+        pending.command.vm_uuid, discard.storage, is_copy=discard.is_copy
+    )
     return None
 
 

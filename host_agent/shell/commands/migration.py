@@ -53,6 +53,7 @@ from shared.protocol.messages import (
     MigrateDomain,
     MoveDisk,
 )
+from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, VmMigrateFailed, XenApiError
 
 POLL_INTERVAL_S: Final = 0.5
@@ -126,6 +127,8 @@ class MigrationRun:
             tasks.start_soon(self._report_at_hand_over)
             try:
                 action = await pin_destination(self._action)
+                if action.vtpm_target is not None:
+                    await self._hypervisor.begin_vtpm_move(self._vm_uuid, action.vtpm_target)
                 for drive in action.drives:
                     await self._hypervisor.change(*self._pending.domain, ChangeMedium(disk=drive))
                 async with self._foreign_cas.trust(
@@ -190,6 +193,8 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
     hypervisor, (vm_uuid, incarnation) = host.hypervisor, pending.domain
     control = CommandControl(partial(host.on_progress, pending.command), lambda: pending.must_stop)
     try:
+        if move.vtpm_target is not None:
+            await hypervisor.begin_vtpm_move(vm_uuid, move.vtpm_target)
         # An earlier attempt may have opened the mirror, so the activation is not exclusive.
         if not pending.has_active_disks:
             await pending.holds.enter_async_context(activate_disks(host.storage, [move.disk]))
@@ -223,12 +228,12 @@ async def _(host: Host, pending: PendingCommand, commit: CommitMigration) -> Res
     host.incoming_disks.finish(pending.command.task)
     await host.volumes.end_arrival(pending.command.vm_uuid)
     if commit.moves_disks:
-        return await _commit_with_disks(host, pending, commit.vtpm_sr)
-    return await host.hypervisor.settle_incoming(*pending.domain, commit.vtpm_sr)
+        return await _commit_with_disks(host, pending, commit.vtpm_storage)
+    return await host.hypervisor.settle_incoming(*pending.domain, commit.vtpm_storage)
 
 
 async def _commit_with_disks(
-    host: Host, pending: PendingCommand, vtpm_sr: str
+    host: Host, pending: PendingCommand, vtpm_storage: StorageConfig | None
 ) -> DomainObservation | None:
     """Resume a guest that has arrived with its disks, and return its domain.
 
@@ -242,7 +247,7 @@ async def _commit_with_disks(
     if has_arrived and not pending.was_guest_released:
         await pending.record_guest_release()
     try:
-        seen = await hypervisor.settle_incoming(vm_uuid, incarnation, vtpm_sr)
+        seen = await hypervisor.settle_incoming(vm_uuid, incarnation, vtpm_storage)
     except VmBadPowerState:
         # The guest has just stopped.
         seen = await hypervisor.observe(vm_uuid)

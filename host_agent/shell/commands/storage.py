@@ -21,6 +21,7 @@ from shared.protocol.messages import HostCommand
 from shared.protocol.storage import (
     AttachStorage,
     CopyLiveDisks,
+    CopyVtpm,
     CreateDisks,
     DeleteDisk,
     DetachStorage,
@@ -33,7 +34,6 @@ from shared.protocol.storage import (
     SnapshotLiveDisks,
     StorageObservation,
 )
-from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import StorageOperation
 from shared.xenapi.errors import (
     HostNotLive,

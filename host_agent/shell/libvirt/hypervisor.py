@@ -106,8 +106,7 @@ from shared.protocol.messages import (
     ResumeDomain,
 )
 from shared.protocol.requests.found_domains import DomainsFound, FindDomains
-from shared.protocol.storage import DiskConfig
-from shared.protocol.vtpm import CopyVtpm
+from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import (
     OperationNotAllowed,
@@ -308,7 +307,7 @@ class LibvirtHypervisor:
                 return self._mark_reported(await adopt_domain(self._call, config))
             await self._finish_kill(vm_uuid)
             if config.has_vtpm:
-                await self._restore_vtpm(vm_uuid, incarnation, config.vtpm_sr)
+                await self._restore_vtpm(vm_uuid, incarnation, config.vtpm_storage)
             status = await self._call_vm(
                 vm_uuid,
                 lambda libvirt: libvirt.start(vm_uuid, incarnation, xml, paused=paused),
@@ -322,7 +321,9 @@ class LibvirtHypervisor:
         has_log = await asyncio.to_thread(self.console_logs.prepare, vm_uuid, vm_ref)
         return self._emulation if has_log else replace(self._emulation, console_directory="")
 
-    async def _restore_vtpm(self, vm_uuid: str, incarnation: int, sr_uuid: str) -> None:
+    async def _restore_vtpm(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
+    ) -> None:
         """Load the VM's latest TPM state before a start, unless the domain is already active.
 
         Raises:
@@ -332,7 +333,7 @@ class LibvirtHypervisor:
         if status is not None and status.is_active:
             return  # The start is a repetition.
         try:
-            await self.vtpms.run_in_thread(self.vtpms.prepare_start, vm_uuid, incarnation, sr_uuid)
+            await self.vtpms.run_in_thread(self.vtpms.prepare_start, vm_uuid, incarnation, storage)
         except OSError as error:
             raise OperationNotAllowed(f"the VM's TPM state cannot be copied: {error}") from error
 
@@ -501,7 +502,7 @@ class LibvirtHypervisor:
                 timeout_s=self._settings.save_s_max,
             )
             await self.vtpms.run_in_thread(
-                self.vtpms.on_guest_arrived, vm_uuid, incarnation, wanted.vtpm_sr
+                self.vtpms.on_guest_arrived, vm_uuid, incarnation, wanted.vtpm_storage
             )
             return self._mark_reported(status)
 
@@ -517,9 +518,23 @@ class LibvirtHypervisor:
         await self.vtpms.run_in_thread(self.vtpms.copy, copy.source)
         await self.vtpms.run_in_thread(lambda _: self.vtpms.store.copy(copy), copy.source)
 
-    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
-        """Delete the VM's TPM state, both on this host and in the VTPM store."""
-        await self.vtpms.run_in_thread(self.vtpms.discard, vm_uuid, sr_uuid)
+    async def begin_vtpm_move(self, vm_uuid: str, target: StorageConfig) -> None:
+        """Copy a guest's TPM state to the SR `target` too, now and after each change.
+
+        Raises:
+            OperationNotAllowed: the state cannot be copied.
+        """
+        try:
+            await self.vtpms.run_in_thread(self.vtpms.begin_move, vm_uuid, target)
+        except OSError as error:
+            raise OperationNotAllowed(f"the VM's TPM state cannot be copied: {error}") from error
+
+    async def discard_vtpm(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False
+    ) -> None:
+        """Delete the VM's TPM state in the VTPM store and, unless `is_copy`, on this host."""
+        step = self.vtpms.discard_copy if is_copy else self.vtpms.discard
+        await self.vtpms.run_in_thread(step, vm_uuid, storage)
 
     async def efi_variables(self, vm_uuid: str) -> str:
         """Return the guest's UEFI variables, or "" if it has none or has not run on this host."""
@@ -685,7 +700,7 @@ class LibvirtHypervisor:
         )
 
     async def settle_incoming(
-        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+        self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:
         """Resume a migrated guest that has arrived completely, or destroy an incomplete copy.
 
@@ -703,7 +718,7 @@ class LibvirtHypervisor:
                 await self.vtpms.on_guest_stopped(vm_uuid)
                 return None
             await self.vtpms.run_in_thread(
-                self.vtpms.on_guest_arrived, vm_uuid, incarnation, vtpm_sr
+                self.vtpms.on_guest_arrived, vm_uuid, incarnation, vtpm_storage
             )
             return self._mark_reported(status)
 

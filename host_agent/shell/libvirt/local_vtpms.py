@@ -6,7 +6,8 @@ be able to start on another host with that state.
 Mechanism: before a start, the state is loaded from the VTPM store (qemu/vtpm_store.py). While the
 guest runs, changes are copied to the store every second. A final copy is made before the guest's
 stop is reported, and the local state is then deleted. A migration transfers the state together with
-the guest's memory.
+the guest's memory. While the state moves to another SR with the guest's disks, each copy is written
+to both locations, so that the pool can choose either one after a failure (ADR 110).
 
 Safety: every start and every arrival on a host begins a new generation, and only the copy of the
 highest generation is valid. A host that finds a higher generation in the store discards its own
@@ -21,17 +22,21 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
+import msgspec
 import structlog
+from msgspec.structs import replace
 
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory, write_private_file
+from shared.process.files import fsync_path
 from shared.process.threads import PartitionedThreads
 from shared.protocol.cleanups import Cleanup, CleanupKind
+from shared.protocol.storage import StorageConfig
 
 SYNC_INTERVAL_S: Final = 1.0
 # An incarnation uses one generation for its start, and one for each host to which it migrates.
@@ -41,9 +46,7 @@ FINAL_COPY_TIMEOUT_S: Final = 10.0
 # The names that libvirt and swtpm use inside the VM's directory.
 _STATE_DIRECTORY: Final = "tpm2"
 _STATE_FILE: Final = "tpm2-00.permall"
-# A file in the VM's directory, which exists while the guest is on this host. It contains the
-# incarnation, the generation of the copies (0 if none is assigned yet), and the UUID of the SR that
-# holds the copies, if any.
+# A file in the VM's directory, which exists while the guest is on this host. See `_Marker`.
 _MARKER_FILE: Final = "vmpool-turn"
 # Commented lines match too, because they show the distribution's default.
 _OWNER: Final = re.compile(r'^\s*(#?)\s*swtpm_(user|group)\s*=\s*"([^"]+)"', re.MULTILINE)
@@ -57,12 +60,19 @@ log = structlog.get_logger(__name__)
 Owner = tuple[str | int, str | int]
 
 
-class _Marker(NamedTuple):
-    """The content of a marker file."""
+class _Marker(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The content of a marker file.
+
+    Attributes:
+        generation: the generation of the copies, or 0 if none is assigned yet.
+        storage: the SR that holds the copies, or None for the VTPM directory.
+        target: the SR to which the copies are moving, if any.
+    """
 
     incarnation: int
     generation: int
-    sr_uuid: str = ""
+    storage: StorageConfig | None = None
+    target: StorageConfig | None = None
 
 
 class LocalVtpms:
@@ -73,7 +83,7 @@ class LocalVtpms:
     Args:
         directory: libvirt's swtpm directory.
         owner: returns the user and group that must own swtpm's files.
-        is_shared: all hosts use the same store.
+        is_shared: all hosts use the same VTPM directory.
     """
 
     def __init__(
@@ -108,9 +118,9 @@ class LocalVtpms:
         while True:
             if not self.store.is_ready:
                 await self._run_unless_busy("", self._prepare_store)
-            for vm_uuid in self._unsaved.union(await asyncio.to_thread(self._tracked_vms)):
-                await self._run_unless_busy(vm_uuid, partial(self._save, vm_uuid))
-            await asyncio.sleep(SYNC_INTERVAL_S)
+            vms = self._unsaved.union(await asyncio.to_thread(self._tracked_vms))
+            copies = (self._run_unless_busy(vm, partial(self._save, vm)) for vm in vms)
+            await asyncio.gather(*copies, asyncio.sleep(SYNC_INTERVAL_S))
 
     async def _run_unless_busy(self, vm_uuid: str, step: Callable[[], Awaitable[None]]) -> None:
         """Run a periodic step unless the VM's thread is busy. A slow step continues unobserved."""
@@ -157,7 +167,9 @@ class LocalVtpms:
         """Run `step(vm_uuid, *arguments)` in a thread, after the VM's earlier steps."""
         return await self._threads.run(vm_uuid, step, vm_uuid, *arguments)
 
-    def prepare_start(self, vm_uuid: str, incarnation: int, sr_uuid: str = "") -> None:
+    def prepare_start(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None = None
+    ) -> None:
         """Copy the VM's latest TPM state from the store to swtpm's directory, before a start.
 
         Leftover local state is first copied to the store and deleted. The state is also stored
@@ -169,7 +181,7 @@ class LocalVtpms:
         """
         self.copy_and_remove(vm_uuid)
         generation = incarnation * GENERATIONS_PER_INCARNATION
-        latest, contents = self.store.latest(vm_uuid, sr_uuid)
+        latest, contents = self.store.latest(vm_uuid, storage)
         if latest > generation:
             raise FileExistsError(
                 errno.EEXIST, "the TPM state belongs to a later start of the VM", vm_uuid
@@ -177,13 +189,15 @@ class LocalVtpms:
         # libvirt creates a new TPM only if it finds no state.
         if contents:
             self._write(self._state_path(vm_uuid), contents)
-        self.store.write(vm_uuid, generation, contents, sr_uuid)
-        self._begin_generation(vm_uuid, _Marker(incarnation, generation, sr_uuid))
+        self.store.write(vm_uuid, generation, contents, storage)
+        self._begin_generation(vm_uuid, _Marker(incarnation, generation, storage))
 
-    def on_guest_arrived(self, vm_uuid: str, incarnation: int, sr_uuid: str = "") -> None:
+    def on_guest_arrived(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None = None
+    ) -> None:
         """Start copying the TPM state of a migrated or resumed guest, if it has a TPM."""
         if self._state_path(vm_uuid).parent.exists():
-            self._begin_generation(vm_uuid, _Marker(incarnation, 0, sr_uuid))
+            self._begin_generation(vm_uuid, _Marker(incarnation, 0, storage))
 
     def copy(self, vm_uuid: str) -> None:
         """Copy a guest's TPM state to the store, if it is tracked and has changed.
@@ -201,17 +215,50 @@ class LocalVtpms:
         version = status.st_ino, status.st_mtime_ns
         if self._copied_versions.get(vm_uuid) == version:
             return
-        incarnation, generation, sr_uuid = marker
-        latest, _ = self.store.latest(vm_uuid, sr_uuid)
+        incarnation, generation, storage = marker.incarnation, marker.generation, marker.storage
+        latest, _ = self.store.latest(vm_uuid, storage)
         if latest > (generation or (incarnation + 1) * GENERATIONS_PER_INCARNATION - 1):
             # The VM has since run on another host.
             self._remove(vm_uuid)
             return
         if not generation:
             generation = max(latest + 1, incarnation * GENERATIONS_PER_INCARNATION)
-            self._write_marker(vm_uuid, marker._replace(generation=generation))
-        self.store.write(vm_uuid, generation, file.read_bytes(), sr_uuid)
+            self._write_marker(vm_uuid, replace(marker, generation=generation))
+        contents = _read_durably(file)
+        # A power failure can leave an empty file, because swtpm does not flush its state.
+        if contents:
+            self.store.write(vm_uuid, generation, contents, storage)
+            if marker.target and self.store.latest(vm_uuid, marker.target)[0] <= generation:
+                self.store.write(vm_uuid, generation, contents, marker.target)
         self._copied_versions[vm_uuid] = version
+
+    def begin_move(self, vm_uuid: str, target: StorageConfig) -> None:
+        """Copy a guest's TPM state to the SR `target` too, now and after each change.
+
+        This ends when the guest arrives on a host or stops, or with `discard_copy`.
+
+        Raises:
+            OSError: the state cannot be copied.
+        """
+        self.copy(vm_uuid)
+        if (marker := self._read_marker(vm_uuid)) is None:
+            raise OSError("this host has no TPM state of the VM")
+        if self.store.latest(vm_uuid, target)[0] > marker.generation:
+            raise OSError(f"the SR {target.sr_uuid} has later TPM state of the VM")
+        self._begin_generation(vm_uuid, replace(marker, target=target))
+        self.copy(vm_uuid)
+
+    def discard_copy(self, vm_uuid: str, storage: StorageConfig | None) -> None:
+        """Delete the copies in the location that a move has left, or has failed to reach.
+
+        Raises:
+            OSError: a copy cannot be deleted.
+        """
+        marker = self._read_marker(vm_uuid)
+        if marker is not None and marker.target is not None:
+            kept = [x for x in (marker.storage, marker.target) if _uuid(x) != _uuid(storage)]
+            self._write_marker(vm_uuid, replace(marker, storage=kept[0], target=None))
+        self.store.remove(vm_uuid, storage)
 
     def copy_and_remove(self, vm_uuid: str) -> None:
         """Copy any local TPM state of a VM that no longer runs here to the store, and delete it.
@@ -242,14 +289,16 @@ class LocalVtpms:
     def _write_marker(self, vm_uuid: str, marker: _Marker) -> None:
         path = self._marker_path(vm_uuid)
         path.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
-        write_private_file(path, " ".join(map(str, marker)).strip().encode())
+        write_private_file(path, msgspec.json.encode(marker))
+        fsync_path(path.parent)
 
     def _read_marker(self, vm_uuid: str) -> _Marker | None:
         try:
-            incarnation, generation, *sr_uuid = self._marker_path(vm_uuid).read_text().split()
+            return msgspec.json.decode(self._marker_path(vm_uuid).read_bytes(), type=_Marker)
         except FileNotFoundError:
             return None
-        return _Marker(int(incarnation), int(generation), *sr_uuid)
+        except msgspec.DecodeError as error:
+            raise OSError(f"{self._marker_path(vm_uuid)} is damaged: {error}") from error
 
     def _state_path(self, vm_uuid: str) -> Path:
         # Parse the UUID, which comes from the master, so that the path cannot leave the directory.
@@ -277,7 +326,7 @@ class LocalVtpms:
         are deleted too. The destination copies the state from now on. A failure raises an alert.
         """
         marker = self._read_marker(vm_uuid)
-        if self._is_shared or (marker is not None and marker.sr_uuid):
+        if self._is_shared or (marker is not None and (marker.storage or marker.target)):
             await self.on_guest_stopped(vm_uuid)
             return
         try:
@@ -285,14 +334,30 @@ class LocalVtpms:
         except OSError as error:
             self._cleanups.give_up(Cleanup(kind=CleanupKind.DELETE_VTPM, vm_uuid=vm_uuid), error)
 
-    def discard(self, vm_uuid: str, sr_uuid: str = "") -> None:
+    def discard(self, vm_uuid: str, storage: StorageConfig | None = None) -> None:
         """Delete the VM's TPM state, both locally and in the store.
 
         Raises:
             OSError: a copy cannot be deleted.
         """
         self._remove(vm_uuid)
-        self.store.remove(vm_uuid, sr_uuid)
+        self.store.remove(vm_uuid, storage)
+
+
+def _uuid(storage: StorageConfig | None) -> str:
+    return storage.sr_uuid if storage else ""
+
+
+def _read_durably(file: Path) -> bytes:
+    """Return a state file's content, after flushing it.
+
+    Otherwise a power failure could leave older state here than in the store, which this host would
+    then copy over the newer state.
+    """
+    contents = file.read_bytes()
+    fsync_path(file)
+    fsync_path(file.parent)
+    return contents
 
 
 def create_local_vtpms(settings: LibvirtSettings, cleanups: Cleanups) -> LocalVtpms:

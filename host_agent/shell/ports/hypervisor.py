@@ -36,9 +36,8 @@ from shared.protocol.messages import (
     ResumeDomain,
 )
 from shared.protocol.requests.found_domains import DomainsFound, FindDomains
-from shared.protocol.storage import DiskConfig
+from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
 from shared.protocol.usb import UsbDevice
-from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import Quiescence
 
 Progress = Callable[[float], None]
@@ -387,8 +386,20 @@ class Hypervisor(Protocol):
         """Copy the current TPM state of the source VM, if it has any, to the target VM."""
         ...
 
-    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
-        """Remove the state of the VM's TPM, if any. `sr_uuid` names the SR that holds it, if any."""
+    async def begin_vtpm_move(self, vm_uuid: str, target: StorageConfig) -> None:
+        """Copy a guest's TPM state to the SR `target` too, now and after each change.
+
+        This ends when the guest arrives on a host or stops, or when one of the copies is discarded.
+        """
+        ...
+
+    async def discard_vtpm(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False
+    ) -> None:
+        """Remove the state of the VM's TPM, if any. `storage` is the SR that holds it, if any.
+
+        With `is_copy`, only the copy in that location is removed, and the guest keeps its TPM.
+        """
         ...
 
     async def efi_variables(self, vm_uuid: str) -> str:
@@ -483,7 +494,7 @@ class Hypervisor(Protocol):
         ...
 
     async def settle_incoming(
-        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+        self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:
         """Commit an incoming migration by resuming the guest, or discard an incomplete copy.
 

@@ -1,4 +1,4 @@
-"""The VTPM store: a directory with the TPM state of VMs, from which hosts start them.
+"""The VTPM store: the copies of the TPM state of VMs, from which hosts start them.
 
 Problem: a VM needs its latest TPM state on whichever host it starts. A host that has lost the VM
 without knowing it must not overwrite that state.
@@ -10,8 +10,8 @@ Safety: only the copy with the highest generation is read, so the writes of a st
 effect. The state unlocks the guest's encrypted disks. It is therefore sent only to a master that
 requests it, and never in a report.
 
-The state of a VM on a shared LUN is in a volume of that SR instead, with the same generations. The
-methods select it by their argument `sr_uuid`.
+The argument `storage` selects the shared SR that holds a VM's copies, or with None the host's VTPM
+directory (ADR 110). An SR without files has a volume for each VM, with the same generations.
 """
 
 import errno
@@ -26,85 +26,128 @@ import structlog
 
 from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.qemu.pid_files import embedded_root
-from shared.process.files import write_atomically
+from shared.limits.names import is_directory_path
+from shared.process.files import fsync_path, write_atomically
 from shared.process.threads import in_sr_thread
-from shared.protocol.vtpm import CopyVtpm, ReadVtpm, VtpmRequest, VtpmResponse
+from shared.protocol.storage import CopyVtpm, StorageConfig
+from shared.protocol.vtpm import ReadVtpm, VtpmRequest, VtpmResponse
+from shared.storage.sr_types import SR_TYPES, SrDriver
 from shared.xenapi.errors import XenApiError
 
 # swtpm's state file has about 10 KiB.
 BYTES_MAX: Final = 1 << 20
 # After the store has moved, other hosts may keep using the old directory for this long.
 RELOCATION_GRACE_PERIOD_S: Final = 300.0
+# The subdirectory of an SR with the copies. It differs from the name of the VTPM directory, which
+# may be in the same SR.
+# Key of stored data: do not reword.
+SR_SUBDIRECTORY: Final = "tpm"
 _FILE_NAME: Final = re.compile(r"(?P<vm>[0-9a-f-]{36})\.(?P<generation>\d+)", re.ASCII)
 
 log = structlog.get_logger(__name__)
 
 
 class VtpmVolumes(Protocol):
-    """The copies of TPM state in SRs on shared LUNs. The methods block, and raise OSError."""
+    """The copies of TPM state in one type of SR. The methods block, and raise OSError."""
 
-    def latest(self, sr_uuid: str, vm_uuid: str) -> tuple[int, bytes]:
+    def latest(self, storage: StorageConfig, vm_uuid: str) -> tuple[int, bytes]:
         """Return the VM's highest generation and its TPM state, or (0, b"") if there is none."""
         ...
 
-    def write(self, sr_uuid: str, vm_uuid: str, copy: tuple[int, bytes]) -> None:
+    def write(self, storage: StorageConfig, vm_uuid: str, copy: tuple[int, bytes]) -> None:
         """Atomically store a generation and its state.
 
-        This host keeps the volume until `release`, or until a call fails.
+        This host may keep the volume until `release`, or until a call fails.
         """
         ...
 
     def release(self, vm_uuid: str) -> None:
-        """Let other hosts write to the VM's volume."""
+        """Let other hosts write to the VM's volumes."""
         ...
 
-    def remove(self, sr_uuid: str, vm_uuid: str) -> None:
-        """Delete the VM's volume, if it exists."""
+    def remove(self, storage: StorageConfig, vm_uuid: str) -> None:
+        """Delete the VM's copies, if there are any."""
         ...
+
+
+class DirectoryVtpms:
+    """Implements `VtpmVolumes` for SRs in directories, with files in SR_SUBDIRECTORY.
+
+    Only the agents open these files, and never change their owner. Root squash has no effect.
+    """
+
+    def latest(self, storage: StorageConfig, vm_uuid: str) -> tuple[int, bytes]:
+        """Return the VM's highest generation and its TPM state, or (0, b"") if there is none."""
+        return _read_latest(self._copies(storage, vm_uuid))
+
+    def write(self, storage: StorageConfig, vm_uuid: str, copy: tuple[int, bytes]) -> None:
+        """Atomically store a generation and its state, and delete all older generations."""
+        existing, directory = self._copies(storage, vm_uuid), _subdirectory(storage)
+        if not existing:
+            directory.mkdir(mode=0o700, exist_ok=True)
+            fsync_path(directory.parent)
+        _write_copy(directory, vm_uuid, copy, existing)
+
+    def release(self, vm_uuid: str) -> None:
+        """Do nothing, because files are not claimed."""
+
+    def remove(self, storage: StorageConfig, vm_uuid: str) -> None:
+        """Delete the VM's files."""
+        for copy in self._copies(storage, vm_uuid).values():
+            copy.unlink(missing_ok=True)
+
+    def _copies(self, storage: StorageConfig, vm_uuid: str) -> dict[int, Path]:
+        """Return the VM's files by generation. An SR that is not mounted raises OSError."""
+        directory = _subdirectory(storage)
+        marker = directory.with_name(SR_MARKER)
+        if not marker.exists() or _read_file(marker).strip() != storage.sr_uuid.encode():
+            raise OSError(f"the SR {storage.sr_uuid} is not mounted at {storage.location}")
+        if directory.is_symlink():
+            raise OSError(f"{directory} is a link, not a directory")
+        try:
+            return _copies(directory, str(UUID(vm_uuid)))
+        except FileNotFoundError:
+            if not marker.exists():
+                raise
+            return {}
 
 
 class VtpmStore:
-    """The stored TPM state of all VMs, with one file per VM and generation.
+    """The stored TPM state of all VMs, in shared SRs and in the host's VTPM directory.
 
     Args:
-        directory: the store's directory, or "" if this host has none. It is created only inside an
-            SR's directory, because another parent may be an unmounted mount point.
+        directory: the VTPM directory, or "" if this host has none. It is created only inside an
+            SR's directory or beside `location_file`, because another parent may be an unmounted
+            mount point.
         location_file: records the directory in use. If the directory has changed, the copies in the
             previous one are taken over.
 
     Attributes:
-        volumes: the copies on shared LUNs, or None if this host cannot use such SRs.
+        volumes: the implementation for each type of SR that this host can use.
     """
-
-    volumes: VtpmVolumes | None = None
 
     def __init__(self, directory: str, location_file: str = "") -> None:
         self._directory = Path(directory) if directory else None
         self._location_file = Path(location_file) if location_file else None
         self.is_ready = self._directory is None
+        self.volumes: dict[SrDriver, VtpmVolumes] = {SrDriver.DIRECTORY: DirectoryVtpms()}
         self._previous: Path | None = None
         self._previous_until = 0.0
         self._prepare_lock = threading.Lock()
 
-    def latest(self, vm_uuid: str, sr_uuid: str = "") -> tuple[int, bytes]:
+    def latest(self, vm_uuid: str, storage: StorageConfig | None = None) -> tuple[int, bytes]:
         """Return the VM's highest generation and its TPM state, or (0, b"") if there is none.
 
         Raises:
             OSError: the state cannot be read.
         """
-        if sr_uuid:
-            return self._volumes().latest(sr_uuid, vm_uuid)
-        copies = self._copies(vm_uuid)
-        generation = max(copies, default=0)
-        if not generation:
-            return 0, b""
-        try:
-            with open_image(copies[generation]) as file:
-                return generation, file.read(BYTES_MAX)
-        except XenApiError as error:
-            raise OSError(str(error)) from error
+        if storage is not None:
+            return self._volumes(storage).latest(storage, vm_uuid)
+        return _read_latest(self._copies(vm_uuid))
 
-    def write(self, vm_uuid: str, generation: int, contents: bytes, sr_uuid: str = "") -> None:
+    def write(
+        self, vm_uuid: str, generation: int, contents: bytes, storage: StorageConfig | None = None
+    ) -> None:
         """Atomically write the TPM state of a generation, and delete all older generations.
 
         Call `release` when this host has finished writing the VM's state.
@@ -112,37 +155,47 @@ class VtpmStore:
         Raises:
             OSError: the state cannot be written.
         """
-        if sr_uuid:
-            self._volumes().write(sr_uuid, vm_uuid, (generation, contents))
+        if storage is not None:
+            self._volumes(storage).write(storage, vm_uuid, (generation, contents))
             return
-        existing = self._copies(vm_uuid)
-        write_private_file(self._copy_path(vm_uuid, generation), contents)
-        for other, copy in existing.items():
-            if other < generation:
-                copy.unlink(missing_ok=True)
+        assert self._directory is not None, "a host without a VTPM directory runs no TPMs"
+        _write_copy(self._directory, vm_uuid, (generation, contents), self._copies(vm_uuid))
 
     def release(self, vm_uuid: str) -> None:
-        """Deactivate the VM's volume, if `write` has activated one."""
-        if self.volumes is not None:
-            self.volumes.release(vm_uuid)
+        """Deactivate the VM's volumes, if `write` has activated any."""
+        for volumes in self.volumes.values():
+            volumes.release(vm_uuid)
 
     def copy(self, copy: CopyVtpm) -> None:
         """Copy the TPM state of the source VM, if it has any, to the target VM.
 
         The copy replaces the target's state as a new generation, unless the two are already equal.
-        """
-        generation, contents = self.latest(copy.target, copy.target_sr)
-        if (state := self.latest(copy.source, copy.source_sr)[1]) and state != contents:
-            self.write(copy.target, generation + 1, state, copy.target_sr)
-            self.release(copy.target)
+        State that moves to another SR gets the generation after its own instead, so that a late or
+        repeated move cannot supersede a later start.
 
-    def remove(self, vm_uuid: str, sr_uuid: str = "") -> None:
-        """Delete all copies of the VM's TPM state."""
-        if sr_uuid:
-            self._volumes().remove(sr_uuid, vm_uuid)
+        Raises:
+            OSError: the state cannot be copied, or a move finds later state in its target.
+        """
+        generation, contents = self.latest(copy.target, copy.target_storage)
+        source_generation, state = self.latest(copy.source, copy.source_storage)
+        if copy.source == copy.target:
+            if generation > source_generation + 1 or (contents and not state):
+                raise OSError("the destination SR has later TPM state of the VM")
+            generation = source_generation
+        elif not state or state == contents:
             return
-        for copy in self._copies(vm_uuid).values():
-            copy.unlink(missing_ok=True)
+        self.write(copy.target, generation + 1, state, copy.target_storage)
+        self.release(copy.target)
+
+    def remove(self, vm_uuid: str, storage: StorageConfig | None = None) -> None:
+        """Delete the VM's copies in one location. Those in an SR that is not plugged remain."""
+        if storage is None:
+            for copy in self._copies(vm_uuid).values():
+                copy.unlink(missing_ok=True)
+        elif storage.type:
+            self._volumes(storage).remove(storage, vm_uuid)
+        else:
+            log.warning("vtpm.left_in_sr", vm=vm_uuid, sr=storage.sr_uuid)
 
     async def handle_request(self, request: VtpmRequest) -> VtpmResponse:
         """Return a VM's TPM state to a master, after replacing it if this is a write request.
@@ -150,19 +203,18 @@ class VtpmStore:
         A write creates a new generation. The contents are b"" if the VM has no state. An I/O error,
         or the lack of a store on this host, is returned as `error`.
         """
-        return await in_sr_thread(
-            request.sr_uuid or str(self._directory), self._handle_request, request
-        )
+        partition = request.storage.sr_uuid if request.storage else str(self._directory)
+        return await in_sr_thread(partition, self._handle_request, request)
 
     def _handle_request(self, request: VtpmRequest) -> VtpmResponse:
-        vm_uuid, sr_uuid = request.vm_uuid, request.sr_uuid
-        if self._directory is None and not sr_uuid:
+        vm_uuid, storage = request.vm_uuid, request.storage
+        if self._directory is None and storage is None:
             return VtpmResponse(error="this host has no directory for VTPM state")
         try:
             if not isinstance(request, ReadVtpm):
-                self.write(vm_uuid, self.latest(vm_uuid, sr_uuid)[0] + 1, request.contents, sr_uuid)
+                self.write(vm_uuid, self.latest(vm_uuid, storage)[0] + 1, request.contents, storage)
                 self.release(vm_uuid)
-            return VtpmResponse(contents=self.latest(vm_uuid, sr_uuid)[1])
+            return VtpmResponse(contents=self.latest(vm_uuid, storage)[1])
         except OSError as error:
             log.warning("vtpm.unavailable", vm=request.vm_uuid, why=str(error))
             return VtpmResponse(error=str(error))
@@ -183,7 +235,8 @@ class VtpmStore:
 
     def _prepare(self, directory: Path) -> None:
         if not directory.exists():
-            if not (directory.parent / SR_MARKER).exists():
+            is_own = self._location_file and self._location_file.parent == directory.parent
+            if not (is_own or (directory.parent / SR_MARKER).exists()):
                 raise FileNotFoundError(
                     errno.ENOENT,
                     "the directory is missing, or its storage is not mounted",
@@ -208,10 +261,10 @@ class VtpmStore:
             write_private_file(self._location_file, str(directory).encode())
         self.is_ready = True
 
-    def _volumes(self) -> VtpmVolumes:
-        if self.volumes is None:
-            raise OSError("this host cannot use SRs on shared LUNs")
-        return self.volumes
+    def _volumes(self, storage: StorageConfig) -> VtpmVolumes:
+        if storage.type not in SR_TYPES or storage.kind.driver not in self.volumes:
+            raise OSError(f"the SR {storage.sr_uuid} is not plugged on this host")
+        return self.volumes[storage.kind.driver]
 
     def _copies(self, vm_uuid: str) -> dict[int, Path]:
         """Return the VM's files by generation, including the previous directory's for a while.
@@ -234,9 +287,37 @@ class VtpmStore:
                 found[generation] = copy
         return found
 
-    def _copy_path(self, vm_uuid: str, generation: int) -> Path:
-        assert self._directory is not None, "a host without a VTPM directory runs no TPMs"
-        return self._directory / f"{UUID(vm_uuid)}.{generation}"
+
+def _subdirectory(storage: StorageConfig) -> Path:
+    if not is_directory_path(storage.location):
+        raise OSError(f"the location of the SR {storage.sr_uuid} is not a valid directory")
+    return Path(storage.location, SR_SUBDIRECTORY)
+
+
+def _read_latest(copies: dict[int, Path]) -> tuple[int, bytes]:
+    generation = max(copies, default=0)
+    return generation, _read_file(copies[generation]) if generation else b""
+
+
+def _read_file(path: Path) -> bytes:
+    """Read a small file of an SR, without following a link."""
+    try:
+        with open_image(path) as file:
+            return file.read(BYTES_MAX)
+    except XenApiError as error:
+        raise OSError(str(error)) from error
+
+
+def _write_copy(
+    directory: Path, vm_uuid: str, copy: tuple[int, bytes], existing: dict[int, Path]
+) -> None:
+    """Durably write a generation and its state, and then delete the older files in `existing`."""
+    generation, contents = copy
+    write_private_file(directory / f"{UUID(vm_uuid)}.{generation}", contents)
+    fsync_path(directory)
+    for other, path in existing.items():
+        if other < generation:
+            path.unlink(missing_ok=True)
 
 
 def _copies(directory: Path, vm_uuid: str) -> dict[int, Path]:

@@ -84,8 +84,7 @@ from shared.protocol.messages import (
     ResumeDomain,
 )
 from shared.protocol.requests.found_domains import DomainsFound, FindDomains
-from shared.protocol.storage import DiskConfig
-from shared.protocol.vtpm import CopyVtpm
+from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
 from shared.xenapi.enums import PowerState, Quiescence
 from shared.xenapi.errors import (
     DomainExists,
@@ -467,7 +466,13 @@ class SimulatedHypervisor:
         """Copy nothing, because simulated TPMs have no state."""
         await self._simulate_call("copy_vtpm")
 
-    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
+    async def begin_vtpm_move(self, vm_uuid: str, target: StorageConfig) -> None:
+        """Copy nothing, because simulated TPMs have no state."""
+        await self._simulate_call("begin_vtpm_move")
+
+    async def discard_vtpm(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False
+    ) -> None:
         """Discard nothing, because simulated TPMs have no state."""
         await self._simulate_call("discard_vtpm")
 
@@ -623,7 +628,7 @@ class SimulatedHypervisor:
         return MigrationStatus.UNDER_WAY if domain.moves_to else MigrationStatus.HERE
 
     async def settle_incoming(
-        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+        self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:
         """Resume a completely arrived incarnation and return it, or remove an incomplete copy.
 

@@ -24,7 +24,7 @@ from host_agent.shell.simulated.images import IMAGE_PREFIX
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from host_agent.shell.simulated.storage import DirectoryMapping, copy_content, disk_key
 from shared.protocol.messages import MigrateDomain, StopMachine
-from shared.protocol.vtpm import CopyVtpm
+from shared.protocol.storage import CopyVtpm, StorageConfig
 from shared.xenapi.errors import OperationNotAllowed, VmMigrateFailed
 
 MIGRATION_STEPS: Final = 10
@@ -136,10 +136,12 @@ class MachineWideHypervisor(SimulatedHypervisor):
         await super().copy_vtpm(copy)
         VtpmStore(str(ensure_vtpm_directory(self._directory))).copy(copy)
 
-    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
+    async def discard_vtpm(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False
+    ) -> None:
         """Remove the state of a VM's TPM."""
-        await super().discard_vtpm(vm_uuid, sr_uuid)
-        VtpmStore(str(ensure_vtpm_directory(self._directory))).remove(vm_uuid)
+        await super().discard_vtpm(vm_uuid, storage, is_copy=is_copy)
+        VtpmStore(str(ensure_vtpm_directory(self._directory))).remove(vm_uuid, storage)
 
     async def cancel_migration(self, vm_uuid: str) -> None:
         """Abort a migration before its hand-over."""

@@ -227,12 +227,43 @@ class PoolStorage(AlwaysActive, WithoutFiles):
         await self._call(
             storage, partial(_find_volume, storage=storage, name=validate_image_name(location))
         )
+        return await self.volume_options(storage, location)
+
+    async def volume_options(self, storage: StorageConfig, name: str) -> ImageOptions:
+        """Return the options with which QEMU opens a volume, which need not be a disk."""
         config = ceph_config(storage)
         access = config.network_access
         key = b""
         if access.secret:
             key = await self._call(storage, lambda pool: pool.secret_value(access.secret))
-        return rbd_options(f"{config.pool}/{location}", access, key)
+        return rbd_options(f"{config.pool}/{name}", access, key)
+
+    async def has_volume(self, storage: StorageConfig, name: str) -> bool:
+        """Return whether libvirt lists the volume, after a refresh if it did not.
+
+        Raises:
+            SrBackendFailure: The volume is missing, and so is the SR's marker.
+        """
+
+        def find(pool: Pool) -> bool:
+            if pool.find_volume(name) is None:
+                pool.refresh()
+                _verify_marker(pool, storage)
+            return pool.find_volume(name) is not None
+
+        return await self._call(storage, find)
+
+    async def refresh(self, storage: StorageConfig) -> None:
+        """Update libvirt's list of volumes."""
+        await self._call(storage, Pool.refresh)
+
+    async def create_volume(self, storage: StorageConfig, name: str, size: int) -> None:
+        """Create a volume that is not a disk, unless it exists."""
+        await self._call(storage, lambda pool: pool.create_volume(name, size))
+
+    async def delete_volume(self, storage: StorageConfig, name: str) -> None:
+        """Delete a volume that is not a disk, if it exists."""
+        await self._call(storage, partial(_delete_volume, name=name))
 
     async def empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
         """Discard the volume's content, and return the options with which to write it."""

@@ -36,6 +36,20 @@ def _(pool: Pool, event: vev.VtpmDestroyed, recorded: RecordedEvent, gone: Vtpm)
     return [*pool.drop("VTPM", gone.ref), *_set_vtpms(pool, vm, ())]
 
 
+@applies
+def _(pool: Pool, event: vev.VtpmMoved, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
+    return pool.put(with_changes(vtpm, sr_uuid=event.sr_uuid))
+
+
+@applies
+def _(pool: Pool, event: vev.VtpmCopyAbandoned, recorded: RecordedEvent, vm: Vm) -> Touched:
+    left = StaleDomain(
+        event.host, vm.uuid, VTPM_STATE, recorded.sequence, event.sr_uuid, is_vtpm_copy=True
+    )
+    pool.stale_domains[left.key] = left
+    return []
+
+
 def _set_vtpms(pool: Pool, vm: Vm, vtpms: tuple[VtpmRef, ...]) -> Touched:
     """Set the VM's VTPMs, and touch its snapshots, whose records can show the same VTPMs."""
     snapshots = [("VM", ref) for ref in pool.linked_refs("VM.snapshots", vm.ref)]

@@ -55,7 +55,7 @@ from pool_master.core.rules.copying.adjustments import (
 from pool_master.core.rules.copying.derivation import Derivation, describe_changes, import_alert
 from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.compatibility import compatibility_error
-from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr, vtpm_sr_of
+from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr
 from pool_master.core.rules.lookup import network_of, sr_of
 from pool_master.core.rules.networks.vifs import new_vif, nics_on
 from pool_master.core.rules.storage.disks import (
@@ -73,7 +73,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.storage.disk_configs import disk_config
+from pool_master.core.storage.disk_configs import disk_config, vtpm_storage
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.suspend_images import delete_images
 from pool_master.core.storage.vdi import new_disk, validate_disk_size
@@ -459,8 +459,9 @@ def _no_action(*_: object) -> None:
     """Send no command, because the source pool's host is sending the guest."""
 
 
-def _commit_action(pool: Pool, _operation: Operation, vm: Vm) -> HostAction:
-    return CommitMigration(moves_disks=True, vtpm_sr=vtpm_sr_of(pool, vm))
+def _commit_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
+    storage = vtpm_storage(pool, vm, operation.destination)
+    return CommitMigration(moves_disks=True, vtpm_storage=storage)
 
 
 def _handle_result(

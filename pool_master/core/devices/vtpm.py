@@ -13,7 +13,12 @@ from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr, hosts_with_vtpms, vtpm_sr_of
+from pool_master.core.rules.hardware.vtpms import (
+    choose_vtpm_sr,
+    has_obsolete_vtpm_state,
+    hosts_with_vtpms,
+    vtpm_sr_of,
+)
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.storage.disks import srs_of_vm
@@ -24,8 +29,8 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.vtpm import Vtpm
-from shared.protocol.messages import VTPM_STATE
-from shared.protocol.vtpm import CopyVtpm
+from pool_master.core.storage.disk_configs import vtpm_sr_config, vtpm_storage
+from shared.protocol.storage import CopyVtpm
 from shared.xenapi.enums import PowerState, Role, VmOperation, VtpmOperation
 from shared.xenapi.errors import (
     CannotContactHost,
@@ -34,7 +39,7 @@ from shared.xenapi.errors import (
     OtherOperationInProgress,
     VmBadPowerState,
 )
-from shared.xenapi.refs import HostRef, SrRef, VmRef, VtpmRef, derive, derive_ref
+from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VmRef, VtpmRef, derive, derive_ref
 
 
 def created_vtpm(context: Context) -> VtpmRef:
@@ -58,10 +63,13 @@ def create(pool: Pool, context: Context, vM: Vm, *, is_unique: bool = False) -> 
     return [_creation_event(pool, context, vM, is_unique=is_unique)]
 
 
-def create_template_vtpm(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
+def create_template_vtpm(
+    pool: Pool, context: Context, vm: Vm, new_srs: Sequence[SrRef]
+) -> list[ev.Event]:
     """Return the event that creates a VTPM if `platform:vtpm` is "true" and the VM has none.
 
-    XenServer's templates for Windows 11 set this key.
+    XenServer's templates for Windows 11 set this key. `new_srs` are the SRs of the disks that the
+    VM is about to get.
 
     Raises:
         FeatureRestricted, OperationNotAllowed: see `assert_can_create_vtpm`.
@@ -69,17 +77,19 @@ def create_template_vtpm(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]
     if vm.config.platform.get("vtpm") != "true" or vm.VTPMs:
         return []
     assert_can_create_vtpm(pool, vm.uuid)
-    return [_creation_event(pool, context, vm, is_unique=False)]
+    return [_creation_event(pool, context, vm, is_unique=False, new_srs=new_srs)]
 
 
-def _creation_event(pool: Pool, context: Context, vm: Vm, *, is_unique: bool) -> ev.Event:
+def _creation_event(
+    pool: Pool, context: Context, vm: Vm, *, is_unique: bool, new_srs: Sequence[SrRef] = ()
+) -> ev.Event:
     uuid = derive(context.command_id, "VTPM")
     return vev.VtpmCreated(
         vtpm=created_vtpm(context),
         uuid=uuid,
         vm=vm.ref,
         is_unique=is_unique,
-        sr_uuid=choose_vtpm_sr(pool, srs_of_vm(pool, vm.ref, with_media=False)),
+        sr_uuid=choose_vtpm_sr(pool, [*srs_of_vm(pool, vm.ref, with_media=False), *new_srs]),
     )
 
 
@@ -93,10 +103,7 @@ def assert_can_create_vtpm(pool: Pool, vm_uuid: str) -> None:
     """
     if not hosts_with_vtpms(pool):
         raise FeatureRestricted("restrict_vtpm")
-    if any(
-        (stale.vm_uuid, stale.incarnation) == (vm_uuid, VTPM_STATE)
-        for stale in pool.stale_domains.values()
-    ):
+    if has_obsolete_vtpm_state(pool, vm_uuid):
         raise OperationNotAllowed(
             "the state of the VM's previous VTPM has not been deleted yet; try again later"
         )
@@ -137,21 +144,30 @@ def _hosts_with_state(pool: Pool, vm: Vm) -> list[HostRef]:
 
 
 def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm | None:
-    """Return the action that copies the VTPM state for a snapshot or a revert.
+    """Return the action that copies the VTPM state for a snapshot, a revert or a disk move.
 
     The result is None if there is no VTPM, or if the operation's host has no access to its state.
     It is also None for a revert to a snapshot with memory, whose memory image includes the state.
     """
     arguments, vm = operation.arguments, pool.vms.get(operation.vm)
+    if vm is not None and isinstance(arguments, args.Relocation) and arguments.vtpm_target:
+        return CopyVtpm(
+            source=vm.uuid,
+            target=vm.uuid,
+            source_storage=vtpm_storage(pool, vm, operation.host),
+            target_storage=vtpm_storage(pool, vm, operation.host, arguments.vtpm_target),
+        )
     if vm is None or operation.host not in _hosts_with_state(pool, vm):
         return None
-    sr_uuid = vtpm_sr_of(pool, vm)
+    storage = vtpm_storage(pool, vm, operation.host)
     if isinstance(arguments, args.Snapshot) and vm.VTPMs:
         return CopyVtpm(
             source=vm.uuid,
             target=derive(operation.identity, "VM"),
-            source_sr=sr_uuid,
-            target_sr=sr_uuid,
+            source_storage=storage,
+            target_storage=vtpm_sr_config(
+                pool, vtpm_sr_of(pool, vm), operation.host, derive(operation.identity, "VTPM")
+            ),
         )
     if isinstance(arguments, args.Revert) and vm.VTPMs:
         snapshot = pool.vms[arguments.snapshot]
@@ -159,8 +175,8 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
             return CopyVtpm(
                 source=snapshot.uuid,
                 target=vm.uuid,
-                source_sr=vtpm_sr_of(pool, snapshot),
-                target_sr=sr_uuid,
+                source_storage=vtpm_storage(pool, snapshot, operation.host),
+                target_storage=storage,
             )
     return None
 
@@ -172,11 +188,44 @@ def create_snapshot_vtpm(
     if (copy := vtpm_copy_action(pool, operation)) is None:
         return []
     vtpm = VtpmRef(derive_ref(operation.identity, "VTPM"))
+    sr_uuid = copy.target_storage.sr_uuid if copy.target_storage else ""
     return [
         vev.VtpmCreated(
-            vtpm=vtpm, uuid=derive(operation.identity, "VTPM"), vm=snapshot, sr_uuid=copy.target_sr
+            vtpm=vtpm, uuid=derive(operation.identity, "VTPM"), vm=snapshot, sr_uuid=sr_uuid
         )
     ]
+
+
+def switch_vtpm(
+    pool: Pool, vm: Vm, target: str, *, writer: HostRef, dead_host: HostRef = NULL_HOST
+) -> list[ev.Event]:
+    """Return the events that switch the VM's VTPM to the SR `target`, and delete the old copy.
+
+    There are none if `target` is "". See `abandon_vtpm_copy` for the other arguments.
+    """
+    if not target or not vm.VTPMs:
+        return []
+    return [
+        vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=target),
+        *abandon_vtpm_copy(pool, vm, vtpm_sr_of(pool, vm), writer=writer, dead_host=dead_host),
+    ]
+
+
+def abandon_vtpm_copy(
+    pool: Pool, vm: Vm, sr_uuid: str, *, writer: HostRef, dead_host: HostRef = NULL_HOST
+) -> list[ev.Event]:
+    """Return the event that makes a host delete an unused copy of the VM's TPM state.
+
+    Args:
+        sr_uuid: the SR that holds the copy, or "" for the VTPM directory of `writer`.
+        writer: the host that has copied the state. It is preferred, because it may still do so.
+        dead_host: a host that has just been declared dead.
+    """
+    hosts = [writer, *(hosts_with_vtpms(pool, (), sr_uuid) if sr_uuid else ())]
+    hosts = [x for x in hosts if x != dead_host and pool.is_reachable(x)] or [writer]
+    if hosts[0] not in pool.hosts:
+        return []
+    return [vev.VtpmCopyAbandoned(vm=vm.ref, host=hosts[0], sr_uuid=sr_uuid)]
 
 
 _CONTENTS_ERRORS: Final = (

@@ -7,13 +7,31 @@ from shared.xenapi.refs import HostRef, VmRef, VtpmRef
 class VtpmCreated(Event, frozen=True, kw_only=True):
     """A VTPM was added to a VM, effective from its next start.
 
-    `sr_uuid` names the SR on a shared LUN that holds its state, or is "" for the hosts' directory.
+    `sr_uuid` names the shared SR that holds its state, or is "" for the hosts' directory.
     """
 
     vtpm: VtpmRef
     uuid: str
     vm: VmRef
     is_unique: bool = False
+    sr_uuid: str = ""
+
+
+class VtpmMoved(Event, frozen=True, kw_only=True):
+    """The VTPM's state has moved to the SR with this UUID, together with disks of its VM."""
+
+    vtpm: VtpmRef
+    sr_uuid: str
+
+
+class VtpmCopyAbandoned(Event, frozen=True, kw_only=True):
+    """A move has left an unused copy of the VM's TPM state, which `host` must delete.
+
+    `sr_uuid` names the SR that holds the copy, or is "" for the host's directory.
+    """
+
+    vm: VmRef
+    host: HostRef
     sr_uuid: str = ""
 
 

@@ -90,12 +90,16 @@ def check_destination(
     *,
     is_forced: bool = False,
     srs: tuple[SrRef, ...] | None = None,
+    vtpm_target: str = "",
 ) -> None:
     """Raise a XenAPI error unless the VM can migrate to `host` now.
 
     `srs` are the SRs that the VM needs at the destination, if they differ from its current SRs.
+    `vtpm_target` is the UUID of the SR to which its TPM state moves with the disks, if any.
     """
     needs = None if srs is None else replace(requirements_of(pool, vm), srs=srs)
+    if needs is not None and vtpm_target:
+        needs = replace(needs, vtpm_sr=vtpm_target)
     if error := destination_error(pool, vm, host, is_forced=is_forced, needs=needs):
         raise error
     if vm.resident_on != host and pool.has_stale_domain(host, vm):

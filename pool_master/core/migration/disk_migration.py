@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.acceptance import (
     check_destination,
@@ -22,11 +23,17 @@ from pool_master.core.migration.acceptance import (
 )
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
+from pool_master.core.rules.hardware.vtpms import (
+    can_access_vtpm_sr,
+    choose_vtpm_target,
+    has_shared_vtpm_state,
+    vtpm_sr_of,
+)
 from pool_master.core.rules.lookup import host_of, sr_of, vdi_of, vm_of
 from pool_master.core.rules.replica_queries import MatchingBases, matching_bases
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
+    disks_of,
     has_no_disk,
     hosts_with_access,
     users_of,
@@ -164,7 +171,8 @@ def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef,
         _check_move(pool, vm, vbd, sr, host)
     if vm.power_state is PowerState.RUNNING:
         _check_live_move(pool, vm, host, moves)
-        check_destination(pool, vm, host, is_forced=force, srs=tuple(srs))
+        vtpm_target = _live_vtpm_target(pool, vm, host, moves)
+        check_destination(pool, vm, host, is_forced=force, srs=tuple(srs), vtpm_target=vtpm_target)
     else:
         _check_common_host(pool, [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves])
     return vm, host, moves
@@ -276,14 +284,12 @@ def _accept_offline_move(
         preferred_host: the host that copies the disks, if it has access to all SRs.
 
     Raises:
-        OperationNotAllowed: the VM has a VTPM, and the hosts do not share VTPM states.
+        OperationNotAllowed: the VM has local TPM state that cannot move with the disks.
     """
-    if vm in pool.vms and pool.vms[vm].VTPMs and not has_shared_vtpm_state(pool, pool.vms[vm]):
-        raise OperationNotAllowed(
-            "the VM's TPM state would stay on its current host; migrate the VM while it is running"
-        )
     host = host_for_srs(pool, _srs_of(vdis), context, first=preferred_host)
     assert host is not None, "the caller has checked that a host has access to the SRs"
+    targets = {vdi.ref: sr for vdi, sr in vdis}
+    vtpm_target = _offline_vtpm_target(pool, pool.vms[vm], host, targets) if vm in pool.vms else ""
     new_disks = tuple(
         _destination_disk(context, vdi, sr, number) for number, (vdi, sr) in enumerate(vdis)
     )
@@ -295,9 +301,42 @@ def _accept_offline_move(
             sr=new_disks[0].config.SR,
             vm=vm,
             new_disks=new_disks,
-            arguments=args.Relocation(vm_operation=VmOperation.MIGRATE_SEND, returns=result_ref),
+            arguments=args.Relocation(
+                vm_operation=VmOperation.MIGRATE_SEND, returns=result_ref, vtpm_target=vtpm_target
+            ),
         )
     ]
+
+
+def _offline_vtpm_target(pool: Pool, vm: Vm, host: HostRef, targets: dict[VdiRef, SrRef]) -> str:
+    """Return the UUID of the SR to which `host` moves the VM's TPM state, or "" if it stays.
+
+    Raises:
+        OperationNotAllowed: the state is local, and cannot move to a shared SR.
+    """
+    if not vm.VTPMs:
+        return ""
+    if current := vtpm_sr_of(pool, vm):
+        has_state = can_access_vtpm_sr(pool, host, current)
+    else:
+        srs = _disk_srs(pool, vm, {})
+        has_state = any(can_access_sr(pool, host, x) and not pool.srs[x].shared for x in srs)
+    is_idle = vm.power_state is PowerState.HALTED and not vm.current_operations
+    target = ""
+    if has_state and is_idle:
+        target = choose_vtpm_target(pool, vm, _disk_srs(pool, vm, targets), [host])
+    if not target and not has_shared_vtpm_state(pool, vm):
+        raise OperationNotAllowed(
+            "the VM's TPM state would stay on its current host; move its local disk to a shared "
+            "SR, or migrate the VM while it is running"
+        )
+    return target
+
+
+def _disk_srs(pool: Pool, vm: Vm, targets: dict[VdiRef, SrRef]) -> list[SrRef]:
+    """Return the SRs of the VM's disks, after those in `targets` have moved."""
+    vdis = (vdi_in(pool, vbd) for vbd in disks_of(pool, vm))
+    return [targets.get(vdi.ref, vdi.config.SR) for vdi in vdis]
 
 
 def _srs_of(vdis: list[tuple[Vdi, SrRef]]) -> list[SrRef]:
@@ -318,6 +357,12 @@ def _destination_disk(context: Context, vdi: Vdi, sr: SrRef, number: int) -> New
 
 
 # --- Live migration
+
+
+def _live_vtpm_target(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> str:
+    """Return the UUID of the SR to which a running VM's TPM state moves, or "" if it stays."""
+    srs = _disk_srs(pool, vm, {vbd.config.VDI: sr for vbd, sr in moves})
+    return choose_vtpm_target(pool, vm, srs, [vm.resident_on, host]) if moves else ""
 
 
 def _accept_live_move(
@@ -345,20 +390,12 @@ def _accept_live_move(
         disk = _destination_disk(context, vdi, sr, number)
         assert_can_mirror_to(pool, disk)
         vdis[vdi.ref] = disk.vdi
-        created.append(
-            sev.VdiCreated(
-                vdi=disk.vdi,
-                uuid=disk.uuid,
-                config=disk.config,
-                location=new_disk_location(pool, disk),
-                format=new_disk_format(pool, disk),
-                parent=bases[vdi.ref].replica if bases else NULL_VDI,
-                image_of=vm.ref,
-                is_incomplete=True,
-            )
-        )
+        parent = bases[vdi.ref].replica if bases else NULL_VDI
+        created.append(_record_incomplete_disk(pool, disk, vm, parent))
     # A replicated VM can still restart on its former host, because its replication is reversed.
     moved = [*created, *(sev.VdiMoved(vdi=old, to=new) for old, new in vdis.items())]
+    if vtpm_target := _live_vtpm_target(pool, vm, host, moves):
+        moved.append(vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=vtpm_target))
     guard_migration_failover_plan(pool, vm, host, context, disks=() if vm.replication else moved)
     activates_disks = host != vm.resident_on and needs_activation(pool, vm.ref)
     accepted = accept(
@@ -372,9 +409,23 @@ def _accept_live_move(
             returns=result_ref,
             above={vdi: images.source for vdi, images in bases.items()},
             activates_disks=activates_disks,
+            vtpm_target=vtpm_target,
         ),
     )
     return [*created, with_changes(accepted, destination=host)]
+
+
+def _record_incomplete_disk(pool: Pool, disk: NewDisk, vm: Vm, parent: VdiRef) -> ev.Event:
+    return sev.VdiCreated(
+        vdi=disk.vdi,
+        uuid=disk.uuid,
+        config=disk.config,
+        location=new_disk_location(pool, disk),
+        format=new_disk_format(pool, disk),
+        parent=parent,
+        image_of=vm.ref,
+        is_incomplete=True,
+    )
 
 
 def common_base_images(pool: Pool, vm: Vm, moves: DiskMoves) -> dict[VdiRef, MatchingBases]:

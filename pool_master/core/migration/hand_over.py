@@ -29,6 +29,8 @@ Safety:
 - The VM switches to the new disks only when its guest has run, or may have run, on the destination.
   Until then, the old disks contain all writes.
 - The old disks are deleted only after the new disks have been observed in use.
+- TPM state that moves with the disks is written to both locations during MOVE. The VM switches to
+  the new location together with the disks (ADR 110).
 - After a rollback, the new disks are deleted. If no host has access to their SR, the first host
   that regains access deletes them.
 """
@@ -40,6 +42,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from pool_master.core.devices.running_disks import reconcile_disks
+from pool_master.core.devices.vtpm import abandon_vtpm_copy, switch_vtpm
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.domains import (
@@ -50,7 +53,6 @@ from pool_master.core.rules.domains import (
     translate_error,
 )
 from pool_master.core.rules.hardware.compatibility import qemu_version
-from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.rules.storage.disks import (
     backing_locations,
     destination_vdis,
@@ -72,6 +74,7 @@ from pool_master.core.storage.disk_configs import (
     drives_to_eject,
     incoming_vm_permit,
     storage_config,
+    vtpm_storage,
 )
 from pool_master.core.storage.suspend_images import delete_images
 from pool_master.core.vm.deferred_shutdowns import release_waiting
@@ -241,15 +244,30 @@ def _send_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
     The result is None if the guest stays on its host and no disk moves.
     """
     disks = _destination_disks(pool, operation, vm)
+    target = _vtpm_target(operation)
+    vtpm = vtpm_storage(pool, vm, vm.resident_on, target) if target else None
     if operation.destination == vm.resident_on:
-        return MoveDisk(disk=disks[0], copy=_local_copy(pool, operation)) if disks else None
+        if not disks:
+            return None
+        return MoveDisk(disk=disks[0], copy=_local_copy(pool, operation), vtpm_target=vtpm)
     assert isinstance(operation.arguments, args.Migration | args.DiskMigration)
     action = migrate_action_to(pool.hosts[operation.destination])
     above = _shared_base_locations(pool, operation, vm)
     drives = drives_to_eject(pool, vm, operation.destination)
     return replace(
-        action, options=operation.arguments.options, disks=disks, above=above, drives=drives
+        action,
+        options=operation.arguments.options,
+        disks=disks,
+        above=above,
+        drives=drives,
+        vtpm_target=vtpm,
     )
+
+
+def _vtpm_target(operation: Operation) -> str:
+    """Return the UUID of the SR to which the VM's TPM state moves, or "" if it stays."""
+    arguments = operation.arguments
+    return arguments.vtpm_target if isinstance(arguments, args.DiskMigration) else ""
 
 
 def _shared_base_locations(pool: Pool, operation: Operation, vm: Vm) -> dict[str, str]:
@@ -280,7 +298,8 @@ def migrate_action_to(destination: Host) -> MigrateDomain:
 
 def _commit_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
     return CommitMigration(
-        moves_disks=bool(destination_vdis(operation)), vtpm_sr=vtpm_sr_of(pool, vm)
+        moves_disks=bool(destination_vdis(operation)),
+        vtpm_storage=vtpm_storage(pool, vm, operation.destination, _vtpm_target(operation)),
     )
 
 
@@ -540,13 +559,18 @@ def mark_destination_stale(pool: Pool, operation: Operation, vm: Vm) -> list[ev.
 def _discard_new_disks(
     pool: Pool, operation: Operation, *, dead_host: HostRef = NULL_HOST
 ) -> list[ev.Event]:
-    """Return the events that delete the new disks of a failed migration.
+    """Return the events that delete the new disks and TPM state of a failed migration.
 
     `dead_host` has just been declared dead, and is therefore not chosen to delete them.
     """
-    return delete_images(
+    events = delete_images(
         pool, list(destination_vdis(operation)), operation.task, lost_host=dead_host
     )
+    if (target := _vtpm_target(operation)) and phase_of(operation) is not Phase.PREPARE:
+        vm = pool.vms[operation.vm]
+        writer = vm.resident_on
+        return [*events, *abandon_vtpm_copy(pool, vm, target, writer=writer, dead_host=dead_host)]
+    return events
 
 
 def switch_to_new_disks(
@@ -555,12 +579,16 @@ def switch_to_new_disks(
     """Return the events that switch the VM to its new disks, and delete the old disks.
 
     `is_lost` means that the destination was declared dead before it could confirm the migration.
-    The old disks are then kept.
+    The old disks are then kept. TPM state that moves with the disks is switched too.
     """
     vdis = moves_of(operation)
     left_by = NULL_VM if is_lost else operation.vm
     moved = [sev.VdiMoved(vdi=old, to=new, left_by=left_by) for old, new in vdis.items()]
-    return [*moved, *([] if is_lost else delete_images(pool, list(vdis), operation.task))]
+    vtpm: list[ev.Event] = []
+    if target := _vtpm_target(operation):
+        vm, dead_host = pool.vms[operation.vm], operation.destination if is_lost else NULL_HOST
+        vtpm = switch_vtpm(pool, vm, target, writer=vm.resident_on, dead_host=dead_host)
+    return [*moved, *vtpm, *([] if is_lost else delete_images(pool, list(vdis), operation.task))]
 
 
 MIGRATION: Final = Saga(
@@ -582,4 +610,7 @@ def complete_offline_move(pool: Pool, operation: StorageOperationRecord) -> list
         sev.VdiMoved(vdi=new_disk.source, to=new_disk.vdi, left_by=operation.vm)
         for new_disk in operation.new_disks
     ]
-    return [*moved, *delete_images(pool, old, operation.task)]
+    arguments, vm, vtpm = operation.arguments, pool.vms.get(operation.vm), []
+    if vm is not None and isinstance(arguments, args.Relocation):
+        vtpm = switch_vtpm(pool, vm, arguments.vtpm_target, writer=operation.host)
+    return [*moved, *vtpm, *delete_images(pool, old, operation.task)]

@@ -50,7 +50,7 @@ _ALERTS: Final = {
     CleanupKind.DELETE_VTPM: (
         WARNING,
         "delete the TPM state of {vm} after its migration",
-        "Delete the VM's files in this host's vtpm_directory, unless the VM has returned.",
+        "Delete the VM's files in `vtpm` in this host's storage_directory, unless the VM has returned.",
     ),
     CleanupKind.RELEASE_VOLUMES: (
         WARNING,

@@ -18,12 +18,12 @@ from typing import Final
 
 from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.reports import stale_command_id
-from pool_master.core.rules.hardware.vtpms import can_access_vtpm_sr
 from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
 from pool_master.core.state.subject import ActorKind
 from pool_master.core.state.task import NO_OWNER
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.disk_configs import vtpm_sr_config
 from shared.limits.quotas import POOL, owner_of
 from shared.protocol.messages import (
     VTPM_STATE,
@@ -144,9 +144,8 @@ def _removal_command(pool: Pool, stale: StaleDomain) -> HostCommand:
         vm.incarnation == stale.incarnation or vm.suspend_image == name
     )
     forget = ForgetDomain(keeps_image=is_image_needed)
-    # A host that has unplugged the SR could never delete the volume, which then stays in the SR.
-    is_reachable = can_access_vtpm_sr(pool, stale.host, stale.vtpm_sr)
-    discard = DiscardVtpm(sr_uuid=stale.vtpm_sr if is_reachable else "")
+    storage = vtpm_sr_config(pool, stale.vtpm_sr, stale.host, vtpm_uuid="")
+    discard = DiscardVtpm(storage=storage, is_copy=stale.is_vtpm_copy)
     return HostCommand(
         command_id=stale_command_id(stale),
         task="",

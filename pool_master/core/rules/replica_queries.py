@@ -143,7 +143,8 @@ def vtpm_failover_error(pool: Pool, vm: Vm) -> XenApiError | None:
     if not vm.VTPMs or has_shared_vtpm_state(pool, vm):
         return None
     return OperationNotAllowed(
-        "the VM's TPM state is stored only on its host; configure a shared vtpm_directory on the hosts"
+        "the VM's TPM state is stored only on its host; migrate one of its disks to a shared SR "
+        "and back, which leaves the state in that SR"
     )
 
 

@@ -111,6 +111,7 @@ class DiskMigration(Arguments, frozen=True):
         above: for each source disk, the backing image whose content the destination already has as
             a backing image. Only the data above it is copied.
         activates_disks: as in `Migration`.
+        vtpm_target: the UUID of the SR to which the TPM state moves, or "" if it stays.
     """
 
     options: StringMap = field(default_factory=dict)
@@ -118,6 +119,7 @@ class DiskMigration(Arguments, frozen=True):
     returns: str = ""
     above: dict[VdiRef, VdiRef] = field(default_factory=dict)
     activates_disks: bool = False
+    vtpm_target: str = ""
 
 
 class Outgoing(Arguments, frozen=True):
@@ -373,10 +375,14 @@ class Revert(Arguments, frozen=True):
 
 
 class Relocation(Arguments, frozen=True):
-    """Arguments for moving disks that no running guest uses. `returns` is the task's result."""
+    """Arguments for moving disks that no running guest uses. `returns` is the task's result.
+
+    `vtpm_target` is the UUID of the SR to which the VM's TPM state moves, or "" if it stays.
+    """
 
     vm_operation: VmOperation
     returns: str
+    vtpm_target: str = ""
 
 
 class Provision(Arguments, frozen=True):

@@ -117,8 +117,10 @@ class StaleDomain(Struct, frozen=True, gc=False):
     vm_uuid: str
     incarnation: int
     found: int
-    # For the state of a destroyed VTPM, the UUID of the SR that holds it, if any.
+    # For the state of a VTPM, the UUID of the SR that holds it, if any.
     vtpm_sr: str = ""
+    # The VTPM still exists, with its state in another location.
+    is_vtpm_copy: bool = False
 
     @property
     def key(self) -> str:

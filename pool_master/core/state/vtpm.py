@@ -1,8 +1,8 @@
 """The record of a VM's virtual TPM (XenAPI class VTPM).
 
 A VM has at most one VTPM. It is created empty, is available on any host on which the VM starts, and
-is deleted with the VM. Its state is stored on the VM's host, with a copy in the hosts' shared
-directory or in a volume on a shared LUN.
+is deleted with the VM. Its state is stored on the VM's host, with a copy in a shared SR or in the
+hosts' VTPM directory.
 
 Clones and snapshots do not get a VTPM, because a TPM holds the secrets of a single VM. For backups,
 a snapshot shows the VTPM of its VM.
@@ -29,7 +29,7 @@ class Vtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             "whether the contents must never be copied; vmpool never copies them to another VM"
         ),
     ] = False
-    # The UUID of the SR on a shared LUN that holds the copy, or "" for the hosts' directory. It stays
+    # The UUID of the shared SR that holds the copy, or "" for the hosts' directory. It stays
     # valid if the SR is forgotten and introduced again.
     sr_uuid: str = ""
 

@@ -4,9 +4,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpms_of
 from pool_master.core.rules.networks.vifs import nics_on
 from pool_master.core.rules.storage.disks import (
     backing_locations,
+    can_access_sr,
     device_names,
     has_no_disk,
     inaccessible_media,
@@ -47,6 +49,33 @@ def storage_config(pool: Pool, ref: SrRef, host: HostRef) -> StorageConfig | Non
         device_config=pbd.device_config,
         space_reserve=SPACE_RESERVE_RANGE.clamp(sr.space_reserve),
     )
+
+
+def vtpm_storage(pool: Pool, vm: Vm, host: HostRef, target: str = "") -> StorageConfig | None:
+    """Return the SR that holds the VM's TPM state, or None if no SR does.
+
+    With `target`, the result is the SR with that UUID, to which the state moves.
+    """
+    vtpm = next((pool.vtpms[ref] for ref in vtpms_of(pool, vm) if ref in pool.vtpms), None)
+    return None if vtpm is None else vtpm_sr_config(pool, target or vtpm.sr_uuid, host, vtpm.uuid)
+
+
+def vtpm_sr_config(pool: Pool, sr_uuid: str, host: HostRef, vtpm_uuid: str) -> StorageConfig | None:
+    """Return the configuration of an SR for the state of a VTPM, or None if `sr_uuid` is "".
+
+    An SR that the host has not plugged has no type. The host then fails to read the state, instead
+    of looking in its VTPM directory and finding an empty TPM.
+
+    Where guests' processes can read the state, the VTPM's UUID encrypts it. It must therefore never
+    appear in a domain's definition or in an SR (ADR 110).
+    """
+    if not sr_uuid:
+        return None
+    ref = find_vtpm_sr(pool, sr_uuid)
+    storage = storage_config(pool, ref, host) if can_access_sr(pool, host, ref) else None
+    if storage is None:
+        return StorageConfig(sr_uuid=sr_uuid, type="")
+    return replace(storage, vtpm_key=vtpm_uuid if type_of(pool.srs[ref]).is_open_to_guests else "")
 
 
 def disk_configs(pool: Pool, vm: VmRef, host: HostRef) -> tuple[DiskConfig, ...]:

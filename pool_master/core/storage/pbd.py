@@ -11,6 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.rules.lookup import host_of, sr_of
 from pool_master.core.rules.storage.disks import held_vdis_of, pbd_of, srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error, same_initiators
@@ -44,6 +45,7 @@ from shared.xenapi.enums import Role, StorageOperation
 from shared.xenapi.errors import (
     HostOffline,
     InvalidValue,
+    OperationNotAllowed,
     OtherOperationInProgress,
     PbdExists,
     VdiInUse,
@@ -145,7 +147,7 @@ def plug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
 
 @call(operation, role=Role.POOL_OPERATOR)
 def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
-    """Detach the SR from the host. This fails if a VM on that host has a disk in the SR.
+    """Detach the SR from the host. This fails if a VM on that host has a disk or TPM state there.
 
     XenAPI reference 5.2; once the call is accepted, no new operation starts through this PBD.
     """
@@ -163,6 +165,11 @@ def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
                 if x in memory or any(_is_vbd_of_vm(pool, y, vm) for y in _vbd_refs(pool, x))
             )
             raise VdiInUse(used, "unplug")
+        if vtpm_sr_of(pool, pool.vms[vm]) == pool.srs[self.SR].uuid:
+            raise OperationNotAllowed(
+                f"the SR holds the TPM state of {pool.vms[vm].config.name_label}, which runs on "
+                "this host; stop or migrate that VM first"
+            )
     detached = sev.PbdDetached(pbd=self.ref)
     guard_failover_plan(pool, [detached], context)
     if not pool.is_reachable(self.host):

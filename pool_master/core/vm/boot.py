@@ -27,7 +27,6 @@ from pool_master.core.rules.hardware.rtc import platform_at_boot
 from pool_master.core.rules.hardware.sizes import memory_limit, resized, vcpus_limit
 from pool_master.core.rules.hardware.usb import usb_devices_of, usb_error
 from pool_master.core.rules.hardware.virtual_hardware import uefi_config
-from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.rules.networks.vifs import network_error, nics_on
 from pool_master.core.rules.storage.disks import (
     attach_error,
@@ -43,7 +42,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import BOOT_ORDER_DEFAULT, Vm, generation_uuid
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.storage.disk_configs import boot_images, disk_configs
+from pool_master.core.storage.disk_configs import boot_images, disk_configs, vtpm_storage
 from pool_master.core.vm.operations import accept, cancel_preempted, host_for_operation
 from pool_master.core.vm.resizing import size_for_reboot, start_with_pending_size
 from pool_master.core.vm.saga import Saga, fail_on_host_loss
@@ -287,7 +286,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         nics=nics_on(pool, vm, operation.host),
         disks=disk_configs(pool, vm.ref, operation.host),
         has_vtpm=bool(vm.VTPMs),
-        vtpm_sr=vtpm_sr_of(pool, vm),
+        vtpm_storage=vtpm_storage(pool, vm, operation.host),
         adopts=isinstance(operation.arguments, args.Adoption),
         uefi=uefi_config(vm, host),
         machine_version=machine_version(config, host, pool.hosts.values()),

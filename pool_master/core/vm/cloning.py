@@ -283,8 +283,9 @@ def provision(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     fails, the template remains a template, and the new disks are deleted. XenAPI reference 1.2.
     """
     assert_vm_operation_allowed(vm, VmOperation.PROVISION)
-    vtpm = create_template_vtpm(pool, context, vm)
     disks, script = _parse_template_disks(vm), vm.config.other_config.get(POST_INSTALL_KEY, "")
+    srs = [_sr_for(pool, disk.get("sr", "")).ref for disk in disks]
+    vtpm = create_template_vtpm(pool, context, vm, srs)
     if not script and not disks:
         return [*vtpm, _clear_template_flag(vm), ev.TaskSucceeded(task=context.task)]
     return [*vtpm, accept_provision(pool, context, vm, disks, script)]

@@ -34,7 +34,6 @@ from pool_master.core.rules.domains import (
     stale_domain_event,
 )
 from pool_master.core.rules.hardware.compatibility import compatibility_error
-from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.rules.storage.disks import memory_image_of, merge_error
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
@@ -42,7 +41,12 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.storage.disk_configs import incoming_vm_permit, saved_disks, storage_config
+from pool_master.core.storage.disk_configs import (
+    incoming_vm_permit,
+    saved_disks,
+    storage_config,
+    vtpm_storage,
+)
 from pool_master.core.storage.suspend_images import (
     delete_abandoned_image,
     delete_images,
@@ -235,7 +239,7 @@ def _restore_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
         storage=None if vdi is None else storage_config(pool, vdi.config.SR, operation.host),
         disks=saved_disks(pool, vm.ref, operation.host),
         own=incoming_vm_permit(pool, vm, operation.host),
-        vtpm_sr=vtpm_sr_of(pool, vm),
+        vtpm_storage=vtpm_storage(pool, vm, operation.host),
     )
 
 

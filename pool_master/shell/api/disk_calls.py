@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from pool_master.core.api.accounts.session import Session
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, vtpm_host_and_vm
-from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks, plan_changed_blocks
+from pool_master.core.storage.disk_configs import vtpm_storage
 from pool_master.core.storage.nbd import VdiGetNbdInfo, plan_snapshot_export
 from pool_master.shell.hosts.queries import REQUEST_TIMEOUT_S, HostQueries
 from pool_master.shell.sessions.sessions import Sessions
@@ -93,15 +93,15 @@ async def handle_vtpm_call(
         XenApiError: no host has access to the state, or the VM may be running.
     """
     host, vm = vtpm_host_and_vm(pool, request)
-    sr_uuid = vtpm_sr_of(pool, vm)
+    storage = vtpm_storage(pool, vm, host.ref)
     if isinstance(request, VtpmSetContents):
         contents = _decode_vtpm_state(request.contents)
         await send_vtpm_request(
-            hosts, host, WriteVtpm(vm_uuid=vm.uuid, contents=contents, sr_uuid=sr_uuid)
+            hosts, host, WriteVtpm(vm_uuid=vm.uuid, contents=contents, storage=storage)
         )
         return None
     return base64.b64encode(
-        await send_vtpm_request(hosts, host, ReadVtpm(vm_uuid=vm.uuid, sr_uuid=sr_uuid))
+        await send_vtpm_request(hosts, host, ReadVtpm(vm_uuid=vm.uuid, storage=storage))
     ).decode()
 
 
@@ -112,7 +112,7 @@ async def send_vtpm_request(hosts: HostQueries, host: Host, request: VtpmRequest
         CannotContactHost: the host does not respond.
         OperationNotAllowed: the host cannot read or write the state.
     """
-    timeout_s = VTPM_VOLUME_TIMEOUT_S if request.sr_uuid else REQUEST_TIMEOUT_S
+    timeout_s = VTPM_VOLUME_TIMEOUT_S if request.storage else REQUEST_TIMEOUT_S
     response = await hosts.query(host, request, VtpmResponse, timeout_s)
     if response.error:
         raise OperationNotAllowed(

@@ -41,6 +41,7 @@ from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
+from pool_master.core.storage.disk_configs import vtpm_sr_config
 from pool_master.shell.api.disk_calls import send_vtpm_request
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.outbound import (
@@ -288,8 +289,10 @@ class OutgoingVms:
         if sent is None or sent.vtpm is None:
             return migration_request
         vm = pool.vms.get(migration_request.vm)
-        request = ReadVtpm(vm_uuid=sent.uuid, sr_uuid=vtpm_sr_of(pool, vm) if vm else "")
-        host = choose_vtpm_host(pool, srs_of_vm(pool, migration_request.vm), request.sr_uuid)
+        sr_uuid = vtpm_sr_of(pool, vm) if vm else ""
+        host = choose_vtpm_host(pool, srs_of_vm(pool, migration_request.vm), sr_uuid)
+        storage = vtpm_sr_config(pool, sr_uuid, host.ref, sent.vtpm.uuid)
+        request = ReadVtpm(vm_uuid=sent.uuid, storage=storage)
         contents = await send_vtpm_request(self._hosts, host, request)
         return replace(
             migration_request, sent=replace(sent, vtpm=replace(sent.vtpm, contents=contents))

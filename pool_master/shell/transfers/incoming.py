@@ -41,10 +41,11 @@ from pool_master.core.cross_pool.migrate_send import (
 )
 from pool_master.core.cross_pool.outgoing import refusal_response as refused
 from pool_master.core.devices.vtpm import choose_vtpm_host
-from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
+from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr, vtpm_sr_of
 from pool_master.core.rules.storage.disks import DISKS_MAX
 from pool_master.core.state.arguments import TicketTerms
 from pool_master.core.state.pool import Pool
+from pool_master.core.storage.disk_configs import vtpm_sr_config, vtpm_storage
 from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.disk_calls import send_vtpm_request
 from pool_master.shell.api.dispatch import Api
@@ -274,8 +275,11 @@ class IncomingVms:
         """
         if sent is None or sent.vtpm is None:
             return
-        host = choose_vtpm_host(pool, _destination_srs(sent))
-        if await send_vtpm_request(self._hosts, host, ReadVtpm(vm_uuid=sent.uuid)):
+        sr_uuid = choose_vtpm_sr(pool, _destination_srs(sent))
+        host = choose_vtpm_host(pool, _destination_srs(sent), sr_uuid)
+        storage = vtpm_sr_config(pool, sr_uuid, host.ref, sent.vtpm.uuid)
+        request = ReadVtpm(vm_uuid=sent.uuid, storage=storage)
+        if await send_vtpm_request(self._hosts, host, request):
             raise OperationNotAllowed(
                 f"{host.hostname} already has TPM state for this VM: check whether both pools "
                 "share the TPM directory"
@@ -289,13 +293,11 @@ class IncomingVms:
         sent, vm = migration_request.sent, pool.vms.get(migration_request.vm)
         if vm is None or sent is None or sent.vtpm is None or not sent.vtpm.contents:
             return
+        host = choose_vtpm_host(pool, _destination_srs(sent), vtpm_sr_of(pool, vm))
+        storage = vtpm_storage(pool, vm, host.ref)
         # The uuid in a repeated request is not checked, and could be that of any VM in this pool.
-        request = WriteVtpm(
-            vm_uuid=vm.uuid, contents=sent.vtpm.contents, sr_uuid=vtpm_sr_of(pool, vm)
-        )
-        await send_vtpm_request(
-            self._hosts, choose_vtpm_host(pool, _destination_srs(sent), request.sr_uuid), request
-        )
+        request = WriteVtpm(vm_uuid=vm.uuid, contents=sent.vtpm.contents, storage=storage)
+        await send_vtpm_request(self._hosts, host, request)
 
     @periodic("cleanup of stalled incoming migrations", every_s=60.0)
     async def abandon_stalled(self) -> None:

@@ -13,7 +13,8 @@ from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory
 from shared.protocol.messages import DomainState
-from shared.protocol.vtpm import CopyVtpm, ReadVtpm, VtpmRequest, WriteVtpm
+from shared.protocol.storage import CopyVtpm
+from shared.protocol.vtpm import ReadVtpm, VtpmRequest, WriteVtpm
 from tests.contract.guests.booting import booted
 from tests.contract.hypervisors import (
     SIMULATED,

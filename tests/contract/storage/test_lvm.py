@@ -564,21 +564,21 @@ async def test_the_heartbeat_volume_stays_active_after_a_restart(host: GroupHost
 
 @on_shared_groups
 async def test_tpm_state_is_stored_in_a_volume_that_is_claimed(host: GroupHost) -> None:
-    sr_uuid, vm_uuid = host.sr.sr_uuid, str(uuid.uuid4())
+    sr, vm_uuid = host.sr, str(uuid.uuid4())
     vtpms, name = LvmVtpms(host.groups), f"tpm-{vm_uuid}"
     await vtpms.start()
     await leave_old_data(host, 4 * MIB)
-    assert await asyncio.to_thread(vtpms.latest, sr_uuid, vm_uuid) == (0, b"")
+    assert await asyncio.to_thread(vtpms.latest, sr, vm_uuid) == (0, b"")
     for contents in (b"first", b"second"):
-        await asyncio.to_thread(vtpms.write, sr_uuid, vm_uuid, (2, contents))
+        await asyncio.to_thread(vtpms.write, sr, vm_uuid, (2, contents))
     assert host.claims() == {name: True}
     await asyncio.to_thread(vtpms.release, vm_uuid)
-    assert await asyncio.to_thread(vtpms.latest, sr_uuid, vm_uuid) == (2, b"second")
+    assert await asyncio.to_thread(vtpms.latest, sr, vm_uuid) == (2, b"second")
     assert (host.claims(), (await host.storage.scan(host.sr)).disks) == ({}, ())
 
     async with host.groups.hold(host.sr, {name: True}):
         run("blkdiscard", "-zf", host.path(name))
     with pytest.raises(OSError, match="is damaged"):
-        await asyncio.to_thread(vtpms.latest, sr_uuid, vm_uuid)
-    await asyncio.to_thread(vtpms.remove, sr_uuid, vm_uuid)
+        await asyncio.to_thread(vtpms.latest, sr, vm_uuid)
+    await asyncio.to_thread(vtpms.remove, sr, vm_uuid)
     assert await host.sizes() == {}

@@ -11,13 +11,13 @@ from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
 from shared.protocol.storage import (
+    CopyVtpm,
     CreateDisks,
     DiskSpec,
     ScanStorage,
     StorageAction,
     StorageConfig,
 )
-from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.errors import SrFull
 from tests.support.commands import pending_for, runner_on
 from vmpool.simulator.world.virtual_time import virtual

@@ -485,7 +485,7 @@ def check_mount_options(directory: str, flags: int) -> Iterator[Finding]:
 
 
 def _check_shared_directories(config: AgentConfig) -> Iterator[Finding]:
-    shared = (config.storage_directory, config.iso_directory, config.vtpm_directory)
+    shared = (config.storage_directory, config.iso_directory)
     for directory in shared if config.storage_shared else ():
         if directory and os.path.isdir(directory):
             yield from check_mount_options(directory, os.statvfs(directory).f_flag)

@@ -10,6 +10,7 @@ from pool_master.core.rules.storage.disks import (
     hosts_with_access,
     is_checkpoint_memory,
     is_image_held,
+    srs_of_vm,
     users_of,
     writers_of,
 )
@@ -216,7 +217,22 @@ def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenAp
         has_vtpms = any(vtpm.sr_uuid == sr.uuid for vtpm in pool.vtpms.values())
         return SrNotEmpty() if disks or has_vtpms else None
     is_inaccessible = operation in _PLUGGED and not hosts_with_access(pool, [sr.ref])
-    return SrHasNoPbds(sr.ref) if is_inaccessible else None
+    hidden = _separate_vtpm_error(pool, sr) if operation is _Sr.FORGET else None
+    return SrHasNoPbds(sr.ref) if is_inaccessible else hidden
+
+
+def _separate_vtpm_error(pool: Pool, sr: Sr) -> XenApiError | None:
+    """Return an error if the SR holds the TPM state of a VM that has no disk there.
+
+    The SR's list of disks does not show that this VM depends on it.
+    """
+    for vtpm in pool.vtpms.values():
+        if vtpm.sr_uuid == sr.uuid and sr.ref not in srs_of_vm(pool, vtpm.VM):
+            return OperationNotAllowed(
+                f"the SR holds the TPM state of {pool.vms[vtpm.VM].config.name_label}; migrate a "
+                "disk of that VM to another shared SR, or destroy its VTPM or the snapshot"
+            )
+    return None
 
 
 def allowed_sr_operations(pool: Pool, sr: Sr) -> tuple[StorageOperation, ...]:

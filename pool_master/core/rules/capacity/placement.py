@@ -22,7 +22,7 @@ from pool_master.core.rules.hardware.virtual_hardware import (
     hardware_value_error,
     has_uefi,
 )
-from pool_master.core.rules.hardware.vtpms import vtpm_error
+from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpm_error, vtpm_sr_of
 from pool_master.core.rules.networks.vifs import vif_network_error
 from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduling.affinity import (
@@ -229,6 +229,7 @@ class HostRequirements:
     members: MemberCounts
     is_plain: bool  # No group rules, host list or special hardware.
     is_alone: bool = False
+    vtpm_sr: str = ""  # The UUID of the SR that holds the TPM state, if any.
 
 
 def requirements_of(pool: Pool, vm: Vm) -> HostRequirements:
@@ -253,6 +254,7 @@ def requirements_of(pool: Pool, vm: Vm) -> HostRequirements:
         ties=ties,
         members=_other_members(pool, vm, ties),
         is_plain=is_common and not (vm.VTPMs or vm.VUSBs or ties or hosts is not None),
+        vtpm_sr=vtpm_sr_of(pool, vm) if vm.VTPMs else "",
     )
 
 
@@ -306,7 +308,7 @@ def host_error(
         or (None if needs.is_plain else constraint_error(pool, needs, host))
         or _storage_error(pool, needs, host)
         or _network_error(pool, needs, host)
-        or (None if needs.is_plain else vtpm_error(pool, vm, host, needs.srs))
+        or (None if needs.is_plain else vtpm_error(pool, vm, host, needs.srs, needs.vtpm_sr))
         or (None if needs.is_plain else usb_error(pool, vm, host))
         or (None if needs.is_plain else firmware_error(vm, pool.hosts[host]))
         or (_memory_error(pool, needs, host) if is_memory_counted else None)
@@ -331,6 +333,8 @@ def agile_error(pool: Pool, vm: Vm) -> XenApiError | None:
     if vm.VUSBs:
         return VmHasVusbs(vm.ref)
     srs = srs_of_vm(pool, vm.ref, with_media=vm.resident_on == NULL_HOST, with_memory=False)
+    if vm.VTPMs and (vtpm_sr := find_vtpm_sr(pool, vtpm_sr_of(pool, vm))) in pool.srs:
+        srs.append(vtpm_sr)
     needs = replace(requirements_of(pool, vm), srs=tuple(srs))
     for host in pool.hosts:
         if lacking := _storage_error(pool, needs, host):

@@ -1,21 +1,21 @@
 """Decides which hosts can run VMs with a VTPM, and which hosts can access its state.
 
-If each host stores TPM state only locally, a VM with a VTPM must have a disk on a non-shared SR.
-Otherwise the VM could start on a host that lacks its TPM state, and would get an empty TPM.
+A VTPM stores its state in a shared SR, or in the hosts' VTPM directory (ADR 110). Only hosts that
+have plugged that SR can use the VTPM. The state moves to another shared SR with the VM's disks.
 
-In a pool with an SR on a shared LUN, a new VTPM stores its state in a volume of that SR instead
-(ADR 94). It keeps that SR for its lifetime, and only hosts that have plugged the SR can use it.
+If the VTPM directory is local to each host, a VM with its state there must have a disk on a
+non-shared SR. Otherwise the VM could start on a host that lacks the state, with an empty TPM.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from pool_master.core.rules.storage.disks import can_access_sr
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
-from shared.protocol.vtpm import LOCAL_VTPM, VTPM
-from shared.xenapi.errors import VmIncompatibleWithThisHost, XenApiError
-from shared.xenapi.refs import HostRef, SrRef, VtpmRef
+from shared.protocol.vtpm import LOCAL_VTPM, VTPM, VTPM_STATE
+from shared.xenapi.errors import OperationNotAllowed, VmIncompatibleWithThisHost, XenApiError
+from shared.xenapi.refs import NULL_SR, HostRef, SrRef, VtpmRef
 
 
 def vtpms_of(pool: Pool, vm: Vm) -> tuple[VtpmRef, ...]:
@@ -35,24 +35,70 @@ def vtpm_sr_of(pool: Pool, vm: Vm) -> str:
 def choose_vtpm_sr(pool: Pool, srs: Sequence[SrRef]) -> str:
     """Return the UUID of the SR for the TPM state of a VM with disks in `srs`, or "" for none.
 
-    A shared VTPM directory is preferred, and then a shared LUN that holds one of the disks. A VM
-    with a local disk cannot leave its host anyway. Any other VM gets the default SR if that is on
-    a shared LUN, or else the first such SR.
+    A shared VTPM directory is preferred, and then a shared SR that holds one of the disks. A VM
+    with only local disks cannot leave its host anyway. A VM without disks gets the default SR if
+    that is shared, or else the first shared SR.
     """
     if shares_vtpms(pool):
         return ""
     others = () if _has_local_sr(pool, srs) else (pool.record.default_SR, *sorted(pool.srs))
-    for ref in (*srs, *others):
-        is_on_lun = ref in pool.srs and type_of(pool.srs[ref]).needs_fencing
-        if is_on_lun and any(can_access_sr(pool, host, ref) for host in pool.hosts):
-            return pool.srs[ref].uuid
+    return _first_shared_sr(pool, (*srs, *others), list(pool.hosts), any)
+
+
+def choose_vtpm_target(pool: Pool, vm: Vm, srs: Sequence[SrRef], hosts: Sequence[HostRef]) -> str:
+    """Return the UUID of the SR to which the TPM state moves with the VM's disks, or "" if it stays.
+
+    The state stays in a shared VTPM directory, and in an SR that still holds a disk. Otherwise it
+    moves to the first shared SR of the disks that all `hosts` have plugged.
+
+    Args:
+        srs: the SRs of the VM's disks after the move.
+        hosts: the hosts that execute the move.
+
+    Raises:
+        OperationNotAllowed: a host has yet to delete an earlier copy, which may be in that SR.
+    """
+    current = vtpm_sr_of(pool, vm)
+    if not vm.VTPMs or (find_vtpm_sr(pool, current) in srs if current else shares_vtpms(pool)):
+        return ""
+    target = _first_shared_sr(pool, srs, hosts, all)
+    if target and has_obsolete_vtpm_state(pool, vm.uuid):
+        raise OperationNotAllowed(
+            "an earlier copy of the VM's TPM state has not been deleted yet; try again later"
+        )
+    return target
+
+
+def _first_shared_sr(
+    pool: Pool,
+    srs: Sequence[SrRef],
+    hosts: Sequence[HostRef],
+    quantifier: Callable[[Iterable[bool]], bool],
+) -> str:
+    """Return the UUID of the first shared SR for disks that any or all hosts have plugged, or ""."""
+    for sr in (pool.srs[ref] for ref in srs if ref in pool.srs):
+        is_suitable = sr.shared and not type_of(sr).has_isos
+        if is_suitable and quantifier(can_access_sr(pool, host, sr.ref) for host in hosts):
+            return sr.uuid
     return ""
+
+
+def has_obsolete_vtpm_state(pool: Pool, vm_uuid: str) -> bool:
+    """Return whether a host has yet to delete TPM state of the VM with this UUID."""
+    return any(
+        (stale.vm_uuid, stale.incarnation) == (vm_uuid, VTPM_STATE)
+        for stale in pool.stale_domains.values()
+    )
+
+
+def find_vtpm_sr(pool: Pool, sr_uuid: str) -> SrRef:
+    """Return the SR with this UUID, or NULL_SR for "" and for an SR that has been forgotten."""
+    return next((sr.ref for sr in pool.srs.values() if sr.uuid == sr_uuid), NULL_SR)
 
 
 def can_access_vtpm_sr(pool: Pool, host: HostRef, sr_uuid: str) -> bool:
     """Return whether the host has plugged the SR with this UUID. That is true for ""."""
-    srs = (sr for sr in pool.srs.values() if sr.uuid == sr_uuid)
-    return not sr_uuid or any(can_access_sr(pool, host, sr.ref) for sr in srs)
+    return not sr_uuid or can_access_sr(pool, host, find_vtpm_sr(pool, sr_uuid))
 
 
 def has_shared_vtpm_state(pool: Pool, vm: Vm) -> bool:
@@ -60,25 +106,27 @@ def has_shared_vtpm_state(pool: Pool, vm: Vm) -> bool:
     return shares_vtpms(pool) or bool(vtpm_sr_of(pool, vm))
 
 
-def vtpm_error(pool: Pool, vm: Vm, host: HostRef, srs: Sequence[SrRef]) -> XenApiError | None:
+def vtpm_error(
+    pool: Pool, vm: Vm, host: HostRef, srs: Sequence[SrRef], sr_uuid: str
+) -> XenApiError | None:
     """Return why the VM's VTPM prevents it from running on the host, or None.
 
-    A host that stores TPM state only locally is accepted only if one of `srs`, the SRs of the VM's
-    disks, is not shared.
+    `sr_uuid` names the SR that holds the state, if any. State in a local VTPM directory is accepted
+    only if one of `srs`, the SRs of the VM's disks, is not shared.
     """
     capabilities = pool.hosts[host].capabilities
     if not vm.VTPMs:
         return None
     if VTPM not in capabilities and LOCAL_VTPM not in capabilities:
         return VmIncompatibleWithThisHost(vm.ref, host, "the host does not support VTPMs")
-    if not can_access_vtpm_sr(pool, host, sr_uuid := vtpm_sr_of(pool, vm)):
+    if not can_access_vtpm_sr(pool, host, sr_uuid):
         reason = f"the host has not plugged the SR {sr_uuid}, which holds the VM's TPM state"
         return VmIncompatibleWithThisHost(vm.ref, host, reason)
     if sr_uuid or VTPM in capabilities or _has_local_sr(pool, srs):
         return None
     reason = (
-        "the VM's TPM state would be stored only on this host, but its disks are not; "
-        "configure a shared vtpm_directory on the hosts, or recreate the VTPM on a SAN"
+        "the VM's TPM state is stored only on one host, but its disks are not; migrate a disk of "
+        "the VM from that host's local storage to a shared SR that the host has plugged"
     )
     return VmIncompatibleWithThisHost(vm.ref, host, reason)
 

@@ -12,6 +12,9 @@ from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.libvirt.local_vtpms import LocalVtpms
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.vtpm_store import VtpmStore
+from shared.protocol.storage import CopyVtpm, StorageConfig
+from shared.protocol.vtpm import ReadVtpm
+from shared.storage.sr_types import SrDriver
 from tests.support.cleanups import next_report
 from tests.support.facts import VM_UUID
 
@@ -149,40 +152,41 @@ class MemoryVolumes:
     def __init__(self, copies: dict[tuple[str, str], tuple[int, bytes]]) -> None:
         self._copies, self.active = copies, set[str]()
 
-    def latest(self, sr_uuid: str, vm_uuid: str) -> tuple[int, bytes]:
-        return self._copies.get((sr_uuid, vm_uuid), (0, b""))
+    def latest(self, storage: StorageConfig, vm_uuid: str) -> tuple[int, bytes]:
+        return self._copies.get((storage.sr_uuid, vm_uuid), (0, b""))
 
-    def write(self, sr_uuid: str, vm_uuid: str, copy: tuple[int, bytes]) -> None:
-        self._copies[sr_uuid, vm_uuid] = copy
+    def write(self, storage: StorageConfig, vm_uuid: str, copy: tuple[int, bytes]) -> None:
+        self._copies[storage.sr_uuid, vm_uuid] = copy
         self.active.add(vm_uuid)
 
     def release(self, vm_uuid: str) -> None:
         self.active.discard(vm_uuid)
 
-    def remove(self, sr_uuid: str, vm_uuid: str) -> None:
-        self._copies.pop((sr_uuid, vm_uuid), None)
+    def remove(self, storage: StorageConfig, vm_uuid: str) -> None:
+        self._copies.pop((storage.sr_uuid, vm_uuid), None)
 
 
 async def test_tpm_state_on_a_san_follows_a_migration_and_a_restart(tmp_path: Path) -> None:
     copies: dict[tuple[str, str], tuple[int, bytes]] = {}
     first, second = Host(tmp_path, "a"), Host(tmp_path, "b")
+    san = StorageConfig(sr_uuid="sr", type="lvmoiscsi")
     volumes = MemoryVolumes(copies), MemoryVolumes(copies)
     for host, each in zip((first, second), volumes, strict=True):
         store = VtpmStore("")
-        store.volumes = each
+        store.volumes[SrDriver.LVM] = each
         host.vtpms = LocalVtpms(
             host.own, store, lambda: (os.geteuid(), os.getegid()), is_shared=False
         )
-    first.vtpms.prepare_start(VM_UUID, 1, "sr")
+    first.vtpms.prepare_start(VM_UUID, 1, san)
     for host in (first, second):
         host.write(b"migrated")
     await first.vtpms.on_guest_migrated(VM_UUID)
     assert (copies["sr", VM_UUID][1], volumes[0].active) == (b"migrated", set())
 
-    second.vtpms.on_guest_arrived(VM_UUID, 1, "sr")
+    second.vtpms.on_guest_arrived(VM_UUID, 1, san)
     second.write(b"changed")
     second.vtpms.copy(VM_UUID)
-    first.vtpms.prepare_start(VM_UUID, 2, "sr")
+    first.vtpms.prepare_start(VM_UUID, 2, san)
     assert first.file.read_bytes() == b"changed"
 
     second.write(b"stale")
@@ -238,3 +242,86 @@ async def test_a_stalled_copy_does_not_delay_other_vms(hosts: tuple[Host, Host])
     finally:
         recovered.set()
         await stalled
+
+
+def directory_sr(directory: Path) -> StorageConfig:
+    """Create a shared SR in a new directory, whose name is also the SR's UUID."""
+    directory.mkdir()
+    (directory / SR_MARKER).write_text(directory.name)
+    config = {"location": str(directory)}
+    return StorageConfig(sr_uuid=directory.name, type="nfs", shared=True, device_config=config)
+
+
+def test_a_host_that_has_lost_a_vm_changes_nothing_in_its_sr(tmp_path: Path) -> None:
+    first, second, sr = Host(tmp_path, "a"), Host(tmp_path, "b"), directory_sr(tmp_path / "sr")
+    first.vtpms.prepare_start(VM_UUID, 1, sr)
+    first.write(b"one")
+    first.vtpms.copy(VM_UUID)
+    second.vtpms.prepare_start(VM_UUID, 2, sr)
+    first.write(b"stale")
+    first.vtpms.copy(VM_UUID)
+    assert second.file.read_bytes() == second.vtpms.store.latest(VM_UUID, sr)[1] == b"one"
+    assert [path.stat().st_mode & 0o077 for path in (tmp_path / "sr").glob("tpm/*")] == [0]
+    second.vtpms.discard(VM_UUID, sr)
+    assert list((tmp_path / "sr").glob("tpm/*")) == []
+
+
+@pytest.mark.parametrize("fault", ["unmounted", "another SR", "link", "not plugged"])
+async def test_an_unusable_sr_is_not_mistaken_for_an_empty_tpm(tmp_path: Path, fault: str) -> None:
+    host, sr = Host(tmp_path, "a"), directory_sr(tmp_path / "sr")
+    match fault:
+        case "unmounted":
+            (tmp_path / "sr" / SR_MARKER).unlink()
+        case "another SR":
+            (tmp_path / "sr" / SR_MARKER).write_text("other")
+        case "link":
+            (tmp_path / "sr/tpm").symlink_to(tmp_path)
+        case _:
+            sr = StorageConfig(sr_uuid="sr", type="")
+    assert (await host.vtpms.store.handle_request(ReadVtpm(vm_uuid=VM_UUID, storage=sr))).error
+    with pytest.raises(OSError, match=r"not mounted|is a link|not plugged"):
+        await host.vtpms.run_in_thread(host.vtpms.prepare_start, VM_UUID, 1, sr)
+
+
+def test_a_file_that_a_power_failure_has_emptied_does_not_replace_the_copy(
+    hosts: tuple[Host, Host],
+) -> None:
+    first, _ = hosts
+    first.vtpms.prepare_start(VM_UUID, 1)
+    first.write(b"one")
+    first.vtpms.copy(VM_UUID)
+    first.write(b"")
+    Host(first.own.parent, "a").vtpms.prepare_start(VM_UUID, 2)
+    assert first.file.read_bytes() == b"one"
+
+
+@pytest.mark.parametrize("has_moved", [True, False])
+def test_both_locations_are_current_until_a_move_has_ended(tmp_path: Path, has_moved: bool) -> None:
+    host, old, new = Host(tmp_path, "a"), *(directory_sr(tmp_path / x) for x in ("old", "new"))
+    vtpms, store = host.vtpms, host.vtpms.store
+    vtpms.prepare_start(VM_UUID, 1, old)
+    host.write(b"one")
+    vtpms.begin_move(VM_UUID, new)
+    assert store.latest(VM_UUID, new)[1] == b"one"
+    host.write(b"two")
+    vtpms.copy(VM_UUID)
+    assert store.latest(VM_UUID, new)[1] == store.latest(VM_UUID, old)[1] == b"two"
+
+    kept, abandoned = (new, old) if has_moved else (old, new)
+    vtpms.discard_copy(VM_UUID, abandoned)
+    host.write(b"three")
+    vtpms.copy(VM_UUID)
+    assert (store.latest(VM_UUID, kept)[1], store.latest(VM_UUID, abandoned)[1]) == (b"three", b"")
+
+
+def test_a_late_move_does_not_replace_the_state_of_a_later_start(tmp_path: Path) -> None:
+    store, old, new = VtpmStore(""), *(directory_sr(tmp_path / x) for x in ("old", "new"))
+    move = CopyVtpm(source=VM_UUID, target=VM_UUID, source_storage=old, target_storage=new)
+    store.write(VM_UUID, 5, b"one", old)
+    for _ in range(2):
+        store.copy(move)
+        assert store.latest(VM_UUID, new) == (6, b"one")
+    store.write(VM_UUID, 7, b"two", new)
+    with pytest.raises(OSError, match="later TPM state"):
+        store.copy(move)
+    assert store.latest(VM_UUID, new) == (7, b"two")

@@ -16,6 +16,7 @@ from shared.protocol.messages import (
     DomainConfig,
     StartDomain,
 )
+from shared.protocol.storage import StorageConfig
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import OtherOperationInProgress, VmBadPowerState
 from shared.xenapi.refs import VtpmRef, derive_ref
@@ -37,6 +38,7 @@ from tests.support.storage import SR, SR_UUID, an_sr, pbd_ref, record, vbd_creat
 
 CAPABLE: Final[dict[str, Any]] = {"capabilities": ("vtpm",)}
 VTPM: Final = VtpmRef(derive_ref("c1", "VTPM"))
+SAN: Final = StorageConfig(sr_uuid=SR_UUID, type="lvmoiscsi", shared=True, device_config=ISCSI)
 
 
 def with_vtpm(*facts: ev.Event) -> Example:
@@ -116,19 +118,17 @@ def test_a_running_guest_with_a_vtpm_migrates() -> None:
     example.when_called("VM.pool_migrate", VM, HOST_2, {}).then_apply()
 
 
-def test_without_shared_vtpm_state_a_vm_with_a_vtpm_needs_a_local_disk() -> None:
+def test_a_vm_with_local_vtpm_state_needs_a_local_disk() -> None:
     """Else it could start where its TPM is not, with an empty one."""
     local: dict[str, Any] = {"capabilities": ("local-vtpm",)}
     facts = (*an_sr(1, 2), vdi_created(), vm_created(), vbd_created())
-    shared = given(*a_pool(2, **local), *facts)
+    shared = given(*a_pool(2, **local), vm_created())
     shared.when_called("VTPM.create", VM, False).then_apply()
-    why = (
-        "the VM's TPM state would be stored only on this host, but its disks are not;"
-        " configure a shared vtpm_directory on the hosts, or recreate the VTPM on a SAN"
-    )
-    shared.when_called("VM.start", VM, False, False).then_refused(
-        "VM_INCOMPATIBLE_WITH_THIS_HOST", VM, HOST, why
-    )
+    shared.and_given(*an_sr(1, 2), vdi_created(), vbd_created())
+    refusal = shared.when_called("VM.start", VM, False, False).refusal
+    assert refusal is not None
+    assert refusal.code == "VM_INCOMPATIBLE_WITH_THIS_HOST"
+    assert "TPM state is stored only on one host" in refusal.parameters[2]
 
     own = given(*a_pool(2, **local), *an_sr(2, shared=False), *facts[-3:])
     own.when_called("VTPM.create", VM, False).then_apply()
@@ -217,7 +217,7 @@ def test_a_vtpm_on_a_san_is_available_on_the_hosts_that_have_plugged_it() -> Non
     example.when_called("VM.start", VM, False, False).then_apply()
     ((host, action),) = orders(example)
     assert isinstance(action, StartDomain)
-    assert (host, action.config.vtpm_sr) == (HOST_2, SR_UUID)
+    assert (host, action.config.vtpm_storage) == (HOST_2, SAN)
 
 
 def test_a_shared_directory_is_preferred_to_a_san() -> None:
@@ -228,12 +228,12 @@ def test_the_destination_of_a_migration_learns_the_sr_of_the_vtpm() -> None:
     example = with_vtpm_on_a_san().and_given(*running()[1:])
     example.when(request_for("VM.pool_migrate", vm=VM, host=HOST_2)).then_apply()
     example.when_done(2).then_apply()
-    assert orders(example) == [(HOST_2, CommitMigration(vtpm_sr=SR_UUID))]
+    assert orders(example) == [(HOST_2, CommitMigration(vtpm_storage=SAN))]
 
 
 def test_the_volume_of_a_destroyed_vtpm_is_deleted() -> None:
     example = with_vtpm_on_a_san().when_called("VTPM.destroy", VTPM).then_apply()
-    assert orders(example) == [(HOST, DiscardVtpm(sr_uuid=SR_UUID))]
+    assert orders(example) == [(HOST, DiscardVtpm(storage=SAN))]
 
 
 def test_an_sr_with_a_vtpm_is_not_empty() -> None:

@@ -112,7 +112,7 @@ def test_a_vm_whose_tpm_is_on_its_host_alone_has_no_replica() -> None:
     example = example.and_given(tpm)
     refused = example.when_called("VM.add_replica", snapshot, "on n2", {disk: COPY}).refusal
     assert refused is not None
-    assert "vtpm_directory" in refused.parameters[0]
+    assert "TPM state is stored only on its host" in refused.parameters[0]
 
 
 def test_a_vm_fails_over_only_when_it_has_certainly_stopped() -> None:

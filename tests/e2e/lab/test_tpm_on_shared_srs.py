@@ -1,0 +1,209 @@
+"""In a pool without a shared directory, a real TPM's state follows its VM through shared SRs."""
+
+import base64
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+import libvirt
+import pytest
+import XenAPI
+
+from deploy.lab.ceph import POOL, Ceph
+from deploy.lab.network import LabNetwork
+from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
+from tests.e2e.lab.tpm_state import secrets_of
+from tests.e2e.sdk.devices import a_disk, plugged
+from tests.support.lab import ceph as lab_ceph
+from tests.support.lab.guests import Guest, LabPool
+from tests.support.pool import LONG_TIMEOUTS, until
+
+pytestmark = [
+    *NEEDS_REAL_GUESTS,
+    pytest.mark.nightly,
+    pytest.mark.skipif(shutil.which("swtpm_setup") is None, reason="there is no swtpm"),
+]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_shared_directory() -> Iterator[None]:
+    """Give each agent of `stage` a VTPM directory of its own, as `vmpool pool init` does."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("VMPOOL_AGENT_STORAGE_SHARED", "false")
+        patch.setenv("VMPOOL_AGENT_STORAGE_DIRECTORY", "")
+        patch.setenv("VMPOOL_AGENT_ISO_DIRECTORY", "")
+        # The power cut waits for the end of a lease.
+        patch.setitem(LONG_TIMEOUTS, "VMPOOL_MASTER_HEARTBEAT_S", "7")
+        yield
+
+
+@pytest.fixture(scope="module")
+def ceph(stage: LabPool) -> Iterator[Ceph | None]:
+    """A Ceph cluster, if Ceph is installed."""
+    if lab_ceph.SKIP_REASON is not None:
+        yield None
+        return
+    with lab_ceph.running_ceph(LabNetwork(stage.pool.name).gateway) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def srs(stage: LabPool, ceph: Ceph | None) -> dict[str, str]:
+    """The SRs by type: `local` on the first host, `nfs`, and `rbd` if there is a Ceph cluster."""
+    api = stage.api
+    assert all("local-vtpm" in api.host.get_capabilities(x) for x in stage.hosts.values())
+    found = {"local": stage.create_local_sr("host1"), "nfs": stage.sr}
+    if ceph is not None:
+        for host in stage.lab.hosts:
+            connection = libvirt.open(host.migrate_uri)
+            lab_ceph.define_secret(connection, ceph)
+            connection.close()
+        config, first = lab_ceph.device_config(ceph), stage.hosts["host1"]
+        found["rbd"] = api.SR.create(first, config, "0", "ceph", "", "rbd", "user", True, {})
+    until(
+        lambda: all(x["currently_attached"] for x in api.PBD.get_all_records().values()),
+        what="the hosts have plugged the SRs",
+    )
+    return found
+
+
+@dataclass
+class TpmGuest:
+    """A guest with a TPM and one disk. `secrets` are those of the TPM after its first boot."""
+
+    stage: LabPool
+    guest: Guest
+    secrets: frozenset[bytes] = frozenset()
+
+    @classmethod
+    def create(cls, stage: LabPool, sr: str) -> "TpmGuest":
+        guest = stage.guest("vault")
+        plugged(stage.api, guest.vm, a_disk(stage.api, sr))
+        stage.api.VTPM.create(guest.vm, False)
+        return cls(stage, guest)
+
+    @property
+    def disk(self) -> str:
+        (vbd,) = self.stage.api.VM.get_VBDs(self.guest.vm)
+        return str(self.stage.api.VBD.get_VDI(vbd))
+
+    def start_on(self, host: str) -> None:
+        before = len(self.guest.output)
+        self.stage.api.VM.start_on(self.guest.vm, self.stage.hosts[host], False, False)
+        self.guest.wait_for_output(r"(?s)lab guest: TPM 2.*tick 1 ", after=before)
+        self.verify_on(host)
+
+    def stored_state(self) -> bytes:
+        (vtpm,) = self.stage.api.VM.get_VTPMs(self.guest.vm)
+        return base64.b64decode(self.stage.api.VTPM.get_contents(vtpm))
+
+    def verify_on(self, name: str) -> None:
+        """Check that swtpm on this host has the first secrets, and that its state gets stored."""
+        lab, uuid = self.stage.lab, self.stage.api.VM.get_uuid(self.guest.vm)
+        (host,) = (host for host in lab.hosts if host.name == name)
+        argv = lab.argv_in(host, ["cat", f"/var/lib/libvirt/swtpm/{uuid}/tpm2/tpm2-00.permall"])
+        until(
+            lambda: subprocess.check_output(argv) == self.stored_state(),
+            what="the current TPM state is stored",
+            timeout_s=60.0,
+        )
+        secrets = secrets_of(self.stored_state())
+        self.secrets = self.secrets or frozenset(secrets)
+        # Two different TPMs have some constants in common, but few of them.
+        assert len(self.secrets & secrets) > len(self.secrets) * 0.8
+
+    def wait_for_copies(self, *directories: str) -> None:
+        """Wait until only directories with these names have files with the TPM's state."""
+        pattern = f"*tpm/{self.stage.api.VM.get_uuid(self.guest.vm)}.*"
+        data = self.stage.pool.data
+
+        def find() -> list[str]:
+            files = (*data.glob(f"host*/**/{pattern}"), *data.glob(f"lab/shared/*/{pattern}"))
+            return [file.parent.name for file in files]
+
+        until(lambda: find() == list(directories), what="old copies are deleted", timeout_s=60.0)
+
+
+@pytest.mark.parametrize("kind", ["nfs", pytest.param("rbd", marks=lab_ceph.needs_ceph)])
+def test_a_tpm_moves_from_local_storage_and_then_follows_its_vm(
+    stage: LabPool, srs: dict[str, str], ceph: Ceph | None, kind: str
+) -> None:
+    api, tpm = stage.api, TpmGuest.create(stage, srs["local"])
+    vm = tpm.guest.vm
+    tpm.start_on("host1")
+    tpm.wait_for_copies("vtpm")
+    api.VM.hard_shutdown(vm)
+    api.VDI.pool_migrate(tpm.disk, srs[kind], {})
+    tpm.wait_for_copies(*["tpm"] * (kind == "nfs"))
+
+    # A snapshot has its own copy, and a revert restores it.
+    snapshot, saved = api.VM.snapshot(vm, "before", []), tpm.stored_state()
+    tpm.start_on("host2")
+    api.VM.hard_shutdown(vm)
+    assert tpm.stored_state() != saved
+    api.VM.revert(snapshot)
+    assert tpm.stored_state() == saved
+    api.VM.destroy(snapshot)
+
+    tpm.start_on("host2")
+    api.VM.pool_migrate(vm, stage.hosts["host1"], {})
+    tpm.verify_on("host1")
+    api.VM.suspend(vm)
+    api.VM.resume_on(vm, stage.hosts["host2"], False, False)
+    tpm.verify_on("host2")
+    if kind == "rbd":
+        # Any guest's QEMU could read the image.
+        assert ceph is not None
+        export = ("export", f"{POOL}/tpm-{api.VM.get_uuid(vm)}", "-")
+        image = subprocess.check_output(("rbd", "-c", ceph.directory / "ceph.conf", *export))
+        assert any(image)
+        assert not any(secret in image for secret in list(tpm.secrets)[:50])
+        api.VDI.pool_migrate(tpm.disk, srs["nfs"], {})
+        tpm.verify_on("host2")
+        tpm.wait_for_copies("tpm")
+    api.VM.hard_shutdown(vm)
+    tpm.wait_for_copies("tpm")
+    api.VM.destroy(vm)
+    until(lambda: not list(stage.disks.glob("tpm/*")), what="the TPM's state is deleted")
+
+
+def test_a_tpm_moves_with_the_disk_of_a_running_vm_and_survives_a_power_cut(
+    stage: LabPool, srs: dict[str, str]
+) -> None:
+    """This is the last test of the file, because the second host stays off."""
+    api, second = stage.api, stage.hosts["host2"]
+    moved = TpmGuest.create(stage, srs["local"])
+    moved.start_on("host1")
+    api.VM.migrate_send(
+        moved.guest.vm, {"host": second}, True, {moved.disk: srs["nfs"]}, {}, {}, {}
+    )
+    moved.verify_on("host2")
+    moved.wait_for_copies("tpm")
+    others = [TpmGuest.create(stage, sr) for kind, sr in srs.items() if kind != "local"]
+    for tpm in others:
+        tpm.start_on("host2")
+    assert len(moved.secrets & others[0].secrets) < len(moved.secrets) * 0.8
+
+    api.pool.enable_ha([], {})
+    tpms = [moved, *others]
+    for tpm in tpms:
+        api.VM.set_ha_restart_priority(tpm.guest.vm, "restart")
+    offsets = [len(tpm.guest.output) for tpm in tpms]
+    # `vmpool up` restarts the host, which must not reach the pool.
+    stage.lab.partition_host(stage.lab.hosts[1])
+    stage.lab.kill_host(stage.lab.hosts[1])
+
+    def is_declared_dead() -> bool:
+        with suppress(XenAPI.Failure):
+            api.host.declare_dead(second)
+            return True
+        return False
+
+    until(is_declared_dead, what="the host is declared dead")
+    for tpm, offset in zip(tpms, offsets, strict=True):
+        tpm.guest.wait_for_output(r"(?s)lab guest: TPM 2.*tick 1 ", after=offset)
+        tpm.verify_on("host1")
+        api.VM.set_ha_restart_priority(tpm.guest.vm, "")
+        api.VM.hard_shutdown(tpm.guest.vm)

@@ -1,0 +1,169 @@
+"""Without a shared directory, TPM state is in a shared SR, and moves with the VM's disks."""
+
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
+from pool_master.core.log.vtpm_events import VtpmCreated
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
+from pool_master.core.rules.capacity.placement import agile_error
+from pool_master.core.state.storage import StorageOperationRecord
+from shared.protocol.vtpm import LOCAL_VTPM, DiscardVtpm
+from shared.xenapi.refs import HostRef, SrRef, VtpmRef, derive, derive_ref
+from tests.support.facts import (
+    HOST,
+    HOST_2,
+    VM,
+    a_pool,
+    domain_observation,
+    task,
+    vm_created,
+    vm_started,
+)
+from tests.support.luns import ISCSI
+from tests.support.spec import Example, given
+from tests.support.storage import (
+    SR,
+    SR_UUID,
+    VDI,
+    an_sr,
+    disk_observation,
+    host_succeeded,
+    pbd_ref,
+    vbd_created,
+    vdi_created,
+)
+
+POOL: Final = a_pool(2, capabilities=(LOCAL_VTPM, STORAGE_MIGRATION_CAPABILITY))
+VM_WITH_DISK: Final = (vdi_created(), vm_created(), vbd_created())
+VTPM: Final = VtpmRef(derive_ref("tpm", "VTPM"))
+NAS: Final = SrRef(derive_ref("nas", "SR"))
+NAS_UUID: Final = derive(NAS, "SR")
+
+
+def with_vtpm(*disk_hosts: int, sr_uuid: str = "", nas_hosts: tuple[int, ...] = (1, 2)) -> Example:
+    """Return a halted VM with a VTPM and a disk in SR, in a pool that also has the shared SR NAS."""
+    nas = an_sr(*nas_hosts, sr=NAS, shared=True, device_config={"location": "/srv/nas"})
+    vtpm = VtpmCreated(vtpm=VTPM, uuid="tpm", vm=VM, sr_uuid=sr_uuid)
+    return given(*POOL, *an_sr(*disk_hosts), *nas, *VM_WITH_DISK, vtpm)
+
+
+def migrate_to_nas(example: Example, host: HostRef) -> Example:
+    """Begin a live migration of the VM and its disk, and complete its first phase."""
+    call: tuple[Any, ...] = ("VM.migrate_send", VM, {"host": host}, True, {VDI: NAS}, {}, {}, {})
+    return example.and_given(vm_started()).when_called(*call).then_apply().when_done().then_apply()
+
+
+def next_action(example: Example) -> Any:
+    ((_, command),) = plan_commands(example.pool, [task(1)])
+    return command.action
+
+
+def discarded_copies(example: Example) -> list[tuple[HostRef, str]]:
+    """Return the host and the SR's UUID of each pending removal of TPM state."""
+    actions = [(host, command.action) for host, command in plan_stale_removals(example.pool)]
+    discards = [(host, action) for host, action in actions if isinstance(action, DiscardVtpm)]
+    assert all(action.is_copy for _, action in discards)
+    return [(host, action.storage.sr_uuid if action.storage else "") for host, action in discards]
+
+
+@pytest.mark.parametrize(
+    ("sr_type", "config"),
+    [
+        ("nfs", {"server": "nas", "serverpath": "/vms"}),
+        ("file", {"location": "/srv/vms"}),
+        ("rbd", {"hosts": "10.0.0.1", "pool": "vms"}),
+        ("lvmoiscsi", ISCSI),
+    ],
+)
+def test_a_vm_with_a_vtpm_on_any_shared_sr_can_run_on_every_host(
+    sr_type: str, config: dict[str, str]
+) -> None:
+    sr = an_sr(1, 2, type=sr_type, device_config=config)
+    example = given(*POOL, *an_sr(1, 2, sr=NAS), *sr, *VM_WITH_DISK)
+    example.when_called("VTPM.create", VM, False).then_apply()
+    assert [vtpm.sr_uuid for vtpm in example.pool.vtpms.values()] == [SR_UUID]
+    assert example.answer("VM.get_possible_hosts", VM) == [HOST, HOST_2]
+
+
+def test_an_iso_library_never_holds_tpm_state() -> None:
+    example = given(*POOL, *an_sr(1, 2, type="iso"), vm_created())
+    example.when_called("VTPM.create", VM, False).then_apply()
+    assert [vtpm.sr_uuid for vtpm in example.pool.vtpms.values()] == [""]
+
+
+@pytest.mark.parametrize("host", [HOST, HOST_2])
+@pytest.mark.parametrize(("disk_hosts", "old"), [((1,), ""), ((1, 2), SR_UUID)])
+def test_tpm_state_moves_with_the_disk_of_a_running_vm(
+    host: HostRef, disk_hosts: tuple[int, ...], old: str
+) -> None:
+    example = migrate_to_nas(with_vtpm(*disk_hosts, sr_uuid=old), host)
+    assert next_action(example).vtpm_target.sr_uuid == NAS_UUID
+    example.when_done().then_apply()
+    assert next_action(example).vtpm_storage.sr_uuid == NAS_UUID
+    assert (example.pool.vtpms[VTPM].sr_uuid, discarded_copies(example)) == (old, [])
+    example.when_done(1, domain_observation()).then_apply()
+    assert example.pool.vtpms[VTPM].sr_uuid == NAS_UUID
+    assert discarded_copies(example) == [(HOST, old)]
+
+
+def test_tpm_state_is_switched_with_the_disks_if_the_destination_dies() -> None:
+    example = migrate_to_nas(with_vtpm(1), HOST_2).when_done().then_apply()
+    example.when_lost(HOST_2).then_apply()
+    assert example.pool.vtpms[VTPM].sr_uuid == NAS_UUID
+
+
+def test_a_failed_move_keeps_the_tpm_state_and_deletes_the_copy_before_the_next() -> None:
+    example = migrate_to_nas(with_vtpm(1), HOST_2)
+    example.when_failed(1, "SR_FULL", observation=domain_observation()).then_apply()
+    assert (example.pool.vtpms[VTPM].sr_uuid, discarded_copies(example)) == ("", [(HOST, NAS_UUID)])
+    example.when_called("VDI.pool_migrate", VDI, NAS, {}).then_refused(
+        "OPERATION_NOT_ALLOWED",
+        "an earlier copy of the VM's TPM state has not been deleted yet; try again later",
+    )
+    # Without its SR, the command must not name the directory that has the valid state.
+    example.and_given(sev.PbdDetached(pbd=pbd_ref(1, NAS)))
+    assert discarded_copies(example) == [(HOST, NAS_UUID)]
+
+
+def test_a_move_that_would_leave_the_tpm_state_behind_is_refused() -> None:
+    example = with_vtpm(1, nas_hosts=(2,)).and_given(vm_started())
+    call: tuple[Any, ...] = ("VM.migrate_send", VM, {"host": HOST_2}, True, {VDI: NAS}, {}, {}, {})
+    refusal = example.when_called(*call).refusal
+    assert refusal is not None
+    assert "TPM state is stored only on one host" in refusal.parameters[2]
+
+
+def test_tpm_state_moves_with_the_disk_of_a_halted_vm() -> None:
+    example = with_vtpm(1).when_called("VDI.pool_migrate", VDI, NAS, {}).then_apply()
+    copy = next_action(example).vtpm
+    assert (copy.source_storage, copy.target_storage.sr_uuid) == (None, NAS_UUID)
+    (disk,) = example.pool.in_flight(StorageOperationRecord)[task(1)].new_disks
+    host_succeeded(example, 1, disk_observation(f"{disk.uuid}.qcow2")).then_apply()
+    assert (example.pool.vtpms[VTPM].sr_uuid, discarded_copies(example)) == (NAS_UUID, [(HOST, "")])
+
+
+def test_a_vm_is_not_agile_if_a_host_lacks_the_sr_of_its_tpm() -> None:
+    example = with_vtpm(1, 2, sr_uuid=NAS_UUID, nas_hosts=(1,))
+    error = agile_error(example.pool, example.vm())
+    assert error is not None
+    assert (error.code, *error.parameters) == ("HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED", NAS)
+
+
+def test_an_sr_with_the_tpm_state_of_disks_elsewhere_is_neither_unplugged_nor_forgotten() -> None:
+    example = with_vtpm(1, 2, sr_uuid=NAS_UUID).and_given(vm_started())
+    refusals = [example.when_called("PBD.unplug", pbd_ref(1, NAS)).refusal]
+    example.and_given(ev.VmHalted(vm=VM, reason="test"))
+    example.and_given(*(sev.PbdDetached(pbd=pbd_ref(number, NAS)) for number in (1, 2)))
+    refusals.append(example.when_called("SR.forget", NAS).refusal)
+    assert all(x is not None and "holds the TPM state" in x.parameters[0] for x in refusals)
+
+
+def test_tpm_state_is_forgotten_with_the_disks_of_its_vm() -> None:
+    example = with_vtpm(1, 2, sr_uuid=SR_UUID)
+    example.and_given(*(sev.PbdDetached(pbd=pbd_ref(number)) for number in (1, 2)))
+    example.when_called("SR.forget", SR).then_apply()
+    assert example.answer("VM.get_possible_hosts", VM) == []
