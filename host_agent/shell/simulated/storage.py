@@ -6,8 +6,10 @@ directory that is wrongly configured as shared causes errors.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from contextlib import AbstractAsyncContextManager, nullcontext
+import fcntl
+import os
+from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -80,15 +82,16 @@ class DirectoryMapping(MutableMapping[str, bytes]):
             raise KeyError(key) from None
 
     def __setitem__(self, key: str, value: bytes) -> None:
-        self._directory.mkdir(parents=True, exist_ok=True)
         path = self._path(key)
         draft = path.with_suffix(".tmp")
-        draft.write_bytes(value)
-        draft.replace(path)
+        with self._lock():
+            draft.write_bytes(value)
+            draft.replace(path)
 
     def __delitem__(self, key: str) -> None:
         try:
-            self._path(key).unlink()
+            with self._lock():
+                self._path(key).unlink()
         except FileNotFoundError:
             raise KeyError(key) from None
 
@@ -99,9 +102,28 @@ class DirectoryMapping(MutableMapping[str, bytes]):
     def __len__(self) -> int:
         return len(list(iter(self)))
 
+    def items(self) -> ItemsView[str, bytes]:
+        """Return the entries of one moment, although other processes change the mapping."""
+        with self._lock():
+            return {key: self[key] for key in self}.items()
+
+    @contextmanager
+    def _lock(self) -> Iterator[None]:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
 
 def _no_faults(_: str) -> Exception | None:
     return None
+
+
+def _is_disk(key: str) -> bool:
+    return key != USED_PERCENT_KEY and not key.endswith(f"|{MARKER}")
 
 
 def disk_key(host: str, disk: DiskConfig) -> str:
@@ -239,7 +261,7 @@ class SimulatedStorage(AlwaysActive):
         marker = self._key(storage, MARKER)
         if not is_final or self._disks.get(marker) != storage.sr_uuid.encode():
             return
-        if self._names(storage):
+        if self._read_all(storage):
             raise SrNotEmpty
         del self._disks[marker]
 
@@ -251,7 +273,7 @@ class SimulatedStorage(AlwaysActive):
         """
         await self._simulate_call("scan")
         self._verify_marker(storage)
-        return self._observation(storage, *self._names(storage))
+        return self._describe(self._read_all(storage), storage)
 
     async def create_disks(
         self, specs: tuple[DiskSpec, ...], control: CommandControl
@@ -329,7 +351,9 @@ class SimulatedStorage(AlwaysActive):
             # dead.
             is_used = source in self._disks and self._read(storage, spec.source).content
             if base in self._disks and not is_used:
-                self._disks[source] = self._disks.pop(base)
+                # In this order, other hosts never miss a reference to the data file.
+                self._disks[source] = self._disks[base]
+                del self._disks[base]
 
     def claim_space(
         self, _storage: StorageConfig, write: BulkWrite, control: CommandControl
@@ -520,7 +544,7 @@ class SimulatedStorage(AlwaysActive):
 
     def _drop_image(self, content: str) -> None:
         if self._images is not None and content.startswith(IMAGE_PREFIX):
-            disks = [data for key, data in self._disks.items() if not key.endswith(f"|{MARKER}")]
+            disks = [data for key, data in self._disks.items() if _is_disk(key)]
             self._images.drop(content, [decode(data, SimulatedDisk).content for data in disks])
 
     def write(self, storage: StorageConfig, location: str, content: str) -> None:
@@ -541,10 +565,14 @@ class SimulatedStorage(AlwaysActive):
     def _key(self, storage: StorageConfig, name: str) -> str:
         return f"{self._location(storage)}|{name}"
 
-    def _names(self, storage: StorageConfig) -> list[str]:
+    def _read_all(self, storage: StorageConfig) -> dict[str, SimulatedDisk]:
+        """Return the SR's disks by name, without those that another host deletes meanwhile."""
         prefix = self._key(storage, "")
-        names = [key.removeprefix(prefix) for key in self._disks if key.startswith(prefix)]
-        return sorted(name for name in names if name != MARKER)
+        return {
+            key.removeprefix(prefix): decode(data, SimulatedDisk)
+            for key in sorted(self._disks)
+            if key.startswith(prefix) and _is_disk(key) and (data := self._disks.get(key))
+        }
 
     def _read(self, storage: StorageConfig, name: str) -> SimulatedDisk:
         data = self._disks.get(self._key(storage, name))
@@ -560,9 +588,13 @@ class SimulatedStorage(AlwaysActive):
             raise SrBackendFailure("", "", f"{self._location(storage)} does not contain this SR")
 
     def _observation(self, storage: StorageConfig, *names: str) -> StorageObservation:
-        disks = [(name, self._read(storage, name)) for name in names]
+        return self._describe({name: self._read(storage, name) for name in names}, storage)
+
+    def _describe(
+        self, disks: Mapping[str, SimulatedDisk], storage: StorageConfig
+    ) -> StorageObservation:
         percent = int(self._disks.get(USED_PERCENT_KEY, b"0"))
-        sizes = [self._read(storage, x).size for x in self._names(storage)] if percent else []
+        sizes = [disk.size for disk in self._read_all(storage).values()] if percent else []
         return StorageObservation(
             physical_size=SR_SIZE,
             physical_utilisation=sum(size * percent // 100 for size in sizes),
@@ -574,7 +606,7 @@ class SimulatedStorage(AlwaysActive):
                     format=disk.format,
                     backing=disk.backing,
                 )
-                for name, disk in disks
+                for name, disk in disks.items()
             ),
         )
 
