@@ -95,6 +95,15 @@ class TpmGuest:
         self.guest.wait_for_output(r"(?s)lab guest: TPM 2.*tick 1 ", after=before)
         self.verify_on(host)
 
+    def migrate_and_resume(self) -> None:
+        """Migrate the guest from the second host to the first, and resume it on the second."""
+        api, hosts, vm = self.stage.api, self.stage.hosts, self.guest.vm
+        api.VM.pool_migrate(vm, hosts["host1"], {})
+        self.verify_on("host1")
+        api.VM.suspend(vm)
+        api.VM.resume_on(vm, hosts["host2"], False, False)
+        self.verify_on("host2")
+
     def stored_state(self) -> bytes:
         (vtpm,) = self.stage.api.VM.get_VTPMs(self.guest.vm)
         return base64.b64decode(self.stage.api.VTPM.get_contents(vtpm))
@@ -126,47 +135,60 @@ class TpmGuest:
         until(lambda: find() == list(directories), what="old copies are deleted", timeout_s=60.0)
 
 
-@pytest.mark.parametrize("kind", ["nfs", pytest.param("rbd", marks=lab_ceph.needs_ceph)])
-def test_a_tpm_moves_from_local_storage_and_then_follows_its_vm(
-    stage: LabPool, srs: dict[str, str], ceph: Ceph | None, kind: str
+def test_a_tpm_moves_with_the_disk_of_a_halted_vm_and_then_follows_its_vm(
+    stage: LabPool, srs: dict[str, str]
 ) -> None:
     api, tpm = stage.api, TpmGuest.create(stage, srs["local"])
     vm = tpm.guest.vm
     tpm.start_on("host1")
     tpm.wait_for_copies("vtpm")
     api.VM.hard_shutdown(vm)
-    api.VDI.pool_migrate(tpm.disk, srs[kind], {})
-    tpm.wait_for_copies(*["tpm"] * (kind == "nfs"))
+    api.VDI.pool_migrate(tpm.disk, srs["nfs"], {})
+    tpm.wait_for_copies("tpm")
 
-    # A snapshot has its own copy, and a revert restores it.
     snapshot, saved = api.VM.snapshot(vm, "before", []), tpm.stored_state()
     tpm.start_on("host2")
+    tpm.migrate_and_resume()
     api.VM.hard_shutdown(vm)
     assert tpm.stored_state() != saved
     api.VM.revert(snapshot)
     assert tpm.stored_state() == saved
-    api.VM.destroy(snapshot)
-
-    tpm.start_on("host2")
-    api.VM.pool_migrate(vm, stage.hosts["host1"], {})
-    tpm.verify_on("host1")
-    api.VM.suspend(vm)
-    api.VM.resume_on(vm, stage.hosts["host2"], False, False)
-    tpm.verify_on("host2")
-    if kind == "rbd":
-        # Any guest's QEMU could read the image.
-        assert ceph is not None
-        export = ("export", f"{POOL}/tpm-{api.VM.get_uuid(vm)}", "-")
-        image = subprocess.check_output(("rbd", "-c", ceph.directory / "ceph.conf", *export))
-        assert any(image)
-        assert not any(secret in image for secret in list(tpm.secrets)[:50])
-        api.VDI.pool_migrate(tpm.disk, srs["nfs"], {})
-        tpm.verify_on("host2")
-        tpm.wait_for_copies("tpm")
-    api.VM.hard_shutdown(vm)
-    tpm.wait_for_copies("tpm")
-    api.VM.destroy(vm)
+    for each in (snapshot, vm):
+        api.VM.destroy(each)
     until(lambda: not list(stage.disks.glob("tpm/*")), what="the TPM's state is deleted")
+
+
+@lab_ceph.needs_ceph
+def test_a_tpm_moves_into_ceph_where_it_is_encrypted_and_out_again(
+    stage: LabPool, srs: dict[str, str], ceph: Ceph
+) -> None:
+    api, tpm = stage.api, TpmGuest.create(stage, srs["local"])
+    vm, local_disk = tpm.guest.vm, tpm.disk
+    # The lab's Ceph reports no free space, so no disk can be copied into it. The state goes to the
+    # SR of the first disk when the second one moves.
+    ceph_disk = a_disk(api, srs["rbd"])
+    api.VBD.destroy(api.VM.get_VBDs(vm)[0])
+    for disk in (ceph_disk, local_disk):
+        plugged(api, vm, disk)
+    tpm.start_on("host1")
+    api.VDI.pool_migrate(local_disk, srs["nfs"], {})
+    tpm.verify_on("host1")
+    tpm.wait_for_copies()
+    api.VM.hard_shutdown(vm)
+    tpm.start_on("host2")
+    tpm.migrate_and_resume()
+
+    rbd, name = ("rbd", "--conf", str(ceph.conf), "--pool", POOL), f"tpm-{api.VM.get_uuid(vm)}"
+    image = subprocess.check_output((*rbd, "export", name, "-"))
+    assert any(image)
+    assert not any(secret in image for secret in list(tpm.secrets)[:50])
+
+    api.VM.hard_shutdown(vm)
+    api.VDI.pool_migrate(ceph_disk, srs["nfs"], {})
+    until(lambda: name.encode() not in subprocess.check_output((*rbd, "ls")), what="it is deleted")
+    tpm.start_on("host1")
+    tpm.wait_for_copies("tpm")
+    api.VM.hard_shutdown(vm)
 
 
 def test_a_tpm_moves_with_the_disk_of_a_running_vm_and_survives_a_power_cut(

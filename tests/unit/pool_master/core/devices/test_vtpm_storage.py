@@ -11,6 +11,7 @@ from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILI
 from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
 from pool_master.core.rules.capacity.placement import agile_error
 from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.storage.disk_configs import vtpm_storage
 from shared.protocol.vtpm import LOCAL_VTPM, DiscardVtpm
 from shared.xenapi.refs import HostRef, SrRef, VtpmRef, derive, derive_ref
 from tests.support.facts import (
@@ -87,6 +88,20 @@ def test_a_vm_with_a_vtpm_on_any_shared_sr_can_run_on_every_host(
     example.when_called("VTPM.create", VM, False).then_apply()
     assert [vtpm.sr_uuid for vtpm in example.pool.vtpms.values()] == [SR_UUID]
     assert example.answer("VM.get_possible_hosts", VM) == [HOST, HOST_2]
+
+
+def test_state_in_ceph_is_written_with_the_key_with_which_it_is_read() -> None:
+    ceph = an_sr(1, shared=True, type="rbd", device_config={"hosts": "10.0.0.1", "pool": "vms"})
+    vtpm = VtpmCreated(vtpm=VTPM, uuid="tpm", vm=VM, sr_uuid=SR_UUID)
+    example = given(*POOL, *ceph, *VM_WITH_DISK, vtpm)
+    example.when_called("VM.snapshot", VM, "snapshot", []).then_apply()
+    action = next_action(example)
+    host_succeeded(example, 1, disk_observation(action.specs[0].name)).then_apply()
+    (snapshot,) = (vm for vm in example.pool.vms.values() if vm.is_a_snapshot)
+    source, target = action.vtpm.source_storage, action.vtpm.target_storage
+    assert source == vtpm_storage(example.pool, example.vm(), HOST)
+    assert target == vtpm_storage(example.pool, snapshot, HOST)
+    assert len({"", source.vtpm_key, target.vtpm_key}) == 3
 
 
 def test_an_iso_library_never_holds_tpm_state() -> None:
