@@ -56,6 +56,7 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
         returns=_NEW,
         above={_VDI: _NEW},
         activates_disks=True,
+        vtpm_target="sr",
     ),
     args.Outgoing(
         ticket="secret",
@@ -155,5 +156,5 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         bootable=(True, False),
         postinstall="debian",
     ),
-    args.Relocation(vm_operation=VmOperation.MIGRATE_SEND, returns=_NEW),
+    args.Relocation(vm_operation=VmOperation.MIGRATE_SEND, returns=_NEW, vtpm_target="sr"),
 )
