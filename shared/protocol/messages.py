@@ -447,6 +447,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
             if it has been silent for minutes. Guests in between are omitted.
         iscsi_iqn: The machine's iSCSI initiator name, or "".
         lun_paths: The paths of each connected LUN, by the UUID of its SR.
+        virtualization, kernel_watchdog: See `shared.hardware.host_facts`.
     """
 
     hostname: str
@@ -477,6 +478,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     guest_agents: dict[str, bool] = field(default_factory=dict)
     iscsi_iqn: str = ""
     lun_paths: dict[str, tuple[LunPath, ...]] = field(default_factory=dict)
+    virtualization: dict[str, str] = field(default_factory=dict)
+    kernel_watchdog: dict[str, str] = field(default_factory=dict)
 
 
 ReportBody = (

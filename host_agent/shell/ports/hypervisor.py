@@ -161,6 +161,7 @@ class HostDescription:
         boot_id: an ID that changes with every boot of the machine.
         boot_time_s: the UNIX time of the last boot.
         free_interfaces: the MAC address, by name, of each interface in no bridge or bond.
+        virtualization: the map of a `Virtualization`.
     """
 
     hostname: str
@@ -178,6 +179,7 @@ class HostDescription:
     bios_strings: dict[str, str] = field(default_factory=dict)
     free_interfaces: dict[str, str] = field(default_factory=dict)
     usb_devices: tuple[UsbDevice, ...] = ()
+    virtualization: dict[str, str] = field(default_factory=dict)
 
 
 class Hypervisor(Protocol):

@@ -48,6 +48,8 @@ class HostPropertiesChanged(Event, frozen=True, kw_only=True):
     machine: MachineIdentity = MachineIdentity()
     usb_devices: tuple[UsbDevice, ...] = ()
     iscsi_iqn: str = ""
+    virtualization: StringMap = field(default_factory=dict)
+    kernel_watchdog: StringMap = field(default_factory=dict)
 
 
 class HostAgentStarted(Event, frozen=True, kw_only=True):

@@ -121,6 +121,20 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     has_watchdog: Annotated[
         bool, runtime("vmpool extension: a watchdog process kills the guests if the agent hangs")
     ] = True
+    kernel_watchdog: Annotated[
+        StringMap,
+        runtime(
+            "vmpool extension: the kernel watchdog's `state` (hardware, softdog, systemd, "
+            "unavailable, ha_off, disabled or shared_machine), `device`, `driver` and `detail`"
+        ),
+    ] = NO_ENTRIES
+    virtualization: Annotated[
+        StringMap,
+        runtime(
+            "vmpool extension: the `accelerator` of new guests (kvm or tcg) with its `reason` and "
+            "`detail`, and their `confinement` (apparmor, selinux or none)"
+        ),
+    ] = NO_ENTRIES
     software_version: Annotated[StringMap, constructor("version strings")] = NO_ENTRIES
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     capabilities: Annotated[tuple[str, ...], constructor("the capabilities of the hypervisor")] = ()
