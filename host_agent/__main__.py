@@ -57,13 +57,25 @@ from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignAuthorities
 from host_agent.shell.incoming_migration.proxy import LIBVIRT_TLS_PORT, MigrationProxy
 from host_agent.shell.lease.cloned_host import report_clone
+from host_agent.shell.lease.kernel_watchdog import (
+    DeviceSearch,
+    DeviceSelector,
+    describe_configured,
+    owns_machine,
+)
 from host_agent.shell.lease.peers import TcpPeers
 from host_agent.shell.lease.storage_heartbeat import (
     DirectoryHeartbeatStore,
     HeartbeatStore,
     VolumeHeartbeatStore,
 )
-from host_agent.shell.lease.watchdog_pipe import HardwareWatchdog, NoWatchdog, PipeWatchdog, Targets
+from host_agent.shell.lease.watchdog_pipe import (
+    NO_DEVICE,
+    HardwareWatchdog,
+    NoWatchdog,
+    PipeWatchdog,
+    Targets,
+)
 from host_agent.shell.machine import (
     CLONE_ADVICE,
     CLONE_ERROR,
@@ -79,9 +91,11 @@ from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
+from host_agent.shell.reports.host_facts import publish_facts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import serving_requests
 from host_agent.shell.transfers.nbd_exports import nbd_exports
+from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.messaging.login import nats_credentials
 from shared.messaging.nats_bus import NatsBus, connect
 from shared.messaging.topics import Topics
@@ -106,7 +120,6 @@ CONNECT_TIMEOUT_S: Final = 30.0
 AUTO: Final = "auto"
 JOURNAL: Final = "journal.sqlite"
 INSTALLED_DATA_DIR: Final = Path("/var/lib/vmpool/agent")
-WATCHDOG_DEVICE: Final = Path("/dev/watchdog")
 GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images, shared_mounts)
 
 log = structlog.get_logger(__name__)
@@ -152,22 +165,18 @@ def with_identity(config: AgentConfig) -> AgentConfig:
     return replace(config, host_uuid=host_uuid, address=config.address or host_name())
 
 
-def hardware_watchdog_of(
-    config: AgentConfig, default_device: Path = WATCHDOG_DEVICE
-) -> HardwareWatchdog | None:
-    """Return the hardware watchdog to use, or None if there is none.
+def kernel_watchdog_of(config: AgentConfig) -> DeviceSelector | KernelWatchdog:
+    """Return the selector of the host's kernel watchdog, or else the fixed fact to report.
 
-    "auto" selects `default_device` if it exists and the hypervisor is QEMU. Only an explicitly
-    configured device is marked as required.
+    Only an installed agent with QEMU guests and a machine of its own selects a device. Any other
+    agent would reset a machine that it shares.
     """
-    device, is_auto = config.watchdog_device, config.watchdog_device == AUTO
-    if is_auto:
-        # Simulated guests do not justify resetting the machine.
-        is_wanted = config.hypervisor_uri.startswith(QEMU) and default_device.exists()
-        device = str(default_device) if is_wanted else ""
-    if not device:
-        return None
-    return HardwareWatchdog(device=device, timeout_s=TIMEOUT_S_MIN, is_required=not is_auto)
+    if config.watchdog_device != AUTO:
+        return describe_configured(config.watchdog_device) if config.watchdog_device else NO_DEVICE
+    is_installed = Path(config.data_dir) == INSTALLED_DATA_DIR
+    if is_installed and config.hypervisor_uri.startswith(QEMU) and owns_machine():
+        return DeviceSelector(DeviceSearch().run)
+    return KernelWatchdog(state=WatchdogState.SHARED_MACHINE)
 
 
 def heartbeat_store_of(config: AgentConfig) -> HeartbeatStore | None:
@@ -193,7 +202,10 @@ def watchdog_of(
     directory = Path(config.data_dir)
     if targets is None or not config.watchdog_enabled:
         return NoWatchdog(directory)
-    return PipeWatchdog(directory, targets, hardware=hardware_watchdog_of(config))
+    hardware = None
+    if config.watchdog_device not in ("", AUTO):
+        hardware = HardwareWatchdog(device=config.watchdog_device, timeout_s=TIMEOUT_S_MIN)
+    return PipeWatchdog(directory, targets, hardware=hardware, devices=kernel_watchdog_of(config))
 
 
 @asynccontextmanager
@@ -352,7 +364,17 @@ async def _serve_requests(
                 *([backends.frame_filter.synchronize] if backends.frame_filter else ()),
             ),
         ):
-            yield [collector.run, logs.trim_periodically]
+            yield [collector.run, logs.trim_periodically, _facts_loop(config, backends, agent)]
+
+
+def _facts_loop(config: AgentConfig, backends: Backends, agent: Agent) -> Loop:
+    return partial(
+        publish_facts,
+        Path(config.data_dir),
+        virtualization=backends.virtualization,
+        kernel_watchdog=agent.lease.kernel_watchdog,
+        on_change=agent.request_inventory,
+    )
 
 
 @contextlib.contextmanager

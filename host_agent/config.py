@@ -181,8 +181,9 @@ class AgentConfig:
     )
     watchdog_device: str = setting(
         "auto",
-        "hardware watchdog that resets the machine if its guests cannot otherwise be stopped in "
-        "time; empty: none; auto: /dev/watchdog, if it is usable and the hypervisor is QEMU. It "
+        "kernel watchdog that resets the machine if its guests cannot otherwise be stopped in "
+        "time; empty: none; auto: the hardware's, or else softdog, while HA is on and only on a "
+        "machine where systemd runs the agent outside a container; a path: always that device. It "
         "resets a machine that stalls for longer than the HA timeout plus 9 s, or the device's "
         "own maximum",
     )

@@ -26,13 +26,11 @@ from deploy.lab.host_files import clear_volatile_state, write_host_files
 from deploy.lab.network import LabNetwork
 from deploy.lab.preflight import LabFailed, LabUnavailable, lab_unavailable_reason, require_root
 from deploy.lab.processes import command_of, kill_all, processes_in, signal_all, wait_until
-from host_agent.shell.qemu.accelerator import probe_accelerator
 
 HOSTS_MAX: Final = 64
 
 _HOLDER: Final = Path(__file__).with_name("holder.sh")
 _REAPER: Final = Path(__file__).with_name("reaper.py")
-_KVM: Final = Path("/dev/kvm")
 _STATE_FILE: Final = "lab.json"
 # Each host mounts its own directories over these paths, which would hide a data directory there.
 _HIDDEN_PATHS: Final = (
@@ -56,24 +54,9 @@ _RESPONSE_TIMEOUT_S: Final = 5.0
 def default_cache() -> Path:
     """Return the cache directory that all labs of this user share.
 
-    It contains the guest's kernel, QEMU's capabilities, and the result of the KVM probe.
+    It contains the guest's kernel and QEMU's capabilities.
     """
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "vmpool-lab"
-
-
-def lab_accelerator() -> str:
-    """Return the accelerator for a lab's guests: "kvm" or "tcg".
-
-    The result of the probe is cached until the KVM module is reloaded, so hosts need not repeat it.
-    """
-    if not _KVM.exists():
-        return "tcg"
-    cache_file = default_cache() / f"accelerator-{_KVM.stat().st_ctime_ns}"
-    if not (cache_file.exists() and cache_file.read_text()):
-        accelerator = probe_accelerator()
-        cache_file.parent.mkdir(parents=True, exist_ok=True)
-        cache_file.write_text(accelerator)
-    return cache_file.read_text()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

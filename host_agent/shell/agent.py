@@ -174,7 +174,7 @@ class Agent:
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage, hypervisor.cleanups)
         self._runner, self._coordinator = self._create_command_runner(storage), coordinator
-        self._lun_watch = LunWatch(luns, self._request_inventory) if luns else None
+        self._lun_watch = LunWatch(luns, self.request_inventory) if luns else None
 
     async def run(self, *extra_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the agent until `stop` is called or a fatal error occurs.
@@ -260,7 +260,7 @@ class Agent:
         Call this when storage has become available since the start, so that the pool plugs its SRs.
         """
         self._is_first_inventory = True
-        self._request_inventory()
+        self.request_inventory()
 
     def stop(self) -> None:
         """Make `run` return. Guests keep running, and the next agent resumes open commands."""
@@ -299,7 +299,7 @@ class Agent:
         if files is None:
             return []
         incoming = partial(self._incoming_disks.run, self._storage, report)
-        mtus = partial(watch_mtus, self._request_inventory)
+        mtus = partial(watch_mtus, self.request_inventory)
         return [partial(watch_usage, files.images, report), incoming, mtus]
 
     async def _prepare_to_exit(self) -> None:
@@ -417,7 +417,7 @@ class Agent:
             transfers=self.transfers,
             libraries=self._libraries,
             shares=self.shares,
-            request_inventory=self._request_inventory,
+            request_inventory=self.request_inventory,
             stop_machine=self._stop_machine,
             volumes=self._volumes,
             foreign_cas=self.foreign,
@@ -555,7 +555,7 @@ class Agent:
                 log.warning("hypervisor.events_interrupted", why=str(error))
             await anyio.sleep(HYPERVISOR_RETRY_DELAY_S)
             await self._open_hypervisor()
-            self._request_inventory()
+            self.request_inventory()
 
     async def _report_firmware_state(self, vm_uuid: str, incarnation: int) -> None:
         """Report the VM's UEFI variables and RTC offset, if it has any.
@@ -627,12 +627,13 @@ class Agent:
         is_requested = isinstance(reply, LeaseGranted) and reply.wants_inventory
         if was_unreachable or is_requested or reply.term > self._inventory_term:
             self._inventory_term = max(reply.term, self._inventory_term)
-            self._request_inventory()
+            self.request_inventory()
             if self._coordinator is not None:
                 self._coordinator.wake()
         self._last_reply_at = now
 
-    def _request_inventory(self) -> None:
+    def request_inventory(self) -> None:
+        """Schedule an inventory, because something that it describes has changed."""
         self._is_inventory_due = True
         self._inventory_requested.notify()
 
@@ -685,6 +686,7 @@ class Agent:
         epoch = self.lease.host_epoch()
         identity = {"term": term, "host_epoch": epoch, "machine": self._machine}
         agents = self._guests.guest_agents(inventory.domains)
-        await self._reporter.report(structs.replace(inventory, guest_agents=agents, **identity))
+        facts = {"guest_agents": agents, "kernel_watchdog": self.lease.kernel_watchdog().to_map()}
+        await self._reporter.report(structs.replace(inventory, **facts, **identity))
         self._is_first_inventory = False
         return True

@@ -51,6 +51,7 @@ from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from host_agent.shell.storage.probe import probe_storage
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.storage.without_nfs import NoNfsMounts, probe_without_nfs
+from shared.hardware.host_facts import Virtualization
 from shared.process.config import ConfigError
 from shared.process.extras import LIBVIRT_PYTHON
 from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
@@ -88,6 +89,7 @@ class Backends:
     ) = None
     # None if the host is simulated.
     query_qemu: Callable[[], Awaitable[QemuHost]] | None = None
+    virtualization: Callable[[], Virtualization] = Virtualization
     # Stops or reboots the host.
     power: Power = Power()
     # Loops that run for as long as the agent does.
@@ -150,12 +152,14 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
             vtpm_volumes.start,
             hypervisor.vtpms.run,
             hypervisor.quiescer.run,
+            hypervisor.review_accelerator,
             *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
         ),
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(hypervisor, console_log_path).check,
         query_qemu=hypervisor.query_qemu,
+        virtualization=lambda: hypervisor.virtualization,
     )
 
 

@@ -164,7 +164,7 @@ HOST_WITHOUT_KVM: Final = _HOSTS.condition(
     "HOST_WITHOUT_KVM",
     WARNING,
     "A host emulates its guests' CPUs in software.",
-    remedy="Enable virtualization in its firmware.",
+    remedy="`vmpool host show` gives the cause, which is usually a setting of the firmware.",
     until="the host has KVM",
     link=Link.HOST_SYSTEM,
 )

@@ -89,6 +89,11 @@ class Virtualization:
         )
 
     @property
+    def lacks_kvm(self) -> bool:
+        """Whether the host emulates because KVM does not work, and not by configuration."""
+        return self.accelerator == TCG and self.reason is not AcceleratorReason.CONFIGURED
+
+    @property
     def cause(self) -> str:
         """The reason as a clause; "" if KVM is verified or the reason is unknown."""
         return _with_detail(_ACCELERATOR_CAUSES.get(self.reason, ""), self.detail)

@@ -12,14 +12,27 @@ PR_SET_PDEATHSIG: Final = 1
 _libc = ctypes.CDLL(None)
 
 
+class UnfinishedProgram(subprocess.CompletedProcess[str]):
+    """The result of a program that could not be started, or was killed after its timeout.
+
+    Such a result says nothing about what the program was asked. `partial_stderr` is the error
+    output until the timeout.
+    """
+
+    def __init__(self, argv: Argv, error: OSError | subprocess.TimeoutExpired) -> None:
+        super().__init__(argv, 1, "", str(error))
+        written = error.stderr if isinstance(error, subprocess.TimeoutExpired) else None
+        self.partial_stderr = (written or b"").decode(errors="replace")
+
+
 def run_program(
     argv: Argv, *, timeout_s: float, **options: Any
 ) -> subprocess.CompletedProcess[str]:
     """Run a program, and return its exit code and captured text output.
 
     If the program cannot be started or is killed after `timeout_s`, no exception is raised: the
-    result has exit code 1 and the reason in `stderr`. `options` are passed to `spawn`, except
-    for `input`, which is the text for the standard input.
+    result is an `UnfinishedProgram`, with exit code 1 and the reason in `stderr`. `options` are
+    passed to `spawn`, except for `input`, which is the text for the standard input.
     """
     text, pipe = options.pop("input", None), subprocess.PIPE
     if text is not None:
@@ -32,7 +45,7 @@ def run_program(
                 process.kill()
         return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
     except (OSError, subprocess.TimeoutExpired) as error:
-        return subprocess.CompletedProcess(argv, 1, "", str(error))
+        return UnfinishedProgram(argv, error)
 
 
 def program_output(argv: Argv, *, timeout_s: float, **options: Any) -> str:

@@ -6,7 +6,7 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from host_agent.shell.qemu.accelerator import can_run_guest
+from host_agent.shell.qemu.accelerator import PROBE_TIMEOUT_S, boot_probe_guest
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.hotplug import ADDRESS_BITS
 from shared.protocol.messages import (
@@ -405,5 +405,5 @@ def test_an_accelerator_counts_only_where_a_guest_ran_under_it() -> None:
     if shutil.which("qemu-system-x86_64") is None:
         pytest.skip("there is no qemu-system-x86_64")
 
-    assert can_run_guest("tcg")
-    assert not can_run_guest("no-such-accelerator")
+    assert boot_probe_guest("tcg", PROBE_TIMEOUT_S).has_booted
+    assert boot_probe_guest("no-such-accelerator", PROBE_TIMEOUT_S).has_failed

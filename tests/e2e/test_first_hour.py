@@ -245,6 +245,8 @@ def test_a_vm_is_protected_and_the_effect_of_a_failure_is_predicted(pool: Runnin
     shown = vmpool(pool, "ha", "plan", "--kill", "host1").stdout
     assert "beyond the failover plan (best-effort): batch" in shown
     assert "Not restarted (unprotected): scratch" in shown
+    assert plan["kernel_watchdogs"]["host1"] == {"state": "disabled"}
+    assert "Kernel watchdog of host1, host2" in shown
     assert json_output(pool, "vm", "show", "db")["power_state"] == "Running"
     assert "The pool tolerates 1 host failure (" in vmpool(pool, "ha", "plan").stdout
 

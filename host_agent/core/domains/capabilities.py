@@ -1,10 +1,11 @@
-"""Reads the host's CPU, its guests' CPU and its machine types from libvirt's capabilities XML."""
+"""Reads the CPUs, the machine types and the security model from libvirt's capabilities XML."""
 
 from typing import Final
 from xml.etree.ElementTree import Element, tostring
 
 import defusedxml.ElementTree
 
+from shared.hardware.host_facts import UNCONFINED
 from shared.hardware.machine_types import format_ranges
 from shared.protocol.hotplug import ADDRESS_BITS
 from shared.xenapi.virtual_hardware import CPU_FEATURES, CPU_MISSING_FEATURES, CPU_MODEL
@@ -39,6 +40,15 @@ def read_machine_types(capabilities: str) -> str:
         "guest/arch[@name='x86_64']/machine"
     )
     return format_ranges(machine.text or "" for machine in machines)
+
+
+def read_security_model(capabilities: str) -> str:
+    """Return the model that confines guests, from libvirt's host capabilities XML, or UNCONFINED.
+
+    The model "dac" only selects QEMU's user, which all guests share.
+    """
+    models = defusedxml.ElementTree.fromstring(capabilities).iterfind("host/secmodel/model")
+    return next((x.text for x in models if x.text and x.text not in ("dac", "none")), UNCONFINED)
 
 
 def host_model(capabilities: str) -> str:

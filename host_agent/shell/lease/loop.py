@@ -50,6 +50,7 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.watchdog import FencingOptions, Watchdog
+from shared.hardware.host_facts import KernelWatchdog
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.fencing_exemptions import ALL_VMS
@@ -246,6 +247,10 @@ class LeaseKeeper:
         self.fencing.is_freezing_enabled = False
         await self._update_watchdog()
         await self.fencing.kill_frozen_guests()
+
+    def kernel_watchdog(self) -> KernelWatchdog:
+        """Return the device that resets the machine if the guests do not stop, or why none does."""
+        return self._watchdog.kernel_watchdog()
 
     def host_epoch(self) -> int:
         """Return the newest grant's host epoch, which counts how often the host was declared dead.

@@ -16,6 +16,7 @@ line:
   are not processes.
 - `launcher_pid_file`: the PID file of the daemon that starts guests.
 - `device_timeout_s`: the timeout of the hardware watchdog, which follows the pool's HA timeout.
+- `device`: the device in use, for the next agent. This process gets its device as an argument.
 
 Safety (ADR 96):
 
@@ -278,7 +279,7 @@ class Watchdog:
 
     def kill(self, guest: Guest) -> None:
         """Send SIGKILL to a guest. A frozen process does not run first."""
-        guest.send_signal(signal.SIGKILL)
+        guest.kill()
         self.log_action(guest, "killing")
 
     def log_action(self, guest: Guest, verb: str) -> None:

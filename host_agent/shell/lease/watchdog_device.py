@@ -1,8 +1,9 @@
 """The hardware watchdog, which resets the machine when it has not been fed for its timeout.
 
 The device is fed only while the reset would still come before the guests must have stopped, or
-while no guest runs. Frozen guests count as stopped. Only one process can open the device. It stays
-armed when that process is killed, which is how a watchdog process hands it to its successor.
+while no guest runs. Frozen and killed guests count as stopped. Only one process can open the device.
+It stays armed when that process is killed, which is how a watchdog process hands it to its
+successor.
 """
 
 import contextlib

@@ -71,6 +71,11 @@ class Guest(Process):
         self.threads: list[int] = []
         self.observation = UNOBSERVED
         self.last_action = ("", 0.0)
+        self.is_killed = False
+
+    def kill(self) -> None:
+        """Send SIGKILL, after which the guest executes nothing, however long its exit takes."""
+        self.is_killed |= self.send_signal(signal.SIGKILL)
 
     def freeze(self) -> bool:
         """Stop the process and each of its known threads; return whether that succeeded."""
@@ -160,9 +165,12 @@ class GuestTracker:
         return selection == self._selection and time.monotonic() - started_at <= SCAN_AGE_S_MAX
 
     def are_all_stopped(self) -> bool:
-        """Return whether all targets are known to be frozen or gone."""
+        """Return whether all targets are known to be frozen, killed or gone.
+
+        A guest with much memory takes many seconds to exit, which is no reason for a reset.
+        """
         return self.are_all_known() and all(
-            guest.was_frozen_within(SCAN_AGE_S_MAX) or guest.has_exited()
+            guest.was_frozen_within(SCAN_AGE_S_MAX) or guest.is_killed or guest.has_exited()
             for guest in self.targets()
         )
 

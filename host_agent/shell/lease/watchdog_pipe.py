@@ -4,6 +4,9 @@ Only `start` waits for the watchdog, so a slow watchdog never delays a lease ren
 that stops acknowledging orders, or has exited, gets a successor. The agent never kills a watchdog:
 the successor does that once it enforces the deadline. Until then both receive every order, so
 neither acts on an outdated one.
+
+A watchdog process keeps one kernel watchdog for its lifetime. The device is therefore armed, changed
+and disarmed by starting a successor, too.
 """
 
 import contextlib
@@ -25,6 +28,7 @@ import anyio
 import structlog
 
 from host_agent.shell.lease import watchdog as watchdog_program
+from host_agent.shell.lease.kernel_watchdog import DeviceSelector
 from host_agent.shell.lease.watchdog import PREDECESSORS_VARIABLE, STAND_DOWN
 from host_agent.shell.lease.watchdog_guests import Process
 from host_agent.shell.lease.watchdog_takeover import (
@@ -35,8 +39,10 @@ from host_agent.shell.lease.watchdog_takeover import (
     saved_order,
 )
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
+from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.process.launcher_client import spawn
-from shared.protocol.fencing_exemptions import UnboundGuests
+from shared.protocol.fencing_exemptions import ALL_VMS, NONE_UNBOUND, UnboundGuests
+from shared.settings.ha_timeout import TIMEOUT_S_MIN
 
 ACK_TIMEOUT_S: Final = 3.0
 START_TIMEOUT_S: Final = 30.0
@@ -44,10 +50,14 @@ START_POLL_INTERVAL_S: Final = 0.01
 # Without the state file, the agent starts with a deadline of one lease time.
 STATE_FILE_TIMEOUT_S: Final = 5.0
 REPLACE_INTERVAL_S: Final = 1.0
+# The first leases of a new host exempt no guest, even if high availability is off.
+ARM_DELAY_S: Final = 3.0
 PROCESSES_MAX: Final = 8
 # The pipe must be large, because an order lists every spared guest. Linux allows only root to
 # exceed this size.
 ORDERS_BYTES_MAX: Final = 1 << 20
+
+NO_DEVICE: Final = KernelWatchdog(state=WatchdogState.DISABLED)
 
 T = TypeVar("T")
 
@@ -109,6 +119,7 @@ class _Child:
         """Begin to start the process, which must send each of `predecessors` the given signal."""
         # None until the process has started.
         self.pid: int | None = None
+        self.device = "".join(arguments[1:2])
         self._has_exited = False
         self.is_ready, self.refusal, self.unanswered_orders = False, "", 0
         self.inherited_deadline: float | None = None
@@ -232,7 +243,13 @@ def _run_in_thread(call: Callable[[], None], *, closes: contextlib.ExitStack) ->
 
 
 class PipeWatchdog:
-    """A watchdog in its own process, which outlives the agent."""
+    """A watchdog in its own process, which outlives the agent.
+
+    Args:
+        hardware: a device that is always used.
+        devices: selects a device instead, which is used while high availability is on. Or the
+            kernel watchdog to report: `hardware`, or the reason for having none.
+    """
 
     is_enabled = True
 
@@ -242,10 +259,15 @@ class PipeWatchdog:
         targets: Callable[[UnboundGuests], Targets],
         *,
         hardware: HardwareWatchdog | None = None,
+        devices: DeviceSelector | KernelWatchdog = NO_DEVICE,
     ) -> None:
         self._directory = directory
         self._targets = targets
-        self._hardware = hardware
+        self._hardware, self._devices = hardware, devices
+        # A device that has been in use is still armed, so it is not abandoned if it fails to open.
+        self._may_be_armed = False
+        # Since when high availability is on; infinity if it is off, and None if that is unknown.
+        self._ha_since: float | None = None
         self._memory: OrderMemory | None = None
         # The watchdogs of earlier agents, and this agent's own with the newest last.
         self._predecessors: list[RunningWatchdog] = []
@@ -276,6 +298,9 @@ class PipeWatchdog:
                 deadline is still enforced.
         """
         self._predecessors, order = await self._find_predecessors()
+        if isinstance(self._devices, DeviceSelector):
+            self._use_device(order.get("device", "") if order else "")
+            self._may_be_armed = self._hardware is not None
         child = self._spawn(json.dumps(order).encode() + b"\n" if order else b"")
         while child.is_responsive() and not child.is_ready:  # noqa: ASYNC110 - a plain pipe
             await anyio.sleep(START_POLL_INTERVAL_S)
@@ -286,14 +311,21 @@ class PipeWatchdog:
         return child.inherited_deadline
 
     async def set_deadline(self, deadline: float, options: FencingOptions = KILL_ALL) -> None:
-        """Send a deadline (infinity for never), and start a successor if the process is unusable."""
+        """Send a deadline (infinity for never), and start a successor if the process is unusable.
+
+        A successor is also started if the kernel watchdog has to change.
+        """
+        newest = self._newest_if_usable()
+        self._select_device(newest, options.unbound)
         order = self._encode_order(deadline, options)
         self._remember(order)
-        newest = self._newest_if_usable()
         for child in self._children:
             child.send(order)
         if newest is None and time.monotonic() >= self._replace_at:
             self._replace(order)
+        elif newest is not None and newest.device != self._device:
+            log.info("watchdog.device_changed", previous=newest.device, device=self._device)
+            self._try_spawn(order)
 
     def is_up_to_date(self) -> bool:
         """Return whether a watchdog runs, and all that may still act have acknowledged all orders."""
@@ -306,6 +338,24 @@ class PipeWatchdog:
         is_starting = bool(self._usable_children())
         return self._replacements > (1 if is_starting else 0)
 
+    def kernel_watchdog(self) -> KernelWatchdog:
+        """Return the device that the process has confirmed to feed, or why there is none."""
+        newest, devices = self._newest_if_usable(), self._devices
+        if newest is None or not newest.is_ready:
+            return KernelWatchdog()
+        if newest.refusal:
+            detail = f"{newest.device}: {newest.refusal}"
+            return KernelWatchdog(state=WatchdogState.UNAVAILABLE, detail=detail)
+        if isinstance(devices, KernelWatchdog):
+            return devices
+        if devices.choice is not None and devices.choice.device == newest.device:
+            return devices.choice
+        if self._ha_since == math.inf and not newest.device:
+            return KernelWatchdog(state=WatchdogState.HA_OFF)
+        is_missing = devices.error and not newest.device
+        state = WatchdogState.UNAVAILABLE if is_missing else WatchdogState.UNKNOWN
+        return KernelWatchdog(state=state, detail=devices.error)
+
     async def close(self) -> None:
         """Disconnect; the process keeps its last deadline."""
         while self._children:
@@ -313,6 +363,38 @@ class PipeWatchdog:
         if self._memory is not None:
             self._memory.close()
         self._memory, self._predecessors = None, []
+
+    @property
+    def _device(self) -> str:
+        return self._hardware.device if self._hardware else ""
+
+    def _use_device(self, device: str) -> None:
+        if device != self._device:
+            wanted = HardwareWatchdog(device=device, timeout_s=TIMEOUT_S_MIN, is_required=False)
+            self._hardware, self._may_be_armed = wanted if device else None, False
+
+    def _select_device(self, newest: _Child | None, unbound: UnboundGuests) -> None:
+        """Decide which device to use from now on, according to the leader's last grant."""
+        selector, now = self._devices, time.monotonic()
+        if not isinstance(selector, DeviceSelector) or unbound.version == NONE_UNBOUND.version:
+            return
+        is_ha_off = ALL_VMS in unbound.vms
+        self._ha_since = math.inf if is_ha_off else min(self._ha_since or now, now)
+        if is_ha_off:
+            selector.reset()
+        elif self._device or now >= self._ha_since + ARM_DELAY_S:
+            selector.poll()
+        # Only a working process can disarm its device, and no takeover may be in progress.
+        if newest is None or not newest.is_ready or len(self._children) > 1:
+            return
+        if newest.device == self._device != "":
+            self._may_be_armed |= not newest.refusal
+            if not self._may_be_armed:
+                selector.refuse(newest.device, newest.refusal)
+        if is_ha_off:
+            self._use_device("")
+        elif selector.choice is not None:
+            self._use_device(selector.choice.device)
 
     async def _find_predecessors(self) -> tuple[list[RunningWatchdog], dict[str, Any] | None]:
         running = await _read_in_thread(partial(find_watchdogs, self._directory))
@@ -345,6 +427,9 @@ class PipeWatchdog:
         self._replace_at = time.monotonic() + REPLACE_INTERVAL_S
         pids = [child.pid for child in self._children]
         log.error("watchdog.replaced", pids=pids, attempt=self._replacements)
+        self._try_spawn(order)
+
+    def _try_spawn(self, order: bytes) -> None:
         try:
             self._spawn(order)
         except OSError as error:
@@ -370,15 +455,18 @@ class PipeWatchdog:
             if older.pid is None:
                 # Its successor could not terminate it.
                 raise WatchdogError("the start of the previous watchdog process has not finished")
-            signals[Process(os.pidfd_open(older.pid))] = signal.SIGKILL
+            signals[Process(os.pidfd_open(older.pid))] = self._signal_for(older.device)
         for previous in self._predecessors:
-            # SIGKILL leaves a device armed, which resets the machine unless the successor feeds it.
-            must_disarm = previous.device not in ("", *device[:1])
-            signals[previous.process] = STAND_DOWN if must_disarm else signal.SIGKILL
+            signals[previous.process] = self._signal_for(previous.device)
         arguments = [str(self._directory), *device]
         child = _Child(arguments, order, memory=self._remember(order), predecessors=signals)
         self._children.append(child)
         return child
+
+    def _signal_for(self, device: str) -> int:
+        """Return the signal that terminates a previous watchdog process with this device."""
+        # SIGKILL leaves a device armed, which resets the machine unless the successor feeds it.
+        return signal.SIGKILL if device in ("", self._device) else STAND_DOWN
 
     def _encode_order(self, deadline: float, options: FencingOptions) -> bytes:
         order = {
@@ -386,6 +474,7 @@ class PipeWatchdog:
             "kill_at": None if math.isinf(options.kill_at) else options.kill_at,
             "last_s": options.last_s,
             "device_timeout_s": options.device_timeout_s,
+            "device": self._device,
             **asdict(self._targets(options.unbound)),
         }
         return json.dumps(order).encode() + b"\n"
@@ -428,6 +517,10 @@ class NoWatchdog:
     def has_failed(self) -> bool:
         """Return False."""
         return False
+
+    def kernel_watchdog(self) -> KernelWatchdog:
+        """Return that there is none."""
+        return NO_DEVICE
 
     async def close(self) -> None:
         """Do nothing."""

@@ -21,6 +21,7 @@ from host_agent.core.domains.capabilities import (
     read_guest_cpu,
     read_host_cpu,
     read_machine_types,
+    read_security_model,
 )
 from host_agent.core.domains.errors import NO_DOMAIN, Operation, translate_error
 from host_agent.core.domains.hotplug import memory_size
@@ -124,7 +125,9 @@ class LibvirtConnection:
             # Read only once, because the current CPU frequency changes constantly.
             _, _, _, speed_mhz, nodes, sockets, *_ = self._connection.getInfo()
             counts = {"speed": str(speed_mhz), "socket_count": str(nodes * sockets)}
-            self._cpu = {**counts, **read_host_cpu(self._connection.getCapabilities())}
+            capabilities = self._connection.getCapabilities()
+            self._cpu = {**counts, **read_host_cpu(capabilities)}
+            self.security_model = read_security_model(capabilities)
             self._guest_cpu = self._read_guest_cpu()
             self._register_callbacks()
         # Not every driver supports network filters. A guest that needs a missing filter fails to
@@ -139,6 +142,10 @@ class LibvirtConnection:
             return self._connections.for_current_thread()
         except libvirt.libvirtError as error:
             raise HypervisorUnavailable(str(error)) from error
+
+    def refresh_guest_cpu(self) -> None:
+        """Read the CPU for KVM guests again, because KVM has become available."""
+        self._guest_cpu = self._read_guest_cpu()
 
     def _read_guest_cpu(self) -> dict[str, str]:
         """Return the CPU model, features and enlightenments for KVM guests, or {} if unknown.

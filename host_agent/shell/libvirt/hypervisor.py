@@ -26,6 +26,8 @@ from signal import SIGCONT, SIGKILL
 from threading import Thread
 from typing import Any, Final, TypeVar
 
+import anyio
+
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.core.domains.state import DomainStatus
 from host_agent.core.domains.topology_features import QemuHost
@@ -77,7 +79,12 @@ from host_agent.shell.ports.hypervisor import (
     UseOverlays,
 )
 from host_agent.shell.ports.storage import CommandControl
-from host_agent.shell.qemu.accelerator import probe_accelerator
+from host_agent.shell.qemu.accelerator import (
+    FIRST_PROBE_TIMEOUT_S,
+    PROBE_TIMEOUT_S,
+    PROVISIONAL_REASONS,
+    select_accelerator,
+)
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
@@ -88,6 +95,7 @@ from host_agent.shell.qemu.processes import (
     kill_guests,
     signal_frozen_guests,
 )
+from shared.hardware.host_facts import AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
@@ -121,6 +129,8 @@ T = TypeVar("T")
 
 _RECONNECT_DELAY_S_MIN: Final = 0.1
 _RECONNECT_DELAY_S_MAX: Final = 2.0
+_PROBE_DELAY_S_MIN: Final = 5.0
+_PROBE_DELAY_S_MAX: Final = 600.0
 _POLL_INTERVAL_S: Final = 2.0
 _PROGRESS_INTERVAL_S: Final = 0.5
 _CLOSE_TIMEOUT_S: Final = 5.0
@@ -128,6 +138,11 @@ _SLOW_CHECK_S: Final = 1.0
 _LATE_EVENT_DELAY_S: Final = 0.3
 # Guests that libvirt has not stopped in this time are killed by signal.
 _KILL_GRACE_PERIOD_S: Final = 1.0
+
+
+async def _probe_accelerator(timeout_s: float) -> Virtualization:
+    # The agent's exit would wait for a thread of asyncio's executor.
+    return await anyio.to_thread.run_sync(select_accelerator, timeout_s, abandon_on_cancel=True)
 
 
 class LibvirtHypervisor:
@@ -150,6 +165,7 @@ class LibvirtHypervisor:
         self._connection: LibvirtConnection | None = None
         self._connect_lock = asyncio.Lock()
         self._emulation = DomainEmulation(driver="")
+        self.virtualization = Virtualization()
         self.console_logs = ConsoleLogs(settings.console_directory)
         self.vtpms = create_local_vtpms(settings, self.cleanups)
         # Self-fencing must not wait for a thread behind calls that hang on libvirt or on storage.
@@ -171,18 +187,46 @@ class LibvirtHypervisor:
             await asyncio.to_thread(prepare_embedded, root)
             socket_directory = str(root / SOCKET_DIRECTORY)
         driver = await self._call(lambda libvirt: libvirt.driver)
-        accelerator = self._settings.accelerator
-        if driver == "qemu" and not accelerator:
-            accelerator = await asyncio.to_thread(probe_accelerator)
+        if driver == "qemu":
+            await self._select_virtualization()
         self._emulation = DomainEmulation(
             driver=driver,
-            accelerator=accelerator or "none",
+            accelerator=self.virtualization.accelerator or self._settings.accelerator or "none",
             console_directory=self._settings.console_directory,
             socket_directory=socket_directory,
             has_vnc=self._settings.has_vnc,
             cgroup=cgroup_version(),
         )
         self._tracker.reset(await self.inventory())
+
+    async def _select_virtualization(self) -> None:
+        """Read the confinement, and select the accelerator unless an earlier connection has."""
+        confinement = await self._call(lambda libvirt: libvirt.security_model)
+        selected = self.virtualization
+        if configured := self._settings.accelerator:
+            selected = Virtualization(accelerator=configured, reason=AcceleratorReason.CONFIGURED)
+        elif not selected.accelerator:
+            selected = await _probe_accelerator(FIRST_PROBE_TIMEOUT_S)
+        self.virtualization = replace(selected, confinement=confinement)
+
+    async def review_accelerator(self) -> None:
+        """Repeat the selection of the accelerator for as long as its result is provisional.
+
+        A change applies to the guests that start afterwards. Running and suspended guests keep
+        their accelerator, which is part of their domain's definition.
+        """
+        backoff = Backoff(initial_s=_PROBE_DELAY_S_MIN, max_s=_PROBE_DELAY_S_MAX)
+        while self.virtualization.reason in PROVISIONAL_REASONS:
+            await asyncio.sleep(backoff.next_delay_s())
+            selected = await _probe_accelerator(PROBE_TIMEOUT_S)
+            if selected.accelerator != self.virtualization.accelerator:
+                # An inconclusive probe does not overrule the failure of an earlier one.
+                reasons = (self.virtualization.reason, selected.reason)
+                if reasons == (AcceleratorReason.PROBE_FAILED, AcceleratorReason.UNVERIFIED):
+                    continue
+                await self._call(LibvirtConnection.refresh_guest_cpu)
+            self.virtualization = replace(selected, confinement=self.virtualization.confinement)
+            self._emulation = replace(self._emulation, accelerator=selected.accelerator)
 
     async def close(self) -> None:
         """Disconnect; guests keep running."""
@@ -198,17 +242,18 @@ class LibvirtHypervisor:
         """
         facts = await self._call(LibvirtConnection.facts)
         networks = await self._call(LibvirtConnection.networks)
-        emulation = self._emulation
+        emulation, virtualization = self._emulation, self.virtualization
         bridges = await asyncio.to_thread(MachineNetworks().observe)
         supports_migration = emulation.driver == "qemu" and not embedded_root(self._settings.uri)
         migrate_uri = self._settings.migrate_uri or f"qemu+tls://{facts.hostname}/system"
-        return build_host_description(
+        description = build_host_description(
             facts,
             emulation,
             hardware=optional_hardware(self._settings),
             migrate_uri=migrate_uri if supports_migration else "",
             networks=merge_libvirt_networks(bridges, networks),
         )
+        return replace(description, virtualization=virtualization.to_map())
 
     async def query_qemu(self) -> QemuHost:
         """Return the version of the installed QEMU, and the CPU's vendor."""

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from shared.hardware.host_facts import KernelWatchdog
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 
 
@@ -63,6 +64,10 @@ class Watchdog(Protocol):
 
         Calls of `set_deadline` keep trying to replace it.
         """
+        ...
+
+    def kernel_watchdog(self) -> KernelWatchdog:
+        """Return the device that resets the machine if the guests do not stop, or why none does."""
         ...
 
     async def close(self) -> None:

@@ -1,18 +1,24 @@
 """Determines whether QEMU can use io_uring for an image file on this host."""
 
-import functools
+import math
+import time
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from host_agent.shell.qemu.accelerator import find_emulator
 from host_agent.shell.qemu.processes import is_on_local_file_system
-from shared.process.programs import run_program
+from shared.process.programs import UnfinishedProgram, run_program
 
 SYSCTL: Final = Path("/proc/sys/kernel/io_uring_disabled")
 _PROBE_TIMEOUT_S: Final = 10.0
+RETRY_DELAY_S: Final = 60.0
 # libvirt starts QEMU with this seccomp filter.
 _SANDBOX: Final = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"
 _PROBE_COMMANDS: Final = 'qemu-io probe "read 0 1"\nquit\n'
+
+log = structlog.get_logger(__name__)
 
 
 def suits_io_uring(file: str) -> bool:
@@ -34,15 +40,33 @@ def _is_enabled() -> bool:
         return False
 
 
-@functools.cache
-def _works_in_qemu() -> bool:
+class QemuSupport:
+    """Caches whether QEMU supports io_uring. A probe that has not finished is repeated later."""
+
+    def __init__(self) -> None:
+        self._is_supported: bool | None = None
+        self._probe_at = -math.inf
+
+    def __call__(self) -> bool:
+        """Return the cached result, after a probe if one is due. False while it is unknown."""
+        if self._is_supported is None and time.monotonic() >= self._probe_at:
+            self._is_supported = _probe_qemu()
+            self._probe_at = time.monotonic() + RETRY_DELAY_S
+        return bool(self._is_supported)
+
+
+_works_in_qemu = QemuSupport()
+
+
+def _probe_qemu() -> bool | None:
     """Make QEMU read its own executable with io_uring, and return whether that succeeds.
 
     This fails if the kernel or QEMU was built without io_uring, or if a seccomp filter denies it.
-    Newer versions of QEMU only print a warning, and use threads.
+    Newer versions of QEMU only print a warning, and use threads. The result is None if QEMU has not
+    run to its end.
     """
     if (emulator := find_emulator()) is None:
-        return False
+        return None
     file = f"driver=file,node-name=probe,filename={emulator},read-only=on,locking=off,aio=io_uring"
     command = [
         *(emulator, "-nodefaults", "-no-user-config", "-machine", "none", "-display", "none"),
@@ -51,6 +75,9 @@ def _works_in_qemu() -> bool:
     result = run_program(
         command, timeout_s=_PROBE_TIMEOUT_S, input=_PROBE_COMMANDS, errors="replace"
     )
+    if isinstance(result, UnfinishedProgram):
+        log.warning("io_uring.probe_unfinished", why=result.stderr)
+        return None
     return (
         result.returncode == 0
         and "read 1/1 bytes" in result.stdout

@@ -50,6 +50,7 @@ from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
 from shared.alerts.alert_type import CRITICAL, NOTE, ROUTINE, AlertType
+from shared.hardware.host_facts import Virtualization
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import VTPM_STATE
 from shared.schedules.time_zones import format_time
@@ -163,9 +164,10 @@ def _missing_kvm_alert(pool: Pool, event: ev.HostPropertiesChanged) -> MaybeAler
         or not is_emulating(event.software_version)
     ):
         return None
-    text = (
-        "has no KVM, so its guests run ten times slower. Run `vmpool doctor` on the host for advice"
-    )
+    facts = Virtualization.from_map(event.virtualization)
+    advice = f"To fix this, {facts.remedy}" if facts.remedy else "Run `vmpool doctor` on the host"
+    cause = f": {facts.cause}" if facts.cause else ""
+    text = f"has no KVM, so its guests run ten times slower{cause}. {advice}"
     return _host_alert(pool, host.ref, catalog.HOST_WITHOUT_KVM, text)
 
 

@@ -24,7 +24,7 @@ pytestmark = INSTALLED
 OF_THIS_LAB = (
     *("libvirt:", "during an incoming migration", "the clock is not synchronized", "no KVM"),
     *("VMs on this host reach no external network", "qemu-img is not", "swtpm_setup is not"),
-    "the frame filter cannot be loaded",
+    *("the frame filter cannot be loaded", "the accelerator and the kernel watchdog are unknown"),
 )
 
 

@@ -205,6 +205,15 @@ def test_the_doctor_warns_of_unconfined_guests(machines: list[BootedMachine]) ->
     ]
 
 
+def test_an_installed_agent_in_a_container_uses_no_kernel_watchdog(
+    machines: list[BootedMachine],
+) -> None:
+    """It would reset the machine that runs the tests."""
+    found = json.loads(machines[0].run("doctor", "--json").stdout)
+    (text,) = [each["text"] for each in found if each["text"].startswith("kernel watchdog")]
+    assert "runs in a container" in text
+
+
 def test_the_sandbox_of_file_restore_cannot_read_the_key_of_the_ca(
     machines: list[BootedMachine],
 ) -> None:

@@ -22,7 +22,8 @@ from pathlib import Path
 import anyio
 import pytest
 
-from host_agent.shell.lease import watchdog_pipe
+from host_agent.shell.lease import kernel_watchdog, watchdog_pipe
+from host_agent.shell.lease.kernel_watchdog import Candidate, DeviceSearch, DeviceSelector
 from host_agent.shell.lease.watchdog import BOOT_ID, EXIT_DELAY_S
 from host_agent.shell.lease.watchdog_guests import is_frozen
 from host_agent.shell.lease.watchdog_pipe import (
@@ -34,6 +35,8 @@ from host_agent.shell.lease.watchdog_pipe import (
 )
 from host_agent.shell.lease.watchdog_takeover import find_watchdogs
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
+from shared.hardware.host_facts import WatchdogState
+from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from tests.integration.agent.watchdogs import (
     SLEEPER,
     WAIT_S,
@@ -515,3 +518,138 @@ async def test_an_unbound_guest_does_not_keep_the_watchdog_at_shutdown(tmp_path:
         os.kill(pid, signal.SIGTERM)
         await eventually(lambda: not is_running(pid))
         assert is_alive(host.guest)
+
+
+# --- the selection of a device ------------------------------------------------------------------
+
+HA_ON = FencingOptions(unbound=UnboundGuests(version=(1, 1)))
+HA_OFF = FencingOptions(unbound=UnboundGuests(version=(1, 2), vms=(ALL_VMS,)))
+
+
+class Machine:
+    """A host whose agents select among `devices`. Loading softdog adds the host's own device."""
+
+    def __init__(self, host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(watchdog_pipe, "ARM_DELAY_S", 0.0)
+        monkeypatch.setattr(kernel_watchdog, "SEARCH_INTERVAL_S", 0.0)
+        self.host, self.devices = host, list[Candidate]()
+        self.systemd_device: str | None = ""
+        self.agent = self._create_agent()
+
+    async def restart_agent(self) -> None:
+        await self.agent.close()
+        self.agent = self._create_agent()
+        await self.agent.start()
+
+    def add_hardware(self) -> Path:
+        device = self.host.directory / "hardware/device"
+        device.parent.mkdir()
+        device.touch()
+        self.devices.insert(0, Candidate(path=str(device), driver="iTCO_wdt"))
+        return device
+
+    async def renew_until(self, options: FencingOptions, state: WatchdogState) -> None:
+        """Send deadlines until the agent reports `state`, and only one process is left."""
+        with anyio.fail_after(WAIT_S):
+            while True:
+                await self.agent.set_deadline(distant(), options)
+                await anyio.sleep(0.05)
+                if self.agent.kernel_watchdog().state is state and len(self.host.watchdogs()) == 1:
+                    return
+
+    def _create_agent(self) -> PipeWatchdog:
+        search = DeviceSearch(
+            list_devices=self.devices.copy,
+            query_systemd_device=self._query_systemd,
+            wait_for_drivers=lambda: None,
+            load_softdog=self._load_softdog,
+        )
+        host = self.host
+        return PipeWatchdog(
+            host.directory, lambda _unbound: host.targets, devices=DeviceSelector(search.run)
+        )
+
+    def _query_systemd(self) -> str:
+        if self.systemd_device is None:
+            raise OSError("systemd does not respond")
+        return self.systemd_device
+
+    def _load_softdog(self) -> str:
+        self.devices.append(Candidate(path=str(self.host.device), driver="", is_softdog=True))
+        return ""
+
+
+@asynccontextmanager
+async def a_machine(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machine]:
+    async with a_host(directory) as host:
+        machine = Machine(host, monkeypatch)
+        try:
+            await machine.agent.start()
+            yield machine
+            assert is_alive(host.guest)
+        finally:
+            await machine.agent.close()
+
+
+async def test_softdog_is_armed_only_while_high_availability_is_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_machine(tmp_path, monkeypatch) as machine:
+        await machine.agent.set_deadline(distant())  # No lease has been granted yet.
+        await machine.renew_until(HA_OFF, WatchdogState.HA_OFF)
+        assert machine.devices == []
+
+        await machine.renew_until(HA_ON, WatchdogState.SOFTDOG)
+        await machine.host.wait_until_fed()
+
+        await machine.renew_until(HA_OFF, WatchdogState.HA_OFF)
+        assert machine.host.device.read_bytes().endswith(b"V")
+
+
+@pytest.mark.parametrize("is_process_killed", [False, True])
+async def test_a_new_agent_feeds_the_armed_device_without_a_lease_or_systemd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_process_killed: bool
+) -> None:
+    async with a_machine(tmp_path, monkeypatch) as machine:
+        host = machine.host
+        await machine.renew_until(HA_ON, WatchdogState.SOFTDOG)
+        if is_process_killed:
+            await eventually(lambda: str(host.device) in (tmp_path / "watchdog.json").read_text())
+            kill_watchdogs(tmp_path)
+            await eventually(lambda: not host.watchdogs())
+        machine.systemd_device = None
+
+        await machine.restart_agent()
+
+        await machine.renew_until(HA_ON, WatchdogState.UNKNOWN)
+        await host.wait_until_fed()
+        assert not host.was_disarmed()
+
+
+async def test_late_hardware_replaces_softdog_until_systemd_claims_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_machine(tmp_path, monkeypatch) as machine:
+        await machine.renew_until(HA_ON, WatchdogState.SOFTDOG)
+
+        hardware = machine.add_hardware()
+        await machine.renew_until(HA_ON, WatchdogState.HARDWARE)
+        assert machine.host.device.read_bytes().endswith(b"V")
+
+        machine.systemd_device = str(hardware)
+        await machine.renew_until(HA_ON, WatchdogState.SOFTDOG)
+        assert hardware.read_bytes().endswith(b"V")
+
+
+@pytest.mark.parametrize("operation", ["open", "ioctl"])
+async def test_softdog_replaces_hardware_that_does_not_work(
+    operation: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_machine(tmp_path, monkeypatch) as machine:
+        hardware = machine.add_hardware()
+        machine.host.inject("fail", f"{operation} hardware/device")
+
+        await machine.renew_until(HA_ON, WatchdogState.SOFTDOG)
+
+        assert hardware.read_bytes() == (b"V" if operation == "ioctl" else b"")
+        assert "Input/output error" in machine.agent.kernel_watchdog().detail

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
+from shared.hardware.host_facts import KernelWatchdog
 from shared.limits.ranges import DELAY_RANGE
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.cli.commands.host import query_leader_state
@@ -80,7 +81,7 @@ def plan(
     kill: KillOption = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show how many host failures the pool tolerates.
+    """Show how many host failures the pool tolerates, and each host's kernel watchdog.
 
     With --kill, also show where each VM would restart. This command changes nothing.
     """
@@ -92,7 +93,8 @@ def plan(
         moves = client.call("pool.ha_compute_vm_failover_plan", hosts, []) if hosts else {}
         rows = [_failover_row(client, vm, move) for vm, move in moves.items()]
         others = _unplanned_vms(client, hosts, moves)
-        awaited = view.awaited_hosts(record, client.call("host.get_all_records"))
+        records = client.call("host.get_all_records")
+        awaited = view.awaited_hosts(record, records)
         quorum = _quorum_loss(client, record, tolerated, hosts)
         pending, unfenced = restart_lines(client), _srs_without_reservations(client)
     if terminal.is_json:
@@ -102,6 +104,7 @@ def plan(
             "pending_restarts": pending,
             "quorum": quorum,
             "srs_without_reservations": unfenced,
+            "kernel_watchdogs": {x["name_label"]: x["kernel_watchdog"] for x in records.values()},
         }
         terminal.print_json(
             {**result, **extra, "awaited": awaited, "moves": rows, "others": others}
@@ -120,11 +123,27 @@ def plan(
         terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
     for line in (*pending, *(NO_RESERVATIONS_WARNING.format(name=name) for name in unfenced)):
         terminal.print_text(line, "yellow")
+    if record["ha_enabled"]:
+        _print_kernel_watchdogs(terminal, records)
     if hosts and not rows:
         terminal.print_text("No protected VM runs on these hosts.")
     _print_moves(terminal, rows)
     _print_delay_warnings(terminal, moves)
     _print_unplanned_vms(terminal, others)
+
+
+def _print_kernel_watchdogs(terminal: Terminal, hosts: Mapping[str, Mapping[str, Any]]) -> None:
+    """Print one line for each group of hosts that have the same kind of kernel watchdog."""
+    groups: dict[tuple[str, str], list[str]] = {}
+    for host in sorted(hosts.values(), key=lambda each: each["name_label"]):
+        watchdog = KernelWatchdog.from_map(host["kernel_watchdog"])
+        groups.setdefault((watchdog.summary, watchdog.remedy), []).append(host["name_label"])
+    for (summary, remedy), names in groups.items():
+        text = f"Kernel watchdog of {', '.join(names)}: {summary}."
+        if remedy:
+            terminal.print_text(f"{text} To fix this, {remedy}.", "yellow")
+        else:
+            terminal.print_text(text)
 
 
 def _srs_without_reservations(client: PoolClient) -> list[str]:

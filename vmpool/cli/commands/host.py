@@ -149,6 +149,7 @@ def console(context: typer.Context, host: HostName) -> None:
 @app.command()
 def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -> None:
     """Show the details of a host."""
+    from shared.hardware.host_facts import KernelWatchdog, Virtualization
     from vmpool.client.output.records import plain_record
 
     terminal = Terminal(is_json=as_json)
@@ -167,20 +168,29 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
     cpu_info = {key: value for key, value in record["cpu_info"].items() if "hvm" not in key}
     cpus = ", ".join(f"{key} {value}" for key, value in cpu_info.items())
     no_watchdog = "no watchdog: if it becomes unreachable, even protected VMs may still run there"
+    guests = Virtualization.from_map(record["virtualization"])
+    watchdog = KernelWatchdog.from_map(record["kernel_watchdog"])
     lines = [
         ("name", row.name),
         ("description", record["name_description"]),
         ("uuid", row.uuid),
         ("state", state_text(row.state, row.status)),
         ("fencing", "" if row.has_watchdog else no_watchdog),
+        ("kernel watchdog", _with_remedy(watchdog.summary, watchdog.remedy)),
         ("enabled", "yes" if row.is_enabled else "no: accepts no new VMs"),
         ("address", row.address),
         ("memory", reserved),
         ("CPUs", cpus),
+        ("accelerator", _with_remedy(guests.summary, guests.remedy)),
+        ("confinement", guests.confinement),
         ("software", version),
         ("VMs", ", ".join(sorted(names))),
     ]
     terminal.out.print(details_table((name, value) for name, value in lines if str(value)))
+
+
+def _with_remedy(summary: str, remedy: str) -> Text:
+    return Text(f"{summary}. To fix this, {remedy}.", "yellow") if remedy else Text(summary)
 
 
 @app.command()

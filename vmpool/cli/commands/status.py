@@ -140,7 +140,7 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
         parts.append(Text(text, style="bold red"))
     if pool.without_kvm:
         text = f"No KVM on {', '.join(pool.without_kvm)}: guests run ten times slower."
-        parts.append(Text(text, style="yellow"))
+        parts.append(Text(f"{text} `vmpool host show HOST` gives the cause.", style="yellow"))
     parts += [Text(), _vm_counts(pool)]
     if pool.ha_timeout_s is not None:
         parts.append(Text.assemble(("HA   ", "bold"), f"on, timeout {pool.ha_timeout_s} s"))

@@ -254,13 +254,11 @@ def _address_towards(other: str = "") -> str:
 
 
 def _warn_without_kvm(terminal: Terminal) -> None:
-    from vmpool.machine.doctor.examination import check_kvm
+    from host_agent.shell.qemu.accelerator import check_hardware_support
 
-    for finding in check_kvm():
-        if finding.level == "error":
-            terminal.print_text(
-                f"Warning: {finding.text}. To fix this: {finding.advice}.", "yellow"
-            )
+    if emulation := check_hardware_support():
+        text = f"Warning: {emulation.summary}. To fix this: {emulation.remedy}."
+        terminal.print_text(text, "yellow")
 
 
 def _print_systemd_hint(terminal: Terminal) -> None:

@@ -210,7 +210,7 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
     """Return the agent settings that let several hosts share this machine.
 
     They select the hypervisor, replace the fixed ports by free ones, set `guest_period_s` to 5 s,
-    and disable the hardware watchdog and TLS for clients. `kind` is the value of --hypervisor.
+    and disable the kernel watchdog and TLS for clients. `kind` is the value of --hypervisor.
     `lab` is used only if that is neither "simulated" nor "embed".
     """
     settings: dict[str, object] = {
@@ -227,9 +227,6 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
         case "embed":
             settings["hypervisor_uri"] = f"qemu:///embed?root={data / machine.name / 'embed'}"
         case _:
-            from deploy.lab.hosts import lab_accelerator
-
-            settings["accelerator"] = lab_accelerator()
             settings["console_directory"] = str(lab.shared / "consoles")
     return settings
 
@@ -331,7 +328,7 @@ async def _lab(options: UpOptions, data: Path) -> AsyncIterator[Any]:
     Raises:
         UpError: This machine cannot run a lab, or the lab fails to start.
     """
-    from deploy.lab.hosts import Lab, LabConfig, lab_accelerator
+    from deploy.lab.hosts import Lab, LabConfig
     from deploy.lab.preflight import LabFailed, LabUnavailable, lab_unavailable_reason
 
     reason = lab_unavailable_reason()
@@ -339,14 +336,10 @@ async def _lab(options: UpOptions, data: Path) -> AsyncIterator[Any]:
         raise UpError(f"cannot run a lab on this machine: {reason}")
     try:
         config = LabConfig(data=data / "lab", hosts=options.hosts, name=options.pool)
-        # Probe KVM concurrently. If it does not work, detecting that takes as long as starting the
-        # lab.
-        kvm_probe = asyncio.get_running_loop().run_in_executor(None, lab_accelerator)
         lab = await asyncio.to_thread(Lab.up, config)
     except (LabUnavailable, LabFailed) as error:
         raise UpError(f"the lab cannot start: {error}") from error
     try:
-        await kvm_probe
         yield lab
     finally:
         await asyncio.to_thread(lab.down)

@@ -42,6 +42,7 @@ from vmpool.machine.doctor.disks import check_disks
 from vmpool.machine.doctor.findings import Finding
 from vmpool.machine.doctor.firewall import forwards_guest_frames
 from vmpool.machine.doctor.frame_filter import check_frame_filter
+from vmpool.machine.doctor.host_facts import check_host_facts
 from vmpool.machine.doctor.local_master import (
     MACHINE_UNIT,
     MASTER_UNIT,
@@ -125,7 +126,7 @@ def examine(directory: Path = CONFIG_DIRECTORY) -> list[Finding]:
 def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterable[Finding]]]:
     """Return the checks for a machine that runs guests."""
     return [
-        check_kvm,
+        lambda: check_host_facts(host),
         lambda: check_networks(host_bridges()),
         lambda: check_agent_encryption(host),
         lambda: _check_libvirt(host.hypervisor_uri),
@@ -354,21 +355,6 @@ def _check_clock() -> Iterator[Finding]:
             "depend on the clock"
         )
         yield Finding("error", f"the clock is not synchronized; it shows {now}", advice)
-
-
-def check_kvm() -> Iterator[Finding]:
-    """Report whether /dev/kvm can be opened, so that guests get hardware virtualization."""
-    try:
-        os.close(os.open("/dev/kvm", os.O_RDWR))
-    except OSError as error:
-        yield Finding(
-            "error",
-            f"no KVM ({error.strerror}): guests run ten times slower",
-            "enable virtualization in the machine's firmware, then run `modprobe kvm_intel` or "
-            "`modprobe kvm_amd`",
-        )
-    else:
-        yield Finding("ok", "KVM is available")
 
 
 def check_networks(

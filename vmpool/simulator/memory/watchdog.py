@@ -8,6 +8,7 @@ from typing import Any
 
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
+from shared.hardware.host_facts import KernelWatchdog
 
 
 class MemoryWatchdog:
@@ -41,6 +42,9 @@ class MemoryWatchdog:
 
     def has_failed(self) -> bool:
         return self.is_broken
+
+    def kernel_watchdog(self) -> KernelWatchdog:
+        return KernelWatchdog()
 
     async def close(self) -> None:
         pass

@@ -14,6 +14,7 @@ from pool_master.core.rules.hardware.virtual_hardware import chipset_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
+from shared.hardware.host_facts import Virtualization
 from shared.hardware.machine_types import (
     MACHINE_TYPE_NAME,
     MACHINE_TYPES,
@@ -160,7 +161,8 @@ def _enlightenments_error(vm: Vm, host: Host) -> XenApiError | None:
 def compatibility_error(vm: Vm, host: Host) -> XenApiError | None:
     """Return an error if the host lacks a CPU feature or the machine type the VM was booted with.
 
-    Hyper-V enlightenments count as CPU features.
+    Hyper-V enlightenments count as CPU features. Only a VM that was booted with KVM has features,
+    and it cannot continue under emulation.
 
     The error is VM_INCOMPATIBLE_WITH_THIS_HOST. Each check is skipped if the host does not report
     its CPU features or its QEMU version.
@@ -173,6 +175,9 @@ def compatibility_error(vm: Vm, host: Host) -> XenApiError | None:
         return VmIncompatibleWithThisHost(
             vm.ref, host.ref, f"the CPU lacks {' '.join(sorted(missing))}"
         )
+    if missing and Virtualization.from_map(host.virtualization).lacks_kvm:
+        why = "the VM was booted with KVM, which the host lacks; shut the VM down to run it there"
+        return VmIncompatibleWithThisHost(vm.ref, host.ref, why)
     machine = parse_machine_type(booted.get(MACHINE, ""))
     if machine is None or (nearest := _nearest(machine, host)) == machine:
         return None

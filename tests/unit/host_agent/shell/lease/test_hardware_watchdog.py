@@ -3,20 +3,15 @@
 import errno
 import math
 import time
-from dataclasses import dataclass, field, replace
-from pathlib import Path
+from dataclasses import dataclass, field
 from typing import Final
 
 import pytest
 
-from host_agent.__main__ import hardware_watchdog_of
-from host_agent.config import AgentConfig
 from host_agent.core.control.lease import LeaseGuard
 from host_agent.shell.lease.watchdog_device import DeviceFeeder
-from host_agent.shell.lease.watchdog_pipe import HardwareWatchdog
 from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.messages import LeaseGranted
-from shared.settings.ha_timeout import TIMEOUT_S_MIN
 
 TIMEOUT_S: Final = 6
 LAST_S: Final = 1.0
@@ -185,17 +180,3 @@ def test_it_does_not_reset_a_machine_whose_peers_give_short_promises(
     assert not is_fed(watchdog, device, left_s=9.0, timeout_s=69)
     assert is_fed(watchdog, device, left_s=55.0, timeout_s=69)
     assert device.timeout_s <= 55.0 + LAST_S
-
-
-def test_the_device_is_used_if_it_exists_and_the_guests_are_real(tmp_path: Path) -> None:
-    config = AgentConfig(pool="p", nats_urls=("nats://n",))
-    there = tmp_path / "watchdog"
-    assert hardware_watchdog_of(config, there) is None
-    there.touch()
-    found = HardwareWatchdog(device=str(there), timeout_s=TIMEOUT_S_MIN, is_required=False)
-    assert hardware_watchdog_of(config, there) == found
-    simulated = replace(config, hypervisor_uri="simulated:/tmp/x?host=h")
-    assert hardware_watchdog_of(simulated, there) is None
-    assert hardware_watchdog_of(replace(config, watchdog_device=""), there) is None
-    named = hardware_watchdog_of(replace(config, watchdog_device="/dev/watchdog1"), there)
-    assert named == HardwareWatchdog(device="/dev/watchdog1", timeout_s=TIMEOUT_S_MIN)

@@ -100,6 +100,16 @@ def test_a_host_without_kvm_raises_an_alert() -> None:
     assert said(example) == [("HOST_WITHOUT_KVM", 3, MessageClass.HOST)]
 
 
+def test_the_alert_about_emulation_names_its_cause_and_remedy() -> None:
+    facts = {"accelerator": "tcg", "reason": "no_device", "detail": "/dev/kvm: Permission denied"}
+    reported = inventory(1, software_version={"accelerator": "tcg"}, virtualization=facts)
+    example = given(*a_pool(1))
+    example.when_host_reports(reported).then_apply()
+    (alert,) = example.pool.alerts.values()
+    assert "Permission denied" in alert.body
+    assert "modprobe kvm_intel" in alert.body
+
+
 def test_a_disk_error_raises_an_alert_with_the_reason() -> None:
     example = given(*a_pool(1), *running())
     stopped = domain_observation(DomainState.PAUSED, disk_error="vda: no space left")

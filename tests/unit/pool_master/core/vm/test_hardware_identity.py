@@ -9,6 +9,7 @@ from host_agent.core.domains.capabilities import read_machine_types
 from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.rules.hardware.compatibility import compatibility_error
 from pool_master.core.state.alert import AlertRaised
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.hardware_identity import record_existing_vm
 from shared.xenapi.refs import VmRef, derive_ref
 from tests.support.facts import (
@@ -111,6 +112,16 @@ def test_a_guest_cannot_migrate_to_a_qemu_that_has_removed_its_machine_type() ->
     example = pool_with(DEBIAN_13, FUTURE).and_given(vm_started(cpu_flags={"machine": OLD_TYPE}))
     assert compatibility_error(example.vm(), example.host(HOST)) is None
     assert "no longer emulates" in str(compatibility_error(example.vm(), example.host(HOST_2)))
+
+
+def test_a_guest_that_was_booted_with_kvm_cannot_continue_on_a_host_that_lacks_it() -> None:
+    example = pool_with(DEBIAN_13, DEBIAN_13).and_given(vm_started(cpu_flags={"features": "sse"}))
+    facts = {"accelerator": "tcg", "reason": "no_device"}
+    emulating = with_changes(example.host(HOST_2), cpu_info={}, virtualization=facts)
+    assert "booted with KVM" in str(compatibility_error(example.vm(), emulating))
+    emulated = with_changes(example.vm(), last_boot_CPU_flags={"features": ""})
+    assert compatibility_error(emulated, emulating) is None
+    assert compatibility_error(emulated, example.host(HOST)) is None
 
 
 def test_a_running_guest_corrects_the_computed_addresses_once() -> None:
