@@ -184,13 +184,16 @@ class DeviceSearch:
             OSError: systemd does not respond.
         """
         reserved = _names_of(self.query_systemd_device())
-        # If softdog came first, it would take /dev/watchdog from a hardware driver.
-        for step in (self.wait_for_drivers, self.load_softdog):
+
+        def needs_softdog() -> bool:
             devices = self.list_devices()
-            choice = _choose(devices, reserved, refused)
-            if choice.is_armed or any(each.is_softdog for each in devices):
-                return choice
-            error = step()
+            is_loaded = any(each.is_softdog for each in devices)
+            return not is_loaded and not _choose(devices, reserved, refused).is_armed
+
+        # If softdog came first, it would take /dev/watchdog from a hardware driver.
+        if needs_softdog():
+            self.wait_for_drivers()
+        error = self.load_softdog() if needs_softdog() else ""
         choice = _choose(self.list_devices(), reserved, refused)
         return replace(choice, detail="; ".join(filter(None, (choice.detail, error))))
 
@@ -198,7 +201,7 @@ class DeviceSearch:
 def _choose(
     devices: list[Candidate], reserved: tuple[str, ...], refused: Mapping[str, str]
 ) -> KernelWatchdog:
-    skipped, state = [], WatchdogState.UNAVAILABLE
+    skipped, state = list[str](), WatchdogState.UNAVAILABLE
     for device in devices:
         objection = device.objection or refused.get(device.path)
         if device.path in reserved:
