@@ -29,6 +29,8 @@ PCIE_BRIDGE: Final = "pcie-to-pci-bridge"
 # Lower slots of an i440FX belong to the chipset and the video adapter.
 FIRST_I440FX_SLOT: Final = 3
 LAST_SLOT: Final = 31
+# The slots of an i440FX that are left to libvirt, for a bridge and for new controllers.
+SPARE_SLOTS: Final = 3
 # Bus 0 of a Q35 machine has room for this number of root ports.
 BUS_MAX: Final = 224
 SATA_UNITS: Final = 6

@@ -511,6 +511,10 @@ class MemoryConstraintViolationMaxpin(XenApiError):
     """MEMORY_CONSTRAINT_VIOLATION_MAXPIN [reason]: both dynamic limits must equal static_max."""
 
 
+class VmPciBusFull(XenApiError):
+    """VM_PCI_BUS_FULL [vm]: the guest has no free PCI slot; the device is attached at the next start."""
+
+
 class VmsFailedToCooperate(XenApiError):
     """VMS_FAILED_TO_COOPERATE [vm]: the guest did not change its memory usage as requested."""
 

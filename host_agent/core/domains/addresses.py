@@ -22,11 +22,14 @@ import defusedxml.ElementTree
 from shared.hardware.device_addresses import (
     BUS_MAX,
     CHIPSET,
+    FIRST_I440FX_SLOT,
     I440FX,
+    LAST_SLOT,
     PCI_BRIDGE,
     PCIE_BRIDGE,
     PORTS,
     SATA_UNITS,
+    SPARE_SLOTS,
     Addresses,
     bridges_of,
     disk_key,
@@ -38,6 +41,7 @@ from shared.hardware.device_addresses import (
 from shared.xenapi.virtual_hardware import Q35
 
 _ROOT_PORT: Final = "pcie-root-port"
+_PCIE_PORTS: Final = (_ROOT_PORT, "pcie-switch-downstream-port")
 # libvirt gives this slot of an i440FX to another device if there is no video adapter.
 _VIDEO_SLOT: Final = 2
 # The lowest slot for a device on each kind of bus. A root port has only slot 0.
@@ -114,6 +118,47 @@ def with_hotplug_address(device_xml: str, address: str, domain_xml: str) -> str:
     device: Element = defusedxml.ElementTree.fromstring(device_xml)
     _place(defusedxml.ElementTree.fromstring(domain_xml), device, address)
     return tostring(device, encoding="unicode")
+
+
+def has_free_slot(xml: str, *, is_emulated: bool = False) -> bool:
+    """Return whether a virtio device, or an emulated NIC, can be hot-plugged into a domain.
+
+    On Q35, a virtio device needs its own PCIe port. An i440FX keeps SPARE_SLOTS free, because a
+    start without a slot for another bridge would change the addresses of all devices. The result is
+    True for a domain without PCI controllers, as on Xen.
+    """
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    if not (buses := _buses(domain)):
+        return True
+    is_q35 = _chipset(domain) == Q35
+    if is_q35 and not is_emulated:
+        slots = {(bus, 0) for bus, model in buses.items() if model in _PCIE_PORTS}
+    else:
+        slots = {
+            (bus, slot)
+            for bus, model in buses.items()
+            if model in _FIRST_SLOTS
+            for slot in range(1 if bus else FIRST_I440FX_SLOT, LAST_SLOT + 1)
+        }
+    fixed = domain.iterfind("devices/controller[@type='pci']/target[@hotplug='off']/..")
+    fixed_buses = {int(controller.get("index", "0")) for controller in fixed}
+    slots -= set(map(_slot_of, domain.iterfind("devices/*/address[@type='pci']")))
+    return sum(bus not in fixed_buses for bus, _ in slots) > (0 if is_q35 else SPARE_SLOTS)
+
+
+def with_spare_bridge(expanded: str) -> str | None:
+    """Return a full i440FX's definition with another PCI bridge, or None for any other domain.
+
+    No device moves, because each has its address in `expanded`.
+    """
+    domain: Element = defusedxml.ElementTree.fromstring(expanded)
+    is_fixed = domain.find("devices/controller[@model='pci-root']/target[@hotplug='off']")
+    if _chipset(domain) != I440FX or is_fixed is not None or has_free_slot(expanded):
+        return None
+    (devices,) = domain.findall("devices")
+    index = str(max(_buses(domain)) + 1)
+    SubElement(devices, "controller", type="pci", index=index, model=PCI_BRIDGE)
+    return tostring(domain, encoding="unicode")
 
 
 def _read(domain: Element) -> dict[str, str]:

@@ -12,7 +12,7 @@ import libvirt
 import libvirt_qemu
 from msgspec.structs import replace
 
-from host_agent.core.domains.addresses import with_hotplug_address
+from host_agent.core.domains.addresses import has_free_slot, with_hotplug_address
 from host_agent.core.domains.default_devices import with_nic_queues
 from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.errors import IMAGE_MISSING
@@ -48,7 +48,7 @@ from shared.protocol.messages import (
     NicConfig,
 )
 from shared.protocol.storage import DiskConfig
-from shared.xenapi.errors import OperationNotAllowed, VdiMissing
+from shared.xenapi.errors import OperationNotAllowed, VdiMissing, VmPciBusFull
 
 _LIVE: Final = 1
 # Without this flag, a guest that has locked its drive keeps the medium.
@@ -70,6 +70,7 @@ def change_device(
     Raises:
         OperationNotAllowed: another disk uses the device name, or the drive does not exist.
         VdiMissing: an image of the new disk or medium is missing.
+        VmPciBusFull: the domain has no slot for the new disk or NIC. Nothing was changed.
     """
     xml = domain.XMLDesc(0)
     match change:
@@ -103,6 +104,8 @@ def _attach_nic(domain: Any, xml: str, change: AttachNic, emulation: DomainEmula
     """
     nic = change.nic
     if nic.mac not in read_nics(xml):
+        if not has_free_slot(xml, is_emulated=nic.model != "virtio"):
+            raise VmPciBusFull(domain.UUIDString())
         create_internal_bridges((nic,))
         nic = replace(nic, mtu=min(nic.mtu, usable_mtus().get(nic.bridge, nic.mtu)))
         pin_bridges({nic.bridge: nic.mtu})
@@ -141,6 +144,8 @@ def _disk_definition(
 
 def _attach_disk(domain: Any, xml: str, change: AttachDisk, emulation: DomainEmulation) -> None:
     disk, sources = change.disk, _sources(xml)
+    if disk.device not in sources and not has_free_slot(xml):
+        raise VmPciBusFull(domain.UUIDString())
     # Update the metadata first, because a migration uses it to decide whether all disks are shared.
     record_disk_in_metadata(domain, xml, disk)
     if disk.device not in sources:

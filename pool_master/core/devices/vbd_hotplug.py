@@ -17,9 +17,12 @@ from shared.xenapi.enums import Role, VbdOperation
 from shared.xenapi.errors import OtherOperationInProgress, VdiMissing, VmRequiresSr
 
 
-@call(operation, operation=VbdOperation.PLUG, role=Role.VM_ADMIN)
+@call(operation, operation=VbdOperation.PLUG, role=Role.VM_ADMIN, errors=("VM_PCI_BUS_FULL",))
 def plug(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
-    """Hotplug the specified VBD, dynamically attaching it to the running VM. XenAPI reference 5.4."""
+    """Hotplug the specified VBD, dynamically attaching it to the running VM.
+
+    After VM_PCI_BUS_FULL, the VBD is attached at the VM's next start. XenAPI reference 5.4.
+    """
     vbd = _require_allowed(pool, self, VbdOperation.PLUG)
     device = free_device_name(pool, vbd.config.VM)
     accepted = _accept(pool, vbd, VbdOperation.PLUG, context, device=device)

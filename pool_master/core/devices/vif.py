@@ -151,9 +151,12 @@ def move(pool: Pool, context: Context, self: Vif, network: Network) -> list[ev.E
     return apply_vif_change(pool, context, self, event, is_same=is_same)
 
 
-@call(operation, operation=VifOperation.PLUG, role=Role.VM_ADMIN)
+@call(operation, operation=VifOperation.PLUG, role=Role.VM_ADMIN, errors=("VM_PCI_BUS_FULL",))
 def plug(pool: Pool, context: Context, self: Vif) -> list[ev.Event]:
-    """Hotplug the specified VIF, dynamically attaching it to the running VM. XenAPI reference 5.5."""
+    """Hotplug the specified VIF, dynamically attaching it to the running VM.
+
+    After VM_PCI_BUS_FULL, the VIF is attached at the VM's next start. XenAPI reference 5.5.
+    """
     accepted = _accept_hotplug(pool, self, VifOperation.PLUG, context)
     return [*reserve_address(pool.vms[self.config.VM], self), *accepted]
 

@@ -25,6 +25,7 @@ from shared.hardware.device_addresses import (
     PCIE_BRIDGE,
     PORTS,
     SATA_UNITS,
+    SPARE_SLOTS,
     Addresses,
     bridges_of,
     disk_key,
@@ -40,8 +41,6 @@ from shared.xenapi.virtual_hardware import DEVICE_ADDRESSES
 
 _RECORD_PREFIXES: Final = ("vif.", "vbd.")
 _REPORT_PREFIXES: Final = (nic_key(""), disk_key(""))
-# The slots of an i440FX that the pool leaves to libvirt, for a bridge and for new controllers.
-_SPARE_SLOTS: Final = 3
 # The root ports that hardware version 1 has in addition to one for each drive and NIC.
 _EXTRA_PORTS: Final = 11
 _IDE_CD_DRIVES: Final = 2
@@ -151,7 +150,7 @@ def _with_address_for(vm: Vm, device: Vif | Vbd, addresses: dict[str, str]) -> d
 def _slots(addresses: Addresses, *, is_emulated: bool) -> list[str]:
     """Return the PCI addresses for a device. On Q35, an emulated NIC belongs on a bridge."""
     if addresses.get(CHIPSET) == I440FX:
-        return [format_pci(0, x) for x in range(FIRST_I440FX_SLOT, LAST_SLOT + 1 - _SPARE_SLOTS)]
+        return [format_pci(0, x) for x in range(FIRST_I440FX_SLOT, LAST_SLOT + 1 - SPARE_SLOTS)]
     bridges = bridges_of(addresses)
     if is_emulated:
         return [format_pci(bus, slot) for bus in bridges for slot in range(1, LAST_SLOT + 1)]

@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from host_agent.core.domains.addresses import read_addresses
+from host_agent.core.domains.addresses import has_free_slot, read_addresses
 from host_agent.core.domains.adopted_hardware import hardware_of
 from host_agent.core.domains.xml import domain_xml
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
@@ -342,3 +342,20 @@ def test_an_adopted_vm_keeps_the_addresses_of_old_and_new_devices(platform: dict
     drives = (("disk", 1), ("cd", 2), ("restart", 0), ("remove", 2))
     for step in (*drives, *PLUG_THEN_REMOVE_FIRST, ("clone", 0), ("restart", 0)):
         adopted.take(*step)
+
+
+@pytest.mark.parametrize("platform", [PC | CURRENT, Q35 | CURRENT], ids=["pc", "q35"])
+def test_a_full_machine_gets_the_next_device_and_free_slots_at_its_next_start(
+    platform: dict[str, str],
+) -> None:
+    history, numbers = History(platform), iter(range(4, 64))
+    while has_free_slot(history.guest.xml):
+        history.take("disk", next(numbers))
+    history.guest.add("disk", refused := next(numbers))
+
+    history.restart()
+
+    assert history.guest.devices[f"vbd {refused}"].currently_attached
+    assert has_free_slot(history.guest.xml)
+    history.take("disk", next(numbers))
+    history.restart()

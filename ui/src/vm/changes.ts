@@ -5,7 +5,7 @@ import { records } from "../api/live";
 import type { Ref, Vbd, Vm } from "../api/records";
 import { setOtherConfig, runTask, completeOrUndo, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
-import { call, NULL_REF } from "../api/xenapi";
+import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { memoryOf, pool } from "../model/view";
 
 const GIB = 2 ** 30;
@@ -246,11 +246,19 @@ export async function attachDisk(vm: Vm, vdi: Ref): Promise<void> {
 
 /**
  * Hot-plug a new device, and destroy it on failure: a device that the host cannot provide would prevent the next start.
+ * A device for which the guest has no free slot is kept for that start.
  */
 async function plug(kind: "VBD" | "VIF", device: Ref): Promise<void> {
   await completeOrUndo(
     () => runTask(`${kind}.destroy`, device),
-    () => runTask(`${kind}.plug`, device),
+    () =>
+      runTask(`${kind}.plug`, device).catch((error: unknown) => {
+        if (!(error instanceof ApiError && error.code === "VM_PCI_BUS_FULL")) throw error;
+        showNotice(
+          kind === "VBD" ? "Disk added" : "Interface added",
+          "The guest has no free hot-plug slot. The device will be attached at the VM's next start.",
+        );
+      }),
   );
 }
 

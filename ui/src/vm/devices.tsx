@@ -69,6 +69,13 @@ function whyNotRemovable(device: Vbd | Vif): string {
   return isRemovable ? "" : "The device is in use and cannot be unplugged now.";
 }
 
+/** Marks a device that the VM's guest does not have yet. */
+function PendingBadge({ device }: { device: Vbd | Vif }) {
+  const state = records.vm.value.get(device.VM)?.power_state;
+  const isPending = !device.currently_attached && (state === "Running" || state === "Paused");
+  return isPending ? <Badge tone="warning">attached at next start</Badge> : null;
+}
+
 function Disk({ vbd }: { vbd: Vbd }) {
   const vdi = records.vdi.value.get(vbd.VDI);
   const name = vdi?.name_label || "disk";
@@ -93,6 +100,7 @@ function Disk({ vbd }: { vbd: Vbd }) {
       <div>
         <strong>{name}</strong> {fault && <Badge tone="warning">{fault}</Badge>}
         {fault && <ExplainLink of={vbd.VDI} about={name} />}
+        <PendingBadge device={vbd} />
         <div class="detail">
           {[vbd.device, vdi && `${formatBytes(vdi.virtual_size)} in ${nameOf(vdi.SR)}`]
             .filter(Boolean)
@@ -184,6 +192,7 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
       <div>
         <strong>{nameOf(vif.network)}</strong>{" "}
         {vif.disconnected && <Badge tone="warning">disconnected</Badge>}
+        <PendingBadge device={vif} />
         <div class="detail">{[vif.MAC, ...new Set(addresses)].join(" · ")}</div>
       </div>
       <div class="actions">

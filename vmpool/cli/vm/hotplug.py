@@ -1,7 +1,8 @@
 """`vmpool vm add-disk`, `add-nic`, `connect-nic` and their opposites.
 
 Each command changes a running guest immediately, and a halted VM for its next start. If a device
-cannot be added, the command removes the objects that it has created.
+cannot be added, the command removes the objects that it has created. A device for which a guest has
+no free slot is kept for the next start.
 """
 
 from collections.abc import Collection, Mapping
@@ -12,6 +13,7 @@ import typer
 
 from pool_master.core.schema.default_records import OWNER, PLAIN_VBD
 from vmpool.client.confirmation import confirm
+from vmpool.client.devices import deferred_if_bus_full
 from vmpool.client.disks import owned_disks, provisional_disk
 from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError, undo_on_error
 from vmpool.client.interfaces import default_network
@@ -85,7 +87,8 @@ def add_disk(
         with source as disk:
             vbd = _add_device(client, terminal, record, "VBD", settings | {"VDI": disk})
         added = client.call("VDI.get_record", disk)
-    terminal.print_json({"ref": disk, "uuid": added["uuid"], "VBD": vbd, "device": device})
+        state = {"currently_attached": client.call("VBD.get_currently_attached", vbd)}
+    terminal.print_json({"ref": disk, "uuid": added["uuid"], "VBD": vbd, "device": device} | state)
     terminal.print_text(
         f"{added['name_label'] or added['uuid']} ({format_size(int(added['virtual_size']))}) was "
         f"added to {record['name_label']} as disk {device}."
@@ -157,7 +160,9 @@ def add_nic(
         settings = {"network": network_ref, "device": device, "MAC": mac}
         vif = _add_device(client, terminal, record, "VIF", settings, is_disconnected=disconnected)
         nic = client.call("VIF.get_record", vif)
-    terminal.print_json({"ref": vif, "uuid": nic["uuid"], "device": device, "MAC": nic["MAC"]})
+    terminal.print_json(
+        {"ref": vif} | {key: nic[key] for key in ("uuid", "device", "MAC", "currently_attached")}
+    )
     terminal.print_text(f"NIC {device} ({nic['MAC']}) was added to {record['name_label']}.")
 
 
@@ -268,7 +273,8 @@ def _add_device(
             client.call("VIF.set_disconnected", ref, True)
         if vm["power_state"] == "Running":
             label = f"Adding a {DEVICE_KINDS[kind][0]} to {vm['name_label']}"
-            run_command_task(client, terminal, f"{kind}.plug", ref, label=label)
+            with deferred_if_bus_full(terminal):
+                run_command_task(client, terminal, f"{kind}.plug", ref, label=label)
     return ref
 
 

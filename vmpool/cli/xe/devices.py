@@ -23,6 +23,7 @@ from vmpool.cli.xe.selection import for_each, select_vms
 from vmpool.cli.xe.values import ValueFormatter, format_minimal, parse_xe_size
 from vmpool.cli.xe.vms import Command, default_sr
 from vmpool.cli.xe.xe_classes import XE_CLASSES
+from vmpool.client.devices import deferred_if_bus_full
 from vmpool.client.errors import OperationError, undo_on_error
 from vmpool.client.output.render import Terminal, print_raw
 from vmpool.client.pool_client import NULL, PoolClient
@@ -144,8 +145,8 @@ def _add_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -> N
 def _attach(client: PoolClient, terminal: Terminal, vm: str, device: dict[str, Any]) -> None:
     """Create a VBD with the fields in `device`, and hot-plug it if the VM is running.
 
-    If the hot-plug fails, the VBD is destroyed again. A CD drive cannot be hot-plugged, and a note
-    says that it appears at the next start.
+    If the hot-plug fails, the VBD is destroyed again. A CD drive cannot be hot-plugged, nor can a
+    disk without a free slot. A note says that it appears at the next start.
     """
     record = {**PLAIN_VBD, "VM": vm, **device}
     vbd = client.call("VBD.create", record)
@@ -153,7 +154,7 @@ def _attach(client: PoolClient, terminal: Terminal, vm: str, device: dict[str, A
         if record["type"] == "CD":
             terminal.print_note("the new drive becomes available when the VM is next started")
             return
-        with undo_on_error(client.call, "VBD.destroy", vbd):
+        with undo_on_error(client.call, "VBD.destroy", vbd), deferred_if_bus_full(terminal):
             run_with_progress(client, terminal, "VBD.plug", vbd)
 
 

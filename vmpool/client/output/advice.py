@@ -286,6 +286,9 @@ ADVICE: Final[dict[str, str]] = {
     "DEVICE_DETACH_TIMEOUT": (
         "the guest has not released {2}; it will be detached when the VM stops."
     ),
+    "VM_PCI_BUS_FULL": (
+        "{1} has no free hot-plug slot; the device will be attached at the VM's next start."
+    ),
     "DEVICE_ALREADY_EXISTS": "the VM already has a device {1}.",
     "INVALID_CIDR_ADDRESS_SPECIFIED": (
         "{1} must be an address with a prefix length, such as 192.0.2.7/24."
