@@ -133,17 +133,20 @@ class LabHosts:
         return {
             Guest(host, vm_uuid, incarnation)
             for host, vm_uuid, state, incarnation in self._active_domains()
-            if state == self._libvirt.VIR_DOMAIN_RUNNING
+            if self._is_running(state)
         }
 
+    def _is_running(self, state: int) -> bool:
+        """A sleeping guest counts as running, because it can wake at any time."""
+        return state in {self._libvirt.VIR_DOMAIN_RUNNING, self._libvirt.VIR_DOMAIN_PMSUSPENDED}
+
     def guests(self) -> list[Guest]:
-        is_running = self._libvirt.VIR_DOMAIN_RUNNING
         return [
             Guest(
                 host,
                 vm_uuid,
                 incarnation,
-                DomainState.RUNNING if state == is_running else DomainState.PAUSED,
+                DomainState.RUNNING if self._is_running(state) else DomainState.PAUSED,
             )
             for host, vm_uuid, state, incarnation in self._active_domains()
         ]

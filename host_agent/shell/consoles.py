@@ -2,10 +2,11 @@
 
 A guest console belongs to one incarnation and ends with it. A console that is not read for
 IDLE_TIMEOUT_S is closed, so that a dead master leaves nothing open. A serial console has only one
-reader: opening it again closes the previous session.
+reader: opening it again closes the previous session. Opening a console wakes a sleeping guest.
 """
 
 import asyncio
+import contextlib
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -115,7 +116,12 @@ class ConsoleService:
     async def _open_stream(self, request: OpenConsole) -> ConsoleStream:
         if not request.vm_uuid:
             return await self._host_console.open(request.protocol)
-        return await self._consoles.open(await self._active_domain(request), request.protocol)
+        seen = await self._active_domain(request)
+        if seen.is_asleep:
+            # The console of a guest that does not stay awake is needed to repair it.
+            with contextlib.suppress(OperationNotAllowed):
+                await self._hypervisor.wake(seen.vm_uuid, seen.incarnation)
+        return await self._consoles.open(seen, request.protocol)
 
     async def _active_domain(self, request: OpenConsole) -> DomainObservation:
         """Return the active domain of the requested incarnation.

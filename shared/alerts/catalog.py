@@ -486,6 +486,15 @@ VM_GUEST_AGENT_UNRESPONSIVE: Final = _VMS.condition(
     until="the VM is halted",
     link=Link.VM_CONSOLE,
 )
+VM_ASLEEP: Final = _VMS.condition(
+    "VM_ASLEEP",
+    WARNING,
+    "A guest has [suspended itself to RAM](../how-to/crashes-and-hangs.md#sleeping-guests), so its "
+    "services do not respond.",
+    remedy="Open its console to wake it, and disable sleep in the guest.",
+    until="the guest wakes or stops",
+    link=Link.VM_CONSOLE,
+)
 VM_DISK_ERROR: Final = _VMS.condition(
     "VM_DISK_ERROR",
     CRITICAL,

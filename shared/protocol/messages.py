@@ -348,6 +348,8 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         ended: How a stopped domain ended, if the host knows.
         disk_error: The disks that caused the domain to pause, and the reason. With `ended` FENCED,
             it is set if the domain was killed because its disk locks were revoked.
+        is_asleep: The guest has suspended itself to RAM (ACPI S3). It can wake at any time, so its
+            `state` is RUNNING.
     """
 
     vm_uuid: str
@@ -365,6 +367,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     addresses: dict[str, str] = field(default_factory=dict)
     ended: DomainChange | None = None
     disk_error: str = ""
+    is_asleep: bool = False
 
 
 class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -99,8 +99,12 @@ HARDWARE_CHANGES: Final[tuple[str, ...]] = (
     "Disks use io_uring where the host and the storage allow it.",
     "With platform:viridian, Windows gets more Hyper-V enlightenments, and loses its HPET.",
     "A watchdog device is added. It resets a hung guest only if the guest has armed it.",
+    "The guest cannot sleep or hibernate, unless platform:acpi_s3 or acpi_s4 is true.",
     "Memory and CPUs can be added while the VM runs. The guest sees empty slots for both.",
 )
+# The keys of VM.platform that offer the guest suspend to RAM and suspend to disk (ADR 109).
+ACPI_S3: Final = "acpi_s3"
+ACPI_S4: Final = "acpi_s4"
 # With "true", `actions_after_crash` also restarts a guest that crashes soon after its boot.
 CRASH_BACKOFF: Final = "crash-backoff"
 

@@ -15,11 +15,13 @@ from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.qemu.consoles import LocalConsoles
 from host_agent.shell.request_router import serving_requests
+from host_agent.shell.simulated.actions import HAS_AGENT
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.messaging.topics import Topics
 from shared.protocol.codec import decode, encode
+from shared.protocol.messages import SendTrigger
 from shared.protocol.requests.console import (
     CloseConsole,
     ConsoleBytes,
@@ -30,7 +32,7 @@ from shared.protocol.requests.console import (
     ReadConsole,
     WriteConsole,
 )
-from shared.xenapi.enums import ConsoleProtocol
+from shared.xenapi.enums import ConsoleProtocol, VmTrigger
 from tests.contract.guests.booting import booted
 from tests.contract.hypervisors import config
 from vmpool.simulator.memory.broker import MemoryBroker
@@ -110,7 +112,7 @@ async def simulated_guest() -> tuple[Hypervisor, str, Consoles]:
     fabric = SimulatedFabric()
     hypervisor = SimulatedHypervisor(fabric, "a")
     await hypervisor.open()
-    guest = config()
+    guest = config(platform={"acpi_s3": "true", HAS_AGENT: "true"})
     await hypervisor.start(guest, paused=False)
     return hypervisor, guest.vm_uuid, SimulatedConsoles(fabric, "a")
 
@@ -164,6 +166,14 @@ async def test_the_newest_client_gets_the_console_and_a_stale_one_is_refused(kin
         assert isinstance(stale, ConsoleEnded)
         assert (stale.code, stale.parameters[0]) == ("VM_BAD_POWER_STATE", host.vm_uuid)
         assert await host.ask(ReadConsole(console="three")) == ConsoleEnded()
+
+
+async def test_opening_a_console_wakes_a_sleeping_guest() -> None:
+    async with stage(SIMULATED) as host:
+        await host.hypervisor.signal(host.vm_uuid, 1, SendTrigger(trigger=VmTrigger.SLEEP))
+        assert [x.is_asleep for x in await host.hypervisor.inventory()] == [True]
+        assert await host.open("one") == ConsoleBytes()
+        assert [x.is_asleep for x in await host.hypervisor.inventory()] == [False]
 
 
 async def test_a_simulated_guest_has_no_screen() -> None:

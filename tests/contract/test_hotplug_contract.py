@@ -1,15 +1,17 @@
-"""The hypervisor contract for growing a guest: DIMMs and VCPUs within the domain's headroom."""
+"""The hypervisor contract for growing a guest: DIMMs, VCPUs and devices within its headroom."""
 
 import re
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
 from host_agent.core.domains.hotplug import OnlineResources
 from shared.protocol.hotplug import MEMORY_SLOTS, MEMORY_STEP, MIB
-from shared.protocol.messages import GrowDomain
-from shared.xenapi.errors import OperationNotAllowed
+from shared.protocol.messages import AttachDisk, AttachNic, GrowDomain, NicConfig
+from shared.xenapi.errors import OperationNotAllowed, VmPciBusFull
 from tests.contract.guests.booting import booted_linux
+from tests.contract.guests.devices import a_disk
 from tests.contract.hypervisors import EMBEDDED, SIMULATED, config, running_hypervisor
 
 on_hosts_with_hotplug = pytest.mark.parametrize(
@@ -68,3 +70,22 @@ async def test_linux_uses_a_hot_plugged_dimm() -> None:
             return int(re.findall(r" mem=(\d+) ", guest.text)[-1]) * 1024 > 800 * MIB or None
 
         await guest.until(has_grown, "it counts the new memory")
+
+
+@on_hosts_with_hotplug
+async def test_a_device_without_a_slot_is_refused_and_changes_nothing(
+    kind: str, tmp_path: Path
+) -> None:
+    guest = config(platform={"device-model": "q35", "hardware-version": "2"})
+    async with running_hypervisor(kind) as hypervisor:
+        seen, changes = await hypervisor.start(guest, paused=False), list[AttachDisk]()
+        with pytest.raises(VmPciBusFull):  # noqa: PT012 - the number of slots varies
+            for letter in "abcdefghijkl":
+                changes.append(AttachDisk(disk=a_disk(tmp_path, f"vd{letter}")))
+                seen = await hypervisor.change(guest.vm_uuid, 1, changes[-1])
+        nic = NicConfig(device="0", mac="02:00:00:00:00:01", bridge="")
+        with pytest.raises(VmPciBusFull):
+            await hypervisor.change(guest.vm_uuid, 1, AttachNic(nic=nic))
+
+        assert len(seen.disks or ()) >= 8
+        assert await hypervisor.change(guest.vm_uuid, 1, changes[0]) == seen

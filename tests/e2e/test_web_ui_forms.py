@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from host_agent.core.domains.hardware_xml import FREE_PORTS
 from shared.xenapi.refs import NULL
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, open_form, open_view, region
@@ -75,6 +76,24 @@ def test_a_vm_gets_a_schedule_after_a_wrong_time_was_refused(
     assert xenapi.VM.get_other_config(vm)["start-at"] == "07:00"
     xenapi.VM.set_snapshot_schedule(vm, NULL)
     xenapi.VMSS.destroy(schedule)
+
+
+def test_an_interface_without_a_slot_is_kept_for_the_next_start(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vm, network = make_vm("crowded"), xenapi.network.get_all()[0]
+    xenapi.VM.add_to_platform(vm, "device-model", "q35")
+    xenapi.VM.start(vm, False, False)
+    for device in range(FREE_PORTS):
+        xenapi.VIF.plug(xenapi.VIF.create({"VM": vm, "network": network, "device": str(device)}))
+    page.get_by_role("link", name="crowded").click()
+    page.get_by_role("link", name="Devices").click()
+
+    open_form(page, "Add interface").get_by_role("button", name="Add").click()
+
+    page.get_by_text("The guest has no free hot-plug slot.").first.wait_for()
+    page.get_by_text("attached at next start", exact=True).wait_for()
+    assert len(xenapi.VM.get_VIFs(vm)) == FREE_PORTS + 1
 
 
 def test_a_vm_gets_a_tag_a_disk_and_an_interface(page: Any, xenapi: Any, make_vm: MakeVm) -> None:

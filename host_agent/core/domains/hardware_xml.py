@@ -22,7 +22,7 @@ from shared.xenapi.virtual_hardware import (
 
 # Hot-plugging into a Q35 machine needs a free PCIe port, and libvirt adds no ports beyond those in
 # use.
-_FREE_PORTS: Final = 8
+FREE_PORTS: Final = 8
 # The balloon, the guest agent's channel and the like.
 _OTHER_DEVICES: Final = 3
 # The devices of hardware version 2: the random number generator, and a bridge for the watchdog.
@@ -83,7 +83,7 @@ def add_root_ports(devices: Element, config: DomainConfig) -> None:
     SubElement(devices, "controller", type="pci", index="0", model="pcie-root")
     in_use = len(config.disks) + len(config.nics) + _OTHER_DEVICES
     in_use += _CURRENT_DEVICES if has_current_hardware(config.platform) else 0
-    for _ in range(in_use + _FREE_PORTS):
+    for _ in range(in_use + FREE_PORTS):
         SubElement(devices, "controller", type="pci", model="pcie-root-port")
 
 

@@ -1,4 +1,4 @@
-"""Translates `VM.platform` into domain XML: features, CPU, clock and SMBIOS tables.
+"""Translates `VM.platform` into domain XML: features, CPU, clock, sleep states and SMBIOS tables.
 
 The keys and their meanings are XenServer's. Missing keys default to the values of its templates:
 ACPI, an APIC, and no nested virtualization. Only KVM can mask CPU features, so they apply only
@@ -11,7 +11,7 @@ from xml.etree.ElementTree import Element, SubElement
 
 from shared.protocol.messages import GuestCpu
 from shared.xenapi.errors import InvalidValue
-from shared.xenapi.virtual_hardware import BIOS_STRINGS, has_current_hardware
+from shared.xenapi.virtual_hardware import ACPI_S3, ACPI_S4, BIOS_STRINGS, has_current_hardware
 from shared.xenapi.vm_keys import CLOUD_INIT
 
 _TRUE: Final = ("true", "1")
@@ -22,6 +22,7 @@ _QEMU: Final = ("kvm", "qemu")
 # The CPU features for nested virtualization: Intel's and AMD's.
 _NESTING: Final = ("vmx", "svm")
 _CLOUD_IDENTITY: Final = re.compile(r"[\w.;=-]{1,200}", re.ASCII)
+_SLEEP_STATES: Final = {ACPI_S3: "suspend-to-mem", ACPI_S4: "suspend-to-disk"}
 # The value that libvirt recommends for Windows.
 SPINLOCK_RETRIES: Final = "8191"
 
@@ -84,8 +85,7 @@ def _add_topology(domain: Element, cores: str) -> None:
     vcpus = int(domain.findtext("vcpu", "1")) or 1  # libvirt rejects 0 itself
     is_fitting = _COUNT.fullmatch(cores) and vcpus % int(cores) == 0
     in_socket = int(cores) if is_fitting else vcpus
-    cpu = domain.find("cpu")
-    cpu = SubElement(domain, "cpu") if cpu is None else cpu
+    cpu = _child(domain, "cpu")
     sockets = str(vcpus // in_socket)
     SubElement(cpu, "topology", sockets=sockets, cores=str(in_socket), threads="1")
 
@@ -101,6 +101,27 @@ def _add_clock(domain: Element, platform: dict[str, str], *, has_viridian: bool)
         clock = SubElement(domain, "clock", offset="utc")
     if has_viridian:
         SubElement(clock, "timer", name="hypervclock", present="yes")
+
+
+def add_sleep_states(domain: Element, platform: dict[str, str]) -> None:
+    """Offer or hide the ACPI sleep states S3 and S4 in a complete QEMU definition (ADR 109).
+
+    `acpi_s3` and `acpi_s4` decide if they are set, and otherwise an adopted domain's own settings.
+    Without either, hardware version 2 hides a state, and version 1 keeps QEMU's default.
+    """
+    if domain.find("features/acpi") is None:
+        return
+    for key, tag in _SLEEP_STATES.items():
+        is_default_off = has_current_hardware(platform) and domain.find(f"pm/{tag}") is None
+        if platform.get(key) or is_default_off:
+            state = _child(_child(domain, "pm"), tag)
+            state.set("enabled", "yes" if _is_enabled(platform, key) else "no")
+
+
+def _child(parent: Element, tag: str) -> Element:
+    """Return the child with this tag, which is created if it is missing."""
+    child = parent.find(tag)
+    return SubElement(parent, tag) if child is None else child
 
 
 def _is_enabled(platform: dict[str, str], key: str) -> bool:

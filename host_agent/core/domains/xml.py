@@ -37,7 +37,7 @@ from host_agent.core.domains.hotplug import add_memory_slots
 from host_agent.core.domains.hyperv import add_enlightenments
 from host_agent.core.domains.images_xml import source_kind, source_path
 from host_agent.core.domains.nic_locks import add_nic_lock, add_nic_source
-from host_agent.core.domains.platform_xml import add_firmware_tables, add_platform
+from host_agent.core.domains.platform_xml import add_firmware_tables, add_platform, add_sleep_states
 from host_agent.core.domains.scheduling import (
     CAP_PERIOD_US,
     assert_cpuset,
@@ -186,6 +186,7 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
         add_hardware(domain, hardware, addresses=config.addresses)
     if emulation.driver == "qemu":
         add_default_devices(domain, config)
+        add_sleep_states(domain, config.platform)
     if emulation.driver == "qemu" and not config.kernel:
         _set_boot_order(domain, config.boot_order, first_disk)
     _strip_unprintable(domain)

@@ -5,6 +5,7 @@ before the guest runs, because the agent may have hung during the start. If the 
 that check, its watchdog stops the guest.
 """
 
+import math
 from typing import Final
 
 import anyio
@@ -43,6 +44,11 @@ from shared.xenapi.errors import (
 
 POLL_INTERVAL_S: Final = 1.0
 POWER_BUTTON_INTERVAL_S: Final = 5.0
+# The longest time for which an unresponsive guest agent delays the power button.
+AGENT_TIMEOUT_S: Final = 4.0
+AGENT_RETRY_DELAY_S: Final = 30.0
+# The time between a request that the guest agent has accepted and the power button.
+AGENT_GRACE_PERIOD_S: Final = 10.0
 ALIVE: Final = (DomainState.RUNNING, DomainState.PAUSED)
 
 log = structlog.get_logger(__name__)
@@ -230,9 +236,11 @@ async def remove_domain(host: Host, vm_uuid: str, incarnation: int) -> None:
 async def _shut_down_cleanly(
     host: Host, pending: PendingCommand, incarnation: int, timeout_s: float
 ) -> None:
-    """Ask the guest to power off, and wait until it has done so.
+    """Ask the guest to power off, and wait until it has done so (ADR 12).
 
-    The request is repeated every POWER_BUTTON_INTERVAL_S. Overtaking commands run during the wait.
+    The guest agent is asked first, and again every AGENT_RETRY_DELAY_S until it accepts. The power
+    button is pressed every POWER_BUTTON_INTERVAL_S, except for a grace period after that
+    acceptance. Overtaking commands run during the wait.
 
     Raises:
         TaskCancelled: the command was cancelled. The guest may still power off.
@@ -240,8 +248,15 @@ async def _shut_down_cleanly(
     """
     vm_uuid = pending.command.vm_uuid
     deadline = anyio.current_time() + timeout_s
-    press_at = 0.0
+    ask_at = press_at = 0.0
     while await _is_active(host, vm_uuid, incarnation):
+        if anyio.current_time() >= ask_at:
+            await host.hypervisor.wake(vm_uuid, incarnation)
+            if await host.hypervisor.request_agent_shutdown(vm_uuid, incarnation, AGENT_TIMEOUT_S):
+                ask_at = math.inf
+                press_at = anyio.current_time() + min(AGENT_GRACE_PERIOD_S, timeout_s / 2)
+            else:
+                ask_at = anyio.current_time() + AGENT_RETRY_DELAY_S
         # Press the power button periodically. A booting guest ignores it, and nothing indicates
         # when the guest is ready.
         if anyio.current_time() >= press_at:

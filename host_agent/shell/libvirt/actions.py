@@ -1,10 +1,15 @@
-"""Tunes a running domain's VCPUs, memory and scheduling, and sends keys and triggers.
+"""Tunes a running domain's VCPUs, memory and scheduling, sends keys and triggers, and wakes it.
 
 The functions block. `LibvirtConnection` calls them with a libvirt domain object, and translates
 libvirt's errors. The numeric constants are part of libvirt's ABI.
 """
 
+import json
+import time
 from typing import Any, Final
+
+import libvirt
+import libvirt_qemu
 
 from host_agent.core.domains.scheduling import (
     CAP_PERIOD_US,
@@ -32,6 +37,8 @@ _LINUX_KEYCODES: Final = 0
 _KEY_PRESS_MS: Final = 50
 _ACPI_POWER_BUTTON: Final = 1
 _SUSPEND_TO_MEMORY: Final = 0
+# A guest misses events such as an unplug request until it has resumed its drivers.
+WAKE_DURATION_S: Final = 2.0
 
 # Linux's input event codes.
 _LEFT_ALT: Final = 56
@@ -117,3 +124,25 @@ def send_signal(domain: Any, signal: DomainSignal, *, driver: str) -> None:
             domain.pMSuspendForDuration(_SUSPEND_TO_MEMORY, 0, 0)
         case VmTrigger.INIT:
             raise ValueNotSupported("trigger", signal.trigger, f"{driver} cannot send an INIT")
+
+
+def wake(domain: Any) -> None:
+    """Wake a QEMU guest that sleeps in ACPI S3, and give it WAKE_DURATION_S to resume.
+
+    libvirt follows QEMU's events, and misses those of a guest that falls asleep or wakes while
+    libvirtd restarts or the guest migrates. It then shows a running guest as asleep or paused for
+    ever. Stopping and continuing such a guest produces the event that corrects this.
+    """
+    if _monitor(domain, "query-status")["status"] == "suspended":
+        domain.pMWakeup(0)
+        time.sleep(WAKE_DURATION_S)
+    is_shown_as_running = domain.state()[0] == libvirt.VIR_DOMAIN_RUNNING
+    if not is_shown_as_running and _monitor(domain, "query-status")["running"]:
+        _monitor(domain, "stop")
+        _monitor(domain, "cont")
+
+
+def _monitor(domain: Any, command: str) -> Any:
+    """Return the result of a QMP command without arguments."""
+    response = libvirt_qemu.qemuMonitorCommand(domain, json.dumps({"execute": command}), 0)
+    return json.loads(response).get("return")

@@ -3,8 +3,9 @@
 Problem: a guest's system clock stops with its VCPUs. It is behind after a resume, a revert, an
 unpause, a checkpoint, a disk error or a slow migration.
 
-Mechanism: all of these end with libvirt's "resumed" event, which queues the guest. So does a thaw.
-A background loop compares the guest's clock through the guest agent, and sets it if it is wrong.
+Mechanism: all of these end with libvirt's "resumed" event, which queues the guest. So do a thaw
+and a wake-up. A background loop compares the guest's clock through the guest agent, and sets it if
+it is wrong.
 
 Safety: the loop holds no VM's lock and uses one thread, so no operation waits for it or fails with
 it. Each pause causes a limited number of attempts. Setting the clock preserves an intentional RTC
@@ -36,6 +37,7 @@ from shared.hardware.rtc import RtcOffsetSeen
 
 # The delay before each attempt to correct a guest's clock.
 ATTEMPT_DELAYS_S: Final = (0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
+_WOKE: Final = libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_STARTED_WAKEUP
 _AGENT_ERRORS: Final = (libvirt.libvirtError, *UNDECODABLE)
 
 log = structlog.get_logger(__name__)
@@ -79,7 +81,9 @@ class LibvirtClocks:
 
     def on_lifecycle(self, vm_uuid: str, event: int, detail: int) -> None:
         """Process a virDomainEventType. The first "resumed" event after a boot ends no pause."""
-        if event in {libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_UNDEFINED}:
+        if (event, detail) == _WOKE:
+            self.queue_correction((vm_uuid,))
+        elif event in {libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_UNDEFINED}:
             self._event_offsets.pop(vm_uuid, None)
             self._attempts.pop(vm_uuid, None)
             self._unreleased.discard(vm_uuid)

@@ -4,6 +4,8 @@ Only the modules of this package import libvirt. The methods block, so they must
 Each method inspects the domain before it acts, so it can be repeated. libvirt's errors are
 translated to XenApiError, or to HypervisorUnavailable if the connection is lost.
 
+libvirt refuses most operations on a sleeping guest, so those methods wake it first (ADR 109).
+
 libvirt delivers events on one thread per process, so event callbacks must not block.
 """
 
@@ -41,6 +43,7 @@ from host_agent.core.domains.xml import (
     read_metadata,
     read_nics,
 )
+from host_agent.shell.libvirt.actions import wake
 from host_agent.shell.libvirt.addresses import define_with_addresses
 from host_agent.shell.libvirt.apparmor import discard_job_rules
 from host_agent.shell.libvirt.disk_errors import disk_error
@@ -74,7 +77,7 @@ from host_agent.shell.qemu.memory_images import update_cookie
 from host_agent.shell.qemu.pid_files import AdoptedGuests
 from shared.hardware.machine_types import parse_version
 from shared.protocol.messages import DomainChange, DomainObservation, DomainState, HostNetwork
-from shared.xenapi.errors import DomainExists, VmHasNoSuspendVdi
+from shared.xenapi.errors import DomainExists, OperationNotAllowed, VmHasNoSuspendVdi
 
 T = TypeVar("T")
 
@@ -371,6 +374,7 @@ class LibvirtConnection:
             is_up = status is not None and status.is_up(incarnation)
             if status is not None and is_up:
                 assert_running(status)
+                self._wake_if_asleep(domain, status)
                 save(domain, path)
             elif not is_image_of(self._connection, path, vm_uuid):
                 raise translate_error(NO_DOMAIN, "", vm_uuid=vm_uuid, operation=Operation.CHANGE)
@@ -412,10 +416,44 @@ class LibvirtConnection:
             if status.observation.state is state:
                 return status
             if state is DomainState.PAUSED:
+                self._wake_if_asleep(domain, status)
                 domain.suspend()
             else:
-                domain.resume()
+                self._resume(domain)
             return self._active_domain(vm_uuid, incarnation)[1]
+
+    def wake(self, vm_uuid: str, incarnation: int) -> None:
+        """Wake the incarnation's guest if it is asleep, and otherwise do nothing.
+
+        Raises:
+            OperationNotAllowed: the guest has not woken.
+        """
+        with self._translate_errors(vm_uuid, Operation.CHANGE), ignoring(libvirt.VIR_ERR_NO_DOMAIN):
+            domain = self._find(vm_uuid)
+            if domain and domain.state()[0] == libvirt.VIR_DOMAIN_PMSUSPENDED:
+                status = self._status(domain)
+                if status is not None and status.is_up(incarnation):
+                    self._wake_if_asleep(domain, status)
+
+    def _wake_if_asleep(self, domain: Any, status: DomainStatus) -> None:
+        if not status.observation.is_asleep:
+            return
+        if self.driver == "qemu":
+            wake(domain)
+        if domain.state()[0] == libvirt.VIR_DOMAIN_PMSUSPENDED:
+            raise OperationNotAllowed(
+                "the guest is asleep (ACPI S3) and does not stay awake; disable sleep in the guest,"
+                " or force a shutdown"
+            )
+
+    def _resume(self, domain: Any) -> None:
+        domain.resume()
+        state, reason = domain.state()
+        is_ignored = state == libvirt.VIR_DOMAIN_PAUSED and not disk_error(domain, state, reason)
+        if is_ignored and self.driver == "qemu":
+            # The guest may have fallen asleep unnoticed by libvirt, or may be powering off.
+            with contextlib.suppress(libvirt.libvirtError):
+                wake(domain)
 
     def shutdown(self, vm_uuid: str, incarnation: int) -> None:
         """Send the guest an ACPI power button event, without waiting for the shutdown.
@@ -426,8 +464,7 @@ class LibvirtConnection:
             VmBadPowerState: the incarnation is paused or not running.
         """
         with self._translate_errors(vm_uuid, Operation.CHANGE):
-            domain, status = self._active_domain(vm_uuid, incarnation)
-            assert_running(status)
+            domain = self._running_domain(vm_uuid, incarnation)
             if self.driver == "qemu":
                 domain.shutdownFlags(libvirt.VIR_DOMAIN_SHUTDOWN_ACPI_POWER_BTN)
             else:
@@ -452,9 +489,7 @@ class LibvirtConnection:
             VmBadPowerState: the incarnation is paused or not running.
         """
         with self._translate_errors(vm_uuid, Operation.TUNE):
-            domain, status = self._active_domain(vm_uuid, incarnation)
-            assert_running(status)
-            action(domain)
+            action(self._running_domain(vm_uuid, incarnation))
 
     def on_libvirt(self, action: Callable[[Any], T]) -> T:
         """Call `action` with the raw connection. `action` must translate libvirt's errors."""
@@ -517,7 +552,7 @@ class LibvirtConnection:
                 # Avoid `set_state`, whose additional query would prolong the downtime.
                 if status.observation.state is DomainState.RUNNING:
                     return status
-                domain.resume()
+                self._resume(domain)
                 return self._active_domain(vm_uuid, incarnation)[1]
             if not status.is_incoming:
                 return status if status.is_active else None
@@ -543,9 +578,7 @@ class LibvirtConnection:
             VmBadPowerState: the incarnation is paused or not running.
         """
         with self._translate_errors(vm_uuid, Operation.MIGRATE):
-            domain, status = self._active_domain(vm_uuid, incarnation)
-            assert_running(status)
-            migrate(domain, vm_uuid, target)
+            migrate(self._running_domain(vm_uuid, incarnation), vm_uuid, target)
         # libvirt does not delete the NVRAM file on the source.
         remove_nvram(self._connections.uri, domain_name(vm_uuid))
 
@@ -572,6 +605,13 @@ class LibvirtConnection:
         if status is None or not status.is_up(incarnation):
             raise translate_error(NO_DOMAIN, "", vm_uuid=vm_uuid, operation=Operation.CHANGE)
         return domain, status
+
+    def _running_domain(self, vm_uuid: str, incarnation: int) -> Any:
+        """Return the incarnation's domain with its guest awake, or raise unless it is running."""
+        domain, status = self._active_domain(vm_uuid, incarnation)
+        assert_running(status)
+        self._wake_if_asleep(domain, status)
+        return domain
 
     def _status(self, domain: Any) -> DomainStatus | None:
         """Return the status of a libvirt domain, or None if it lacks vmpool's metadata.
@@ -615,6 +655,7 @@ class LibvirtConnection:
             addresses=read_addresses(xml) if is_active and self.driver == "qemu" else {},
             ended=None if is_active else self._resets.stop_cause(metadata.vm_uuid, reason),
             disk_error=disk_error(domain, state, reason),
+            is_asleep=state == libvirt.VIR_DOMAIN_PMSUSPENDED,
         )
         status = DomainStatus(
             observation=observation, state=state, reason=reason, is_leaving=is_leaving

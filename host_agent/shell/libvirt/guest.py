@@ -1,10 +1,11 @@
-"""Queries the QEMU guest agent and the VCPU run times through libvirt.
+"""Sends requests to the QEMU guest agent, and queries the VCPU run times, through libvirt.
 
 The conventions of actions.py apply. A query of an unresponsive guest agent blocks for
 GUEST_AGENT_TIMEOUT_S.
 """
 
 import json
+import time
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,6 +22,10 @@ from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import GuestInfo
 
 GUEST_AGENT_TIMEOUT_S: Final = 5
+# A guest agent responds to a shutdown request only to refuse it.
+_REFUSAL_TIMEOUT_S: Final = 1
+# virErrorNumber: AGENT_UNRESPONSIVE, and AGENT_COMMAND_TIMEOUT of libvirt 11.2 and later.
+_NO_RESPONSE: Final = (86, 112)
 # virDomainGuestInfoTypes: the operating system, the host name and the interfaces.
 _INFO_TYPES: Final = (2, 8, 64)
 # libvirt's Python binding raises one of these for a string that is not UTF-8, also in an error
@@ -59,6 +64,26 @@ def query_filesystems(domain: Any) -> tuple[Filesystem, ...] | None:
     libvirt's own API for this fails for a guest with a few hundred mounts, and locks the domain.
     """
     return parse_filesystems(_execute(domain, "guest-get-fsinfo"))
+
+
+def request_agent_shutdown(domain: Any, *, deadline: float) -> bool:
+    """Ask the guest agent to power off the guest, and return whether it has accepted.
+
+    The request is sent only to an agent that answers a ping before `deadline`, in monotonic time.
+    A hung agent would execute it when it recovers, possibly long after the operation has ended.
+    libvirt's own function waits for a minute, and cannot be interrupted.
+    """
+    is_responding = is_agent_connected(domain.XMLDesc(0)) and _execute(domain, "guest-ping")
+    if not is_responding or time.monotonic() > deadline:
+        return False
+    request = json.dumps({"execute": "guest-shutdown", "arguments": {"mode": "powerdown"}})
+    try:
+        libvirt_qemu.qemuAgentCommand(domain, request, _REFUSAL_TIMEOUT_S, 0)
+    except libvirt.libvirtError as error:
+        return error.get_error_code() in _NO_RESPONSE
+    except UNDECODABLE:
+        return False
+    return True
 
 
 def _execute(domain: Any, command: str) -> str:

@@ -14,6 +14,7 @@ about to return.
 
 import asyncio
 import contextlib
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Collection, Hashable
 from concurrent.futures import ThreadPoolExecutor
@@ -41,7 +42,12 @@ from host_agent.shell.libvirt.devices import change_device
 from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
 from host_agent.shell.libvirt.disk_jobs import run_job
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
-from host_agent.shell.libvirt.guest import query_filesystems, query_guest_info, vcpu_times
+from host_agent.shell.libvirt.guest import (
+    query_filesystems,
+    query_guest_info,
+    request_agent_shutdown,
+    vcpu_times,
+)
 from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
@@ -367,6 +373,26 @@ class LibvirtHypervisor:
         """Send the guest an ACPI power button event."""
         await self._call_vm(vm_uuid, lambda libvirt: libvirt.shutdown(vm_uuid, incarnation))
 
+    async def request_agent_shutdown(
+        self, vm_uuid: str, incarnation: int, timeout_s: float
+    ) -> bool:
+        """Ask the guest agent to power off, without the VM's lock and in separate threads."""
+        if self._emulation.driver != "qemu":
+            return False
+        request = partial(request_agent_shutdown, deadline=time.monotonic() + timeout_s)
+        with contextlib.suppress(XenApiError, TimeoutError):
+            # The timeout of `_call` would drop the connection.
+            async with asyncio.timeout(timeout_s):
+                return await self._call(
+                    lambda libvirt: libvirt.on_domain(vm_uuid, incarnation, request),
+                    partition=("agent shutdown", self.srs_of(vm_uuid)),
+                )
+        return False
+
+    async def wake(self, vm_uuid: str, incarnation: int) -> None:
+        """Wake the guest if it is asleep."""
+        await self._call_vm(vm_uuid, lambda libvirt: libvirt.wake(vm_uuid, incarnation))
+
     async def change(self, vm_uuid: str, incarnation: int, change: LiveChange) -> DomainObservation:
         """Tune the domain or change one of its devices, and return the domain's new state.
 
@@ -385,6 +411,7 @@ class LibvirtHypervisor:
 
         def apply_change(libvirt: LibvirtConnection) -> DomainStatus:
             if isinstance(change, WHILE_PAUSED):
+                libvirt.wake(vm_uuid, incarnation)
                 libvirt.on_process(vm_uuid, incarnation, action)
                 if (seen := libvirt.domain_status(vm_uuid)) is not None:
                     return seen
@@ -398,6 +425,7 @@ class LibvirtHypervisor:
         self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
     ) -> Quiescence:
         """Switch to the overlays while the guest agent has frozen the file systems."""
+        await self.wake(vm_uuid, incarnation)
         switch = partial(self.change, vm_uuid, incarnation, UseOverlays(disks=overlays))
         return await self.quiescer.run_frozen(
             vm_uuid, incarnation, overlays=overlays, switch=switch

@@ -295,10 +295,31 @@ class Hypervisor(Protocol):
         ...
 
     async def request_shutdown(self, vm_uuid: str, incarnation: int) -> None:
-        """Ask the guest to power off, without waiting. `events` reports the shutdown.
+        """Press the guest's power button, without waiting. `events` reports the shutdown.
 
         Raises:
             VmBadPowerState: the incarnation is not running here.
+        """
+        ...
+
+    async def request_agent_shutdown(
+        self, vm_uuid: str, incarnation: int, timeout_s: float, /
+    ) -> bool:
+        """Ask the guest agent to power off the guest, and return whether it has accepted.
+
+        The result is False if the guest is not running or is asleep, or if its agent is missing,
+        refuses, or does not respond within `timeout_s`. An agent that accepts may still do nothing.
+        """
+        ...
+
+    async def wake(self, vm_uuid: str, incarnation: int) -> None:
+        """Wake the guest if it is asleep, and otherwise do nothing.
+
+        `pause`, `request_shutdown`, `change`, `switch_quiesced`, `signal`, `suspend` and `migrate`
+        do this themselves. Queries and disk jobs leave a guest asleep.
+
+        Raises:
+            OperationNotAllowed: the guest does not stay awake.
         """
         ...
 
@@ -313,6 +334,7 @@ class Hypervisor(Protocol):
             VmBadPowerState: the incarnation is not running here.
             OperationNotAllowed: the hypervisor or the guest does not support the change.
             InvalidValue: a parameter is not a valid number or CPU list.
+            VmPciBusFull: the domain has no slot for a new disk or NIC. Nothing was changed.
         """
         ...
 

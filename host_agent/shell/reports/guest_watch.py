@@ -233,7 +233,7 @@ class GuestWatch:
     async def _poll_agent(self, seen: DomainObservation, guest: _Guest) -> None:
         try:
             with self._internal_errors.isolate(f"the observation of VM {seen.vm_uuid}"):
-                if seen.state is DomainState.RUNNING:
+                if seen.state is DomainState.RUNNING and not seen.is_asleep:
                     await self._query_agent(seen, guest)
                 else:
                     guest.silence = guest.silence.after_pause()

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from host_agent.core.domains.hardware_xml import FREE_PORTS, is_q35
 from host_agent.core.domains.scheduling import cpu_map, int_parameter
 from host_agent.shell.ports.hypervisor import (
     CopyDisks,
@@ -57,13 +58,16 @@ from shared.xenapi.errors import (
     OperationNotAllowed,
     ValueNotSupported,
     VmBadPowerState,
+    VmPciBusFull,
 )
+from shared.xenapi.virtual_hardware import ACPI_S3
 
 # Keys in a VM's `platform` map that control the behavior of its simulated guest.
 REFUSES_UNPLUG: Final = "vmpool-holds-on-to-devices"
 HAS_AGENT: Final = "vmpool-has-agent"
 IS_FULL: Final = "vmpool-is-full"
-# "true", or the number of power button presses that the guest ignores while it boots.
+# "true", or the number of power button presses that the guest ignores while it boots. Such a guest's
+# agent accepts a shutdown request, and does nothing.
 IGNORES_SHUTDOWN: Final = "vmpool-ignores-shutdown"
 
 
@@ -106,7 +110,7 @@ def require_active(
 def require_running(
     domain: SimulatedDomain | None, vm_uuid: str, incarnation: int
 ) -> SimulatedDomain:
-    """Return the domain if it is this incarnation, and is running and not paused.
+    """Return the domain, awake, if it is this incarnation, and is running and not paused.
 
     Raises:
         VmBadPowerState: The domain is missing, in any other state, or another incarnation.
@@ -115,7 +119,12 @@ def require_running(
     found = require_active(domain, vm_uuid, incarnation)
     if found.state is not DomainState.RUNNING:
         raise VmBadPowerState(vm_uuid, expected=(PowerState.RUNNING,), actual=PowerState.PAUSED)
-    return found
+    return after_wake(found)
+
+
+def after_wake(domain: SimulatedDomain) -> SimulatedDomain:
+    """Return the domain with its guest awake."""
+    return replace(domain, is_asleep=False) if domain.is_asleep else domain
 
 
 def start_domain(
@@ -145,7 +154,12 @@ def start_domain(
         state=state,
         domid=new_domid(config.incarnation),
         changes=domain.changes + 1 if domain else 1,
+        devices_max=_device_count(config) + FREE_PORTS if is_q35(config) else 0,
     )
+
+
+def _device_count(config: DomainConfig) -> int:
+    return len(config.disks) + len(config.nics)
 
 
 def with_change(domain: SimulatedDomain, change: LiveChange) -> SimulatedDomain:
@@ -158,6 +172,7 @@ def with_change(domain: SimulatedDomain, change: LiveChange) -> SimulatedDomain:
     Raises:
         OperationNotAllowed: A VCPU count or memory target is out of range, a drive or disk to
             change is missing, or the device name of a new disk is taken.
+        VmPciBusFull: A Q35 machine has no port for a new disk or NIC.
     """
     if isinstance(change, GrowDomain):
         return _grow(domain, change)
@@ -194,6 +209,12 @@ def with_change(domain: SimulatedDomain, change: LiveChange) -> SimulatedDomain:
         case UseMirror(disk=disk):
             assert_has_disks(domain, (disk,))
             config = replace(config, disks=with_disks(config.disks, (disk,)))
+    return _with_devices(domain, config)
+
+
+def _with_devices(domain: SimulatedDomain, config: DomainConfig) -> SimulatedDomain:
+    if 0 < domain.devices_max < _device_count(config):
+        raise VmPciBusFull(config.vm_uuid)
     return replace(domain, config=config)
 
 
@@ -270,6 +291,7 @@ def observe_domain(domain: SimulatedDomain, vendor: str, features: str) -> Domai
         disks=disks if is_active else None,
         ended=None if is_active else domain.last_change,
         disk_error=domain.disk_error if domain.state is DomainState.PAUSED else "",
+        is_asleep=domain.is_asleep,
     )
 
 
@@ -287,13 +309,13 @@ def guest_info(
     the MAC addresses.
 
     The VM's `platform` key vmpool-has-agent determines whether the guest has an agent. `has_agent`
-    applies if that key is missing. The result is also None if the domain is paused or another
-    incarnation.
+    applies if that key is missing. The result is also None if the domain is paused, asleep or
+    another incarnation.
     """
     if domain is None or domain.config.incarnation != incarnation:
         return None
     runs_agent = domain.config.platform.get(HAS_AGENT, str(has_agent).lower()) == "true"
-    if domain.state is not DomainState.RUNNING or not runs_agent:
+    if domain.state is not DomainState.RUNNING or domain.is_asleep or not runs_agent:
         return None
     return GuestInfo(
         agent_version="8.2.0",
@@ -330,7 +352,7 @@ def apply_signal(domain: SimulatedDomain, signal: DomainSignal, *, now: float) -
     signals have no effect.
 
     Raises:
-        OperationNotAllowed: The trigger is `sleep`.
+        OperationNotAllowed: The trigger is `sleep`, and the VM lacks `acpi_s3` or vmpool-has-agent.
         ValueNotSupported: The trigger is `init`.
     """
     key = signal.key if isinstance(signal, SendSysrq) else signal.trigger
@@ -344,7 +366,9 @@ def apply_signal(domain: SimulatedDomain, signal: DomainSignal, *, now: float) -
         case "c":
             return after_crash(domain)
         case VmTrigger.SLEEP:
-            raise OperationNotAllowed("a simulated guest has no agent that could put it to sleep")
+            if any(domain.config.platform.get(x) != "true" for x in (ACPI_S3, HAS_AGENT)):
+                raise OperationNotAllowed("the guest needs a guest agent and platform:acpi_s3")
+            return replace(domain, is_asleep=True)
         case VmTrigger.INIT:
             raise ValueNotSupported("trigger", key, "a simulated machine cannot send an INIT")
         case _:
@@ -369,6 +393,13 @@ def assert_has_job_disks(domain: SimulatedDomain, job: DiskJob) -> None:
     devices = {disk.device for disk in domain.config.disks}
     if isinstance(job, GrowDisk | MergeDisk) and job.device not in devices:
         raise OperationNotAllowed(f"the guest has no {job.device}")
+
+
+def shut_down_by_agent(domain: SimulatedDomain, *, at: float) -> SimulatedDomain:
+    """Return the domain with its power-off scheduled for `at`, unless it ignores shutdowns."""
+    if domain.config.platform.get(IGNORES_SHUTDOWN, "0") != "0":
+        return domain
+    return replace(domain, powers_off_at=domain.powers_off_at or at)
 
 
 def press_power_button(domain: SimulatedDomain, *, at: float) -> SimulatedDomain:

@@ -106,6 +106,10 @@ class SimulatedFabric:
         """Simulate that a running guest powers itself off."""
         self._change_running(vm_uuid, lambda domain: after_stop(domain, DomainChange.POWERED_OFF))
 
+    def guest_sleep(self, vm_uuid: str, *, is_asleep: bool = True) -> None:
+        """Simulate that a running guest suspends itself to RAM, or wakes. No event reports that."""
+        self._change_running(vm_uuid, lambda domain: replace(domain, is_asleep=is_asleep))
+
     def guest_reboot(self, vm_uuid: str) -> None:
         """Simulate that a running guest reboots, or stops if its VM is configured so."""
         self._change_running(vm_uuid, after_reboot)
@@ -413,7 +417,7 @@ def after_stop(domain: SimulatedDomain, change: DomainChange) -> SimulatedDomain
     off = replace(
         _without_migration(domain), state=DomainState.SHUTOFF, domid=-1, powers_off_at=0.0
     )
-    return record_change(replace(off, is_frozen=False), change)
+    return record_change(replace(off, is_frozen=False, is_asleep=False), change)
 
 
 def after_disk_error(

@@ -41,6 +41,8 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
         watchdog_change: The value of `changes` after the last reset by the guest's watchdog.
         presses: The number of power button presses.
         dimms: The number of hot-plugged DIMMs. `config` includes their memory.
+        devices_max: The number of disks and NICs for which it has slots, or 0 for no limit.
+        is_asleep: The running guest has suspended itself to RAM.
         is_frozen: Its host has self-fenced. The guest executes nothing, whatever its `state`.
         disk_error: The disk error that has paused the guest, such as "vda: I/O error".
         full_devices: The devices on which that error is a lack of space.
@@ -62,6 +64,8 @@ class SimulatedDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_run: bool = False
     watchdog_change: int = 0
     presses: int = 0
+    devices_max: int = 0
+    is_asleep: bool = False
     is_frozen: bool = False
     disk_error: str = ""
     full_devices: tuple[str, ...] = ()

@@ -35,6 +35,7 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.actions import (
+    after_wake,
     apply_signal,
     assert_has_job_disks,
     guest_filesystems,
@@ -45,6 +46,7 @@ from host_agent.shell.simulated.actions import (
     require_active,
     require_running,
     require_started,
+    shut_down_by_agent,
     start_domain,
     with_change,
 )
@@ -279,7 +281,8 @@ class SimulatedHypervisor:
             found = require_active(domain, vm_uuid, incarnation)
             if found.state is DomainState.PAUSED:
                 return found
-            return record_change(replace(found, state=DomainState.PAUSED), DomainChange.PAUSED)
+            paused = replace(after_wake(found), state=DomainState.PAUSED)
+            return record_change(paused, DomainChange.PAUSED)
 
         return self._respond("pause", self._change(vm_uuid, pause))
 
@@ -341,6 +344,24 @@ class SimulatedHypervisor:
         self._change(vm_uuid, press)
         self._raise_fault("request_shutdown.answer")
 
+    async def request_agent_shutdown(
+        self, vm_uuid: str, incarnation: int, _timeout_s: float
+    ) -> bool:
+        """Make a guest with a running agent power off after `shutdown_s`. The call takes no time."""
+        domain = self._fabric.get(self._host, vm_uuid)
+        info = guest_info(domain, incarnation, has_agent=self._machine.guests_have_agents)
+        if domain is None or info is None or domain.is_frozen:
+            return False
+        at = self._fabric.now() + self._timings.shutdown_s
+        self._change(vm_uuid, lambda found: found and shut_down_by_agent(found, at=at))
+        return True
+
+    async def wake(self, vm_uuid: str, incarnation: int) -> None:
+        """Wake the guest if it is asleep. The call takes no time."""
+        domain = self._fabric.get(self._host, vm_uuid)
+        if domain is not None and domain.is_asleep and domain.config.incarnation == incarnation:
+            self._change(vm_uuid, lambda found: require_running(found, vm_uuid, incarnation))
+
     async def change(self, vm_uuid: str, incarnation: int, change: LiveChange) -> DomainObservation:
         """Apply a live change. The guest complies immediately, unless it refuses to unplug.
 
@@ -355,7 +376,7 @@ class SimulatedHypervisor:
 
         def apply(domain: SimulatedDomain | None) -> SimulatedDomain:
             find = require_started if isinstance(change, WHILE_PAUSED) else require_running
-            found = find(domain, vm_uuid, incarnation)
+            found = after_wake(find(domain, vm_uuid, incarnation))
             if isinstance(change, UseOverlays) and change.memory is not None:
                 self._fabric.store.write_image(str(change.memory), found)
             return with_change(found, change)
@@ -542,6 +563,7 @@ class SimulatedHypervisor:
         """
         await self._simulate_call("migrate")
         target = destination.destination_uri.removeprefix(SCHEME) or destination.destination_host
+        await self.wake(vm_uuid, incarnation)
         guest = require_running(self._fabric.get(self._host, vm_uuid), vm_uuid, incarnation)
         self._assert_destination_ready(guest, target, destination)
         begins_at = self._fabric.now()

@@ -273,6 +273,11 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.SR_WITHOUT_RESERVATIONS: _of_sr(lambda _pool, sr: not sr.lacks_reservations),
     catalog.CLEANUP_OVERDUE: _of_vm(_is_halted),
     catalog.VM_GUEST_AGENT_UNRESPONSIVE: _of_vm(_is_halted),
+    catalog.VM_ASLEEP: _of_vm(
+        lambda _pool, vm, _: (
+            vm.power_state is not PowerState.RUNNING or vm.sleeping_incarnation != vm.incarnation
+        )
+    ),
     catalog.VM_DISK_ERROR: _of_vm(lambda _pool, vm, _: vm.power_state is not PowerState.PAUSED),
     catalog.VM_STORAGE_STALLED: _of_vm(
         lambda _pool, vm, alert: alert.domain != (vm.resident_on, vm.incarnation)

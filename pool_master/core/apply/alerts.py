@@ -19,6 +19,7 @@ from pool_master.core.log.ha_events import (
     RestartStormProtectionChanged,
 )
 from pool_master.core.log.live_events import (
+    VmFellAsleep,
     VmGuestAgentResponsive,
     VmGuestAgentUnresponsive,
     VmWatchdogExpired,
@@ -638,6 +639,9 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
     ),
     VmGuestAgentResponsive: _fixed_guest_alert(
         catalog.VM_GUEST_AGENT_RECOVERED, "responds again through its guest agent"
+    ),
+    VmFellAsleep: _fixed_guest_alert(
+        catalog.VM_ASLEEP, "is asleep (ACPI S3). Open its console to wake it"
     ),
     ev.VmSuspended: _fixed_vm_alert(catalog.VM_SUSPENDED, "is suspended"),
     ev.VmResumed: _vm_moved_alert,

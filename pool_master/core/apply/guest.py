@@ -8,9 +8,11 @@ from pool_master.core.apply.applies import applies_placement_neutral
 from pool_master.core.log import events as ev
 from pool_master.core.log.live_events import (
     VmBecameReady,
+    VmFellAsleep,
     VmGuestAgentResponsive,
     VmGuestAgentUnresponsive,
     VmWatchdogExpired,
+    VmWokeUp,
 )
 from pool_master.core.rules.capacity.placement import adjust_committed_cpu, cpu_used
 from pool_master.core.state.guest_alerts import VmGuestAlertsChanged
@@ -68,6 +70,13 @@ def _(
     vm: Vm,
 ) -> Touched:
     pool.put(with_changes(vm, is_agent_unresponsive=isinstance(event, VmGuestAgentUnresponsive)))
+    return []
+
+
+@applies_placement_neutral
+def _(pool: Pool, event: VmFellAsleep | VmWokeUp, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
+    incarnation = vm.incarnation if isinstance(event, VmFellAsleep) else 0
+    pool.put(with_changes(vm, sleeping_incarnation=incarnation))
     return []
 
 

@@ -12,7 +12,12 @@ from typing import Final, assert_never
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.live_events import VmGuestAgentResponsive, VmGuestAgentUnresponsive
+from pool_master.core.log.live_events import (
+    VmFellAsleep,
+    VmGuestAgentResponsive,
+    VmGuestAgentUnresponsive,
+    VmWokeUp,
+)
 from pool_master.core.rules.alerts import active_alerts, resolve
 from pool_master.core.rules.hardware.virtual_hardware import lacks_certificates
 from pool_master.core.state.alert import new_alert_event
@@ -86,6 +91,16 @@ def decide_agent_silence(
         if has_responded and not vm.is_agent_unresponsive
         else []
     )
+
+
+def decide_sleep(vm: Vm, observed: DomainObservation) -> list[ev.Event]:
+    """Return the event that records that the VM's current guest has fallen asleep or has woken.
+
+    Only inventories are compared, so a guest cannot flood the event log by sleeping repeatedly.
+    """
+    if observed.is_asleep == (vm.sleeping_incarnation == vm.incarnation > 0):
+        return []
+    return [VmFellAsleep(vm=vm.ref) if observed.is_asleep else VmWokeUp(vm=vm.ref)]
 
 
 def decide_thaw_alert(

@@ -27,7 +27,7 @@ from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
-from pool_master.core.reconciler.guest_reports import decide_agent_silence
+from pool_master.core.reconciler.guest_reports import decide_agent_silence, decide_sleep
 from pool_master.core.reconciler.storage.configured import (
     decide_configured_storage,
     decide_isos,
@@ -328,6 +328,7 @@ def _reconcile_current_domain(
     if observed.state in ALIVE:
         return [
             *_reconcile_pause_state(vm, observed),
+            *decide_sleep(vm, observed),
             *_reconcile_size(pool, vm, observed),
             *reconcile_disks(pool, host, vm, observed),
             *record_observed(pool, vm, observed),

@@ -60,6 +60,7 @@ _TYPES_BY_CATEGORY: Final = {
         EvacuationForced
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
+        VmFellAsleep VmWokeUp
         VmRestartScheduled VmRestartMemoryReserved VmRestartAttempted VmRestartWaitLimited VmRestartPostponed
         VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
         BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed

@@ -123,6 +123,8 @@ _SENTENCES: Final[dict[str, str]] = {
     "VmGuestInfoReported": "the guest in {vm} reported its state",
     "VmWatchdogExpired": "the guest in {vm} hung, and its watchdog reset it",
     "VmGuestAgentUnresponsive": "the guest agent in {vm} has not responded for several minutes",
+    "VmFellAsleep": "the guest in {vm} fell asleep",
+    "VmWokeUp": "the guest in {vm} woke up",
     "VmGuestAgentResponsive": "the guest agent in {vm} responds again",
     "VmBecameReady": "{vm} accepts connections, so VMs that depend on it can start",
     "VmPendingSizeSet": "the pending changes of {vm} were updated",

@@ -1,11 +1,13 @@
 """Commands that wait for the guest: shutdown, clean restart, migration; overtaking and cancelling."""
 
+from contextlib import AsyncExitStack
+
 import anyio
 import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
-from host_agent.shell.simulated.actions import IGNORES_SHUTDOWN, REFUSES_UNPLUG
+from host_agent.shell.simulated.actions import HAS_AGENT, IGNORES_SHUTDOWN, REFUSES_UNPLUG
 from host_agent.shell.simulated.machine import SimulatedTimings
 from shared.network import outbound
 from shared.protocol.address_policy import AddressPolicy
@@ -69,6 +71,51 @@ async def test_a_guest_that_still_boots_is_asked_again_until_it_listens() -> Non
         outcome = await pool.leader.outcome("shutdown", within_s=30.0)
         assert isinstance(outcome, CommandSucceeded)
         assert pool.running() == []
+
+
+@pytest.mark.parametrize(
+    ("platform", "is_asleep", "presses", "within_s"),
+    [
+        ({HAS_AGENT: "true"}, False, 0, 3.0),
+        ({HAS_AGENT: "true"}, True, 0, 3.0),
+        ({HAS_AGENT: "false"}, True, 1, 3.0),
+        # This guest's agent accepts the request, and does nothing.
+        ({HAS_AGENT: "true", IGNORES_SHUTDOWN: "1"}, False, 2, 20.0),
+    ],
+)
+@pytest.mark.parametrize(
+    "action",
+    [
+        ShutdownDomain(timeout_s=1_200.0),
+        RestartDomain(config=domain(incarnation=2), clean=True, timeout_s=1_200.0),
+    ],
+)
+@virtual
+async def test_the_power_button_is_pressed_only_if_the_guest_agent_does_not_stop_the_guest(
+    action: HostAction, platform: dict[str, str], is_asleep: bool, presses: int, within_s: float
+) -> None:
+    async with agent_test_bed() as pool, AsyncExitStack() as stack:
+        pool.timings = SimulatedTimings(shutdown_s=1.0)
+        await stack.enter_async_context(pool.agent())
+        await pool.leader.send(
+            HOST, command("start", StartDomain(config=domain(platform=platform)))
+        )
+        await pool.leader.outcome("start")
+        pool.fabric.guest_sleep(VM, is_asleep=is_asleep)
+        counted = {0}
+        async with anyio.create_task_group() as tasks:
+
+            async def count_presses() -> None:
+                while found := pool.fabric.get("host1", VM):
+                    counted.add(found.presses)
+                    await anyio.sleep(0.01)
+
+            tasks.start_soon(count_presses)
+            await pool.leader.send(HOST, command("stop", action))
+            outcome = await pool.leader.outcome("stop", within_s=within_s)
+            tasks.cancel_scope.cancel()
+        assert isinstance(outcome, CommandSucceeded)
+        assert max(counted) == presses
 
 
 @virtual

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from host_agent.core.domains.hardware_xml import FREE_PORTS
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
 from shared.protocol.messages import LeaseRequest
@@ -658,6 +659,27 @@ def test_devices_are_added_to_and_removed_from_running_and_halted_vms(pool: Runn
             api.VIF.create({"VM": vm, "network": network, "device": device})
     assert "16: remove one with `vmpool vm remove-nic`" in refusal(pool, "vm", "add-nic", "shop")
     vmpool(pool, "vm", "destroy", "shop", "--disks")
+
+
+def test_a_device_without_a_slot_is_kept_for_the_next_start(pool: RunningPool) -> None:
+    with pool.session() as api:
+        vm = api.VM.create(vm_record("crowded", platform={"device-model": "q35"}))
+        api.VM.start(vm, False, False)
+        first = json_output(pool, "vm", "add-nic", "crowded")
+        for device in range(1, FREE_PORTS):
+            nic = {"VM": vm, "network": api.VIF.get_network(first["ref"]), "device": str(device)}
+            api.VIF.plug(api.VIF.create(nic))
+
+        assert "next start" in vmpool(pool, "vm", "add-disk", "crowded", "1MiB").stderr
+        last = json_output(pool, "vm", "add-nic", "crowded")
+        assert (first["currently_attached"], last["currently_attached"]) == (True, False)
+
+        api.VM.clean_reboot(vm)
+        (vbd,) = api.VM.get_VBDs(vm)
+        assert api.VBD.get_currently_attached(vbd)
+        assert api.VIF.get_currently_attached(last["ref"])
+    vmpool(pool, "vm", "poweroff", "crowded")
+    vmpool(pool, "vm", "destroy", "crowded", "--disks")
 
 
 def test_a_disk_that_cannot_be_plugged_is_not_left_behind(

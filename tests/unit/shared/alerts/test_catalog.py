@@ -21,6 +21,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec.structs import replace
 
 from pool_master.core.alerts.resolution import HAS_ENDED, decide_resolved_alerts
 from pool_master.core.api.classes import method_table
@@ -745,6 +746,15 @@ def a_guest_agent_flaps_beyond_the_rate_limit() -> Steps:
     for _ in range(7):
         yield example.and_given(VmGuestAgentUnresponsive(vm=VM))
         example.and_given(VmGuestAgentResponsive(vm=VM))
+
+
+@scenario(catalog.VM_ASLEEP)
+def a_guest_sleeps_until_it_wakes_or_is_halted() -> Steps:
+    example, awake = given(*a_pool(1), *running()), domain_observation()
+    asleep = inventory(1, replace(awake, is_asleep=True))
+    for end in (inventory(1, awake), inventory(1)):
+        yield report(example, asleep)
+        report(example, end)
 
 
 @scenario(catalog.VM_DISK_ERROR)

@@ -44,6 +44,29 @@ def values(domain: Element | str, path: str, attribute: str) -> list[str | None]
     return [each.get(attribute) for each in root.iterfind(path)]
 
 
+ADOPTED_PM: Final = "<domain><pm><suspend-to-mem enabled='yes'/></pm></domain>"
+
+
+@pytest.mark.parametrize(
+    ("platform", "expected"),
+    [
+        (CURRENT, (["no"], ["no"])),
+        ({**CURRENT, "acpi_s3": "1"}, (["yes"], ["no"])),
+        ({**CURRENT, "acpi_s4": "true"}, (["no"], ["yes"])),
+        ({**CURRENT, "acpi": "0"}, ([], [])),
+        ({**CURRENT, HARDWARE: ADOPTED_PM}, (["yes"], ["no"])),
+        ({HARDWARE: ADOPTED_PM, "acpi_s3": "false"}, (["no"], [])),
+        ({}, ([], [])),
+    ],
+)
+def test_sleep_states_are_offered_only_on_request_or_to_guests_that_had_them(
+    platform: dict[str, str], expected: tuple[list[str], list[str]]
+) -> None:
+    xml = domain_xml(config(platform=platform), KVM)
+    states = (values(xml, f"pm/suspend-to-{x}", "enabled") for x in ("mem", "disk"))
+    assert tuple(states) == expected
+
+
 def enlightenments(domain: Element) -> list[str]:
     return [each.tag for each in domain.iterfind("features/hyperv/*")]
 

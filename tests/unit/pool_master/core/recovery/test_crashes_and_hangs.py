@@ -3,9 +3,12 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from pool_master.core.apply.alert_store import GUEST_ALERTS_MAX
 from pool_master.core.log import events as ev
+from pool_master.core.log.live_events import VmFellAsleep, VmWokeUp
+from pool_master.core.reconciler.guest_reports import decide_sleep
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.state.task import Operation
 from shared.protocol.guest_limits import RESTARTS
@@ -149,3 +152,11 @@ def test_a_guest_without_an_agent_or_that_is_paused_or_busy_is_not_silent() -> N
     example.when_called("VM.clean_reboot", VM).then_apply()
     report_agent(example, responds=False)
     assert alerts(example, SILENT) == []
+
+
+def test_falling_asleep_and_waking_are_each_recorded_once() -> None:
+    example, awake = a_guest(), domain_observation()
+    for observed, event in ((replace(awake, is_asleep=True), VmFellAsleep), (awake, VmWokeUp)):
+        assert decide_sleep(example.vm(), observed) == [event(vm=VM)]
+        example.when_host_reports(inventory(1, observed)).then_apply()
+        assert decide_sleep(example.vm(), observed) == []
