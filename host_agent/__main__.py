@@ -59,8 +59,8 @@ from host_agent.shell.incoming_migration.proxy import LIBVIRT_TLS_PORT, Migratio
 from host_agent.shell.lease.cloned_host import report_clone
 from host_agent.shell.lease.peers import TcpPeers
 from host_agent.shell.lease.storage_heartbeat import (
+    BlockingHeartbeatStore,
     DirectoryHeartbeatStore,
-    HeartbeatStore,
     VolumeHeartbeatStore,
 )
 from host_agent.shell.lease.watchdog_pipe import HardwareWatchdog, NoWatchdog, PipeWatchdog, Targets
@@ -170,7 +170,7 @@ def hardware_watchdog_of(
     return HardwareWatchdog(device=device, timeout_s=TIMEOUT_S_MIN, is_required=not is_auto)
 
 
-def heartbeat_store_of(config: AgentConfig) -> HeartbeatStore | None:
+def heartbeat_store_of(config: AgentConfig) -> BlockingHeartbeatStore | None:
     """Return the store for the storage heartbeat: the shared directory, or else a shared LUN.
 
     The result is None for a simulated host without a shared directory.
@@ -347,6 +347,7 @@ async def _serve_requests(
                 *(collector.query, exports.handle, backends.vtpms.handle_request),
                 *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
                 *(machine_requests.restart, machine_requests.forward_log),
+                *([store.inspect] if (store := heartbeat_store_of(config)) else ()),
                 *([backends.luns.probe] if backends.luns else ()),
                 *([backends.migration_checks] if backends.migration_checks else ()),
                 *([backends.frame_filter.synchronize] if backends.frame_filter else ()),

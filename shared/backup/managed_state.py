@@ -24,6 +24,7 @@ class OwningJob(Struct, frozen=True, gc=False):
     Attributes:
         purpose: The kind of job.
         id: The UUID of the backup store or the replica under test, or of the restore's task.
+            In a validation, it is the UUID of the host under test, if there is one.
     """
 
     purpose: JobPurpose

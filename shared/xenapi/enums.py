@@ -194,6 +194,16 @@ class JobPurpose(StrEnum):
     VALIDATION = "validation"
 
 
+class FenceStatus(StrEnum):
+    """The result of `host.get_fence_status`."""
+
+    ON = "on"
+    OFF = "off"
+    FAILED = "failed"
+    MISWIRED = "miswired"
+    NONE = "none"
+
+
 class SnapshotPurpose(StrEnum):
     """The kind of job that uses a working snapshot (vmpool extension)."""
 

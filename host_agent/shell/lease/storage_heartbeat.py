@@ -21,9 +21,11 @@ from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard, PeerRequest
 from host_agent.core.control.storage_heartbeat import HeartbeatExchange, HeartbeatRecord, Promise
+from shared.limits.names import is_safe_name
 from shared.process.files import read_direct, write_direct
 from shared.process.threads import PartitionedThreads
 from shared.protocol.codec import DecodeError, decode, encode
+from shared.protocol.requests.diagnostics import HeartbeatRead, ReadHeartbeat
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from shared.storage.luns import SHARED_GROUP_PREFIX
 
@@ -146,6 +148,7 @@ class BlockingHeartbeatStore(ABC):
     def __init__(self, directory: Path, host: str) -> None:
         self._directory, self._host = directory, host
         self._thread = PartitionedThreads(1, "storage-heartbeat")
+        self._inspections = PartitionedThreads(1, "heartbeat-inspection")
 
     async def exchange(self, mine: bytes, others: Iterable[str]) -> Mapping[str, bytes]:
         """Write and read the records. Returns no records if the storage fails or hangs.
@@ -166,8 +169,24 @@ class BlockingHeartbeatStore(ABC):
         except OSError:
             return {}
 
+    async def inspect(self, request: ReadHeartbeat) -> HeartbeatRead:
+        """Read one host's record for a diagnosis, without writing or delaying an exchange."""
+        if not self._inspections.is_busy(self._directory):
+            with anyio.move_on_after(EXCHANGE_TIMEOUT_S), contextlib.suppress(OSError, DecodeError):
+                hosts = (request.host_uuid,) if is_safe_name(request.host_uuid) else ()
+                found = await self._inspections.run(self._directory, self._read, hosts)
+                if found is None:
+                    return HeartbeatRead(has_storage=False)
+                record = decode(found.get(request.host_uuid, b""), HeartbeatRecord)
+                return HeartbeatRead(heartbeat_id=record.question)
+        return HeartbeatRead()
+
     @abstractmethod
     def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]: ...
+
+    @abstractmethod
+    def _read(self, others: tuple[str, ...]) -> dict[str, bytes] | None:
+        """Return the intact records of `others`, or None if the host has no such storage."""
 
 
 class DirectoryHeartbeatStore(BlockingHeartbeatStore):
@@ -183,6 +202,9 @@ class DirectoryHeartbeatStore(BlockingHeartbeatStore):
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
+        return self._read(others)
+
+    def _read(self, others: tuple[str, ...]) -> dict[str, bytes]:
         found = {}
         for host in others:
             with contextlib.suppress(FileNotFoundError):
@@ -203,8 +225,7 @@ class VolumeHeartbeatStore(BlockingHeartbeatStore):
     """
 
     def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]:
-        volumes = self._directory.glob(f"{SHARED_GROUP_PREFIX}*/{HEARTBEAT_VOLUME}")
-        if (volume := min(volumes, default=None)) is None:
+        if (volume := self._volume()) is None:
             return {}
         slots = _read_slots(volume)
         hosts = [host for host, _ in slots]
@@ -215,6 +236,15 @@ class VolumeHeartbeatStore(BlockingHeartbeatStore):
         with contextlib.suppress(OSError):
             write_direct(volume, _frame(f"{self._host} ".encode() + mine), slot * RECORD_BYTES_MAX)
         return {host: record for host, record in reversed(slots) if host in others}
+
+    def _read(self, others: tuple[str, ...]) -> dict[str, bytes] | None:
+        if (volume := self._volume()) is None:
+            return None
+        return {host: record for host, record in reversed(_read_slots(volume)) if host in others}
+
+    def _volume(self) -> Path | None:
+        volumes = self._directory.glob(f"{SHARED_GROUP_PREFIX}*/{HEARTBEAT_VOLUME}")
+        return min(volumes, default=None)
 
 
 def _read_slots(volume: Path) -> list[tuple[str, bytes]]:

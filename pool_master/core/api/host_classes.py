@@ -10,7 +10,14 @@ from pool_master.core.apply.control_domain import control_domain_of
 from pool_master.core.balancing import load_balancing
 from pool_master.core.cross_pool import migrate_send
 from pool_master.core.hosts import adoption as adoption_methods
-from pool_master.core.hosts import data_sources, doctor, extensions, machine_actions, unresponsive
+from pool_master.core.hosts import (
+    data_sources,
+    doctor,
+    extensions,
+    ha_probes,
+    machine_actions,
+    unresponsive,
+)
 from pool_master.core.hosts import membership as host_methods
 from pool_master.core.maintenance import evacuation as evacuation_methods
 from pool_master.core.maintenance import reboot as maintenance_methods
@@ -270,7 +277,7 @@ PIF_FIELDS: Final[tuple[Field, ...]] = (
 
 HOST_METHODS: Final = (
     *calls_in(host_methods, adoption_methods, data_sources, evacuation_methods),
-    *calls_in(maintenance_methods, host_death, doctor, machine_actions, unresponsive),
+    *calls_in(maintenance_methods, host_death, doctor, machine_actions, unresponsive, ha_probes),
     *calls_in(load_balancing),
     *calls_in(migrate_send, extensions, of="host"),
 )

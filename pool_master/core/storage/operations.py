@@ -16,8 +16,10 @@ from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from shared.backup.managed_state import OwningJob
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import StorageObservation
+from shared.xenapi.enums import JobPurpose
 from shared.xenapi.errors import HostOffline
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, derive, derive_ref
 
@@ -63,11 +65,25 @@ def begin_storage(
     )
 
 
-def choose_storage_host(pool: Pool, sr: SrRef, context: Context) -> HostRef:
+def choose_storage_host(
+    pool: Pool, sr: SrRef, context: Context, *, first: HostRef = NULL_HOST
+) -> HostRef:
     """Return a live host that can access the SR. The caller has checked that one exists."""
-    host = host_for_srs(pool, [sr], context)
+    host = host_for_srs(pool, [sr], context, first=first)
     assert host is not None
     return host
+
+
+def validated_host(pool: Pool, job: OwningJob | None) -> HostRef:
+    """Return the host that should execute the storage operations on a job's disk, or NULL_HOST.
+
+    A validation names the host under test as the job's ID. With a random host, a fault of one host
+    would fail the checks of the others at random, and could go unnoticed in its own checks.
+    """
+    if job is None or job.purpose is not JobPurpose.VALIDATION:
+        return NULL_HOST
+    responsive = (x for x in pool.hosts.values() if not x.is_unresponsive)
+    return next((host.ref for host in responsive if host.uuid == job.id), NULL_HOST)
 
 
 def host_for_srs(

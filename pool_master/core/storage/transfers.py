@@ -34,6 +34,7 @@ from pool_master.core.storage.operations import (
     accept_storage,
     host_for_srs,
     task_succeeded,
+    validated_host,
 )
 from pool_master.core.storage.vdi import finish_disk_change, guard_unused_vdi, guard_vdi
 from shared.protocol.messages import CommandFailed
@@ -201,7 +202,10 @@ def _accept(
     """Return the event that starts a transfer, under the client's task if it has named one."""
     sr, base = pool.vdis[request.vdi].config.SR, pool.vdis.get(request.base)
     srs = [sr] if base is None else [sr, base.config.SR]
-    host = host_for_srs(pool, srs, context, first=request.host)
+    tested = validated_host(pool, pool.vdis[request.vdi].job)
+    host = host_for_srs(
+        pool, srs, context, first=tested if request.host == NULL_HOST else request.host
+    )
     assert host is not None, "the caller has checked that a host can access the SRs"
     accepted = accept_storage(context, kind, host=host, sr=sr, vdi=request.vdi, arguments=arguments)
     if request.task == NULL_TASK:

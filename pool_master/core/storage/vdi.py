@@ -40,6 +40,7 @@ from pool_master.core.storage.operations import (
     choose_storage_host,
     record_sr_size,
     task_succeeded,
+    validated_host,
 )
 from pool_master.core.storage.sr import guard_sr
 from shared.backup.managed_state import OwningJob
@@ -182,7 +183,7 @@ def _decide_create(
     if type_of(sr).has_isos:
         check_new_iso(pool, planned)
         planned = with_changes(planned, config=with_changes(config, read_only=True))
-    host = choose_storage_host(pool, sr.ref, context)
+    host = choose_storage_host(pool, sr.ref, context, first=validated_host(pool, job))
     return [accept_storage(context, StorageTask.CREATE, host=host, sr=sr.ref, new_disks=(planned,))]
 
 
@@ -225,7 +226,7 @@ def _accept_on_disk(
 ) -> sev.StorageOperationAccepted:
     """Return the event that starts an operation on a disk, on any host of its SR."""
     sr = vdi.config.SR
-    host = choose_storage_host(pool, sr, context)
+    host = choose_storage_host(pool, sr, context, first=validated_host(pool, vdi.job))
     return accept_storage(context, kind, host=host, sr=sr, vdi=vdi.ref, arguments=arguments)
 
 

@@ -41,7 +41,12 @@ from pool_master.core.state.storage import (
 )
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.storage.operations import accept_storage, host_for_srs, pick_host
+from pool_master.core.storage.operations import (
+    accept_storage,
+    host_for_srs,
+    pick_host,
+    validated_host,
+)
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.vdi import (
     cloned_disk,
@@ -173,7 +178,7 @@ def _accept_clone(
     srs = [new_disk.config.SR for new_disk in new_disks] + [
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks
     ]
-    host = host_for_srs(pool, srs, context)
+    host = host_for_srs(pool, srs, context, first=validated_host(pool, vm.job))
     if host is None:
         raise NoHostsAvailable
     return [

@@ -4,6 +4,7 @@ import asyncio
 from typing import Any, Final
 
 from pool_master.core.hosts.doctor import GetFindings, GetHostFindings
+from pool_master.core.hosts.ha_probes import ReadStorageHeartbeat
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -11,9 +12,11 @@ from pool_master.shell.hosts.queries import HostQueries
 from shared.protocol.requests.diagnostics import (
     DIAGNOSTICS_TIMEOUT_S,
     DiagnosticsResult,
+    HeartbeatRead,
+    ReadHeartbeat,
     RunDiagnostics,
 )
-from shared.xenapi.errors import CannotContactHost
+from shared.xenapi.errors import CannotContactHost, FeatureRestricted
 
 # Each query starts a process on its host, but none on the master.
 _CONCURRENT_QUERIES_MAX: Final = 20
@@ -58,3 +61,20 @@ async def _run_diagnostics(hosts: HostQueries, host: Host) -> Findings:
             await hosts.query(host, RunDiagnostics(), DiagnosticsResult, DIAGNOSTICS_TIMEOUT_S)
         ).findings
     ]
+
+
+async def read_storage_heartbeat(
+    hosts: HostQueries, pool: Pool, request: ReadStorageHeartbeat
+) -> str:
+    """Return the ID of a peer's storage heartbeat as a host reads it; "" if there is none.
+
+    Raises:
+        HandleInvalid: one of the hosts does not exist.
+        CannotContactHost: the reading host does not respond.
+        FeatureRestricted: the reading host has no storage for heartbeats.
+    """
+    query = ReadHeartbeat(host_uuid=host_of(pool, request.peer).uuid)
+    found = await hosts.query(host_of(pool, request.host), query, HeartbeatRead)
+    if not found.has_storage:
+        raise FeatureRestricted("storage heartbeat")
+    return found.heartbeat_id

@@ -35,6 +35,7 @@ from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.hosts.adoption import GetUnknownDomains
 from pool_master.core.hosts.data_sources import MetricsRequest
 from pool_master.core.hosts.doctor import GetFindings, GetHostFindings
+from pool_master.core.hosts.ha_probes import GetFenceStatus, ReadStorageHeartbeat
 from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionRequest
 from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
@@ -61,7 +62,7 @@ from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.api.data_sources import fetch_server_certificate, handle_metrics_call
 from pool_master.shell.api.disk_calls import NbdExports, handle_vtpm_call, list_changed_blocks
 from pool_master.shell.api.event_calls import EventCalls, event_batch
-from pool_master.shell.api.findings import handle_findings_call
+from pool_master.shell.api.findings import handle_findings_call, read_storage_heartbeat
 from pool_master.shell.api.join_token_creators import JoinTokenCreators
 from pool_master.shell.api.login_calls import REQUESTS as LOGIN_REQUESTS
 from pool_master.shell.api.login_calls import LoginCalls
@@ -94,6 +95,7 @@ _HOST_QUERY_HANDLERS: Final[tuple[tuple[Any, Callable[..., Awaitable[Any]]], ...
     (VtpmGetContents | VtpmSetContents, handle_vtpm_call),
     (MachineActionRequest, run_machine_action),
     (GetFindings | GetHostFindings, handle_findings_call),
+    (ReadStorageHeartbeat, read_storage_heartbeat),
     (GetServerCertificate, fetch_server_certificate),
 )
 _HOST_REQUESTS: Final[Any] = (
@@ -296,12 +298,12 @@ class ShellCalls:
     ) -> Any:
         """Execute a SHELL method of the class `host`, and return its result.
 
-        These methods power on a host, declare it dead, issue a migration ticket, or list unknown
-        domains, overloaded hosts, unresponsive hosts or rejected hosts.
+        These methods use a host's fence device, declare it dead, issue a migration ticket, or list
+        unknown domains, overloaded hosts, unresponsive hosts or rejected hosts.
         """
         match request:
-            case DeclareDead() | HostPowerOn():
-                return await self._handle_unresponsive_host(caller, request, services)
+            case DeclareDead() | HostPowerOn() | GetFenceStatus():
+                return await self._handle_fencing_call(caller, request, services)
             case MigrateReceive():
                 addresses = services.leadership_transfer.addresses()
                 return self.tickets.issue(services.writer.pool, request, caller.session, addresses)
@@ -317,15 +319,21 @@ class ShellCalls:
             case _:
                 return services.rejected_hosts.recent(services.writer.pool)
 
-    async def _handle_unresponsive_host(
-        self, caller: Caller, request: DeclareDead | HostPowerOn, services: LeaderServices
-    ) -> None:
-        """Power on a host, or declare it dead, as the request specifies."""
+    async def _handle_fencing_call(
+        self,
+        caller: Caller,
+        request: DeclareDead | HostPowerOn | GetFenceStatus,
+        services: LeaderServices,
+    ) -> str | None:
+        """Query a host's fence device, power the host on, or declare it dead."""
         detector = services.failure_detector
+        if isinstance(request, GetFenceStatus):
+            return (await detector.power.query_status(request.host)).value
         if isinstance(request, HostPowerOn):
-            return await detector.power.power_on(request.host)
-        context = caller.context(services.now)
-        return await detector.declare_dead(request.host, request.reason, context)
+            await detector.power.power_on(request.host)
+        else:
+            await detector.declare_dead(request.host, request.reason, caller.context(services.now))
+        return None
 
     async def _handle_session_call(
         self, caller: Caller, request: Any, services: LeaderServices

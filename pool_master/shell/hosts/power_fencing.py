@@ -48,6 +48,7 @@ from pool_master.shell.hosts.fence_checks import (
 from pool_master.shell.hosts.fencing import Fencing, PowerStatus
 from pool_master.shell.log.writer import Writer
 from shared.process.event_loop import loop_time
+from shared.xenapi.enums import FenceStatus
 from shared.xenapi.errors import HostIsLive, OperationNotAllowed
 from shared.xenapi.refs import HostRef
 
@@ -60,6 +61,12 @@ POWER_CUT_RETRY_DELAY_S: Final = 10.0
 CONCURRENT_POWER_CUTS_MAX: Final = 8
 # How long a host that sends heartbeats may take to get a lease after its HA timeout.
 REJOIN_TIMEOUT_S: Final = 15.0
+CONCURRENT_QUERIES_MAX: Final = 8
+_STATUSES: Final = {
+    PowerStatus.ON: FenceStatus.ON,
+    PowerStatus.OFF: FenceStatus.OFF,
+    PowerStatus.UNKNOWN: FenceStatus.FAILED,
+}
 
 
 class PowerFencing:
@@ -93,6 +100,7 @@ class PowerFencing:
         self._refuse_leases = refuse_leases
         self._checks = FenceChecks(writer, leases, fencing, {})
         self._response_timeout_s = MISSED_HEARTBEATS * leases.times.heartbeat_s
+        self._query_slots = asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
         self._requested_at: dict[str, float] = {}
         self._cut_attempted_at: dict[str, float] = {}
 
@@ -244,7 +252,17 @@ class PowerFencing:
             return []
         return decide_power_fenced(pool, host.ref, evidence, self._writer.context("lost", "fenced"))
 
-    # --- host.power_on
+    # --- host.get_fence_status and host.power_on
+
+    async def query_status(self, ref: HostRef) -> FenceStatus:
+        """Query a host's fence device. The result has no effect on the trust in the device."""
+        host = host_of(self._writer.pool, ref)
+        if not self._fencing.has_device(host.uuid):
+            return FenceStatus.NONE
+        if host.failed_fence_device in host.miswired_fence_devices:
+            return FenceStatus.MISWIRED
+        async with self._query_slots:
+            return _STATUSES[await self._fencing.status(host.uuid)]
 
     async def power_on(self, ref: HostRef) -> None:
         """Switch a host on with its fence agent.

@@ -55,3 +55,16 @@ class RequestOutcome(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=
     """Response to RestartAgent or ForwardLog. `error` is the error, or "" on success."""
 
     error: str = ""
+
+
+class ReadHeartbeat(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Request the ID of another host's storage heartbeat, as this host reads it now."""
+
+    host_uuid: str
+
+
+class HeartbeatRead(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Response to ReadHeartbeat. `heartbeat_id` is "" if the heartbeat is missing or unreadable."""
+
+    has_storage: bool = True
+    heartbeat_id: str = ""
