@@ -29,6 +29,8 @@
      vmpool.writes=N    instead of ticking, write pages continuously to the first N MiB of the first
                         disk, alternating between sequential and random offsets. Every second, print
                         "wrote 812 longest=14": the number of writes, and the longest latency in ms
+     vmpool.commands=1  instead of ticking, execute the commands of `vmpool validate`
+                        (guest_commands.c). The boot sector (guest_boot.S) passes this argument
 
    The guest supports only QEMU's machine type pc (i440FX), whose devices have fixed I/O ports, and
    the legacy virtio interface. */
@@ -53,7 +55,7 @@ enum { SLOTS = 32, SECTOR = 512, PAGE = 4096, MIB = 1 << 20 };
 enum { SPREAD = 1024, SPREAD_BLOCK = 64 << 10 };
 enum { NIC = 0x10001af4, DISK = 0x10011af4, BALLOON = 0x10021af4 };
 enum { POWER_BUTTON = 0x100, POWER_OFF = 0x2000 };
-/* The memory layout above this program: one virtqueue for each PCI slot, large enough for the 1,024
+/* The memory layout above this program: two virtqueues for each PCI slot, large enough for the 1,024
    entries that QEMU 10 requires, followed by the area that vmpool.fill writes to. */
 enum { QUEUES = 2 * MIB, QUEUE_SIZE = 8 * PAGE, FILLED = 4 * MIB };
 
@@ -80,11 +82,16 @@ static inline uint32_t in32(uint16_t port) {
 /* --- console output and command line arguments */
 
 static const char *command_line;
+static bool is_serving; /* whether console input consists of commands */
 
 static void print_byte(char byte) {
     while (!(in8(COM1 + 5) & 0x20)) {
     }
     out8(COM1, byte);
+}
+
+static bool has_input(void) {
+    return (in8(COM1 + 5) & 0x81) == 1; /* all bits are set if the port does not exist */
 }
 
 static void print(const char *text) {
@@ -135,6 +142,26 @@ static uint32_t number(const char *name, uint32_t fallback) {
 
 static volatile uint32_t interrupts; /* timer interrupts so far, 18.2 per second */
 static volatile bool has_nmi;
+static uint16_t power; /* the ACPI PM1 status port, followed by the enable port and the timer */
+
+/* Advance the uptime by the ACPI timer, which counts 715,909 times in 200 ms and stands still while
+   the VM is stopped. Its 24 bits wrap around every 4.7 s. Interrupts must be disabled. */
+static uint32_t update_uptime_ms(void) {
+    static uint32_t last, fraction, ms;
+    uint32_t now = in32(power + 8);
+    fraction += ((now - last) & 0xffffff) * 200;
+    last = now;
+    ms += fraction / 715909;
+    fraction %= 715909;
+    return ms;
+}
+
+static uint32_t read_uptime_ms(void) {
+    asm volatile("cli" ::: "memory");
+    uint32_t ms = update_uptime_ms();
+    asm volatile("sti" ::: "memory");
+    return ms;
+}
 
 struct frame;
 
@@ -160,6 +187,14 @@ __attribute__((interrupt)) static void on_nmi(struct frame *frame) {
 __attribute__((interrupt)) static void on_timer(struct frame *frame) {
     (void)frame;
     interrupts++;
+    if (is_serving)
+        update_uptime_ms();
+    out8(0x20, 0x20);
+}
+
+/* Acknowledge an interrupt whose only purpose is to end a halt, or a spurious one. */
+__attribute__((interrupt)) static void on_wake_up(struct frame *frame) {
+    (void)frame;
     out8(0x20, 0x20);
 }
 
@@ -173,9 +208,9 @@ struct __attribute__((packed)) table {
 
 static void set_up_interrupts(void) {
     static const uint64_t segments[] = {0, 0x00cf9a000000ffff, 0x00cf92000000ffff};
-    static struct gate gates[33];
-    for (int i = 0; i < 33; i++) {
-        uint32_t address = (uint32_t)(i == 2 ? on_nmi : i == 32 ? on_timer : on_exception);
+    static struct gate gates[40];
+    for (int i = 0; i < 40; i++) {
+        uint32_t address = (uint32_t)(i == 2 ? on_nmi : i == 32 ? on_timer : i > 32 ? on_wake_up : on_exception);
         gates[i] = (struct gate){address, 8, 0x8e00, address >> 16};
     }
     const struct table gdt = {sizeof segments - 1, segments}, idt = {sizeof gates - 1, gates};
@@ -209,6 +244,7 @@ static void write_pci(int slot, int offset, uint32_t value) {
    */
 enum { FEATURES = 4, QUEUE_PAGE = 8, QUEUE_LENGTH = 12, QUEUE_SELECT = 14, QUEUE_NOTIFY = 16, STATUS = 18, CONFIG = 20 };
 enum { RESET_DEVICE = 0, DRIVER_FOUND = 3, DRIVER_OK = 7 };
+enum { DISK_READ = 0, DISK_WRITE = 1, DISK_FLUSH = 4, DISK_GET_ID = 8, FEATURE_FLUSH = 1 << 9 };
 
 struct descriptor {
     uint32_t address, address_high, size;
@@ -221,12 +257,26 @@ struct ring {
 };
 
 struct device {
-    uint16_t io, length;
+    uint16_t io, queue, length;
     struct descriptor *descriptors;
     struct ring *requests;
     volatile struct ring *done;
 };
-static struct device devices[SLOTS];
+/* The first virtqueue of each device, and the second one of a NIC, through which it sends. */
+static struct device devices[SLOTS], senders[SLOTS];
+
+static void set_up_queue(struct device *device, uint16_t io, uint16_t queue, uint32_t memory) {
+    out16(io + QUEUE_SELECT, queue);
+    uint16_t length = in16(io + QUEUE_LENGTH);
+    uint32_t requests = memory + length * sizeof(struct descriptor);
+    for (uint32_t *word = (uint32_t *)memory; word < (uint32_t *)(memory + QUEUE_SIZE); word++)
+        *word = 0;
+    uint32_t done = (requests + 2 * length + 6 + PAGE - 1) & -PAGE;
+    if (done + 8 * length + 6 > memory + QUEUE_SIZE)
+        panic("a device's queue is too long");
+    *device = (struct device){io, queue, length, (struct descriptor *)memory, (struct ring *)requests, (struct ring *)done};
+    out32(io + QUEUE_PAGE, memory / PAGE);
+}
 
 /* Return the device in this slot, initializing it on first use. */
 static struct device *device_at(int slot) {
@@ -239,46 +289,56 @@ static struct device *device_at(int slot) {
     uint16_t io = read_pci(slot, 0, 0x10) & ~3u;
     out8(io + STATUS, RESET_DEVICE);
     out8(io + STATUS, DRIVER_FOUND);
-    out32(io + FEATURES, 0);
-    out16(io + QUEUE_SELECT, 0);
-    uint16_t length = in16(io + QUEUE_LENGTH);
-    uint32_t memory = QUEUES + slot * QUEUE_SIZE, requests = memory + length * sizeof(struct descriptor);
-    for (uint32_t *word = (uint32_t *)memory; word < (uint32_t *)(memory + QUEUE_SIZE); word++)
-        *word = 0;
-    uint32_t done = (requests + 2 * length + 6 + PAGE - 1) & -PAGE;
-    if (done + 8 * length + 6 > memory + QUEUE_SIZE)
-        panic("a device's queue is too long");
-    *device = (struct device){io, length, (struct descriptor *)memory, (struct ring *)requests, (struct ring *)done};
-    out32(io + QUEUE_PAGE, memory / PAGE);
+    uint32_t kind = read_pci(slot, 0, 0);
+    /* Without this feature, QEMU flushes a disk after each write. */
+    out32(io + FEATURES, is_serving && kind == DISK ? FEATURE_FLUSH : 0);
+    set_up_queue(device, io, 0, QUEUES + slot * QUEUE_SIZE);
+    if (kind == NIC)
+        set_up_queue(&senders[slot], io, 1, QUEUES + (SLOTS + slot) * QUEUE_SIZE);
     out8(io + STATUS, DRIVER_OK);
     return device;
 }
 
 static bool is_busy_waiting;
 
-/* Submit the request in the device's descriptors, and wait without a timeout until it completes. */
-static void execute_request(struct device *device) {
-    device->requests->entries[device->requests->count % device->length] = 0;
+/* Pass the request that begins with this descriptor to the device. */
+static void submit(struct device *device, uint16_t descriptor) {
+    device->requests->entries[device->requests->count % device->length] = descriptor;
     asm volatile("" ::: "memory");
     device->requests->count++;
     asm volatile("" ::: "memory");
-    out16(device->io + QUEUE_NOTIFY, 0);
+    out16(device->io + QUEUE_NOTIFY, device->queue);
+}
+
+/* Submit the request in the device's descriptors, and wait without a timeout until it completes. */
+static void execute_request(struct device *device) {
+    uint32_t submitted_at = interrupts;
+    submit(device, 0);
     for (int polls = 0; device->done->count != device->requests->count; polls++)
-        if (polls > 1000 && !is_busy_waiting)
+        if (polls > 1000 && !is_busy_waiting && !(is_serving && interrupts == submitted_at))
             asm volatile("hlt"); /* until the timer's next interrupt */
     asm volatile("" ::: "memory");
 }
 
-static void transfer(struct device *disk, bool is_write, uint32_t sector, char *data, uint32_t size) {
+static uint32_t disk_errors;
+
+/* Execute a request of any type on a disk, and return whether it has succeeded. */
+static bool request_disk(struct device *disk, uint32_t type, uint32_t sector, char *data, uint32_t size) {
     static uint32_t header[4];
     static volatile uint8_t status;
-    header[0] = is_write;
+    bool is_write = type == DISK_WRITE;
+    header[0] = type;
     header[2] = sector;
-    disk->descriptors[0] = (struct descriptor){(uint32_t)header, 0, sizeof header, HAS_NEXT, 1};
+    disk->descriptors[0] = (struct descriptor){(uint32_t)header, 0, sizeof header, HAS_NEXT, size ? 1 : 2};
     disk->descriptors[1] = (struct descriptor){(uint32_t)data, 0, size, HAS_NEXT | (is_write ? 0 : IS_DEVICE_WRITABLE), 2};
     disk->descriptors[2] = (struct descriptor){(uint32_t)&status, 0, 1, IS_DEVICE_WRITABLE, 0};
     execute_request(disk);
-    if (status)
+    disk_errors += status != 0;
+    return !status;
+}
+
+static void transfer(struct device *disk, bool is_write, uint32_t sector, char *data, uint32_t size) {
+    if (!request_disk(disk, is_write ? DISK_WRITE : DISK_READ, sector, data, size) && !is_serving)
         print(is_write ? "disk: write error\n" : "disk: read error\n");
 }
 
@@ -313,27 +373,36 @@ static void use_disk(int slot, char letter, const char *mark, uint32_t tick) {
         transfer(disk, true, tick * 7 % SPREAD * (SPREAD_BLOCK / SECTOR), sector, SECTOR);
 }
 
-/* Return the record in a block of the ring: 0 if it has none, or ~0 if its content is damaged. */
-static uint32_t read_record(struct device *disk, uint32_t block) {
+/* Return the record in a sector: 0 if it has none, or ~0 if it is damaged or has another owner. */
+static uint32_t read_record(struct device *disk, uint32_t sector, uint32_t owner) {
     static uint32_t words[SECTOR / 4];
-    transfer(disk, false, block * (SPREAD_BLOCK / SECTOR), (char *)words, SECTOR);
-    uint32_t owner = words[0] ? number("vmpool.owner", 0) : 0;
+    transfer(disk, false, sector, (char *)words, SECTOR);
+    owner = words[0] ? owner : 0;
     for (int i = 1; i < SECTOR / 4; i++)
         if (words[i] != (words[0] ^ owner))
             return ~0u;
     return words[0];
 }
 
+static void write_record(struct device *disk, uint32_t sector, uint32_t record, uint32_t owner) {
+    static uint32_t words[SECTOR / 4];
+    words[0] = record;
+    for (int i = 1; i < SECTOR / 4; i++)
+        words[i] = record ^ owner;
+    transfer(disk, true, sector, (char *)words, SECTOR);
+}
+
 /* Verify the ring, and write the next record, as described for the argument vmpool.check. */
 static void check_disk(struct device *disk, uint32_t blocks) {
-    static uint32_t last, words[SECTOR / 4];
+    static uint32_t last;
+    uint32_t owner = number("vmpool.owner", 0), step = SPREAD_BLOCK / SECTOR;
     bool has_booted = !last;
     for (uint32_t block = 0; has_booted && block < blocks; block++) {
-        uint32_t record = read_record(disk, block);
+        uint32_t record = read_record(disk, block * step, owner);
         last = record != ~0u && record > last ? record : last;
     }
     for (uint32_t age = 0; age < blocks; age++) {
-        uint32_t block = (last + blocks - age) % blocks, record = read_record(disk, block);
+        uint32_t block = (last + blocks - age) % blocks, record = read_record(disk, block * step, owner);
         if (record != (age < last ? last - age : 0)) {
             print("wrong block ");
             print_number(block);
@@ -342,10 +411,8 @@ static void check_disk(struct device *disk, uint32_t blocks) {
             print("\n");
         }
     }
-    words[0] = ++last;
-    for (int i = 1; i < SECTOR / 4; i++)
-        words[i] = last ^ number("vmpool.owner", 0);
-    transfer(disk, true, last % blocks * (SPREAD_BLOCK / SECTOR), (char *)words, SECTOR);
+    last++;
+    write_record(disk, last % blocks * step, last, owner);
     print("record ");
     print_number(last);
     print("\n");
@@ -413,8 +480,6 @@ static void release_devices(void) {
 
 /* --- external events */
 
-static uint16_t power; /* the ACPI PM1 status port, followed by the enable port */
-
 static void handle_key(uint8_t code) {
     enum { SYSRQ = 0x54, B = 0x30, C = 0x2e, H = 0x23, RELEASED = 0x80 };
     static bool is_sysrq;
@@ -446,7 +511,7 @@ static void wait_for_events(void) {
     }
     while (in8(KEYBOARD + 4) & 1)
         handle_key(in8(KEYBOARD));
-    while ((in8(COM1 + 5) & 0x81) == 1) /* all bits are set if the port does not exist */
+    while (!is_serving && has_input())
         print_byte(in8(COM1));
 }
 
@@ -502,6 +567,8 @@ static void do_tick(uint32_t tick, uint32_t memory_kib) {
     print("\n");
 }
 
+#include "guest_commands.c"
+
 struct multiboot {
     uint32_t flags, lower_kib, upper_kib, boot_device;
     const char *command_line;
@@ -516,6 +583,8 @@ __attribute__((used)) static void run(const struct multiboot *boot) {
     out16(power + 2, POWER_BUTTON);
     if ((*(volatile uint32_t *)TPM_INTERFACE & 0xf) == TPM_2)
         print("lab guest: TPM 2\n");
+    if (argument("vmpool.commands"))
+        serve_commands(memory_kib);
     is_burning_cpu = number("vmpool.burn", 0);
     for (uint32_t page = 0, pages = number("vmpool.fill", 0) * (MIB / PAGE); page < pages; page++)
         *(volatile uint32_t *)(FILLED + page * PAGE) = page + 1;

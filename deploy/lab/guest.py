@@ -1,4 +1,4 @@
-"""Builds the lab's guest, a minimal bare-metal kernel. See guest.c for its behavior.
+"""Builds the guest of the lab and of `vmpool validate`, a minimal bare-metal kernel (guest.c).
 
 Lab hosts often have to emulate the CPU. This kernel then boots in a fraction of a second, whereas
 Linux takes several seconds.
@@ -6,24 +6,27 @@ Linux takes several seconds.
 
 import hashlib
 import importlib.util
-import os
+import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Final
 
 from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
 
-_SOURCE: Final = Path(__file__).with_name("guest.c")
+_DIRECTORY: Final = Path(__file__).parent
+_SOURCES: Final = ("guest.c", "guest_commands.c", "guest_boot.S", "guest_disk.ld")
 _COMPILE: Final = (
     *("cc", "-m32", "-march=i686", "-mgeneral-regs-only", "-std=gnu11", "-Os", "-Wall", "-Wextra"),
     # No C library, and none of the hardening options that distributions enable by default.
     *("-ffreestanding", "-nostdlib", "-static", "-fno-pic", "-no-pie", "-fno-stack-protector"),
-    *("-fcf-protection=none", "-fno-asynchronous-unwind-tables", "-s"),
-    # The lowest address at which a boot loader may load a kernel.
-    "-Wl,--build-id=none,-Ttext-segment=0x100000",
+    *("-fcf-protection=none", "-fno-asynchronous-unwind-tables", "-s", "-Wl,--build-id=none"),
 )
+# The address is the lowest at which a boot loader may load a kernel.
+_KERNEL: Final = ("-Wl,-Ttext-segment=0x100000", "guest.c")
+_DISK: Final = ("-T", "guest_disk.ld", "guest_boot.S", "guest.c")
 _COMPILE_TIMEOUT_S: Final = 60.0
 
 
@@ -56,24 +59,61 @@ def build_guest(directory: Path) -> Path:
     Raises:
         GuestUnavailable: there is no C compiler, or the compilation failed.
     """
-    # The name contains a hash of the inputs, so that a changed source is compiled again.
-    recipe = hashlib.sha256(_SOURCE.read_bytes() + repr(_COMPILE).encode()).hexdigest()[:12]
-    kernel = directory.resolve() / f"guest-{recipe}"
-    if not kernel.exists():
+    return _build(directory, _KERNEL, "")
+
+
+def guest_disk() -> Path:
+    """Return the path of a small raw disk image from which a BIOS boots the validation guest.
+
+    The package contains the image. A checkout builds it in the lab's cache.
+
+    Raises:
+        GuestUnavailable: the image has to be built, and that failed.
+    """
+    shipped = _DIRECTORY / _file_name(_DISK, ".img")
+    return shipped if shipped.exists() else build_disk(default_cache())
+
+
+def build_disk(directory: Path) -> Path:
+    """Return the path of the guest's disk image in `directory`, building it if necessary.
+
+    Raises:
+        GuestUnavailable: there is no C compiler, or the compilation failed.
+    """
+    return _build(directory, _DISK, ".img")
+
+
+def _file_name(arguments: tuple[str, ...], suffix: str) -> str:
+    """Return a name with a hash of the inputs, so that a changed source is compiled again."""
+    sources = b"".join((_DIRECTORY / name).read_bytes() for name in _SOURCES)
+    recipe = hashlib.sha256(sources + repr((_COMPILE, arguments)).encode()).hexdigest()[:12]
+    return f"guest-{recipe}{suffix}"
+
+
+def _build(directory: Path, arguments: tuple[str, ...], suffix: str) -> Path:
+    result = directory.resolve() / _file_name(arguments, suffix)
+    if result.exists():
+        return result
+    if shutil.which(_COMPILE[0]) is None:
+        raise GuestUnavailable("no C compiler (cc) was found")
+    # Another process or thread may be building the same file concurrently.
+    temporary = result.with_suffix(f".{threading.get_native_id()}")
+    try:
         directory.mkdir(parents=True, exist_ok=True)
-        # Another process may be building the same kernel concurrently.
-        temporary = kernel.with_suffix(f".{os.getpid()}")
-        argv = [*_COMPILE, "-o", str(temporary), str(_SOURCE)]
-        try:
-            subprocess.run(
-                argv, check=True, capture_output=True, text=True, timeout=_COMPILE_TIMEOUT_S
-            )
-        except FileNotFoundError as error:
-            raise GuestUnavailable("no C compiler (cc) was found") from error
-        except subprocess.CalledProcessError as error:
-            raise GuestUnavailable(error.stderr.strip()) from error
-        temporary.rename(kernel)
-    return kernel
+        subprocess.run(
+            [*_COMPILE, *arguments, "-o", str(temporary)],
+            cwd=_DIRECTORY,
+            check=True,
+            capture_output=True,
+            text=True,
+            timeout=_COMPILE_TIMEOUT_S,
+        )
+        temporary.rename(result)
+    except subprocess.CalledProcessError as error:
+        raise GuestUnavailable(error.stderr.strip()) from error
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise GuestUnavailable(str(error)) from error
+    return result
 
 
 if __name__ == "__main__":  # demo.sh uses this to check for real guest support.
