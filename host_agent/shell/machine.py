@@ -5,6 +5,7 @@ that disk in another machine. When run as a program, the module fails on a clone
 """
 
 import os
+import platform
 import socket
 import sys
 from pathlib import Path
@@ -57,6 +58,15 @@ def bios_strings() -> dict[str, str]:
         except OSError:
             continue
     return found
+
+
+def system_versions() -> dict[str, str]:
+    """Return the kernel's release and the system's name, for `host.software_version`."""
+    try:
+        name = platform.freedesktop_os_release()["PRETTY_NAME"]
+    except OSError:
+        name = ""
+    return {"linux": platform.release(), "os": name}
 
 
 def boot_id() -> str:

@@ -127,3 +127,8 @@ def poll(probe: Callable[[], T | None], timeout_s: float) -> T | None:
             return None
         time.sleep(POLL_INTERVAL_S)
     return found
+
+
+def sentence(clause: str) -> str:
+    """Return a clause of advice as a sentence, for a remedy."""
+    return f"{clause[:1].upper()}{clause[1:]}."

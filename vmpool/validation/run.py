@@ -1,13 +1,27 @@
 """Validates a pool: plans the checks, runs them, and returns the report (ADR 106)."""
 
+from collections.abc import Sequence
 from functools import partial
-from importlib.metadata import version
+from typing import Final
 
 from shared.backup.managed_state import OwningJob
-from shared.xenapi.validation import Report, Selection
-from vmpool.client.progress import Progress
+from shared.process.version import installed_version
+from shared.xenapi.validation import Area, CheckResult, HostFacts, Outcome, Report, Selection
+from vmpool.client.pool_client import open_client
+from vmpool.client.progress import Meter, Progress
 from vmpool.client.settings import Target
-from vmpool.validation.runner import RevocableClient, Runner
+from vmpool.validation.checks import Series
+from vmpool.validation.ha import ha_series
+from vmpool.validation.hosts import ESSENTIAL_CHECKS, host_series
+from vmpool.validation.inventory import Inventory, read_inventory
+from vmpool.validation.migration import migration_series
+from vmpool.validation.plan import Faults, SecondStage, plan_first_stage, plan_second_stage
+from vmpool.validation.runner import RevocableClient, Runner, printable
+from vmpool.validation.storage import remove_backup_stores, sr_series, write_series
+
+# The share of the first stage in the overall progress.
+FIRST_STAGE_SHARE: Final = 0.4
+QUERY_TIMEOUT_S: Final = 120.0
 
 
 def validate(target: Target, progress: Progress, selection: Selection, job: OwningJob) -> Report:
@@ -15,11 +29,74 @@ def validate(target: Target, progress: Progress, selection: Selection, job: Owni
 
     The overall progress and the current step go to one meter of `progress.track_task`, in the
     calling thread. Any exception in that thread, such as KeyboardInterrupt, stops all checks and
-    cancels their tasks before it propagates. The caller removes the objects of `job` that remain.
+    cancels their tasks before it propagates.
+
+    All new objects have the purpose of `job`, and the caller removes those that remain. Their job ID
+    is the UUID of the host under test, which makes the pool handle their disks on that host.
 
     Raises:
         ClientError: The leader was lost.
     """
+    with open_client(target, response_timeout_s=QUERY_TIMEOUT_S) as client:
+        inventory = read_inventory(client)
+    jobs = {host.ref: OwningJob(job.purpose, host.uuid) for host in inventory.hosts}
+    runner = Runner(
+        partial(RevocableClient, target),
+        lambda series: jobs[series.hosts[0]] if series.hosts else job,
+    )
+    remove_backup_stores(inventory.pool_uuid)
     with progress.track_task("Validating the pool") as meter:
-        rows = Runner(partial(RevocableClient, target), job).run([], meter)
-    return Report(version=version("vmpool"), checks=tuple(x for each in rows for x in each))
+        rows, faults = _run_first_stage(runner, inventory, selection, meter)
+        stage = plan_second_stage(inventory, selection, faults)
+        results = runner.run(
+            _second_stage_series(target, inventory, selection, stage),
+            lambda share, step: meter(FIRST_STAGE_SHARE + (1 - FIRST_STAGE_SHARE) * share, step),
+        )
+    rows += [*stage.gaps, *(row for each in results for row in each)]
+    return Report(
+        version=installed_version(),
+        hosts=tuple(
+            HostFacts(name=host.name, facts={k: printable(x) for k, x in host.facts.items()})
+            for host in inventory.hosts
+        ),
+        checks=tuple(sorted(rows, key=lambda row: ([*Area].index(row.area), row.subject))),
+    )
+
+
+def _run_first_stage(
+    runner: Runner, inventory: Inventory, selection: Selection, meter: Meter
+) -> tuple[list[CheckResult], Faults]:
+    """Check the single hosts, and return the rows and the places on which no guest has worked."""
+    stage = plan_first_stage(inventory, selection)
+    hosts = {host.ref: host for host in inventory.hosts}
+    results = runner.run(
+        [*(host_series(hosts[x.host], x) for x in stage.hosts), *map(write_series, stage.writes)],
+        lambda share, step: meter(FIRST_STAGE_SHARE * share, step),
+    )
+    of_hosts = zip(stage.hosts, results, strict=False)
+    write_rows = (row for each in results[len(stage.hosts) :] for row in each)
+    of_writes = zip((x for each in stage.writes for x in each), write_rows, strict=True)
+    faults = Faults(
+        hosts=frozenset(place.host for place, rows in of_hosts if not _runs_guests(rows)),
+        attachments=frozenset(
+            (place.host, place.sr) for place, row in of_writes if row.outcome is not Outcome.PASSED
+        ),
+    )
+    return [*stage.gaps, *(row for each in results for row in each)], faults
+
+
+def _runs_guests(rows: Sequence[CheckResult]) -> bool:
+    return all(row.outcome is Outcome.PASSED for row in rows[: len(ESSENTIAL_CHECKS)])
+
+
+def _second_stage_series(
+    target: Target, inventory: Inventory, selection: Selection, stage: SecondStage
+) -> list[Series]:
+    types = {sr.ref: sr.type for sr in inventory.srs}
+    networks: list[Series] = []
+    return [
+        *(ha_series(*each, is_ha_active=inventory.is_ha_active) for each in stage.ha),
+        *(sr_series(place, types[place.sr], inventory.pool_uuid) for place in stage.srs),
+        *map(migration_series, stage.migrations),
+        *networks,
+    ]

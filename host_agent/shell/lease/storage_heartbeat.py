@@ -21,7 +21,7 @@ from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard, PeerRequest
 from host_agent.core.control.storage_heartbeat import HeartbeatExchange, HeartbeatRecord, Promise
-from shared.limits.names import is_safe_name
+from shared.limits.names import is_uuid
 from shared.process.files import read_direct, write_direct
 from shared.process.threads import PartitionedThreads
 from shared.protocol.codec import DecodeError, decode, encode
@@ -173,7 +173,7 @@ class BlockingHeartbeatStore(ABC):
         """Read one host's record for a diagnosis, without writing or delaying an exchange."""
         if not self._inspections.is_busy(self._directory):
             with anyio.move_on_after(EXCHANGE_TIMEOUT_S), contextlib.suppress(OSError, DecodeError):
-                hosts = (request.host_uuid,) if is_safe_name(request.host_uuid) else ()
+                hosts = (request.host_uuid,) if is_uuid(request.host_uuid) else ()
                 found = await self._inspections.run(self._directory, self._read, hosts)
                 if found is None:
                     return HeartbeatRead(has_storage=False)

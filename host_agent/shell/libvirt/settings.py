@@ -21,7 +21,7 @@ from host_agent.core.domains.xml import (
 from host_agent.shell.images.chains import resolve_chain
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
 from host_agent.shell.libvirt.usb import usb_devices
-from host_agent.shell.machine import bios_strings, boot_id, boot_time_s
+from host_agent.shell.machine import bios_strings, boot_id, boot_time_s, system_versions
 from host_agent.shell.networks.bridges import (
     can_create_bridges,
     create_internal_bridges,
@@ -326,6 +326,7 @@ def build_host_description(
         software_version={
             "hypervisor": facts.hypervisor_version,
             "libvirt": facts.libvirt_version,
+            **system_versions(),
             "accelerator": emulation.accelerator,
             **({MACHINE_TYPES: facts.machine_types} if facts.machine_types else {}),
         },

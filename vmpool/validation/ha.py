@@ -1,0 +1,108 @@
+"""The checks of high availability. They only read, and never fence or reboot a host."""
+
+from functools import partial
+from typing import Final
+
+from shared.hardware.host_facts import WatchdogState
+from shared.xenapi.enums import FenceStatus
+from shared.xenapi.validation import Area
+from vmpool.client.errors import ApiError
+from vmpool.validation.checks import (
+    Check,
+    CheckFailed,
+    CheckSkipped,
+    Context,
+    Series,
+    poll,
+    sentence,
+)
+from vmpool.validation.inventory import HostInfo
+
+# A host writes its heartbeat every 2 s.
+HEARTBEAT_TIMEOUT_S: Final = 30.0
+_FENCE_FAULTS: Final = {
+    FenceStatus.OFF: "the device reports that the power is off, although the host is running",
+    FenceStatus.MISWIRED: "the device is not trusted, because it has reported the running host as off",
+    FenceStatus.FAILED: "the fence agent has failed or timed out; the leader's service log has its "
+    "output in the entry fencing.failed",
+}
+
+
+def ha_series(host: HostInfo, reader: HostInfo | None, *, is_ha_active: bool) -> Series:
+    """Return the HA checks of a host. `reader` is the host that reads its storage heartbeat."""
+    check = partial(Check, area=Area.HA, subject=host.name)
+    checks = (
+        check(
+            name="watchdog",
+            action=partial(_check_watchdog, host) if is_ha_active else _skip_without_ha,
+            remedy=f"Run `vmpool doctor` on {host.name}.",
+        ),
+        check(
+            name="storage heartbeat",
+            action=partial(_check_heartbeat, host, reader) if is_ha_active else _skip_without_ha,
+            remedy="Check that both hosts have the same shared storage, and can write to it.",
+        ),
+        check(
+            name="fence device",
+            action=partial(_check_fence_device, host),
+            remedy="Correct the host's device in fence.toml: see docs/how-to/fence-agents.md.",
+        ),
+    )
+    return Series(checks)
+
+
+def _skip_without_ha(_context: Context) -> str:
+    raise CheckSkipped(
+        "high availability is disabled or paused", "Run `vmpool ha enable`, and validate again."
+    )
+
+
+def _check_watchdog(host: HostInfo, _context: Context) -> str:
+    if not host.has_watchdog_process:
+        raise CheckFailed("no watchdog process stops the guests if the agent hangs")
+    watchdog = host.watchdog
+    summary = f"the watchdog process runs; kernel watchdog: {watchdog.summary}"
+    if watchdog.is_armed:
+        return summary
+    remedy = sentence(watchdog.remedy or "give the host a kernel watchdog or a fence device")
+    if watchdog.state is WatchdogState.UNAVAILABLE:
+        raise CheckFailed(summary, remedy)
+    raise CheckSkipped(summary, remedy)
+
+
+def _check_heartbeat(host: HostInfo, reader: HostInfo | None, context: Context) -> str:
+    if reader is None:
+        raise CheckSkipped("no other host can read the heartbeat", "Add a host to the pool.")
+
+    def read(by: HostInfo) -> str:
+        try:
+            return context.api.host.read_storage_heartbeat(by.ref, host.ref)
+        except ApiError as error:
+            if error.code != "FEATURE_RESTRICTED":
+                raise
+            raise CheckSkipped(
+                f"{by.name} has neither the pool's shared directory nor a shared LUN",
+                "Add shared storage, so that guests survive an outage of the management network.",
+            ) from error
+
+    read(host)
+    # The first heartbeat may be old, so only a change proves anything.
+    first = poll(partial(read, reader), HEARTBEAT_TIMEOUT_S)
+    if not first or not poll(lambda: read(reader) not in {"", first}, HEARTBEAT_TIMEOUT_S):
+        raise CheckFailed(
+            f"{reader.name} has read no new heartbeat of {host.name} from the shared storage "
+            f"within {HEARTBEAT_TIMEOUT_S:.0f} s"
+        )
+    return f"{reader.name} reads its heartbeats from the shared storage"
+
+
+def _check_fence_device(host: HostInfo, context: Context) -> str:
+    status = FenceStatus(context.api.host.get_fence_status(host.ref))
+    if status is FenceStatus.NONE:
+        raise CheckSkipped(
+            "the host has no fence device",
+            "Fence devices are optional: see docs/how-to/fence-agents.md.",
+        )
+    if status is not FenceStatus.ON:
+        raise CheckFailed(_FENCE_FAULTS[status])
+    return "the device reports that the power is on"
