@@ -1,0 +1,359 @@
+"""Checks that frames of the full MTU pass between guests on different hosts.
+
+Each host runs one guest for all networks. For each network, the guests get a hot-plugged NIC and
+exchange raw Ethernet frames, without an IP address. connectivity.py chooses the pairs of hosts. A
+host that cannot run its guest is left out, and the network's check then does not count as passed.
+"""
+
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+from pool_master.core.rules.formatting import join_truncated
+from shared.xenapi.validation import Area
+from vmpool.client.alerts import describe_error
+from vmpool.client.disks import destroy_with_disks
+from vmpool.client.errors import ApiError, ClientError, OperationError
+from vmpool.client.pool_client import PoolClient
+from vmpool.client.tasks import start_task
+from vmpool.validation.checks import (
+    CHECK_TIMEOUT_S,
+    Check,
+    CheckFailed,
+    CheckSkipped,
+    Context,
+    Series,
+    poll,
+    skipped,
+)
+from vmpool.validation.connectivity import Connectivity, survey
+from vmpool.validation.guest import (
+    BOOT_TIMEOUT_S,
+    PAYLOAD_BYTES_MAX,
+    PAYLOAD_BYTES_MIN,
+    GuestConsole,
+    GuestError,
+    create_guest,
+    vif_record,
+)
+from vmpool.validation.plan import Place
+
+CHECK_NAME: Final = "frames between hosts"
+# A bridge with STP forwards the frames of a new port only after 30 s.
+FORWARDING_TIMEOUT_S: Final = 35.0
+# The limit for an operation that all hosts execute concurrently.
+OPERATION_TIMEOUT_S: Final = 240.0
+TIMEOUT_S_PER_HOST: Final = 60.0
+# Each selected host needs two partners, so that a fault can be attributed.
+PARTNERS: Final = 2
+HOSTS_LISTED_MAX: Final = 5
+
+_Record = Mapping[str, Any]
+_HOST_REMEDY: Final = "Run `vmpool validate --host` for that host, and then validate again."
+_MTU_REMEDY: Final = (
+    "Set the same MTU on the bridge and its uplink on every host, and allow frames of that size "
+    "on the switch ports."
+)
+
+
+def plan_networks(
+    client: PoolClient,
+    places: Sequence[Place],
+    *,
+    hosts: Collection[str] = (),
+    networks: Collection[str] = (),
+) -> list[Series]:
+    """Return the checks of the networks that span hosts.
+
+    A network spans hosts if at least two hosts are attached to it, and it has an uplink.
+
+    Args:
+        places: Every host of the pool that can run a guest, whether it is selected or not.
+        hosts: The selected hosts, or none for all. Other hosts serve as their partners.
+        networks: The selected networks, or none for all. A selected network that does not span
+            hosts is reported as skipped.
+    """
+    guests, checks, others = _Guests(places), list[Check](), list[Series]()
+    pifs, used = client.call("PIF.get_all_records"), set[str]()
+    records = client.call("network.get_all_records").items()
+    for network, record in sorted(records, key=lambda item: item[1]["name_label"]):
+        if networks and network not in networks:
+            continue
+        attached = _attached_pifs(pifs, record)
+        members = _choose_members([*attached], hosts, guests.places)
+        subject = record["name_label"] or record["bridge"]
+        if len(members) > 1 and any(map(_has_uplink, attached.values())):
+            used.update(members)
+            checks.append(
+                Check(
+                    area=Area.NETWORK,
+                    subject=subject,
+                    name=CHECK_NAME,
+                    action=partial(_check_network, guests, network, members),
+                    remedy="Check the network's bridge on each host with `vmpool doctor`.",
+                    timeout_s=2 * CHECK_TIMEOUT_S + TIMEOUT_S_PER_HOST * len(members),
+                )
+            )
+        elif networks:
+            why = CheckSkipped(
+                "the network does not connect the hosts through an uplink",
+                "Select a network that has an uplink on at least two hosts.",
+            )
+            others.append(skipped(Area.NETWORK, subject, CHECK_NAME, why))
+    return [Series(tuple(checks), tuple(sorted(used))), *others] if checks else others
+
+
+def _attached_pifs(pifs: Mapping[str, _Record], network: _Record) -> dict[str, _Record]:
+    """Return the records of a network's attached PIFs, by host."""
+    found = (pifs[ref] for ref in network["PIFs"] if ref in pifs)
+    return {pif["host"]: pif for pif in found if pif["currently_attached"]}
+
+
+def _has_uplink(pif: _Record) -> bool:
+    return bool(pif["physical"]) or int(pif["VLAN"]) >= 0
+
+
+def _choose_members(
+    attached: list[str], selected: Collection[str], usable: Collection[str]
+) -> list[str]:
+    """Return those of a network's hosts that take part in its check."""
+    if not selected:
+        return attached
+    chosen = [host for host in attached if host in selected]
+    partners = [host for host in attached if host not in selected and host in usable]
+    return chosen and chosen + partners[:PARTNERS]
+
+
+def _check_network(guests: "_Guests", network: str, members: list[str], context: Context) -> str:
+    client = context.client
+    record = client.call("network.get_record", network)
+    pifs = _attached_pifs({x: client.call("PIF.get_record", x) for x in record["PIFs"]}, record)
+    names = {host: str(client.call("host.get_name_label", host)) for host in {*members, *pifs}}
+    mtus = {names[host]: int(pif["MTU"]) for host, pif in pifs.items()}
+    # Guests get the smallest of these MTUs.
+    mtu = min(int(record["MTU"]) or PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MAX, *mtus.values())
+    members = sorted(members, key=names.__getitem__)
+    with guests.connected(context, network, members) as (macs, plug_errors):
+        found = _probe_hosts(guests, client, macs, mtu)
+    faults = _describe_faults(found, names, len(macs), mtu=mtu, pifs=pifs)
+    faults += _describe_mtus(mtus, int(record["MTU"]))
+    if plug_errors:
+        reason = f"a guest cannot be connected to it on {_list_errors(plug_errors, names)}"
+        faults.append((reason, "Check the network's bridge on that host with `vmpool doctor`."))
+    passed = f"frames of {mtu} bytes pass between {_list([names[host] for host in macs])}"
+    if faults:
+        reasons, remedies = zip(*faults, strict=True)
+        raise CheckFailed("; ".join(reasons), " ".join(dict.fromkeys(remedies)))
+    if missing := {host: guests.unusable[host] for host in members if host not in macs}:
+        reason = f"it was not tested on {_list_errors(missing, names)}"
+        raise CheckSkipped(f"{passed}, but {reason}" if len(macs) > 1 else reason, _HOST_REMEDY)
+    return passed
+
+
+def _probe_hosts(
+    guests: "_Guests", client: PoolClient, macs: dict[str, str], mtu: int
+) -> Connectivity:
+    """Survey the hosts in `macs`. A host whose guest stops responding is removed from `macs`."""
+    forwarding_at = time.monotonic() + FORWARDING_TIMEOUT_S
+
+    def probe(host: str, partner: str, size: int) -> bool:
+        with guests.console(client, host) as console:
+            ping = partial(console.ping, macs[host], macs[partner])
+            if ping(size):
+                return True
+            # A second attempt follows as soon as small frames pass, or will never pass.
+            remaining_s = forwarding_at - time.monotonic()
+            if poll(partial(ping, PAYLOAD_BYTES_MIN), remaining_s) and ping(size):
+                return True
+        with guests.console(client, partner) as console:
+            console.status()  # The network is not at fault if the partner has stopped.
+        return False
+
+    while len(macs) > 1:
+        try:
+            return survey([*macs], probe, mtu)
+        except GuestError:
+            for host in guests.unusable:
+                macs.pop(host, None)
+    return Connectivity()
+
+
+def _describe_faults(
+    found: Connectivity,
+    names: Mapping[str, str],
+    host_count: int,
+    *,
+    mtu: int,
+    pifs: Mapping[str, _Record],
+) -> list[tuple[str, str]]:
+    """Return the reason and the remedy for each fault."""
+    described = []
+    for fault in found.faults:
+        ends = [fault.host] if found.blamed else [fault.partner, fault.host]
+        listed = " and ".join(names[host] for host in ends)
+        between = f"{listed} and the other hosts" if found.blamed else listed
+        if fault.passing_bytes:
+            reason = f"only frames of up to {fault.passing_bytes} of {mtu} bytes pass"
+            remedy = _MTU_REMEDY
+        else:
+            reason = "no frames pass"
+            remedy = _connection_remedy([pifs[host] for host in ends if host in pifs], listed)
+        reason += f" between {between}"
+        if not found.blamed and host_count == 2:
+            reason += ", and two hosts cannot show which of them is at fault"
+        elif not found.blamed:
+            reason += ", and no group of hosts that reach each other is larger than the rest"
+        described.append((reason, remedy))
+    if more := [names[host] for host in found.blamed[len(found.faults) :]]:
+        remedy = "Also check the links between the switches."
+        described.append((f"frames of {mtu} bytes do not reach {_list(more)} either", remedy))
+    return described
+
+
+def _connection_remedy(pifs: Sequence[_Record], hosts: str) -> str:
+    if not all(map(_has_uplink, pifs)):
+        return f"Give the network's bridge an uplink on {hosts}."
+    tag = max((int(pif["VLAN"]) for pif in pifs), default=-1)
+    vlan = f"VLAN {tag}" if tag > 0 else "this network's VLAN"
+    return (
+        f"Check the cable of {hosts}, and that the switch port carries {vlan} and accepts the MAC "
+        "addresses of guests."
+    )
+
+
+def _describe_mtus(mtus: Mapping[str, int], network_mtu: int) -> list[tuple[str, str]]:
+    """Return a reason and a remedy if a bridge, by its host's name, limits the network's MTU."""
+    largest = max([network_mtu, *mtus.values()])
+    smaller = [f"{mtu} on {name}" for name, mtu in sorted(mtus.items()) if mtu < largest]
+    return [(f"the MTU is {_list(smaller)} instead of {largest}", _MTU_REMEDY)] if smaller else []
+
+
+def _list(items: Sequence[str]) -> str:
+    return join_truncated(items, HOSTS_LISTED_MAX)
+
+
+def _list_errors(errors: Mapping[str, str], names: Mapping[str, str]) -> str:
+    return _list([f"{names[host]} ({error})" for host, error in errors.items()])
+
+
+class _Guests:
+    """The guests of the network checks: one for each host, which is started when it is needed.
+
+    Attributes:
+        unusable: The reason why a host has no working guest, by host.
+    """
+
+    def __init__(self, places: Sequence[Place]) -> None:
+        self.places = {place.host: place for place in places}
+        self.unusable: dict[str, str] = {}
+        self._vms: dict[str, str] = {}
+
+    @contextmanager
+    def connected(
+        self, context: Context, network: str, hosts: Sequence[str]
+    ) -> Iterator[tuple[dict[str, str], dict[str, str]]]:
+        """Connect the guests of `hosts` to a network during the block.
+
+        Yields:
+            The MAC address of each connected guest, and the error of each failed plug, by host.
+        """
+        client, errors, vifs = context.client, dict[str, str](), dict[str, str]()
+        self._start(context, hosts)
+        for host in self._usable(hosts):
+            with _recording(client, errors, host):
+                vifs[host] = client.call("VIF.create", vif_record(self._vms[host], network, 0))
+        errors |= _run_tasks(client, "VIF.plug", {host: (vif,) for host, vif in vifs.items()})
+        plugged = {host: vif for host, vif in vifs.items() if host not in errors}
+        macs = {host: client.call("VIF.get_MAC", vif).lower() for host, vif in plugged.items()}
+        self._await_guests(client, macs)
+        yield {host: macs[host] for host in self._usable([*macs])}, errors
+        unplugs = {host: (plugged[host],) for host in self._usable([*plugged])}
+        self.unusable |= _run_tasks(client, "VIF.unplug", unplugs)
+        for host in self._usable([*vifs]):
+            with _recording(client, self.unusable, host):
+                client.call("VIF.destroy", vifs[host])
+
+    @contextmanager
+    def console(self, client: PoolClient, host: str) -> Iterator[GuestConsole]:
+        """Yield the console of a host's guest. A GuestError marks the host as unusable."""
+        try:
+            with GuestConsole.of(client, self._vms[host]) as console:
+                yield console
+        except GuestError as error:
+            self.unusable[host] = str(error)
+            raise
+
+    def _usable(self, hosts: Sequence[str]) -> list[str]:
+        return [host for host in hosts if host not in self.unusable]
+
+    def _start(self, context: Context, hosts: Sequence[str]) -> None:
+        client = context.client
+        new = [host for host in self._usable(hosts) if host not in self._vms]
+        for host in new:
+            if (place := self.places.get(host)) is None:
+                self.unusable[host] = "the host cannot run a test VM"
+                continue
+            with _recording(client, self.unusable, host):
+                name = f"Validation of the networks of {place.host_name}"
+                vm = create_guest(client, context.job, name=name, sr=place.sr, host=host)
+                context.defer(partial(_delete_guest, vm))
+                self._vms[host] = vm
+        starts = {host: (self._vms[host], host, False, False) for host in self._usable(new)}
+        self.unusable |= _run_tasks(client, "VM.start_on", starts)
+        self._await_guests(client, dict.fromkeys(self._usable(new), ""))
+
+    def _await_guests(self, client: PoolClient, macs: Mapping[str, str]) -> None:
+        """Wait until the guest of each host responds, and has the NIC unless its MAC is ""."""
+        deadline = time.monotonic() + BOOT_TIMEOUT_S
+        for host, mac in macs.items():
+            timeout_s = max(deadline - time.monotonic(), TIMEOUT_S_PER_HOST / 4)
+            with suppress(GuestError), self.console(client, host) as console:
+                has_nic = partial(lambda mac, status: mac in {"", *status.nics}, mac)
+                console.wait_until(has_nic, "found its NIC", timeout_s)
+
+
+@contextmanager
+def _recording(client: PoolClient, errors: dict[str, str], host: str) -> Iterator[None]:
+    """Store the block's error in `errors` instead of raising it, unless the leader was lost."""
+    try:
+        yield
+    except ClientError as error:
+        client.call("pool.get_all")  # This fails without a leader, and after a cancellation.
+        errors[host] = describe_error(client, error)
+
+
+def _run_tasks(
+    client: PoolClient, method: str, parameters: Mapping[str, Sequence[object]]
+) -> dict[str, str]:
+    """Call a method concurrently with the parameters for each host, and return the errors by host.
+
+    A task that has not ended after OPERATION_TIMEOUT_S is cancelled.
+    """
+    errors, tasks = dict[str, str](), dict[str, str]()
+    for host, each in parameters.items():
+        with _recording(client, errors, host):
+            tasks[host] = start_task(client, method, *each)
+    deadline = time.monotonic() + OPERATION_TIMEOUT_S
+    for host, task in tasks.items():
+        with _recording(client, errors, host):
+            record = poll(partial(_ended_task, client, task), deadline - time.monotonic())
+            with suppress(ApiError):
+                client.call("task.destroy" if record else "task.cancel", task)
+            if record is None:
+                raise OperationError(f"{method} did not finish within {OPERATION_TIMEOUT_S:.0f} s")
+            if record["status"] != "success":
+                raise ApiError(list(record["error_info"]) or ["TASK_CANCELLED", task])
+    return errors
+
+
+def _ended_task(client: PoolClient, task: str) -> _Record | None:
+    record: _Record = client.call("task.get_record", task)
+    return None if record["status"] in {"pending", "cancelling"} else record
+
+
+def _delete_guest(vm: str, client: PoolClient) -> None:
+    if client.call("VM.get_power_state", vm) != "Halted":
+        client.call("VM.hard_shutdown", vm)
+    destroy_with_disks(client, [vm])
