@@ -17,7 +17,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 # pip would skip packages that it finds on PYTHONPATH, such as vmpool itself in a clone.
 unset PYTHONPATH
 readonly INSTALL_DIRECTORY=/opt/vmpool DIST=dist SYSTEM_PYTHON=/usr/bin/python3
-readonly PYTHON=.venv/bin/python
+readonly PYTHON=.venv/bin/python GUEST_DIRECTORY=deploy/lab
 readonly PIP=("$PYTHON" -m pip --disable-pip-version-check --quiet)
 readonly LOCKED=(--require-hashes --only-binary=:all: --requirement)
 # Build with the locked setuptools in .venv. An isolated build would download its own, and pip's
@@ -31,12 +31,24 @@ main() {
     trap "rm -rf '$root'" EXIT
     mkdir -p "$DIST"
     rm -rf build # setuptools would include stale files from earlier builds
+    build_guest_disk
     "${PIP[@]}" "${BUILD[@]}" --wheel-dir "$DIST" .
+    rm -f "$GUEST_DIRECTORY"/*.img
     chmod 755 "$root"
     build_environment "$root" "$DIST/vmpool-$version-py3-none-any.whl"
     # dpkg needs 0.2.0~dev0 in place of 0.2.0.dev0.
     version=$("$PYTHON" -c 'import sys, shared.protocol.package_versions as v; print(v.to_debian_version(sys.argv[1]))' "$version")
     build_package "$root" "$version"
+}
+
+# The wheel contains the disk of the guest of `vmpool validate`, so that a server needs no compiler.
+build_guest_disk() {
+    rm -f "$GUEST_DIRECTORY"/*.img
+    if [[ $(uname -m) != x86_64 ]]; then
+        echo "package: WARNING: the guest of \`vmpool validate\` can be built only on x86-64, and is left out" >&2
+        return
+    fi
+    "$PYTHON" -c 'import pathlib, sys, deploy.lab.guest as g; g.build_disk(pathlib.Path(sys.argv[1]))' "$GUEST_DIRECTORY"
 }
 
 build_environment() {

@@ -50,6 +50,14 @@ def test_three_clean_machines_become_a_pool(machines: list[InstalledMachine]) ->
         client.call("VM.create", vm_record("guest"))
 
 
+def test_the_package_contains_the_disk_of_the_validation_guest(
+    machines: list[InstalledMachine],
+) -> None:
+    script = "import deploy.lab.guest as guest; print(guest.guest_disk())"
+    path = machines[0].command("/opt/vmpool/.venv/bin/python", "-I", "-c", script)
+    assert path.startswith("/opt/vmpool/")
+
+
 def test_a_pool_is_restored_on_new_machines_from_its_backup(
     machines: list[InstalledMachine],
 ) -> None:
