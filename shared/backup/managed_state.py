@@ -23,7 +23,7 @@ class OwningJob(Struct, frozen=True, gc=False):
 
     Attributes:
         purpose: The kind of job.
-        id: The UUID of the backup store or the replica under test, or of the restore's task.
+        id: The UUID of the backup store or the replica under test, or of the job's task.
     """
 
     purpose: JobPurpose

@@ -218,12 +218,14 @@ class ImportMode(StrEnum):
 
     IMPORT never keeps it, and PRESERVE always does. RESTORE keeps it if the original was in this
     pool and no longer exists. CHECK is for a temporary VM that only boots as a test.
+    VALIDATION is for a temporary VM of a validation, which gets a new identity.
     """
 
     IMPORT = "import"
     RESTORE = "restore"
     PRESERVE = "preserve"
     CHECK = "check"
+    VALIDATION = "validation"
 
 
 class AlertStatus(StrEnum):

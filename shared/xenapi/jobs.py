@@ -165,7 +165,33 @@ class ForecastJob(QueuedJob, frozen=True, kw_only=True, tag="forecast"):
     needs_pairs: bool = False
 
 
-AnyJob = BackupTargetJob | SiteReplicationJob | FailoverJob | UpdateJob | RemovalJob | ForecastJob
+class ValidationJob(QueuedJob, frozen=True, kw_only=True, tag="validation"):
+    """A validation, whose result is a `Report` as JSON, or only the cleanup after one.
+
+    With the status CANCELLING, a worker must still clean up and end the job.
+
+    Attributes:
+        task: The task reference, or "" for a cleanup.
+        hosts: The comma-separated references of the selected hosts. `srs` and `networks` are alike.
+        attempts: The number of workers that have begun the validation so far.
+    """
+
+    task: str = ""
+    hosts: str = ""
+    srs: str = ""
+    networks: str = ""
+    attempts: int = 0
+
+
+AnyJob = (
+    BackupTargetJob
+    | SiteReplicationJob
+    | FailoverJob
+    | UpdateJob
+    | RemovalJob
+    | ForecastJob
+    | ValidationJob
+)
 
 
 def encode_job(job: QueuedJob) -> dict[str, str]:

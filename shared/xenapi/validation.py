@@ -1,8 +1,15 @@
 """The request and the report of a validation, which tests a pool with real operations."""
 
+from collections import Counter
 from enum import StrEnum
+from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field, json
+from msgspec.structs import replace
+
+# The size of a report as JSON. It is a parameter of a call, a task's result and an event.
+REPORT_BYTES_MAX: Final = 256 * 1024
+TEXT_CHARACTERS_MAX: Final = 1_000
 
 
 class Outcome(StrEnum):
@@ -64,12 +71,62 @@ class Report(Struct, frozen=True, kw_only=True):
 
     Attributes:
         version: The version of vmpool that ran the checks.
+        omitted: The number of checks that were left out of a large report, by outcome.
+        at: When the validation ended (ISO 8601, UTC). The pool sets this and the next two.
+        user: The user who requested the validation.
+        is_partial: Only selected hosts, SRs or networks were tested.
     """
 
     version: str
     hosts: tuple[HostFacts, ...] = ()
     checks: tuple[CheckResult, ...] = ()
+    omitted: dict[Outcome, int] = field(default_factory=dict)
+    at: str = ""
+    user: str = ""
+    is_partial: bool = False
 
     def count(self, outcome: Outcome) -> int:
-        """Return the number of checks with this outcome."""
-        return sum(each.outcome is outcome for each in self.checks)
+        """Return the number of checks with this outcome, including the omitted ones."""
+        return sum(each.outcome is outcome for each in self.checks) + self.omitted.get(outcome, 0)
+
+    def describe_counts(self) -> str:
+        """Return a text such as "12 passed, 1 failed, 0 skipped"."""
+        return ", ".join(f"{self.count(each)} {each}" for each in Outcome)
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether no check has failed, and at least one has passed."""
+        return not self.count(Outcome.FAILED) and self.count(Outcome.PASSED) > 0
+
+
+def bound_report(report: Report) -> Report:
+    """Return the report, reduced to at most REPORT_BYTES_MAX as JSON. Its counts stay the same.
+
+    The facts of the hosts get at most half of the size. Passed checks are left out first, then
+    skipped ones, and failed ones last. The remaining checks keep their order.
+    """
+    if len(json.encode(report)) <= REPORT_BYTES_MAX:
+        return report
+    texts = {x: getattr(report, x)[:TEXT_CHARACTERS_MAX] for x in ("version", "at", "user")}
+    totals = {each: report.count(each) for each in Outcome}
+    frame = replace(report, hosts=(), checks=(), omitted=totals, **texts)
+    hosts = tuple(
+        report.hosts[i] for i in _fitting(dict(enumerate(report.hosts)), REPORT_BYTES_MAX // 2)
+    )
+    frame = replace(frame, hosts=hosts)
+    rank = (Outcome.FAILED, Outcome.SKIPPED, Outcome.PASSED).index
+    ranked = sorted(enumerate(report.checks), key=lambda each: rank(each[1].outcome))
+    kept = _fitting(dict(ranked), REPORT_BYTES_MAX - len(json.encode(frame)))
+    checks = tuple(report.checks[index] for index in sorted(kept))
+    omitted = Counter(totals) - Counter(each.outcome for each in checks)
+    return replace(frame, checks=checks, omitted=dict(omitted))
+
+
+def _fitting(items: dict[int, Struct], bytes_max: int) -> list[int]:
+    """Return the keys of the items that fit into a JSON array of this size, taken in order."""
+    kept = []
+    for index, item in items.items():
+        if (size := len(json.encode(item)) + 1) <= bytes_max:
+            bytes_max -= size
+            kept.append(index)
+    return kept

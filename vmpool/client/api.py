@@ -54,7 +54,7 @@ class _Proxy:
 StringMap = dict[str, str]
 # The fields of a new object, copied from a backup or from another object. The master checks them.
 Fields = dict[str, object]
-ImportMode = Literal["import", "restore", "preserve", "check"]
+ImportMode = Literal["import", "restore", "preserve", "check", "validation"]
 PowerState = Literal["Halted", "Paused", "Running", "Suspended"]
 TaskStatus = Literal["pending", "success", "failure", "cancelling", "cancelled"]
 VbdMode = Literal["RO", "RW"]

@@ -41,6 +41,7 @@ from pool_master.core.state.protection.replication import FailoverRequest, SiteR
 from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
 from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task
+from pool_master.core.state.validation import Validation, ValidationState
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us, datetime_to_us
@@ -68,6 +69,8 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     SiteReplication: ("not_before", "handover_until"),
     SnapshotRun: ("advanced_at",),
     Task: ("created", "finished"),
+    Validation: ("accepted_at",),
+    ValidationState: ("cleanup_due",),
     Vm: ("booted_at", "restart_bucket_full_at", "placed_us", "chosen_us", "balanced_us"),
 }
 AGES: Final[dict[type, tuple[str, ...]]] = {
@@ -221,7 +224,7 @@ class _Step:
 _NESTED: Final[dict[type, tuple[str, ...]]] = {
     Evacuation: ("migration_failures",),
     Host: ("evacuated",),
-    PoolRecord: ("schedules", "forecast"),
+    PoolRecord: ("schedules", "forecast", "validation"),
     Vdi: ("merge_retry",),
     Vm: ("replication", "site_replication", "downtime", "guest_alerts", "failover_request"),
 }

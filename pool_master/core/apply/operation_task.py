@@ -7,6 +7,7 @@ from pool_master.core.log.events import (
     EvacuationAccepted,
     OperationAccepted,
     RecordedEvent,
+    ValidationAccepted,
 )
 from pool_master.core.log.schedule_events import SnapshotRunAccepted
 from pool_master.core.log.storage_events import StorageOperationAccepted
@@ -25,6 +26,7 @@ AcceptanceEvent = (
     | StorageOperationAccepted
     | BackupJobAccepted
     | SnapshotRunAccepted
+    | ValidationAccepted
 )
 # New tasks are copied from this one, which is faster than creating them.
 _NEW_TASK = Task(ref=NULL_TASK, uuid="")

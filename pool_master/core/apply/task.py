@@ -32,6 +32,7 @@ from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.schedule import SnapshotRun
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation, Operation, Task
+from pool_master.core.state.validation import Validation
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import TaskStatus, VmOperation
@@ -191,7 +192,7 @@ def _end_operation(
             return end_device_operation(pool, operation, event)
         case Evacuation():
             return end_evacuation(pool, operation)
-        case BackupJobRecord() | Ejection() | SnapshotRun():
+        case BackupJobRecord() | Ejection() | SnapshotRun() | Validation():
             return []
     assert_never(operation)
 

@@ -74,10 +74,12 @@ _DERIVATION_BY_MODE: Final = {
     ImportMode.IMPORT: Derivation.IMPORT_AS_COPY,
     ImportMode.PRESERVE: Derivation.IMPORT_AS_ORIGINAL,
     ImportMode.CHECK: Derivation.BACKUP_CHECK,
+    ImportMode.VALIDATION: Derivation.IMPORT_AS_COPY,
 }
 _JOB_BY_MODE: Final = {
     ImportMode.CHECK: JobPurpose.BOOT_TEST,
     ImportMode.RESTORE: JobPurpose.RESTORE,
+    ImportMode.VALIDATION: JobPurpose.VALIDATION,
 }
 _Networks = dict[str, dict[str, str]]
 
@@ -108,11 +110,12 @@ def import_record(
     `mode` decides whether the new VM keeps the original's identity. With "restore", it does if
     `pool_uuid` (the original's pool) is this pool and the original no longer exists. With
     "preserve" it always does, and with "import" it never does. "check" creates a temporary VM for a
-    boot test. With "check" and "restore", a pool-operator can name the VM's job as `job_id`.
+    boot test, and "validation" one for a validation. With these two and "restore", a pool-operator
+    can name the VM's job as `job_id`.
 
     Each VIF names its network by reference, or by a key of `networks`, which describes the original
-    networks. If this pool has no matching network, a restore fails, and the other modes create an
-    internal network. XenAPI reference 6.10.
+    networks. If this pool has no matching network, "restore" and "validation" fail, and the other
+    modes create an internal network. XenAPI reference 6.10.
     """
     if created_vm(context) in pool.vms:
         return []
@@ -146,7 +149,7 @@ def import_record(
     draft.add(*record_existing_vm(draft.pool, draft.pool.vms[created.vm], args.last_boot_CPU_flags))
     if args.power_state is PowerState.SUSPENDED:
         draft.add(memory_lost_alert(created))
-    if mode is not ImportMode.CHECK:
+    if mode not in {ImportMode.CHECK, ImportMode.VALIDATION}:
         name = created.config.name_label
         draft.add(*import_alert(created.uuid, name, notes, context.command_id))
         draft.add(*report_adjustments(created.uuid, name, adjustments, context.command_id))
@@ -154,7 +157,7 @@ def import_record(
 
 
 def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob | None:
-    """Return the boot test or restore that owns an imported VM, or None if `job_id` is empty."""
+    """Return the job that owns an imported VM, or None if `job_id` is empty."""
     if not job_id:
         return None
     assert_pool_operator(context.actor, "VM.import_record/job_id")
@@ -288,13 +291,13 @@ def _add_vif(
     is yielded. This is a generator, so `draft` changes only when it is iterated.
 
     Raises:
-        InvalidValue: the mode is "restore", and this pool has no matching network.
+        InvalidValue: the mode is "restore" or "validation", and this pool has no matching network.
     """
     requested = networks.get(vif.network)
     network = vif.network if requested is None else counterpart(draft.pool, requested)
     if requested is not None and network not in draft.pool.networks:
         name = requested.get("name_label", "")
-        if mode is ImportMode.RESTORE:
+        if mode in {ImportMode.RESTORE, ImportMode.VALIDATION}:
             raise InvalidValue("network", name)
         draft.add(*create_network(draft.pool, context, NetworkConfig(name_label=name)))
         network = created_network(context)

@@ -12,6 +12,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vbd_operations import busy_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import vdi_of, vm_of
+from pool_master.core.rules.managed_state import is_validation
 from pool_master.core.rules.storage.disks import (
     DISKS_MAX,
     has_conflicting_user,
@@ -29,6 +30,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, VbdConfig, Vdi
+from pool_master.core.state.validation import Validation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.storage.disk_names import drive_letters
@@ -81,7 +83,12 @@ def create(
             raise InvalidValue("empty", "true")
         config = with_changes(config, VDI=NULL_VDI)
     else:
-        validate_disk(pool, config, vdi_of(pool, config.VDI))
+        vdi = vdi_of(pool, config.VDI)
+        validate_disk(pool, config, vdi)
+        is_mixed = config.type is VbdType.DISK and is_validation(vm.job) != is_validation(vdi.job)
+        if is_mixed and pool.in_flight(Validation):
+            # The test guest overwrites its disks, and the cleanup deletes the validation's disks.
+            raise OperationNotAllowed("a validation cannot share disks with other VMs")
     uuid = derive(context.command_id, "VBD")
     return [sev.VbdCreated(vbd=ref, uuid=uuid, config=config, is_added=True)]
 

@@ -1,4 +1,4 @@
-"""The job queue for backups, cross-pool replication, failovers, updates, removals and forecasts.
+"""The job queue for backups, site replication, failovers, updates and other long work.
 
 The machine service on the leader's machine runs these jobs. The queue is derived from the pool
 state, so a new leader's machine finds the jobs that the previous one left unfinished.
@@ -17,6 +17,7 @@ from typing import Final, assert_never
 from pool_master.core.apply.backup import settings_of, target_of
 from pool_master.core.ha.daily_forecast import end_forecast, forecast_jobs
 from pool_master.core.jobs.failover_queue import failover_entries
+from pool_master.core.jobs.validation import VALIDATION_ABORTED, end_validation, validation_jobs
 from pool_master.core.log import events as ev
 from pool_master.core.log.backup_events import BackupTargetScanned
 from pool_master.core.log.context import Context
@@ -49,6 +50,7 @@ from shared.xenapi.jobs import (
     RemovalJob,
     SiteReplicationJob,
     UpdateJob,
+    ValidationJob,
 )
 from shared.xenapi.refs import NULL_TASK, TaskRef, VmRef, derive
 from shared.xenapi.vm_keys import backup_schedule_label
@@ -98,6 +100,7 @@ def current_jobs(pool: Pool, now: datetime) -> list[AnyJob]:
         _site_replication_jobs(pool, now),
         _backup_jobs(pool),
         forecast_jobs(pool, now),
+        validation_jobs(pool, now),
     )
     for job, running_max in (each for kind in kinds for each in kind):
         runnable[job.lane] += job.status is JobStatus.RUNNING
@@ -142,6 +145,9 @@ def end_job(  # noqa: PLR0911 - one return per kind of job
             return [end_update(pool.record, error)]
         case ForecastJob():
             return end_forecast(pool, context, error=error, result=result)
+        case ValidationJob():
+            failure = error_info or ((VALIDATION_ABORTED, error) if error else ())
+            return end_validation(pool, context, ended, failure=failure, result=result)
         case FailoverJob():
             return end_failover_request(context, pool.vms[VmRef(ended.vm)], ended.action, error)
         case SiteReplicationJob():

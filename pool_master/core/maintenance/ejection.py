@@ -23,6 +23,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.task import Task
+from pool_master.core.state.validation import Validation
 from shared.limits.ranges import PROGRESS_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
@@ -69,7 +70,7 @@ def _accept_ejection(pool: Pool, context: Context, machine: str, host: HostRef) 
 
     Raises:
         OperationNotAllowed: the machine did not join with a token or is still needed, or the pool
-            is being updated.
+            is being updated or validated.
         OtherOperationInProgress: a removal is already in progress.
     """
     if context.task in pool.operations:
@@ -85,6 +86,10 @@ def _accept_ejection(pool: Pool, context: Context, machine: str, host: HostRef) 
         raise OperationNotAllowed(obstacle)
     if pool.record.is_updating:
         raise OperationNotAllowed("the pool is being updated; remove the machine after the update")
+    if pool.in_flight(Validation):
+        raise OperationNotAllowed(
+            "the pool is being validated; cancel that task, or remove the machine afterwards"
+        )
     accepted = ev.EjectionAccepted(
         task=context.task,
         task_uuid=context.task_uuid,

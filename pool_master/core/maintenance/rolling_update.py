@@ -14,6 +14,7 @@ from pool_master.core.schema.datamodel import command
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
+from pool_master.core.state.validation import Validation
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 
@@ -51,6 +52,10 @@ def set_software_update(pool: Pool, self: PoolRecord, value: dict[str, str]) -> 
         )
     if value and pool.in_flight(Ejection):
         raise OperationNotAllowed("a machine is being removed; start the update after the removal")
+    if value and pool.in_flight(Validation):
+        raise OperationNotAllowed(
+            "the pool is being validated; cancel that task, or start the update afterwards"
+        )
     return [_set_update_field(self, value)]
 
 

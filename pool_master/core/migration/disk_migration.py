@@ -24,6 +24,7 @@ from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
 from pool_master.core.rules.lookup import host_of, sr_of, vdi_of, vm_of
+from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.replica_queries import MatchingBases, matching_bases
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
@@ -314,7 +315,8 @@ def _check_common_host(pool: Pool, vdis: list[tuple[Vdi, SrRef]]) -> None:
 
 def _destination_disk(context: Context, vdi: Vdi, sr: SrRef, number: int) -> NewDisk:
     disk = copied_disk(context, vdi, sr, number)
-    return with_changes(disk, config=with_changes(disk.config, read_only=vdi.config.read_only))
+    config = with_changes(disk.config, read_only=vdi.config.read_only)
+    return with_changes(disk, config=config, job=inherited_job(vdi.job))
 
 
 # --- Live migration
@@ -354,6 +356,7 @@ def _accept_live_move(
                 format=new_disk_format(pool, disk),
                 parent=bases[vdi.ref].replica if bases else NULL_VDI,
                 image_of=vm.ref,
+                job=disk.job,
                 is_incomplete=True,
             )
         )

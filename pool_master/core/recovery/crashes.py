@@ -21,6 +21,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.rules.domains import halt_events, translate_error
+from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.storage.disks import (
     attach_error,
     can_access_sr,
@@ -243,6 +244,7 @@ def _create_dump_vdi(vm: Vm, sr: SrRef, context: Context) -> sev.VdiCreated:
         location=f"{uuid}.{FORMAT}",
         format=FORMAT,
         image_of=vm.ref,
+        job=inherited_job(vm.job),
     )
 
 

@@ -13,7 +13,7 @@ from msgspec import to_builtins
 from pool_master.core.log.events import FieldSet
 from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.schema.datamodel import Field, StringMap, derived
-from pool_master.core.state.subject import Actor
+from pool_master.core.state.subject import Actor, ActorKind
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.backup.managed_state import HeldReplica, OwningJob, encode_state
@@ -46,6 +46,29 @@ def assert_pool_operator(actor: Actor, permission: str) -> None:
 def owning_job(purpose: JobPurpose, job_id: str) -> OwningJob:
     """Return the job that a caller has named. Raise InvalidValue unless `job_id` is a UUID."""
     return OwningJob(purpose, validate(job_id, is_uuid, "job_id"))
+
+
+def is_validation(job: OwningJob | None) -> bool:
+    """Return whether an object with this `job` belongs to a validation."""
+    return job is not None and job.purpose is JobPurpose.VALIDATION
+
+
+def is_test_vm(vm: Vm) -> bool:
+    """Return whether a VM is the temporary VM of a validation, a boot test or a test failover.
+
+    Schedules, replication, automatic migrations and automatic restarts ignore such a VM.
+    """
+    return vm.job is not None and vm.job.purpose is not JobPurpose.RESTORE
+
+
+def inherited_job(source: OwningJob | None, actor: Actor | None = None) -> OwningJob | None:
+    """Return the job that owns a clone, snapshot or image of an object whose job is `source`.
+
+    Only a validation passes on its ownership. A copy that a user requests belongs to that user, so
+    that no cleanup deletes it. `actor` is None for an image that only its VM can use.
+    """
+    is_for_user = actor is not None and actor.kind is ActorKind.USER
+    return source if is_validation(source) and not is_for_user else None
 
 
 def set_state(vm: str, field: str, value: object) -> FieldSet:

@@ -36,6 +36,7 @@ from pool_master.core.state.subject import Subject
 from pool_master.core.state.table import UNSPLIT_ENTRIES_MAX, Fork, Records, Table
 from pool_master.core.state.task import DeviceOperation, Operation, Task
 from pool_master.core.state.usb import Pusb, UsbGroup, Vusb
+from pool_master.core.state.validation import Validation
 from pool_master.core.state.vm import Console, Vm, VmConfig, VmGuestMetrics, VmMetrics
 from pool_master.core.state.vm_group import VmGroup
 from pool_master.core.state.vtpm import Vtpm
@@ -78,7 +79,9 @@ from shared.xenapi.refs import (
 # The types of operations in flight. A host executes a HostOperationRecord step by step, as defined
 # in `reconciler.kinds`.
 HostOperationRecord = Operation | StorageOperationRecord | DeviceOperation
-AnyOperation = HostOperationRecord | Evacuation | BackupJobRecord | Ejection | SnapshotRun
+AnyOperation = (
+    HostOperationRecord | Evacuation | BackupJobRecord | Ejection | SnapshotRun | Validation
+)
 Kind = TypeVar("Kind", bound=AnyOperation)
 
 # The classes and references of the objects that an event changed, created or deleted.

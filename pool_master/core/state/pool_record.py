@@ -18,6 +18,7 @@ from pool_master.core.state.clock import ClockStatus
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.ha.forecast import NO_FORECAST, ForecastState
 from pool_master.core.state.protection.backup import BackupScheduleState
+from pool_master.core.state.validation import NO_VALIDATION, ValidationState
 from shared.limits.ranges import HOST_FAILURES_RANGE
 from shared.protocol.codec import EPOCH
 from shared.schedules.time_zones import UTC_NAME
@@ -65,6 +66,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     archived_record: int = 0
     clock: ClockStatus = ClockStatus()
     forecast: ForecastState = NO_FORECAST
+    validation: ValidationState = NO_VALIDATION
     schedules: dict[str, BackupScheduleState] = field(default_factory=dict)
     directory: DirectoryConfig | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]

@@ -11,6 +11,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
@@ -100,6 +101,7 @@ def new_image(pool: Pool, vm: Vm, context: Context) -> list[sev.VdiCreated]:
             location=f"{uuid}.{FORMAT}",
             format=FORMAT,
             image_of=vm.ref,
+            job=inherited_job(vm.job),
         )
     ]
 

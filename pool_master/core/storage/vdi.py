@@ -9,7 +9,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
-from pool_master.core.rules.managed_state import owning_job
+from pool_master.core.rules.managed_state import inherited_job, owning_job
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     is_suspended_and_idle,
@@ -96,7 +96,8 @@ def copied_disk(context: Context, vdi: Vdi, sr: SrRef, number: int = 0) -> NewDi
     # A disk that is created from a snapshot is writable.
     is_read_only = vdi.config.read_only and not vdi.is_a_snapshot
     config = with_changes(vdi.config, SR=sr, read_only=is_read_only)
-    return with_changes(new_disk(context, config, number), source=vdi.ref)
+    job = inherited_job(vdi.job, context.actor)
+    return with_changes(new_disk(context, config, number), source=vdi.ref, job=job)
 
 
 def cloned_disk(pool: Pool, context: Context, vdi: Vdi, number: int = 0) -> NewDisk:

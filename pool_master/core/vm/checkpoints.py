@@ -12,12 +12,14 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAdvanced
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.storage.disks import disks_of, vbds_of_vm
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.live_disks import DeviceNames, accept_live
 from pool_master.core.storage.suspend_images import image_config, suspend_sr
 from pool_master.core.storage.vdi import copied_disk, new_disk
@@ -66,6 +68,7 @@ def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.E
             memory=memory.vdi,
             cpu_flags=vm.last_boot_CPU_flags,
             devices=domain_device_names(pool, vm),
+            job=inherited_job(vm.job, context.actor),
         )
 
     kind = VdiOperation.SNAPSHOT
@@ -93,7 +96,8 @@ def _new_memory_disk(pool: Pool, vm: Vm, context: Context, number: int) -> NewDi
     sr = suspend_sr(pool, vm)
     if sr is None:
         raise VmNoSuspendSr(vm.ref)
-    return new_disk(context, image_config(vm, sr), number)
+    planned = new_disk(context, image_config(vm, sr), number)
+    return with_changes(planned, job=inherited_job(vm.job, context.actor))
 
 
 def copy_of_memory_image(pool: Pool, vm: Vm, context: Context, number: int) -> NewDisk:

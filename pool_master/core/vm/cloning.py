@@ -25,6 +25,7 @@ from pool_master.core.rules.copying.adjustments import label_with_device, report
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.copying.inheritance import cloned_settings, current_vm, inherited_vifs
 from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.vifs import copies_of_vifs
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
@@ -165,6 +166,7 @@ def _accept_clone(
     new = created_vm(context)
     if new in pool.vms:
         return []
+    job = job or inherited_job(vm.job, context.actor)
     if not new_disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new}</value>")
         role = role_of_actor(context.actor)

@@ -13,7 +13,7 @@ from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_all
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.lookup import vdi_of
-from pool_master.core.rules.managed_state import set_state
+from pool_master.core.rules.managed_state import inherited_job, set_state
 from pool_master.core.rules.networks.vifs import new_vif, vifs_of
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.datamodel import command, operation
@@ -91,6 +91,7 @@ def decide_snapshot(
         working_snapshot=working_snapshot,
         held_replica=held_replica,
         resume_points=vm.resume_points if held_replica else {},
+        job=inherited_job(vm.job, context.actor),
     )
     if not disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new_ref}</value>")
@@ -193,6 +194,7 @@ def _new_snapshot(
         quiescence=arguments.quiescence,
         working_snapshot=arguments.working_snapshot,
         held_replica=arguments.held_replica,
+        job=arguments.job,
     )
     points = arguments.resume_points
     content = [set_state(ref, "resume_points", points)] if points else []

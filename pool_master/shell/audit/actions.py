@@ -259,7 +259,7 @@ def _record_task(
         entry = replace(
             entry, action=action, is_main=action.start == sequence, is_job_step=is_job_step
         )
-        if isinstance(event, ev.BackupJobAccepted | ev.EjectionAccepted):
+        if isinstance(event, ev.BackupJobAccepted | ev.EjectionAccepted | ev.ValidationAccepted):
             catalog.put(f"job/{event.task_uuid}", sequence, action)
     catalog.put(f"task/{event.task}", sequence, entry)
     return entry

@@ -66,7 +66,7 @@ _TYPES_BY_CATEGORY: Final = {
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
         FailoverForecastCompleted FailoverForecastFailed HostLoadChanged AlertsResolved
-        FenceDeviceRemoved
+        FenceDeviceRemoved ValidationAttempted ValidationCleanupScheduled
     """,
 }
 _TYPES_BY_OUTCOME: Final = {
@@ -79,7 +79,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted
         EvacuationAccepted EjectionAccepted SnapshotRunAccepted CancelRequested ActionRequested
-        TaskCreated
+        TaskCreated ValidationAccepted
     """,
 }
 # The API methods that give their caller a copy of a guest's data.

@@ -104,6 +104,8 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
             return Phrase("evacuate", "evacuated", event.host)
         case ev.EjectionAccepted():
             return Phrase("remove", "removed", f"the machine {event.name} from the pool")
+        case ev.ValidationAccepted():
+            return Phrase("validate", "validated", "the pool")
         case SnapshotRunAccepted():
             return Phrase("run", "ran", f"the snapshot schedule {event.vmss}")
         case _:

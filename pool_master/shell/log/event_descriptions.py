@@ -10,10 +10,13 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
+from msgspec import convert
+
 from pool_master.core.schema.restart_causes import RestartCause, describe_restart
 from pool_master.core.schema.units import describe_offset, format_size
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import UTC_NAME, format_clock
+from shared.xenapi.validation import Report
 
 NameResolver = Callable[[str], str]
 # Event types that are shown only on request.
@@ -191,6 +194,10 @@ _SENTENCES: Final[dict[str, str]] = {
     "BackupStoreIdentified": "the target of a backup schedule was identified as the store {store}",
     "BackupJobAccepted": "{what} was requested",
     "EjectionAccepted": "the machine {name} is being removed from the pool",
+    "ValidationAccepted": "a validation of the pool was requested",
+    "ValidationAttempted": "the leader's machine began {task}",
+    "ValidationCompleted": "the validation ended: {counts}",
+    "ValidationCleanupScheduled": "the temporary objects of a validation {fate}",
     "VmBackupsScrubbed": "the backups of a VM were scrubbed",
     "VmBackupsReported": "the backups of {name_label} are now: {backups}",
     "SubjectCreated": "the {kind} {name} was created",
@@ -277,9 +284,13 @@ _DEFAULTS: Final[dict[str, dict[str, str]]] = {
     "SubjectRolesSet": {"roles": "none"},
     "SubjectScopeSet": {"scope": "the whole pool"},
 }
-_LOGIN_WORDS: Final[dict[str, Callable[[dict[str, Any]], dict[str, str]]]] = {
+_SIMPLE_WORDS: Final[dict[str, Callable[[dict[str, Any]], dict[str, str]]]] = {
     "SubjectServiceAccountSet": lambda x: {
         "owner": "program" if x.get("is_service_account") else "person"
+    },
+    "ValidationCompleted": lambda x: {"counts": convert(x["report"], Report).describe_counts()},
+    "ValidationCleanupScheduled": lambda x: {
+        "fate": "will be removed later" if "due" in x else "were removed"
     },
     "TotpPolicySet": lambda x: {"policy": "required" if x.get("is_required") else "optional"},
     "DirectoryConfigured": lambda x: {"urls": ", ".join(x["config"]["urls"])},
@@ -515,7 +526,7 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
 
 def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
     """Return the computed placeholder values for events about users, alerts and backup schedules."""
-    if wording := _LOGIN_WORDS.get(event_type):
+    if wording := _SIMPLE_WORDS.get(event_type):
         return wording(detail)
     match event_type:
         case "SubjectCreated":

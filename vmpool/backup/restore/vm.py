@@ -43,6 +43,12 @@ RANGES_LISTED_MAX: Final = 100
 # A VM, its VBDs, its VIFs, and the identities of their networks.
 _ImportRecords = tuple[Fields, list[Fields], list[Fields], dict[str, StringMap]]
 
+_IMPORT_MODES: Final[dict[JobPurpose, ImportMode]] = {
+    JobPurpose.BOOT_TEST: "check",
+    JobPurpose.RESTORE: "restore",
+    JobPurpose.VALIDATION: "validation",
+}
+
 
 class PartialRestore(BackupError):
     """A damaged backup was restored with `force`, so the new VM may contain bad data.
@@ -212,7 +218,7 @@ def _import_record(
     Raises:
         BackupError: The pool has no network for one of the VIFs.
     """
-    mode: ImportMode = "check" if job and job.purpose is JobPurpose.BOOT_TEST else "restore"
+    mode = _IMPORT_MODES[job.purpose] if job else "restore"
     try:
         return api(client).VM.import_record(*records, pool, mode, job.id if job else "")
     except ApiError as api_error:

@@ -34,6 +34,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.savepoint import open_savepoint
 from pool_master.core.state.task import Operation
+from pool_master.core.state.validation import Validation
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import DomainState
@@ -402,7 +403,11 @@ class LogChecks:
         unfinished = [x for task, x in self._accepted.items() if task not in self._ends]
         # Clients finish the tasks that they create. The jobs of a real pool need the machine
         # service, which is not simulated.
-        jobs = {*pool.in_flight(BackupJobRecord), *pool.in_flight(Ejection)}
+        jobs = {
+            *pool.in_flight(BackupJobRecord),
+            *pool.in_flight(Ejection),
+            *pool.in_flight(Validation),
+        }
         pending = [
             x
             for x in pool.tasks.values()
