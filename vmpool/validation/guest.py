@@ -22,6 +22,7 @@ from shared.backup.managed_state import OwningJob
 from shared.process.backoff import Backoff
 from shared.storage.disk_images import RAW
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
+from vmpool.client.api import Fields, api
 from vmpool.client.disks import provisional_disk
 from vmpool.client.errors import OperationError, ignore_deleted
 from vmpool.client.lookup import TEXT_CONSOLE, consoles_of
@@ -147,10 +148,10 @@ def create_guest(
         size = image.stat().st_size
         upload(client, IMPORT_PATH, file, lambda *_: None, size=size, vdi=vdi, format=RAW)
         vbd = OWNED_BOOT_VBD | {"VM": NULL, "VDI": vdi, "userdevice": "0"}
-        return str(client.call("VM.import_record", record, [vbd], vifs, {}, "", "check", job.id))
+        return api(client).VM.import_record(record, [vbd], vifs, {}, "", "validation", job.id)
 
 
-def vif_record(vm: str, network: str, device: int) -> dict[str, str]:
+def vif_record(vm: str, network: str, device: int) -> Fields:
     """Return the `VIF.create` record for a guest's NIC.
 
     The VIF is unlocked, because a network's default locking mode may be "disabled". The host's frame
