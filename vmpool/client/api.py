@@ -201,9 +201,9 @@ class _Vm(Protocol):
         vm: str,
         dest: StringMap,
         live: bool,
-        vdi_map: StringMap,
-        vif_map: StringMap,
-        options: StringMap,
+        vdi_map: StringMap = ...,
+        vif_map: StringMap = ...,
+        options: StringMap = ...,
         vgpu_map: StringMap = ...,
         /,
     ) -> str: ...

@@ -94,7 +94,9 @@ class _HostSteps:
     def plug_disk(self, context: Context) -> str:
         console, device = self._probe.console, _PLUGGED_DEVICE
         name = f"validation on {self._host.name}"
-        vdi = create_disk(context.client, name, DISK_BYTES, sr=self._place.sr, job=context.job)
+        vdi = create_disk(
+            context.client, name, DISK_BYTES, sr=self._place.sr, job=self._place.owner(context.job)
+        )
         # The disk must outlast the guest, which may fail to release it.
         context.cleanups.insert(0, lambda client: api(client).VDI.destroy(vdi))
         fields = {"VM": self._probe.vm, "VDI": vdi, "userdevice": str(device)}

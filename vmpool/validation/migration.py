@@ -42,7 +42,7 @@ def _migrate(migration: Migration, context: Context) -> str:
         else:
             ticket = context.api.host.migrate_receive(destination.host, NULL)
             moves = dict.fromkeys(disks_of(context.client, probe.vm), destination.sr)
-            context.tasks.VM.migrate_send(probe.vm, ticket, True, moves, {}, {})
+            context.tasks.VM.migrate_send(probe.vm, ticket, True, moves)
     except ApiError as error:
         if error.code != "VM_INCOMPATIBLE_WITH_THIS_HOST":
             raise

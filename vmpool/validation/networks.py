@@ -297,7 +297,9 @@ class _Guests:
                 continue
             with _recording(client, self.unusable, host):
                 name = f"Validation of the networks of {place.host_name}"
-                vm = create_guest(client, context.job, name=name, sr=place.sr, host=host)
+                vm = create_guest(
+                    client, place.owner(context.job), name=name, sr=place.sr, host=host
+                )
                 context.defer(partial(_delete_guest, vm))
                 self._vms[host] = vm
         starts = {host: (self._vms[host], host, False, False) for host in self._usable(new)}

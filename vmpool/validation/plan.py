@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from itertools import permutations
 from typing import Final
 
+from shared.backup.managed_state import OwningJob
 from shared.xenapi.validation import Area, CheckResult, Outcome, Selection
 from vmpool.validation.inventory import HostInfo, HostState, Inventory, SrInfo
 
@@ -58,6 +59,11 @@ class Place:
     host_name: str
     sr: str
     sr_name: str
+    host_uuid: str = ""
+
+    def owner(self, job: OwningJob) -> OwningJob:
+        """Return the owner for a guest here, whose ID makes this host handle the guest's disks."""
+        return OwningJob(job.purpose, self.host_uuid or job.id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +102,7 @@ class SecondStage:
 
     Attributes:
         srs: The place of the full test of each SR.
-        network_places: The hosts between which networks are tested; None if none is selected.
+        network_places: All hosts that can run a guest; None if no network is selected.
         ha: Each host whose HA is checked, with the host that reads its storage heartbeat, if any.
         gaps: The rows for the selected objects that cannot be tested.
     """
@@ -138,7 +144,9 @@ def plan_second_stage(inventory: Inventory, selection: Selection, faults: Faults
     return SecondStage(
         srs=srs,
         migrations=migrations,
-        network_places=_network_places(scope) if has_networks else None,
+        network_places=tuple(_place(x, scope.usable_srs[x.ref][0]) for x in scope.working)
+        if has_networks
+        else None,
         ha=tuple(_plan_ha(scope)) if scope.is_complete else (),
         gaps=tuple(gaps),
     )
@@ -247,14 +255,6 @@ def _ring_pairs(scope: _Scope) -> Iterator[tuple[HostInfo, HostInfo]]:
             yield ring[position - 1], host
 
 
-def _network_places(scope: _Scope) -> tuple[Place, ...]:
-    """Return the places of the selected working hosts, with a partner if there is only one."""
-    hosts = [host for host in scope.working if host.ref in scope.selected]
-    if len(hosts) == 1:
-        hosts += [host for host in scope.working if host.ref not in scope.selected][:1]
-    return tuple(_place(host, scope.usable_srs[host.ref][0]) for host in hosts)
-
-
 def _plan_ha(scope: _Scope) -> Iterator[tuple[HostInfo, HostInfo | None]]:
     states = (HostState.READY, HostState.DISABLED)
     live = [host for host in scope.inventory.hosts if host.state in states]
@@ -268,7 +268,9 @@ def _rotated(hosts: Sequence[HostInfo]) -> list[HostInfo]:
 
 
 def _place(host: HostInfo, sr: SrInfo) -> Place:
-    return Place(host=host.ref, host_name=host.name, sr=sr.ref, sr_name=sr.name)
+    return Place(
+        host=host.ref, host_name=host.name, sr=sr.ref, sr_name=sr.name, host_uuid=host.uuid
+    )
 
 
 def _unplugged(host: HostInfo, sr: SrInfo) -> CheckResult:

@@ -43,7 +43,12 @@ class Probe:
         """Return a new halted guest."""
         name = f"validation on {place.host_name}"
         vm = create_guest(
-            context.client, context.job, name=name, sr=place.sr, networks=networks, host=place.host
+            context.client,
+            place.owner(context.job),
+            name=name,
+            sr=place.sr,
+            networks=networks,
+            host=place.host,
         )
         return cls(context, vm, place.host)
 

@@ -15,6 +15,7 @@ from vmpool.validation.ha import ha_series
 from vmpool.validation.hosts import ESSENTIAL_CHECKS, host_series
 from vmpool.validation.inventory import Inventory, read_inventory
 from vmpool.validation.migration import migration_series
+from vmpool.validation.networks import plan_networks
 from vmpool.validation.plan import Faults, SecondStage, plan_first_stage, plan_second_stage
 from vmpool.validation.runner import RevocableClient, Runner, printable
 from vmpool.validation.storage import remove_backup_stores, sr_series, write_series
@@ -31,19 +32,15 @@ def validate(target: Target, progress: Progress, selection: Selection, job: Owni
     calling thread. Any exception in that thread, such as KeyboardInterrupt, stops all checks and
     cancels their tasks before it propagates.
 
-    All new objects have the purpose of `job`, and the caller removes those that remain. Their job ID
-    is the UUID of the host under test, which makes the pool handle their disks on that host.
+    All new objects have the purpose of `job`, and the caller removes those that remain. The job ID
+    of VMs and disks is the UUID of the host under test (`Place.owner`).
 
     Raises:
         ClientError: The leader was lost.
     """
     with open_client(target, response_timeout_s=QUERY_TIMEOUT_S) as client:
         inventory = read_inventory(client)
-    jobs = {host.ref: OwningJob(job.purpose, host.uuid) for host in inventory.hosts}
-    runner = Runner(
-        partial(RevocableClient, target),
-        lambda series: jobs[series.hosts[0]] if series.hosts else job,
-    )
+    runner = Runner(partial(RevocableClient, target), job)
     remove_backup_stores(inventory.pool_uuid)
     with progress.track_task("Validating the pool") as meter:
         rows, faults = _run_first_stage(runner, inventory, selection, meter)
@@ -94,9 +91,14 @@ def _second_stage_series(
 ) -> list[Series]:
     types = {sr.ref: sr.type for sr in inventory.srs}
     networks: list[Series] = []
+    if stage.network_places is not None:
+        with open_client(target, response_timeout_s=QUERY_TIMEOUT_S) as client:
+            networks = plan_networks(
+                client, stage.network_places, hosts=selection.hosts, networks=selection.networks
+            )
     return [
         *(ha_series(*each, is_ha_active=inventory.is_ha_active) for each in stage.ha),
         *(sr_series(place, types[place.sr], inventory.pool_uuid) for place in stage.srs),
-        *map(migration_series, stage.migrations),
         *networks,
+        *map(migration_series, stage.migrations),
     ]

@@ -88,12 +88,10 @@ class RevocableClient(PoolClient):
 
 
 class Runner:
-    """Runs the series of one validation. `job_of` returns the owner of a series' objects."""
+    """Runs the series of one validation."""
 
-    def __init__(
-        self, new_client: Callable[[], RevocableClient], job_of: Callable[[Series], OwningJob]
-    ) -> None:
-        self._new_client, self._job_of = new_client, job_of
+    def __init__(self, new_client: Callable[[], RevocableClient], job: OwningJob) -> None:
+        self._new_client, self._job = new_client, job
         self._stopped = Event()
 
     def run(
@@ -134,7 +132,7 @@ class Runner:
     def _run_series(self, series: Series, rows: list[CheckResult]) -> None:
         """Append a row for each check to `rows`, and then run the series' cleanups."""
         client = self._new_client()
-        context = Context(client=client, job=self._job_of(series))
+        context = Context(client=client, job=self._job)
         latest: dict[str, CheckResult] = {}
         expired: CheckResult | None = None
         try:

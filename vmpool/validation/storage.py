@@ -188,7 +188,7 @@ class _SrSteps:
             self._backup,
             name="validation restored",
             sr=self._place.sr,
-            job=context.job,
+            job=self._place.owner(context.job),
         )
         restored = self._probe.copy_in(vm)
         restored.written = self._backed_up

@@ -11,6 +11,7 @@ from typing import Any
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.managed_state import is_validation
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state import arguments as args
@@ -19,7 +20,6 @@ from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from shared.backup.managed_state import OwningJob
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import StorageObservation
-from shared.xenapi.enums import JobPurpose
 from shared.xenapi.errors import HostOffline
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, derive, derive_ref
 
@@ -80,7 +80,7 @@ def validated_host(pool: Pool, job: OwningJob | None) -> HostRef:
     A validation names the host under test as the job's ID. With a random host, a fault of one host
     would fail the checks of the others at random, and could go unnoticed in its own checks.
     """
-    if job is None or job.purpose is not JobPurpose.VALIDATION:
+    if job is None or not is_validation(job):
         return NULL_HOST
     responsive = (x for x in pool.hosts.values() if not x.is_unresponsive)
     return next((host.ref for host in responsive if host.uuid == job.id), NULL_HOST)
