@@ -4,15 +4,19 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from random import Random
+from uuid import uuid4
 
 import pytest
 
+from host_agent.core.control.storage_heartbeat import HeartbeatRecord
 from host_agent.shell.lease.storage_heartbeat import (
     RECORD_BYTES_MAX,
     DirectoryHeartbeatStore,
     HeartbeatStore,
     VolumeHeartbeatStore,
 )
+from shared.protocol.codec import encode
+from shared.protocol.requests.diagnostics import HeartbeatRead, ReadHeartbeat
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from vmpool.simulator.memory import heartbeats as memory
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
@@ -102,3 +106,20 @@ async def test_two_hosts_that_take_the_same_slot_separate(tmp_path: Path) -> Non
 
 async def test_a_host_without_a_heartbeat_volume_reads_nothing(tmp_path: Path) -> None:
     assert await VolumeHeartbeatStore(tmp_path, "a").exchange(b"of a", ["b"]) == {}
+
+
+@pytest.mark.parametrize("is_volume", [False, True])
+async def test_an_inspection_reads_a_peers_heartbeat_and_writes_nothing(
+    tmp_path: Path, is_volume: bool
+) -> None:
+    kind, peer = VolumeHeartbeatStore if is_volume else DirectoryHeartbeatStore, str(uuid4())
+    inspect = partial(kind(tmp_path, "a").inspect, ReadHeartbeat(host_uuid=peer))
+    assert await inspect() == HeartbeatRead(has_storage=not is_volume)
+    if is_volume:
+        create_volume(tmp_path)
+    for question in ("1", "2"):
+        assert (
+            await kind(tmp_path, peer).exchange(encode(HeartbeatRecord(question=question)), ["a"])
+            == {}
+        )
+        assert await inspect() == HeartbeatRead(heartbeat_id=question)

@@ -44,15 +44,22 @@ SECRETS: Final = re.compile(r"OpaqueRef(:|%3A)[\w-]+|(?<=\?)\w+=\S+|(?<=://)[^/\
 _FREE_MEMORY: Final = "Stop or migrate a VM to free some memory, and validate again."
 _FREE_SPACE: Final = "Free some space on the SR, and validate again."
 _ENABLE_HOST: Final = "Validate again when the host is back in service."
-# The remedies for refusals by which the pool protects its VMs. They are no faults of the pool.
+# The reason and the remedy for each refusal by which the pool protects its VMs. These are no faults.
+# The client's usual advice does not fit, because it suggests overrides and other hosts.
 REFUSALS: Final = {
-    "HOST_NOT_ENOUGH_FREE_MEMORY": _FREE_MEMORY,
-    "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN": _FREE_MEMORY,
-    "SR_FULL": _FREE_SPACE,
-    "SR_SUSPEND_SPACE_INSUFFICIENT": _FREE_SPACE,
-    "HOST_DISABLED": _ENABLE_HOST,
-    "HOST_EVACUATE_IN_PROGRESS": _ENABLE_HOST,
-    "VM_NO_SUSPEND_SR": "Set the pool's suspend_image_SR to a directory or NFS SR.",
+    "HOST_NOT_ENOUGH_FREE_MEMORY": ("the host has no free memory for a test VM", _FREE_MEMORY),
+    "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN": (
+        "a test VM would take memory that the failover plan needs",
+        _FREE_MEMORY,
+    ),
+    "SR_FULL": ("the SR has too little free space above its reserve", _FREE_SPACE),
+    "SR_SUSPEND_SPACE_INSUFFICIENT": ("the SR for suspend images is too full", _FREE_SPACE),
+    "HOST_DISABLED": ("a host of this check has been disabled", _ENABLE_HOST),
+    "HOST_EVACUATE_IN_PROGRESS": ("a host of this check is being evacuated", _ENABLE_HOST),
+    "VM_NO_SUSPEND_SR": (
+        "the host has no SR for suspend images",
+        "Set the pool's suspend_image_SR to a directory or NFS SR.",
+    ),
 }
 
 
@@ -233,9 +240,10 @@ def _attempt(check: Check, context: Context, client: RevocableClient) -> tuple[O
         client.call("pool.get_all")
         if client.leader_error is not None:
             raise client.leader_error from error
-        reason = describe_error(client, error) if isinstance(error, ClientError) else str(error)
         if isinstance(error, ApiError) and error.code in REFUSALS:
-            return Outcome.SKIPPED, reason, REFUSALS[error.code]
+            reason, remedy = REFUSALS[error.code]
+            return Outcome.SKIPPED, f"{error.code}: {reason}", remedy
+        reason = describe_error(client, error) if isinstance(error, ClientError) else str(error)
         remedy = error.remedy if isinstance(error, CheckFailed) else ""
         return Outcome.FAILED, reason, remedy or check.remedy
 

@@ -5,6 +5,7 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 
@@ -30,6 +31,7 @@ from pool_master.shell.log.writer import Commit, Proposal, Writer
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
 from shared.process.event_loop import loop_time
+from shared.xenapi.enums import FenceStatus
 from shared.xenapi.errors import HostIsLive, OperationNotAllowed
 from tests.support.facts import HOST, HOST_2, HOST_3, MASTER, POOL, a_pool, host_uuid, running
 from vmpool.simulator.memory.broker import MemoryBroker
@@ -418,3 +420,17 @@ async def test_only_a_host_without_a_lease_and_with_a_working_agent_is_switched_
         del rack.devices[rack.first.uuid]
         with pytest.raises(OperationNotAllowed, match="no fence agent"):
             await power.power_on(HOST)
+
+
+@virtual
+async def test_a_status_query_reports_the_device_and_never_switches_it() -> None:
+    async with verified_rack() as rack:
+        query = partial(rack.detector.power.query_status, HOST)
+        assert await query() is FenceStatus.ON
+        rack.first.device.is_failing = True
+        assert await query() is FenceStatus.FAILED
+        await rack.write(FenceDeviceFailed(host=HOST, fingerprint="a", is_miswired=True))
+        assert await query() is FenceStatus.MISWIRED
+        del rack.devices[rack.first.uuid]
+        assert await query() is FenceStatus.NONE
+        assert set(rack.first.actions) == {"status"}
