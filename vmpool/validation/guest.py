@@ -240,12 +240,12 @@ class GuestConsole:
 
     def read_clock(self) -> ClockReading:
         """Compare the guest's clock with this process's, for a later call of `pause_since`."""
-        lags = []
+        readings = []
         for _ in range(_CLOCK_SAMPLES):
             boot_id, uptime_ms = map(int, self._request("clock", resend_delay_s=0.5))
-            lags.append(time.monotonic() - uptime_ms / 1_000)
+            readings.append(ClockReading(boot_id, time.monotonic() - uptime_ms / 1_000))
         # The fastest response includes the least delay of the console.
-        return ClockReading(boot_id, min(lags))
+        return min(readings, key=lambda reading: reading.lag_s)
 
     def pause_since(self, earlier: ClockReading) -> float:
         """Return the total number of seconds for which the guest has been stopped since `earlier`.

@@ -131,14 +131,14 @@ def _check_network(guests: "_Guests", network: str, members: list[str], context:
     record = client.call("network.get_record", network)
     pifs = _attached_pifs({x: client.call("PIF.get_record", x) for x in record["PIFs"]}, record)
     names = {host: str(client.call("host.get_name_label", host)) for host in {*members, *pifs}}
-    mtus = {names[host]: int(pif["MTU"]) for host, pif in pifs.items()}
+    mtus = {host: int(pif["MTU"]) for host, pif in pifs.items()}
     # Guests get the smallest of these MTUs.
     mtu = min(int(record["MTU"]) or PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MAX, *mtus.values())
     members = sorted(members, key=names.__getitem__)
     with guests.connected(context, network, members) as (macs, plug_errors):
         found = _probe_hosts(guests, client, macs, mtu)
     faults = _describe_faults(found, names, len(macs), mtu=mtu, pifs=pifs)
-    faults += _describe_mtus(mtus, int(record["MTU"]))
+    faults += _describe_mtus(mtus, names, int(record["MTU"]))
     if plug_errors:
         reason = f"a guest cannot be connected to it on {_list_errors(plug_errors, names)}"
         faults.append((reason, "Check the network's bridge on that host with `vmpool doctor`."))
@@ -223,10 +223,12 @@ def _connection_remedy(pifs: Sequence[_Record], hosts: str) -> str:
     )
 
 
-def _describe_mtus(mtus: Mapping[str, int], network_mtu: int) -> list[tuple[str, str]]:
-    """Return a reason and a remedy if a bridge, by its host's name, limits the network's MTU."""
+def _describe_mtus(
+    mtus: Mapping[str, int], names: Mapping[str, str], network_mtu: int
+) -> list[tuple[str, str]]:
+    """Return a reason and a remedy if the bridge of a host in `mtus` limits the network's MTU."""
     largest = max([network_mtu, *mtus.values()])
-    smaller = [f"{mtu} on {name}" for name, mtu in sorted(mtus.items()) if mtu < largest]
+    smaller = sorted(f"{mtu} on {names[host]}" for host, mtu in mtus.items() if mtu < largest)
     return [(f"the MTU is {_list(smaller)} instead of {largest}", _MTU_REMEDY)] if smaller else []
 
 

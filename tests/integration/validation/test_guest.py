@@ -60,6 +60,7 @@ def running(disk: Path, mac: str, cable: socket.socket) -> Iterator[Machine]:
     ours, theirs = socket.socketpair()
     argv = [
         *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-m", "64", "-qmp", "stdio"),
+        *("-smp", "1,maxcpus=2,cores=2"),
         *("-chardev", f"socket,id=serial,fd={theirs.fileno()}", "-serial", "chardev:serial"),
         *("-drive", f"if=none,id=boot,format=raw,file={disk}"),
         *("-device", "virtio-blk-pci,drive=boot,serial=vmpool-disk-0,addr=9,bootindex=1"),
@@ -142,6 +143,12 @@ def test_a_plugged_disk_is_known_by_its_number_whatever_its_slot(guest: Machine)
     console.wait_until(lambda status: [*status.disks, *status.nics] == [0], "released the devices")
 
 
+def test_a_plugged_cpu_is_counted(guest: Machine) -> None:
+    cpu = {"driver": "qemu64-x86_64-cpu", "socket-id": 0, "core-id": 1, "thread-id": 0}
+    guest.qmp("device_add", cpu)
+    assert guest.console.status().cpus == 2
+
+
 def test_a_pause_is_measured_and_a_damaged_request_is_ignored(guest: Machine) -> None:
     before = guest.console.read_clock()
     guest.qmp("stop")
@@ -177,6 +184,10 @@ def test_the_guest_sends_only_a_few_unicast_frames_and_only_on_request(
     sent = cable[1].recv(65_536)
     assert sent == 10 * sent[: 4 + 14 + 100]
     assert sent[4:18] == header[6:] + header[:6] + b"\x88\xb5"
+
+    payload = bytes(4) + bytes(range(38))
+    cable[1].sendall((60).to_bytes(4) + header + b"\x88\xb5vmp?" + payload)
+    assert cable[1].recv(65_536) == (60).to_bytes(4) + sent[4:18] + b"vmp!" + payload
 
 
 def test_a_console_that_closes_and_then_stays_silent_is_given_up() -> None:
