@@ -43,6 +43,7 @@ from pool_master.core.rules.capacity.placement import (
     requirements_of,
 )
 from pool_master.core.rules.internal_errors import contain_errors
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduling.affinity import (
     colocated_vms,
@@ -110,7 +111,7 @@ def _restore_affinity(pool: Pool, draft: Draft) -> None:
 
 def _is_candidate(vm: Vm) -> bool:
     # A control domain's affinity is its host.
-    return has_affinity(vm) and not vm.is_control_domain
+    return has_affinity(vm) and not vm.is_control_domain and not is_test_vm(vm)
 
 
 def _is_settled(vm: Vm, before_us: int) -> bool:

@@ -11,6 +11,7 @@ from typing import Final
 from pool_master.core.ha.planner import ALIVE, RESTART
 from pool_master.core.log import events as ev
 from pool_master.core.rules.access.replicator import source_of
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
@@ -26,12 +27,12 @@ STOPPING: Final = operations_with(Trait.STOPS)
 def starts_with_its_host(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM is configured to start automatically after a power failure.
 
-    This requires `auto_poweron` in the `other_config` of both the pool and the VM. Templates and
-    replicas of another pool's VMs never start automatically.
+    This requires `auto_poweron` in the `other_config` of both the pool and the VM. Templates,
+    test VMs and replicas of another pool's VMs never start automatically.
     """
     configs = (pool.record.other_config, vm.config.other_config)
     is_wanted = all(x.get(AUTO_POWERON) == "true" for x in configs)
-    return is_wanted and not vm.config.is_a_template and not source_of(vm)
+    return is_wanted and not (vm.config.is_a_template or source_of(vm) or is_test_vm(vm))
 
 
 def decide_always_run(vm: Vm, *, should_run: bool) -> list[ev.Event]:

@@ -26,6 +26,7 @@ from pool_master.core.rules.capacity.placement import (
     guest_to_place,
     memory_needed,
 )
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.networks.vifs import hosts_using, is_internal
 from pool_master.core.rules.replica_queries import failover_hosts
 from pool_master.core.rules.scheduling.affinity import count_members
@@ -59,11 +60,11 @@ _BY_VM: Final = attrgetter("vm")
 def is_protected(vm: Vm) -> bool:
     """Return whether HA must keep the VM running: priority `restart` with `ha_always_run` set.
 
-    Best-effort VMs, templates and control domains do not count.
+    Best-effort VMs, templates, test VMs and control domains do not count.
     """
     config = vm.config
     is_wanted = config.ha_always_run and config.ha_restart_priority == RESTART
-    return is_wanted and not config.is_a_template and not vm.is_control_domain
+    return is_wanted and not (config.is_a_template or vm.is_control_domain or is_test_vm(vm))
 
 
 @dataclass(frozen=True, slots=True)

@@ -231,11 +231,8 @@ def end_validation(
 
 
 def decide_overdue_validations(pool: Pool, context: Context) -> list[ev.Event]:
-    """Return the events that end a validation which has not begun, or not ended, in time.
-
-    The dispatcher then stops its worker. A cleanup follows, because that worker may be active.
-    """
-    for ref, validation in pool.in_flight(Validation).items():
+    """Return the events that end a validation which has not begun, or not ended, in time."""
+    for validation in pool.in_flight(Validation).values():
         age_s = (context.now - validation.accepted_at).total_seconds()
         if age_s > validation.time_limit_s:
             reason = f"it has not finished within {validation.time_limit_s // 60} minutes"
@@ -246,8 +243,17 @@ def decide_overdue_validations(pool: Pool, context: Context) -> list[ev.Event]:
             )
         else:
             continue
-        return [_abort(ref, reason), _schedule_cleanup(pool, context.now, 0)]
+        return abort_validations(pool, context, reason)
     return []
+
+
+def abort_validations(pool: Pool, context: Context, reason: str) -> list[ev.Event]:
+    """Return the events that end the validation in progress, if there is one, without a report.
+
+    The dispatcher then stops its worker. A cleanup follows, because that worker may be active.
+    """
+    ended = [_abort(ref, reason) for ref in pool.in_flight(Validation)]
+    return [*ended, _schedule_cleanup(pool, context.now, 0)] if ended else []
 
 
 def _abort(task: TaskRef, reason: str) -> ev.Event:

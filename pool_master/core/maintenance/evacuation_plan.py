@@ -19,6 +19,7 @@ from pool_master.core.rules.capacity.placement import (
     memory_needed,
     requirements_of,
 )
+from pool_master.core.rules.managed_state import is_test_vm, is_validation
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.scheduling.scheduler import (
     Guest,
@@ -53,7 +54,7 @@ class EvacuationPlan:
 
     Attributes:
         destinations: the destination of each guest that has one, in the order of migration.
-        errors: the reason why each remaining guest cannot migrate.
+        errors: the reason why each remaining guest cannot migrate, except for test VMs.
         guests: the scheduler's input for each guest that it was asked to place.
         capacity: the capacity of the other hosts.
     """
@@ -71,9 +72,10 @@ class EvacuationPlan:
 def guests_to_evacuate(pool: Pool, host: HostRef) -> list[Vm]:
     """Return the host's guests, including incoming but not outgoing migrations.
 
-    The control domain is omitted.
+    The control domain is omitted. So are the VMs of a validation, which the pool powers off
+    (jobs/preemption.py).
     """
-    vms = [pool.vms[ref] for ref in pool.residents_of(host)]
+    vms = [pool.vms[ref] for ref in pool.residents_of(host) if not is_validation(pool.vms[ref].job)]
     return [vm for vm in vms if not vm.is_control_domain and not is_leaving(pool, vm, host)]
 
 
@@ -133,12 +135,12 @@ def plan_evacuation(
     capacity = capacity_of(pool, others, pool.vm_groups).without([host])
     destinations = (
         _place_by_priority(pool, guests, capacity)
-        if is_forced
+        if is_forced or any(is_test_vm(pool.vms[guest.vm]) for guest in guests)
         else place_all_or_most(guests, capacity)
     )
-    for guest in guests:
-        if guest.vm not in destinations:
-            errors[guest.vm] = ReportedError(HostNotEnoughFreeMemory.code, guest.vm)
+    unplaced = (guest.vm for guest in guests if guest.vm not in destinations)
+    errors |= {vm: ReportedError(HostNotEnoughFreeMemory.code, vm) for vm in unplaced}
+    errors = {vm: error for vm, error in errors.items() if not is_test_vm(pool.vms[vm])}
     return EvacuationPlan(destinations, errors, {guest.vm: guest for guest in guests}, capacity)
 
 
@@ -149,16 +151,20 @@ def has_exhausted_attempts(vm: Vm, failures: Mapping[VmRef, MigrationFailures]) 
 
 
 def _place_by_priority(pool: Pool, guests: list[Guest], capacity: HostCapacity) -> HostAssignments:
-    """Return destinations in the order of restart priority, which also decides if not all fit."""
+    """Return destinations in the order of restart priority, which also decides if not all fit.
+
+    Test VMs come last.
+    """
 
     def rank(vm: VmRef) -> int:
         priority = pool.vms[vm].config.ha_restart_priority
-        return _RANK_BY_PRIORITY.get(priority, len(_RANK_BY_PRIORITY))
+        last = len(_RANK_BY_PRIORITY)
+        return last + 1 if is_test_vm(pool.vms[vm]) else _RANK_BY_PRIORITY.get(priority, last)
 
     if complete := place_all(guests, capacity):
         return {vm: complete[vm] for vm in sorted(complete, key=rank)}
     remaining, destinations = capacity.without(), HostAssignments()
-    for current in range(len(_RANK_BY_PRIORITY) + 1):
+    for current in range(len(_RANK_BY_PRIORITY) + 2):
         peers = {guest.vm: guest for guest in guests if rank(guest.vm) == current}
         for vm, host in place_all_or_most(peers.values(), remaining).items():
             remaining.assign(peers[vm], host)

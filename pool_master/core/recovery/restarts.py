@@ -79,6 +79,7 @@ from pool_master.core.rules.capacity.placement import (
 )
 from pool_master.core.rules.hardware.sizes import resize_events
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.scheduling.affinity import effective_host
 from pool_master.core.rules.scheduling.dependencies import (
@@ -246,7 +247,7 @@ def _reset(draft: Draft, vm: Vm, due: dict[VmRef, HostRef]) -> None:
     # If the only evidence is the expired lease, the pool's own self-fencing may have stopped the
     # guest.
     may_be_self_fenced = draft.pool.hosts[vm.resident_on].presumed_dead_at != EPOCH
-    if _restarts_after_host_failure(draft.pool, vm) or may_be_self_fenced:
+    if _restarts_after_host_failure(draft.pool, vm) or (may_be_self_fenced and not is_test_vm(vm)):
         due[vm.ref] = vm.resident_on
 
 
@@ -271,7 +272,7 @@ def decide_restart_after_stop(
     """
     vm = pool.vm_of_uuid(report.observation.vm_uuid)
     is_down = [type(x) for x in events if not isinstance(x, VmWatchdogExpired)] == [ev.VmHalted]
-    if vm is None or not is_down:
+    if vm is None or not is_down or is_test_vm(vm):
         return []
     if report.change in {DomainChange.POWERED_OFF, DomainChange.REBOOTED}:
         is_reboot = report.change is DomainChange.REBOOTED
@@ -321,7 +322,9 @@ def _end_obsolete_restarts(draft: Draft) -> None:
 def _restarts_after_host_failure(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM's settings ask for a restart after its host has failed."""
     by_ha = is_protected(vm) or vm.config.ha_restart_priority == BEST_EFFORT
-    return (pool.record.ha_enabled and by_ha) or starts_with_its_host(pool, vm)
+    return (pool.record.ha_enabled and by_ha and not is_test_vm(vm)) or starts_with_its_host(
+        pool, vm
+    )
 
 
 def restarts_with_host(pool: Pool, events: list[ev.Event]) -> list[ev.Event]:

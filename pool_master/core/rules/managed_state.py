@@ -19,6 +19,7 @@ from pool_master.core.state.with_changes import with_changes
 from shared.backup.managed_state import HeldReplica, OwningJob, encode_state
 from shared.limits.names import is_uuid, validate
 from shared.xenapi.enums import JobPurpose, Role
+from shared.xenapi.errors import OperationNotAllowed
 
 NO_REPLICA: Final = HeldReplica()
 
@@ -59,6 +60,12 @@ def is_test_vm(vm: Vm) -> bool:
     Schedules, replication, automatic migrations and automatic restarts ignore such a VM.
     """
     return vm.job is not None and vm.job.purpose is not JobPurpose.RESTORE
+
+
+def assert_replicable(vm: Vm) -> None:
+    """Raise OperationNotAllowed for a test VM, whose replica would outlive it."""
+    if is_test_vm(vm):
+        raise OperationNotAllowed(f"{vm.config.name_label} is a temporary VM of a test")
 
 
 def inherited_job(source: OwningJob | None, actor: Actor | None = None) -> OwningJob | None:

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.managed_state import assert_pool_operator, set_state
+from pool_master.core.rules.managed_state import assert_pool_operator, is_test_vm, set_state
 from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.pool import Pool
@@ -32,7 +32,7 @@ from pool_master.core.vm.creation import created_vm
 from pool_master.core.vm.snapshots import decide_snapshot
 from shared.backup.managed_state import WorkingSnapshot
 from shared.limits.names import is_uuid
-from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose, SnapshotState, VmOperation
+from shared.xenapi.enums import Role, SnapshotPurpose, SnapshotState, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NULL_SR
 from shared.xenapi.vm_keys import SITE_NAME
@@ -199,13 +199,11 @@ def is_backing_up(pool: Pool, name: str) -> bool:
 def is_in_backup_schedule(schedule: BackupSchedule, vm: Vm) -> bool:
     """Return whether the schedule selects this VM by UUID or by tag, or selects all VMs.
 
-    Templates, snapshots, control domains, and the temporary VMs of boot tests and test failovers
-    are never included.
+    Templates, snapshots, control domains and test VMs are never included.
     """
     if vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain:
         return False
-    is_boot_test = vm.job is not None and vm.job.purpose is JobPurpose.BOOT_TEST
-    return not is_boot_test and _selects(schedule, vm)
+    return not is_test_vm(vm) and _selects(schedule, vm)
 
 
 def _selects(schedule: BackupSchedule, vm: Vm) -> bool:

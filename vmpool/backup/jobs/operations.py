@@ -174,7 +174,7 @@ def find_named_vms(
 def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, VmRecord]:
     """Return the records, by reference, of all VMs or of those with one of `tags`.
 
-    Templates, snapshots, control domains and the temporary VMs of boot tests are excluded.
+    Templates, snapshots, control domains and the temporary VMs of tests are excluded.
 
     Raises:
         NotFound: No VM matches.
@@ -183,7 +183,7 @@ def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, VmRecor
         ref: vm
         for ref, vm in api(client).VM.get_all_records().items()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
-        and vm["job"].get("purpose") != JobPurpose.BOOT_TEST
+        and vm["job"].get("purpose") not in {JobPurpose.BOOT_TEST, JobPurpose.VALIDATION}
         and (not tags or not set(tags).isdisjoint(vm["tags"]))
     }
     if not found:

@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from pool_master.core.ha.planner import BEST_EFFORT, RESTART, is_protected
 from pool_master.core.recovery.timeline import BOOT, SECOND_US, VmOutage
+from pool_master.core.rules.managed_state import is_test_vm
 from shared.forecast.results import CaseForecast, CaseKind, VmForecast, Wait
 from shared.settings.definitions import RTO
+from shared.xenapi.refs import VmRef
 from vmpool.simulator.forecast.cases import POWER_OUTAGE_S, Case, scenario_text
 from vmpool.simulator.runs.incident import Incident
 from vmpool.simulator.scenarios.failover import Outages
@@ -72,13 +74,13 @@ def _longest(times: list[float | None]) -> float | None:
 
 
 def _vm_forecasts(incident: Incident, case: Case, outages: Outages) -> tuple[VmForecast, ...]:
-    """Return the worst outage of each VM, ordered by priority and name."""
+    """Return the worst outage of each VM, except test VMs, ordered by priority and name."""
     found = [_restart_forecast(incident, x, outages) for x in outages.timeline.outages]
     if case.kind is CaseKind.POWER:
         found = [replace(x, waits=_with_power_outage(x.waits)) for x in found]
     found += [_freeze_forecast(incident, *frozen) for frozen in outages.frozen_s.items()]
     found.sort(key=lambda x: math.inf if x.downtime_s is None else x.downtime_s)
-    worst = {x.vm: x for x in found}.values()
+    worst = {x.vm: x for x in found if not is_test_vm(incident.pool.vms[VmRef(x.vm)])}.values()
     return tuple(sorted(worst, key=lambda x: (not x.is_protected, not x.priority, x.name, x.vm)))
 
 

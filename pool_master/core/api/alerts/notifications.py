@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
 from shared.alerts.alert_type import ROUTINE
@@ -146,11 +147,16 @@ def summary_day(summary_at: Recurrence | None, now: datetime) -> str:
 
 
 def is_in_maintenance(pool: Pool, alert: Alert) -> bool:
-    """Return whether an alert was raised in a maintenance window of its VM, host or pool."""
+    """Return whether an alert was raised in a maintenance window of its VM, host or pool.
+
+    A test VM is always in maintenance, because its test reports the result.
+    """
     configs: list[Mapping[str, str]] = [pool.record.other_config]
     if alert.cls is MessageClass.HOST and (host := pool.host_of_uuid(alert.obj_uuid)):
         configs.append(host.other_config)
     if alert.cls is MessageClass.VM and (vm := pool.vm_of_uuid(alert.obj_uuid)):
+        if is_test_vm(vm):
+            return True
         configs.append(vm.config.other_config)
     windows = filter(None, map(MAINTENANCE.value_in, configs))
     return any(begin <= alert.timestamp < end for begin, end in windows)

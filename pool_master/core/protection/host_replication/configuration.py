@@ -12,6 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.managed_state import assert_replicable
 from pool_master.core.rules.replica_queries import choose_replica_sr, is_replica, replica_error
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.rules.storage.sr_types import type_of
@@ -65,6 +66,7 @@ def replicate(
     at most `max_loss` seconds old. 0 means no limit. An omitted `every` or `max_loss` keeps its
     value. Both are initially 0. XenAPI reference 6.9.
     """
+    assert_replicable(self)
     current = self.replication
     if not isinstance(current, ConfiguredReplication):
         current = StoppedReplication(sr=NULL_SR)

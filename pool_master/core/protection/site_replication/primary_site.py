@@ -29,7 +29,7 @@ from pool_master.core.protection.host_replication.configuration import (
 from pool_master.core.protection.status import active_replications
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.managed_state import set_state
+from pool_master.core.rules.managed_state import assert_replicable, set_state
 from pool_master.core.rules.replica_queries import is_unchanged
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
@@ -88,6 +88,7 @@ def replicate_to_pool(
         )
     if not site:
         return [ev.VmSiteReplicationConfigured(vm=self.ref)] if old else []
+    assert_replicable(self)
     if every == UNCHANGED:
         every = old.every_s if old else 0
     keep = keep or (old.keep if old else (1,))

@@ -12,6 +12,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.schema.datamodel import STRING, command, operation, record_of
 from pool_master.core.state.alert import AlertsDismissed
@@ -197,7 +198,8 @@ def set_snapshot_schedule(pool: Pool, self: Vm, value: VmssRef) -> list[ev.Event
     ref = NULL_VMSS if is_null(value) else lookup_record(pool.snapshot_schedules, "VMSS", value).ref
     if ref != NULL_VMSS and not is_schedulable(self):
         raise OperationNotAllowed(
-            "templates, snapshots, replicas and control domains cannot have a snapshot schedule"
+            "templates, snapshots, replicas, test VMs and control domains cannot have a snapshot "
+            "schedule"
         )
     if ref == self.snapshot_schedule:
         return []
@@ -205,8 +207,8 @@ def set_snapshot_schedule(pool: Pool, self: Vm, value: VmssRef) -> list[ev.Event
 
 
 def is_schedulable(vm: Vm) -> bool:
-    """Return whether schedules apply to the VM: it can run, and is no site replica (I28)."""
-    return is_guest(vm) and not source_of(vm)
+    """Return whether schedules apply to the VM: it can run, and is no test VM or site replica (I28)."""
+    return is_guest(vm) and not source_of(vm) and not is_test_vm(vm)
 
 
 def _normalize_schedule(schedule: dict[str, str]) -> dict[str, str]:

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from pool_master.core.rules.capacity.placement import committed_resources
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.scheduling.affinity import effective_host
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
@@ -56,8 +57,11 @@ def is_measured_on(pool: Pool, vm: Vm, host: HostRef) -> bool:
 
 
 def host_load(pool: Pool, host: HostRef) -> float:
-    """Return the fraction of the host's CPUs that its guests were measured to use, at most 1."""
-    vms = (pool.vms[ref] for ref in pool.residents_of(host))
+    """Return the fraction of the host's CPUs that its guests were measured to use, at most 1.
+
+    Test VMs do not count, so that they never make another VM move.
+    """
+    vms = (pool.vms[ref] for ref in pool.residents_of(host) if not is_test_vm(pool.vms[ref]))
     used = sum(last_load(pool, vm) for vm in vms if is_measured_on(pool, vm, host))
     return min(1.0, used / cpu_capacity(pool, host))
 
