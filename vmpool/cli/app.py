@@ -136,6 +136,7 @@ COMMANDS: Final = {
     "why": "log.why:why",
     "up": "up.command:up",
     "doctor": "commands.doctor:doctor",
+    "validate": "commands.validate:validate",
     "support-bundle": "log.support_bundle:support_bundle",
     "sim": "sim.command:sim",
 }

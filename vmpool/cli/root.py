@@ -20,7 +20,7 @@ HELP_SECTIONS: Final = {
     "Pool and hosts": ("status", "pool", "host", "master", "ha"),
     "Snapshots, backups and disaster recovery": ("schedule", "backup", "site"),
     "Monitoring": ("top", "alert", "task", "events", "audit"),
-    "Troubleshooting": ("why", "doctor", "log", "support-bundle"),
+    "Troubleshooting": ("why", "doctor", "validate", "log", "support-bundle"),
     "Access control": ("user", "token", "totp", "directory"),
     "Trials and development": ("up", "seed-demo", "sim", "lab"),
     "Shell": ("completion",),

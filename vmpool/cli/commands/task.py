@@ -62,8 +62,8 @@ def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
 def queue(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """List the running and waiting jobs, which the leader's machine executes.
 
-    Jobs are backups, replication to other pools, failovers, updates, machine removals and the
-    daily failover forecast.
+    Jobs are backups, replication to other pools, failovers, updates, machine removals,
+    validations and the daily failover forecast.
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:

@@ -31,7 +31,7 @@ from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.supervision import Child, ChildFailed
 from shared.protocol.machine_login import MachineLogin
 from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
-from shared.xenapi.jobs import BackupTargetJob, ForecastJob
+from shared.xenapi.jobs import BackupTargetJob, ForecastJob, ValidationJob
 from vmpool.cli.up.options import (
     UpError,
     UpOptions,
@@ -146,10 +146,12 @@ async def _up(options: UpOptions) -> int:
 
 
 def _job_dispatcher(data: Path) -> JobDispatcher:
-    """Return a dispatcher for the pool's backups and forecasts, in place of the machine service."""
+    """Return a dispatcher for backups, forecasts and validations, as in the machine service."""
     machine = MachineLogin((data / MASTER_MACHINE / MACHINE_SECRET).read_text())
     target = replace(resolve_target(options_from_directory(data)), machine=machine)
-    return JobDispatcher(target, worker_command(data), kinds=(BackupTargetJob, ForecastJob))
+    return JobDispatcher(
+        target, worker_command(data), kinds=(BackupTargetJob, ForecastJob, ValidationJob)
+    )
 
 
 def _host_names(options: UpOptions) -> list[str]:

@@ -220,6 +220,7 @@ ADVICE: Final[dict[str, str]] = {
     "TASK_CANCELLED": "the task was cancelled.",
     "UNKNOWN_BOOTLOADER": "no host has the boot loader {2}: Xen hosts support pygrub.",
     "UUID_INVALID": "there is no {1} with the UUID {2}: see `vmpool {1:list}`.",
+    "VALIDATION_ABORTED": "the validation has no result: {1}.",
     "VALUE_NOT_SUPPORTED": "{1} cannot be {2}: {3}.",
     "FEATURE_RESTRICTED": (
         "no host of the pool supports this feature ({1}). For TPMs, install swtpm and swtpm-tools."

@@ -9,14 +9,16 @@ ATTEMPTS_MAX consecutive attempts under one leader.
 """
 
 import asyncio
+import hashlib
 import os
+import shutil
 import signal
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, gettempdir, mkdtemp
 from typing import Final
 
 import structlog
@@ -29,7 +31,7 @@ from shared.process.version import installed_version
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE
 from shared.storage.drivers.directory import mount_point_of
 from shared.xenapi.errors import SrBackendFailure, TaskCancelled
-from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob
+from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob, ValidationJob
 from shared.xenapi.product import PRODUCT
 from vmpool.backup.file_restore.helper_vms import HELPER_VMS_VARIABLE, stop_helper_vms
 from vmpool.backup.targets.shares import share_and_location
@@ -80,6 +82,7 @@ class JobDispatcher:
     async def run(self, jobs: PeriodicJobs) -> None:
         """Poll the job queue and start job workers until cancelled. `jobs` schedules the polling."""
         client = PoolClient(self._local_master, response_timeout_s=RESPONSE_TIMEOUT_S)
+        await asyncio.to_thread(self._remove_scratch)
         with TemporaryDirectory(prefix="vmpool-helper-vms-", ignore_cleanup_errors=True) as sockets:
             self._helper_vms = Path(sockets)
             async with asyncio.TaskGroup() as group:
@@ -89,6 +92,16 @@ class JobDispatcher:
     def _local_master(self) -> Target:
         """The local master, without following a redirection to another leader."""
         return replace(self.target, is_fixed=True)
+
+    @property
+    def _scratch_prefix(self) -> str:
+        """The start of the name of a validation's temporary directory, unique to this pool."""
+        return f"vmpool-validation-{hashlib.sha256(repr(self.command).encode()).hexdigest()[:8]}-"
+
+    def _remove_scratch(self) -> None:
+        """Delete the temporary files of validations, which a killed worker cannot do itself."""
+        for directory in Path(gettempdir()).glob(f"{self._scratch_prefix}*"):
+            shutil.rmtree(directory, ignore_errors=True)
 
     @periodic("job dispatch", every_s=POLL_INTERVAL_S)
     async def poll(self, client: PoolClient, group: asyncio.TaskGroup) -> float | None:
@@ -118,7 +131,10 @@ class JobDispatcher:
         free_slots.subtract(self._running.values())
         for job in self._queued.values():
             has_slot = job.status is JobStatus.RUNNING and free_slots[job.lane] > 0
-            if job.id not in self._running and (has_slot or job.status is JobStatus.CANCELLING):
+            # A cancelled validation needs a worker, which must not run beside an earlier one.
+            is_blocked = isinstance(job, ValidationJob) and job.lane in self._running.values()
+            is_cancelled = job.status is JobStatus.CANCELLING and not is_blocked
+            if job.id not in self._running and (has_slot or is_cancelled):
                 free_slots[job.lane] -= has_slot
                 self._running[job.id] = job.lane
                 group.create_task(self._dispatch(job))
@@ -162,6 +178,9 @@ class JobDispatcher:
         except (OSError, UnicodeError) as error:
             # For example, the secrets file is unreadable. The other jobs continue.
             return f"the job worker could not be started: {error}"
+        finally:
+            if isinstance(job, ValidationJob):
+                self._remove_scratch()
 
     async def _run_process(self, job: QueuedJob) -> str:
         """Run a worker until it exits or is stopped; return a permanent failure's reason, or "".
@@ -174,6 +193,8 @@ class JobDispatcher:
         environment = dict(os.environ)
         if self.target.machine:
             environment[MACHINE_SECRET_VARIABLE] = self.target.machine.secret
+        if isinstance(job, ValidationJob):
+            environment["TMPDIR"] = mkdtemp(prefix=self._scratch_prefix)
         if isinstance(job, BackupTargetJob):
             environment |= read_environment_file(self.secrets) if self.secrets else {}
             environment[HELPER_VMS_VARIABLE] = str(self._helper_vms or "")
@@ -220,7 +241,8 @@ class JobDispatcher:
         """Wait for a worker, and return its exit code.
 
         The result is None if the worker must be stopped, because its job is being cancelled or has
-        been missing from the queue for GRACE_PERIOD_S.
+        been missing from the queue for GRACE_PERIOD_S. A worker that was started for a cancelled
+        job cleans up, and is not stopped for the cancellation.
         """
         clock = asyncio.get_running_loop().time
         queued_at = clock()
@@ -230,7 +252,7 @@ class JobDispatcher:
                     return await process.wait()
             if queued := self._queued.get(job.id):
                 queued_at = clock()
-                if queued.status is JobStatus.CANCELLING:
+                if queued.status is JobStatus.CANCELLING and job.status is not queued.status:
                     break
         return None
 

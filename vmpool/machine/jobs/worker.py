@@ -23,6 +23,7 @@ from shared.xenapi.jobs import (
     RemovalJob,
     SiteReplicationJob,
     UpdateJob,
+    ValidationJob,
 )
 from vmpool.client.errors import ApiError, ClientError, interruptible
 from vmpool.client.exit_codes import EXIT_INTERRUPTED, exit_code_of
@@ -62,6 +63,7 @@ def run_job(target: Target, job_id: str, data: str) -> None:
     """Run a job, and report its result or its error to the pool.
 
     A job that has left the queue, or is neither running nor waiting, is skipped with a log message.
+    A cancelled validation still runs, to clean up.
 
     The worker never follows a redirection to another master: after a change of leader, the new
     leader's machine runs the job.
@@ -79,7 +81,9 @@ def run_job(target: Target, job_id: str, data: str) -> None:
         with open_client(local_master) as client:
             job = find_job(client, job_id)
         # The job may have finished since it was dispatched.
-        if job is not None and job.status in {JobStatus.RUNNING, JobStatus.WAITING}:
+        due = {JobStatus.RUNNING, JobStatus.WAITING}
+        due |= {JobStatus.CANCELLING} if isinstance(job, ValidationJob) else set()
+        if job is not None and job.status in due:
             run_and_report(local_master, job, partial(_run, data=data))
         else:
             BackgroundProgress().notify(f"job {job_id} is not due to run: see `vmpool task queue`")
@@ -89,7 +93,7 @@ def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
     """Run a job of any kind, importing only the code for that kind.
 
     Returns:
-        The result of a job on a backup target or of a forecast, or None for all other jobs.
+        The result of a job on a backup target, of a forecast or of a validation; otherwise None.
     """
     match job:
         case BackupTargetJob():
@@ -104,6 +108,10 @@ def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
             from vmpool.machine.jobs.forecast import run_forecast_job
 
             return run_forecast_job(job, data)
+        case ValidationJob():
+            from vmpool.validation.job import run_validation_job
+
+            return run_validation_job(target, job)
         case UpdateJob():
             from vmpool.machine.jobs.pool_update import run_update
             from vmpool.machine.joining.plan_store import PlanStore
