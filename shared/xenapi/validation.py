@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct, field, json
 from msgspec.structs import replace
 
-# The size of a report as JSON. It is a parameter of a call, a task's result and an event.
+# The size of a report as a parameter of task.end_job, which is the limit for any parameter.
 REPORT_BYTES_MAX: Final = 256 * 1024
 TEXT_CHARACTERS_MAX: Final = 1_000
 
@@ -100,12 +100,12 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def bound_report(report: Report) -> Report:
-    """Return the report, reduced to at most REPORT_BYTES_MAX as JSON. Its counts stay the same.
+    """Return the report, reduced to at most REPORT_BYTES_MAX. Its counts stay the same.
 
     The facts of the hosts get at most half of the size. Passed checks are left out first, then
     skipped ones, and failed ones last. The remaining checks keep their order.
     """
-    if len(json.encode(report)) <= REPORT_BYTES_MAX:
+    if _size(report) <= REPORT_BYTES_MAX:
         return report
     texts = {x: getattr(report, x)[:TEXT_CHARACTERS_MAX] for x in ("version", "at", "user")}
     totals = {each: report.count(each) for each in Outcome}
@@ -116,17 +116,22 @@ def bound_report(report: Report) -> Report:
     frame = replace(frame, hosts=hosts)
     rank = (Outcome.FAILED, Outcome.SKIPPED, Outcome.PASSED).index
     ranked = sorted(enumerate(report.checks), key=lambda each: rank(each[1].outcome))
-    kept = _fitting(dict(ranked), REPORT_BYTES_MAX - len(json.encode(frame)))
+    kept = _fitting(dict(ranked), REPORT_BYTES_MAX - _size(frame))
     checks = tuple(report.checks[index] for index in sorted(kept))
     omitted = Counter(totals) - Counter(each.outcome for each in checks)
     return replace(frame, checks=checks, omitted=dict(omitted))
+
+
+def _size(value: Struct) -> int:
+    """Return the size of a value's JSON text as a quoted string, in bytes."""
+    return len(json.encode(json.encode(value).decode()))
 
 
 def _fitting(items: dict[int, Struct], bytes_max: int) -> list[int]:
     """Return the keys of the items that fit into a JSON array of this size, taken in order."""
     kept = []
     for index, item in items.items():
-        if (size := len(json.encode(item)) + 1) <= bytes_max:
+        if (size := _size(item)) <= bytes_max:
             bytes_max -= size
             kept.append(index)
     return kept

@@ -58,7 +58,13 @@ def _task(context: Context) -> TaskRef:
     return context.task
 
 
-@call(command, role=Role.POOL_OPERATOR, result=_task, has_async=False, errors=("HANDLE_INVALID",))
+@call(
+    command,
+    role=Role.POOL_OPERATOR,
+    result=_task,
+    has_async=False,
+    errors=("HANDLE_INVALID", VALIDATION_ABORTED),
+)
 def validate(
     pool: Pool,
     context: Context,
@@ -116,7 +122,7 @@ def validation_summary(_pool: Pool, record: PoolRecord) -> dict[str, str]:
     return {"at": report.at, **{each.value: str(report.count(each)) for each in Outcome}}
 
 
-@call(command, role=Role.POOL_ADMIN)
+@call(command, role=Role.POOL_ADMIN, errors=(OperationNotAllowed.code,))
 def begin_validation(pool: Pool, task: Task) -> list[ev.Event]:
     """vmpool extension: record that a job worker begins an attempt at a validation."""
     _assert_validating(pool, task)
