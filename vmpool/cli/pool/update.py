@@ -143,6 +143,7 @@ def _upload_and_follow(
             {version for machine in fetch_machines(client) for version in machine.versions}
         )
     terminal.print_text(f"The update has ended: machines have {' and '.join(versions)}.", "green")
+    terminal.print_text("Run `vmpool validate` to test the pool with the new version.")
 
 
 def _poll_update(meter: Meter, client: PoolClient) -> dict[str, str]:
