@@ -58,7 +58,13 @@ def _task(context: Context) -> TaskRef:
     return context.task
 
 
-@call(command, role=Role.POOL_OPERATOR, result=_task, has_async=False, errors=("HANDLE_INVALID",))
+@call(
+    command,
+    role=Role.POOL_OPERATOR,
+    result=_task,
+    has_async=False,
+    errors=("HANDLE_INVALID", VALIDATION_ABORTED),
+)
 def validate(
     pool: Pool,
     context: Context,
@@ -116,7 +122,7 @@ def validation_summary(_pool: Pool, record: PoolRecord) -> dict[str, str]:
     return {"at": report.at, **{each.value: str(report.count(each)) for each in Outcome}}
 
 
-@call(command, role=Role.POOL_ADMIN)
+@call(command, role=Role.POOL_ADMIN, errors=(OperationNotAllowed.code,))
 def begin_validation(pool: Pool, task: Task) -> list[ev.Event]:
     """vmpool extension: record that a job worker begins an attempt at a validation."""
     _assert_validating(pool, task)
@@ -231,11 +237,8 @@ def end_validation(
 
 
 def decide_overdue_validations(pool: Pool, context: Context) -> list[ev.Event]:
-    """Return the events that end a validation which has not begun, or not ended, in time.
-
-    The dispatcher then stops its worker. A cleanup follows, because that worker may be active.
-    """
-    for ref, validation in pool.in_flight(Validation).items():
+    """Return the events that end a validation which has not begun, or not ended, in time."""
+    for validation in pool.in_flight(Validation).values():
         age_s = (context.now - validation.accepted_at).total_seconds()
         if age_s > validation.time_limit_s:
             reason = f"it has not finished within {validation.time_limit_s // 60} minutes"
@@ -246,8 +249,17 @@ def decide_overdue_validations(pool: Pool, context: Context) -> list[ev.Event]:
             )
         else:
             continue
-        return [_abort(ref, reason), _schedule_cleanup(pool, context.now, 0)]
+        return abort_validations(pool, context, reason)
     return []
+
+
+def abort_validations(pool: Pool, context: Context, reason: str) -> list[ev.Event]:
+    """Return the events that end the validation in progress, if there is one, without a report.
+
+    The dispatcher then stops its worker. A cleanup follows, because that worker may be active.
+    """
+    ended = [_abort(ref, reason) for ref in pool.in_flight(Validation)]
+    return [*ended, _schedule_cleanup(pool, context.now, 0)] if ended else []
 
 
 def _abort(task: TaskRef, reason: str) -> ev.Event:
