@@ -18,7 +18,7 @@ from vmpool.validation.migration import migration_series
 from vmpool.validation.networks import plan_networks
 from vmpool.validation.plan import Faults, SecondStage, plan_first_stage, plan_second_stage
 from vmpool.validation.runner import RevocableClient, Runner, printable
-from vmpool.validation.storage import remove_backup_stores, sr_series, write_series
+from vmpool.validation.storage import sr_series, write_series
 
 # The share of the first stage in the overall progress.
 FIRST_STAGE_SHARE: Final = 0.4
@@ -41,7 +41,6 @@ def validate(target: Target, progress: Progress, selection: Selection, job: Owni
     with open_client(target, response_timeout_s=QUERY_TIMEOUT_S) as client:
         inventory = read_inventory(client)
     runner = Runner(partial(RevocableClient, target), job)
-    remove_backup_stores(inventory.pool_uuid)
     with progress.track_task("Validating the pool") as meter:
         rows, faults = _run_first_stage(runner, inventory, selection, meter)
         stage = plan_second_stage(inventory, selection, faults)

@@ -34,6 +34,8 @@ T = TypeVar("T")
 SERIES_MAX: Final = 6
 SERIES_PER_HOST_MAX: Final = 2
 POLL_INTERVAL_S: Final = 0.25
+# Bounds the time limits that grow with the size of the pool.
+TIMEOUT_S_MAX: Final = 3 * 3_600.0
 CLEANUP_TIMEOUT_S: Final = 180.0
 # The wait for the cancellation of a revoked client's tasks, and for its thread to notice that.
 REVOKE_TIMEOUT_S: Final = 5.0
@@ -68,6 +70,7 @@ class RevocableClient(PoolClient):
 
     Attributes:
         tasks: The references of the tasks that it has created and not yet destroyed.
+        last_task_method: The operation of its latest task, for the message after a timeout.
         leader_error: The last error that showed that the leader was unavailable.
     """
 
@@ -75,6 +78,7 @@ class RevocableClient(PoolClient):
         super().__init__(target)
         self.is_revoked = False
         self.tasks: list[str] = []
+        self.last_task_method = ""
         self.leader_error: ClientError | None = None
 
     def call(self, method: str, *parameters: Any) -> Any:
@@ -89,6 +93,9 @@ class RevocableClient(PoolClient):
             raise
         if method.startswith("Async.") or method == "task.create":
             self.tasks.append(result)
+            self.last_task_method = (
+                method.removeprefix("Async.") if method != "task.create" else "a transfer"
+            )
         elif method == "task.destroy" and parameters[0] in self.tasks:
             self.tasks.remove(parameters[0])
         return result
@@ -158,9 +165,12 @@ class Runner:
             self._clean_up(context.cleanups)
 
     def _run_check(self, check: Check, context: Context, client: RevocableClient) -> CheckResult:
-        started_at = time.monotonic()
-        ended = self._within(check.timeout_s, client, partial(_attempt, check, context, client))
-        timeout = f"it did not finish within {check.timeout_s:.0f} s, and was cancelled"
+        started_at, timeout_s = time.monotonic(), min(check.timeout_s, TIMEOUT_S_MAX)
+        client.last_task_method = ""
+        ended = self._within(timeout_s, client, partial(_attempt, check, context, client))
+        timeout = f"it did not finish within {timeout_s:.0f} s, and was cancelled"
+        if client.last_task_method:
+            timeout += f"; its last operation was {client.last_task_method}"
         outcome, reason, remedy = ended or (Outcome.FAILED, timeout, check.remedy)
         return CheckResult(
             area=check.area,
