@@ -65,8 +65,8 @@ from host_agent.shell.lease.kernel_watchdog import (
 )
 from host_agent.shell.lease.peers import TcpPeers
 from host_agent.shell.lease.storage_heartbeat import (
+    BlockingHeartbeatStore,
     DirectoryHeartbeatStore,
-    HeartbeatStore,
     VolumeHeartbeatStore,
 )
 from host_agent.shell.lease.watchdog_pipe import (
@@ -179,7 +179,7 @@ def kernel_watchdog_of(config: AgentConfig) -> DeviceSelector | KernelWatchdog:
     return KernelWatchdog(state=WatchdogState.SHARED_MACHINE)
 
 
-def heartbeat_store_of(config: AgentConfig) -> HeartbeatStore | None:
+def heartbeat_store_of(config: AgentConfig) -> BlockingHeartbeatStore | None:
     """Return the store for the storage heartbeat: the shared directory, or else a shared LUN.
 
     The result is None for a simulated host without a shared directory.
@@ -359,6 +359,7 @@ async def _serve_requests(
                 *(collector.query, exports.handle, backends.vtpms.handle_request),
                 *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
                 *(machine_requests.restart, machine_requests.forward_log),
+                *([store.inspect] if (store := heartbeat_store_of(config)) else ()),
                 *([backends.luns.probe] if backends.luns else ()),
                 *([backends.migration_checks] if backends.migration_checks else ()),
                 *([backends.frame_filter.synchronize] if backends.frame_filter else ()),
