@@ -14,8 +14,12 @@ import {
   UnreachableError,
 } from "../api/xenapi";
 import { Field, Form, useFormAction, type FormValues } from "../form";
-import { readCode, EnrolSteps, useCodePrompt, type Secret } from "./second-factor";
+import type { Secret } from "./enrolment";
+import { readCode, useCodePrompt } from "./second-factor";
 import { Logo } from "../icon";
+import { lazy } from "../lazy";
+
+const EnrolSteps = lazy(async () => (await import("./enrolment")).EnrolSteps);
 
 /** The storage key of the route to return to after single sign-on. /sign-in/done reads it. */
 const ROUTE_STORAGE_KEY = "vmpool.place";
