@@ -168,6 +168,8 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "jobs": ({"view": "tasks", "section": "jobs"}, ()),
     "activity": ({"view": "activity"}, (wait_for_data,)),
     "activity-calendar": ({"view": "activity"}, (click("Calendar"),)),
+    "validation": ({"view": "validation"}, (wait_for_data,)),
+    "validation-start": ({"view": "validation"}, (click("Start validation"), expand_dialog)),
     "pool": ({"view": "pool"}, (wait_for_data,)),
     "pool-below": ({"view": "pool"}, (wait_for_data, scroll_to_end(".card-grid"))),
     "pool-notifications": ({"view": "pool"}, (click("Edit notifications"),)),

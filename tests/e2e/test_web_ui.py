@@ -92,6 +92,7 @@ VIEWS: Final = (
     ("link", "Tasks", "table[aria-label='Tasks']"),
     ("link", "Audit log", "table[aria-label='Events']"),
     ("button", "Calendar", "text=Any date"),
+    ("link", "Validation", ".validation .card"),
     ("link", "Pool", "[aria-label='Masters'] li"),
     ("link", "Users", "[aria-label='LDAP directory']"),
     ("link", "Dashboard", "[aria-label='Protection'] li"),
@@ -952,7 +953,7 @@ def test_on_a_phone_long_names_make_nothing_wider_than_the_screen(
         assert page.evaluate(TOO_WIDE) == [], tab
     page.get_by_role("link", name="Close").click()
     views = ("Dashboard", "Hosts", "VMs", "Storage", "Networks", "Backups", "Replicas", "Alerts")
-    for view in (*views, "Tasks", "Audit log", "Pool", "Users"):
+    for view in (*views, "Tasks", "Audit log", "Validation", "Pool", "Users"):
         open_view(page, view)
         assert page.evaluate(TOO_WIDE) == [], view
 

@@ -126,7 +126,7 @@ def test_the_checklist_follows_the_setup_until_the_pool_has_a_vm(
     ):
         open_view(page, "Dashboard")
         checklist = region(page, "Getting started")
-        checklist.get_by_text("2 of 6 done").wait_for()
+        checklist.get_by_text("2 of 7 done").wait_for()
 
         xenapi.pool.add_to_other_config(xenapi.pool.get_all()[0], "mail-destination", "a@b.test")
         step = checklist.get_by_role("listitem").filter(has_text="Send alerts by email")

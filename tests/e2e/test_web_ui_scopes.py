@@ -34,7 +34,7 @@ def test_a_user_has_the_vms_that_an_administrator_gives_and_no_others(
     make_vm("payroll", other_config={"folder": "/office"})
     add_anna(page)
     with logged_in(browser, simulated_pool.server, "anna", PASSWORD) as hers:
-        for view in ("Dashboard", "Storage", "Tasks", "Pool", "Users", "VMs"):
+        for view in ("Dashboard", "Storage", "Tasks", "Validation", "Pool", "Users", "VMs"):
             open_view(hers, view)
             assert "payroll" not in hers.locator("main").inner_text()
         hers.get_by_role("link", name="shop-web").first.click()

@@ -45,6 +45,7 @@ const ICONS = {
   resize: lucide.Maximize2,
   search: lucide.Search,
   settings: lucide.SlidersHorizontal,
+  skipped: lucide.CircleMinus,
   snapshot: lucide.Camera,
   spinner: lucide.LoaderCircle,
   start: lucide.Play,
@@ -55,6 +56,7 @@ const ICONS = {
   theme: lucide.SunMoon,
   upload: lucide.Upload,
   user: lucide.Users,
+  validation: lucide.ClipboardCheck,
   vm: lucide.Monitor,
   warning: lucide.TriangleAlert,
 };

@@ -36,6 +36,7 @@ const VIEWS = {
   alerts: lazy(async () => (await import("./alerts/alerts-view")).AlertsView),
   tasks: lazy(async () => (await import("./tasks/tasks-view")).TasksView),
   activity: lazy(async () => (await import("./history/audit-log-view")).Activity),
+  validation: lazy(async () => (await import("./validation/validation-view")).ValidationView),
   pool: lazy(async () => (await import("./pool/settings")).PoolSettings),
   users: lazy(async () => (await import("./users/users")).UsersView),
 };

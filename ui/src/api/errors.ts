@@ -51,6 +51,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   SUBJECT_ALREADY_EXISTS: "A user, group or token with this name already exists.",
   SR_UUID_EXISTS: "This storage is already part of the pool.",
   TASK_CANCELLED: "The task was cancelled.",
+  VALIDATION_ABORTED: "The validation was aborted: {0}.",
   VALUE_NOT_SUPPORTED: "Unsupported value for {0} ({1}): {2}.",
   VDI_IN_USE: "Disk {0} is in use by a guest. Shut down the VM first.",
   VM_BAD_POWER_STATE: "{0} is {2}, but must be {1} for this operation.",

@@ -7,6 +7,7 @@ import { addHost } from "../host/add-host";
 import { Icon } from "../icon";
 import { hosts, isCreating, linkTo, pool, type Route } from "../model/view";
 import { Meter } from "../severity";
+import { hasPassed } from "../validation/outcomes";
 
 interface Step {
   title: string;
@@ -21,7 +22,11 @@ interface Step {
 }
 
 function steps(): Step[] {
-  const { other_config: config = {}, backup_schedules = {} } = pool.value ?? {};
+  const {
+    other_config: config = {},
+    backup_schedules = {},
+    last_validation = {},
+  } = pool.value ?? {};
   const hasStorage = [...records.sr.value.values()].some((sr) => sr.content_type !== "iso");
   const hasNetwork = [...records.network.value.values()].some((network) => network.PIFs.length > 0);
   const isNotifying =
@@ -47,6 +52,13 @@ function steps(): Step[] {
       isDone: hasNetwork,
       label: "View networks",
       to: { view: "networks" },
+    },
+    {
+      title: "Validate the pool",
+      detail: "Test the hosts, storage, migration and networks before you rely on them.",
+      isDone: hasPassed(last_validation),
+      label: "View validation",
+      to: { view: "validation" },
     },
     {
       title: "Create the first VM",

@@ -38,7 +38,9 @@ export function Dashboard() {
     POLL_INTERVAL_MS,
   );
   const masters = pastRecords.value ? {} : (polled ?? {});
-  const isNew = guests.value.length === 0 && !pastRecords.value && !isScoped.value;
+  // The checklist stays while its validation runs temporary VMs.
+  const hasVms = guests.value.some((vm) => vm.job.purpose !== "validation");
+  const isNew = !hasVms && !pastRecords.value && !isScoped.value;
   const isIdle = useIdle();
   useEffect(() => void (isIdle && watchDetails()), [isIdle]);
   return (

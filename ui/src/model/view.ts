@@ -128,6 +128,7 @@ export type ViewName =
   | "alerts"
   | "tasks"
   | "activity"
+  | "validation"
   | "pool"
   | "users";
 

@@ -16,6 +16,7 @@ export const NAVIGATION: { view: ViewName; label: string; icon: IconName; starts
     { view: "alerts", label: "Alerts", icon: "alert", startsGroup: "Monitoring" },
     { view: "tasks", label: "Tasks", icon: "task" },
     { view: "activity", label: "Audit log", icon: "activity" },
+    { view: "validation", label: "Validation", icon: "validation" },
     { view: "pool", label: "Pool", icon: "settings", startsGroup: "Settings" },
     { view: "users", label: "Users", icon: "user" },
   ];

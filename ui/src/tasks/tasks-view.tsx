@@ -215,8 +215,8 @@ function JobQueue() {
   if (!isPermitted("task.get_jobs")) return <p>{permissionError("task.get_jobs")}</p>;
   const empty = (
     <EmptyState icon="task" title="No jobs">
-      Backups, replication to other pools, failovers, updates and machine removals appear here while
-      they run or wait.
+      Backups, replication to other pools, failovers, updates, validations and machine removals
+      appear here while they run or wait.
     </EmptyState>
   );
   if (!jobs) return null;
