@@ -204,6 +204,7 @@ const CHECK_COLUMNS: Column<CheckRow>[] = [
       </>
     ),
   },
+  { label: "Area", value: areaOf },
   {
     label: "Result",
     value: rankOf,
@@ -223,7 +224,6 @@ const CHECK_COLUMNS: Column<CheckRow>[] = [
       </>
     ),
   },
-  { label: "Area", needs: "medium", value: areaOf },
   {
     label: "Duration",
     kind: "numeric",

@@ -38,8 +38,8 @@ export function StartForm({ onDone }: { onDone: () => void }) {
       onDone={onDone}
     >
       <p>
-        The validation takes several minutes, and continues if you close the browser. Select hosts to
-        limit where the checks run. Select storage or networks to test only these.
+        The validation takes several minutes, and continues if you close the browser. Select hosts
+        to limit where the checks run. Select storage or networks to test only these.
       </p>
       <Choices label="Hosts" options={optionsOf(hosts.value)} selected={hostRefs} />
       <Choices label="Storage" options={srOptions()} selected={srRefs} />
