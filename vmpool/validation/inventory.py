@@ -16,7 +16,7 @@ from vmpool.client.pool_client import PoolClient
 from vmpool.client.tables import read_tables
 
 _FIELDS: Final = {
-    "pool": ("uuid", "default_SR", "ha_enabled", "ha_paused_until"),
+    "pool": ("default_SR", "ha_enabled", "ha_paused_until"),
     "host": (
         *("uuid", "name_label", "enabled", "is_unresponsive", "metrics", "capabilities"),
         *("software_version", "cpu_info", "bios_strings"),
@@ -92,7 +92,6 @@ class Inventory:
     hosts: tuple[HostInfo, ...]
     srs: tuple[SrInfo, ...]
     is_ha_active: bool = False
-    pool_uuid: str = ""
 
 
 def read_inventory(client: PoolClient) -> Inventory:
@@ -124,7 +123,6 @@ def read_inventory(client: PoolClient) -> Inventory:
         hosts=tuple(sorted(hosts, key=lambda host: host.name)),
         srs=tuple(sorted(srs, key=lambda sr: sr.name)),
         is_ha_active=pool["ha_enabled"] and not is_paused,
-        pool_uuid=pool["uuid"],
     )
 
 

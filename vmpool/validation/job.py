@@ -17,14 +17,12 @@ from shared.xenapi.errors import TaskCancelled
 from shared.xenapi.jobs import JobStatus, ValidationJob
 from shared.xenapi.validation import Area, CheckResult, Outcome, Selection, bound_report
 from vmpool.client.errors import ApiError, OperationError
-from vmpool.client.lookup import pool_uuid
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Meter
 from vmpool.client.settings import Target
 from vmpool.validation.cleanup import remove_validation_objects
 from vmpool.validation.run import validate
 from vmpool.validation.runner import printable
-from vmpool.validation.storage import remove_backup_stores
 
 ATTEMPTS_MAX: Final = 3
 # The task's progress when the last check has ended.
@@ -44,7 +42,6 @@ def run_validation_job(target: Target, job: ValidationJob) -> str | None:
         ClientError: The validation was cancelled or interrupted too often, or the leader was lost.
     """
     with open_client(target) as client:
-        remove_backup_stores(pool_uuid(client))
         if not job.task:
             remove_validation_objects(client)
             return None

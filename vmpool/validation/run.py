@@ -97,7 +97,7 @@ def _second_stage_series(
             )
     return [
         *(ha_series(*each, is_ha_active=inventory.is_ha_active) for each in stage.ha),
-        *(sr_series(place, types[place.sr], inventory.pool_uuid) for place in stage.srs),
+        *(sr_series(place, types[place.sr]) for place in stage.srs),
         *networks,
         *map(migration_series, stage.migrations),
     ]

@@ -40,7 +40,6 @@ MERGE_TIMEOUT_S: Final = 300.0
 # For a check with two merges, or two starts.
 LONG_CHECK_TIMEOUT_S: Final = 1.5 * CHECK_TIMEOUT_S
 CHAIN_DEPTH_MAX: Final = 30
-STORE_PREFIX: Final = "vmpool-validation-"
 # The `kind` of a storage operation in the event log that a running guest's QEMU performs.
 _LIVE_MERGE: Final = "merge"
 
@@ -59,9 +58,9 @@ def write_series(places: Sequence[Place]) -> Series:
     return Series(tuple(checks), (places[0].host,))
 
 
-def sr_series(place: Place, sr_type: SrType, pool_uuid: str) -> Series:
+def sr_series(place: Place, sr_type: SrType) -> Series:
     """Return the full test of an SR, with a guest at `place`."""
-    steps = _SrSteps(place, sr_type, pool_uuid)
+    steps = _SrSteps(place, sr_type)
     check = partial(_check_at(place), subject=place.sr_name, needs=(WRITE,))
     merge_remedy = (
         f"Snapshots on this SR cannot be deleted properly. See `journalctl -k -g apparmor` and the "
@@ -82,12 +81,6 @@ def sr_series(place: Place, sr_type: SrType, pool_uuid: str) -> Series:
     return Series(checks, (place.host,))
 
 
-def remove_backup_stores(pool_uuid: str) -> None:
-    """Delete the temporary backup stores that killed validations of a pool have left here."""
-    for directory in Path(tempfile.gettempdir()).glob(f"{STORE_PREFIX}{pool_uuid}-*"):
-        shutil.rmtree(directory, ignore_errors=True)  # This does not follow symbolic links.
-
-
 def _check_at(place: Place) -> partial[Check]:
     remedy = (
         f"Check that {place.host_name} can write to {place.sr_name} (mount options, permissions, "
@@ -105,8 +98,8 @@ class _SrSteps:
     _backup: Backup
     _backed_up: dict[int, Records]
 
-    def __init__(self, place: Place, sr_type: SrType, pool_uuid: str) -> None:
-        self._place, self._type, self._pool_uuid = place, sr_type, pool_uuid
+    def __init__(self, place: Place, sr_type: SrType) -> None:
+        self._place, self._type = place, sr_type
 
     def write(self, context: Context) -> str:
         self._probe = Probe.create(context, self._place)
@@ -162,7 +155,7 @@ class _SrSteps:
 
     def full_backup(self, context: Context) -> str:
         self._ensure_running(context)
-        directory = Path(tempfile.mkdtemp(prefix=f"{STORE_PREFIX}{self._pool_uuid}-"))
+        directory = Path(tempfile.mkdtemp(prefix="backups-"))
         context.defer(lambda _client: shutil.rmtree(directory))
         self._store = Store(directory)
         self._store.initialize()

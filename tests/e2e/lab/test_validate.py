@@ -2,7 +2,6 @@
 
 import contextlib
 import sys
-import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -31,7 +30,6 @@ from vmpool.client.settings import options_from_directory, resolve_target
 from vmpool.machine.config.machine_files import MACHINE_SECRET
 from vmpool.validation import run, runner
 from vmpool.validation.cleanup import remove_validation_objects
-from vmpool.validation.storage import STORE_PREFIX
 
 pytestmark = NEEDS_REAL_GUESTS
 
@@ -52,12 +50,10 @@ class ValidatedPool:
 
     def contents(self) -> list[object]:
         """Return everything that a validation could leave behind."""
-        (uuid,) = (x["uuid"] for x in self.api.pool.get_all_records().values())
         classes = (self.api.VM, self.api.VDI, self.api.VBD, self.api.VIF, self.api.network)
         return [
             *(sorted(each.get_all()) for each in classes),
             sorted(x.name for x in self.disks.glob("*.*") if not x.name.startswith(".")),
-            sorted(Path(tempfile.gettempdir()).glob(f"{STORE_PREFIX}{uuid}-*")),
         ]
 
 
