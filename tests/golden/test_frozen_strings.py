@@ -20,7 +20,7 @@ FROZEN: Final = {
     "# Seed of derived IDs: do not reword.": (
         *("control domain", "control domain metrics", "without memory", "Scheduled snapshots"),
         *("failover {}", "failover task", "update to {}", "replica in {}", "scan {}"),
-        *("until {}", " since {}", "failover forecast {:.6f} {:.6f}"),
+        *("until {}", " since {}", "failover forecast {:.6f} {:.6f}", "cleanup"),
     ),
     "# Key of stored data: do not reword.": (
         # Codes in `blocked_operations`.

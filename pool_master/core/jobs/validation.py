@@ -146,7 +146,7 @@ def _assert_validating(pool: Pool, task: Task) -> None:
         raise OperationNotAllowed("the task is not a validation that is in progress")
 
 
-@call(query, role=Role.POOL_OPERATOR)
+@call(query)
 def get_validation_objects(pool: Pool) -> dict[str, str]:
     """vmpool extension: return the class of each object that a validation's cleanup must remove.
 

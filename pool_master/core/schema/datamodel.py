@@ -397,7 +397,7 @@ class ApiMethod:
         queries_hosts: if the pool's state permits the call, the shell also checks it with the hosts,
             except in the Async form.
         has_async: the method has an Async form. Most do. The exceptions include the methods of
-            `session` and `event`, `task.create`, field accessors, and methods that handle secrets.
+            `session` and `event`, field accessors, and methods that return a task or handle secrets.
         audit: what is recorded for a call. Only a method of kind SHELL can disclose anything but
             the pool's state.
     """

@@ -95,7 +95,7 @@ def test_every_method_except_accessors_has_an_async_form() -> None:
         for name, (model, message) in method_table().items()
         if message.request is AccessorRequest
         or model.name in {"session", "event"}
-        or name == "task.create"
+        or name in {"task.create", "pool.validate"}  # These return a task themselves.
     }
     names = {*method_names()}
     for name, (_, message) in method_table().items():

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from shared.xenapi.jobs import BackupTargetJob, JobStatus, encode_job
+from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob, ValidationJob, encode_job
 from vmpool.client.errors import Unreachable
 from vmpool.client.settings import Target
 from vmpool.machine.jobs import dispatcher
@@ -39,7 +39,7 @@ class Pool:
     """A queue, and what is said of it."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.queue, self.is_away = folder, list[BackupTargetJob](), False
+        self.folder, self.queue, self.is_away = folder, list[QueuedJob](), False
         self.ended: dict[str, tuple[str, list[str]]] = {}
         self.alerts: list[str] = []
         self.leaders = JobDispatcher(TARGET, (sys.executable, "-c", STUBBORN, str(folder)))
@@ -74,7 +74,7 @@ class Pool:
                     return
 
     @asynccontextmanager
-    async def served(self, *queue: BackupTargetJob) -> AsyncIterator[None]:
+    async def served(self, *queue: QueuedJob) -> AsyncIterator[None]:
         """Have this queue; all processes end after the block."""
         self.queue = [*queue]
         async with self._group:
@@ -165,6 +165,15 @@ async def test_a_cancelled_job_is_not_started_and_ends_only_after_its_worker(poo
     assert pool.ended["first"] == ("", ["TASK_CANCELLED", "first"])
     assert not pool.has("late begun")
     assert pool.alerts == []
+
+
+async def test_a_cancelled_validation_gets_one_more_worker_that_is_not_stopped(pool: Pool) -> None:
+    job, starts = ValidationJob(id="it", name="it", lane="one", task="it"), pool.folder / "it begun"
+    async with pool.served(replace(job, status=JobStatus.CANCELLING)):
+        await pool.until(starts.exists)
+        for _ in range(20):
+            await pool.until()
+        assert (pool.has("it stopped"), pool.ended) == (False, {})
 
 
 async def test_a_job_that_cannot_be_started_does_not_affect_other_jobs(
