@@ -72,6 +72,7 @@ def test_a_validation_removes_leftovers_but_nothing_of_a_user_and_does_not_pass_
     assert pool.user in line
 
 
+@pytest.mark.nightly
 def test_ctrl_c_cancels_and_cleans_up_even_after_the_worker_was_killed(pool: RunningPool) -> None:
     with pool.session() as xenapi:
         before = inventory(xenapi)
