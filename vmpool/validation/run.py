@@ -10,19 +10,29 @@ from shared.xenapi.validation import Area, CheckResult, HostFacts, Outcome, Repo
 from vmpool.client.pool_client import open_client
 from vmpool.client.progress import Meter, Progress
 from vmpool.client.settings import Target
-from vmpool.validation.checks import Series
+from vmpool.validation.checks import CheckSkipped, Series, skipped
 from vmpool.validation.ha import ha_series
 from vmpool.validation.hosts import ESSENTIAL_CHECKS, host_series
 from vmpool.validation.inventory import Inventory, read_inventory
 from vmpool.validation.migration import migration_series
 from vmpool.validation.networks import plan_networks
-from vmpool.validation.plan import Faults, SecondStage, plan_first_stage, plan_second_stage
+from vmpool.validation.plan import (
+    ALL_CHECKS,
+    Faults,
+    SecondStage,
+    plan_first_stage,
+    plan_second_stage,
+)
 from vmpool.validation.runner import RevocableClient, Runner, printable
 from vmpool.validation.storage import sr_series, write_series
 
 # The share of the first stage in the overall progress.
 FIRST_STAGE_SHARE: Final = 0.4
 QUERY_TIMEOUT_S: Final = 120.0
+_NO_NETWORK: Final = CheckSkipped(
+    "no network has an uplink on two of the hosts",
+    "Connect the hosts to a network for guests, and validate again.",
+)
 
 
 def validate(target: Target, progress: Progress, selection: Selection, job: OwningJob) -> Report:
@@ -95,6 +105,7 @@ def _second_stage_series(
             networks = plan_networks(
                 client, stage.network_places, hosts=selection.hosts, networks=selection.networks
             )
+        networks = networks or [skipped(Area.NETWORK, "all networks", ALL_CHECKS, _NO_NETWORK)]
     return [
         *(ha_series(*each, is_ha_active=inventory.is_ha_active) for each in stage.ha),
         *(sr_series(place, types[place.sr]) for place in stage.srs),

@@ -10,6 +10,7 @@ from typing import Any, Final
 from deploy.lab.hosts import Lab, LabHost
 from tests.support.pool import polling_in_background, until
 
+FAILED_MERGES: Final = 'field "name_label" = "VDI.merge" and field "status" = "failure"'
 CPU_VENDORS: Final = Path("/usr/share/libvirt/cpu_map/x86_vendors.xml")
 
 
@@ -77,12 +78,16 @@ def other_cpu_vendor(lab: Lab, host: LabHost, api: Any) -> Iterator[None]:
 def unwritable_backing_images(lab: Lab, host: LabHost, api: Any, directory: Path) -> Iterator[None]:
     """Deny a host's QEMU writes to the backing images of an SR, as libvirt's AppArmor rules do.
 
-    Lab hosts have no AppArmor, so each new backing image is mounted read-only.
+    Lab hosts have no AppArmor, so each new backing image is mounted read-only. The fault ends with
+    the first failed merge, so the pool's next attempt succeeds.
     """
     protected = set[str]()
     with ExitStack() as mounts:
 
         def protect_new_images() -> None:
+            if api.task.get_all_records_where(FAILED_MERGES):
+                mounts.close()
+                return
             images = api.VDI.get_all_records_where('field "managed" = "false"').values()
             for location in {image["location"] for image in images} - protected:
                 if (directory / location).exists():

@@ -80,7 +80,7 @@ def site(shared_pool: ValidatedPool) -> Iterator[ValidatedPool]:
     before = shared_pool.contents()
     yield shared_pool
     with contextlib.suppress(AssertionError):
-        until(lambda: shared_pool.contents() == before, what="nothing is left", timeout_s=60)
+        until(lambda: shared_pool.contents() == before, what="nothing is left", timeout_s=30)
     assert shared_pool.contents() == before
 
 
@@ -102,9 +102,12 @@ def test_a_healthy_pool_passes_and_nothing_is_left_behind(site: ValidatedPool) -
     assert site.api.message.get_all_records_where('field "status" = "active"').keys() <= alerts
     site.api.pool.disable_ha()
 
-    # Lab hosts have no confinement, kernel watchdog or fence device, and perhaps no KVM.
-    unproven = {"confinement", "watchdog", "fence device"}
-    assert {x for _, x in rows(report, Outcome.SKIPPED)} - {"accelerator"} == unproven
+    # Lab hosts have no confinement, kernel watchdog, fence device or uplink, and perhaps no KVM.
+    skipped = {
+        x.check for x in rows(report, Outcome.SKIPPED).values() if x.area is not Area.NETWORK
+    }
+    assert skipped - {"accelerator"} == {"confinement", "watchdog", "fence device"}
+    assert {x.area for x in report.checks} == {*Area} - {Area.CLEANUP}
     passed = rows(report, Outcome.PASSED)
     assert {x.area for x in passed.values()} >= {Area.HOST, Area.STORAGE, Area.MIGRATION, Area.HA}
     assert {(site.sr, "merge"), (site.sr, "restore"), ("host3 to host1", "live migration")} <= {
@@ -134,9 +137,10 @@ def test_a_live_merge_that_may_not_write_its_backing_image_fails(site: Validated
     host = site.lab.hosts[0]
     with planted_faults.unwritable_backing_images(site.lab, host, site.api, site.disks):
         report = site.validate("--sr", site.sr, "--host", host.name, code=1)
-    failed = rows(report, Outcome.FAILED)
-    assert "Read-only file system" in failed[site.sr, "merge"].reason
-    assert (site.sr, "restart") in rows(report, Outcome.PASSED)
+    (failure,) = rows(report, Outcome.FAILED).values()
+    assert failure.check == "merge"
+    assert "'block-commit': Could not open" in failure.reason
+    assert "apparmor" in failure.remedy
 
 
 @pytest.mark.nightly

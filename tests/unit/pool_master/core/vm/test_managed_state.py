@@ -8,13 +8,24 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.replication import FailoverRequest
+from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.working_snapshots import decide_working_snapshots
 from shared.backup.managed_state import HeldReplica, OwningJob, WorkingSnapshot
 from shared.backup.resume_point import ResumePoint
 from shared.xenapi.enums import JobPurpose, Role, SnapshotPurpose, VmOperation
 from shared.xenapi.refs import SrRef, VdiRef, VmRef
-from tests.support.facts import GIB, OTHER_VM, POOL, VM, VM_UUID, a_pool, vm_created
+from tests.support.facts import (
+    GIB,
+    OTHER_VM,
+    POOL,
+    VM,
+    VM_UUID,
+    a_pool,
+    host_ref,
+    host_uuid,
+    vm_created,
+)
 from tests.support.spec import Example, given
 from tests.support.storage import (
     OTHER_VBD,
@@ -297,3 +308,13 @@ def test_a_complete_replica_is_neither_promoted_nor_overwritten() -> None:
     overwrite = ("VM.prepare_replica", example.vm(replica).uuid, record(example, "VM", VM), "home")
     for request in (("VM.promote_replica", replica), overwrite, (*overwrite, True)):
         assert refusal(example, *request) == "OPERATION_NOT_ALLOWED", request
+
+
+@pytest.mark.parametrize("number", range(1, 6))
+def test_the_host_under_test_creates_and_deletes_the_disk_of_a_validation(number: int) -> None:
+    example = given(*a_pool(5), *an_sr(*range(1, 6)))
+    call(example, "VDI.create_for_job", vdi_record(), "validation", host_uuid(number))
+    host_succeeded(example, 1, host=number).then_apply()
+    call(example, "VDI.destroy", *example.pool.vdis)
+    (deletion,) = example.pool.in_flight(StorageOperationRecord).values()
+    assert deletion.host == host_ref(number)
