@@ -84,8 +84,9 @@ def _run_first_stage(
     of_writes = zip((x for each in stage.writes for x in each), write_rows, strict=True)
     faults = Faults(
         hosts=frozenset(place.host for place, rows in of_hosts if not _runs_guests(rows)),
+        # A write that was skipped, for example after another SR has hung, says nothing.
         attachments=frozenset(
-            (place.host, place.sr) for place, row in of_writes if row.outcome is not Outcome.PASSED
+            (place.host, place.sr) for place, row in of_writes if row.outcome is Outcome.FAILED
         ),
     )
     return [*stage.gaps, *(row for each in results for row in each)], faults
