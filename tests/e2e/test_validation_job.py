@@ -10,7 +10,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.schema.default_records import disk_record
-from shared.xenapi.refs import NULL, derive
+from shared.xenapi.refs import NULL, NULL_VM, VmRef, derive
 from tests.support.cli import argv, environment, refusal, reset_sigint, vmpool
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.storage import vbd_record
@@ -30,15 +30,15 @@ def default_sr(xenapi: Any) -> str:
     return str(xenapi.pool.get_default_SR(xenapi.pool.get_all()[0]))
 
 
-def leave_vm(xenapi: Any) -> str:
+def leave_vm(xenapi: Any) -> VmRef:
     """Create a halted VM with a disk and a network, as a killed validation leaves them."""
     disk = disk_record("left", default_sr(xenapi), 1 << 20)
     vdi = xenapi.VDI.create_for_job(disk, "validation", JOB_ID)
     network = xenapi.network.create_for_job({"other_config": {}}, "validation", JOB_ID)
     vif = {"device": "0", "network": network, "VM": NULL, "MAC": "", "MTU": "1500"}
     vif |= {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
-    devices = [vbd_record(NULL, vdi)], [vif]
-    return str(xenapi.VM.import_record(vm_record("left"), *devices, {}, "", "validation", JOB_ID))
+    devices = [vbd_record(NULL_VM, vdi)], [vif]
+    return VmRef(xenapi.VM.import_record(vm_record("left"), *devices, {}, "", "validation", JOB_ID))
 
 
 def test_a_validation_removes_leftovers_but_nothing_of_a_user_and_does_not_pass_by_skipping(

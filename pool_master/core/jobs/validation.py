@@ -9,7 +9,7 @@ One validation runs at a time. None runs during an update or the removal of a ma
 restart hosts and masters and would make checks fail without a fault.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Annotated, Final
 
@@ -172,7 +172,12 @@ def get_validation_objects(pool: Pool) -> dict[str, str]:
     job = pool.record.validation.job
     workers = (job, derive(job, _CLEANUP_PURPOSE)) if job else ()
     tasks = [x.ref for x in pool.tasks.values() if x.owner.job in workers and not x.is_finished]
-    classes = {"task": tasks, "VM": vms, "VDI": disks, "network": networks}
+    classes: dict[str, Sequence[str]] = {
+        "task": tasks,
+        "VM": vms,
+        "VDI": disks,
+        "network": networks,
+    }
     return {ref: name for name, refs in classes.items() for ref in refs}
 
 
