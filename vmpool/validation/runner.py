@@ -34,6 +34,8 @@ T = TypeVar("T")
 SERIES_MAX: Final = 6
 SERIES_PER_HOST_MAX: Final = 2
 POLL_INTERVAL_S: Final = 0.25
+# Bounds the time limits that grow with the size of the pool.
+TIMEOUT_S_MAX: Final = 3 * 3_600.0
 CLEANUP_TIMEOUT_S: Final = 180.0
 # The wait for the cancellation of a revoked client's tasks, and for its thread to notice that.
 REVOKE_TIMEOUT_S: Final = 5.0
@@ -44,15 +46,22 @@ SECRETS: Final = re.compile(r"OpaqueRef(:|%3A)[\w-]+|(?<=\?)\w+=\S+|(?<=://)[^/\
 _FREE_MEMORY: Final = "Stop or migrate a VM to free some memory, and validate again."
 _FREE_SPACE: Final = "Free some space on the SR, and validate again."
 _ENABLE_HOST: Final = "Validate again when the host is back in service."
-# The remedies for refusals by which the pool protects its VMs. They are no faults of the pool.
+# The reason and the remedy for each refusal by which the pool protects its VMs. These are no faults.
+# The client's usual advice does not fit, because it suggests overrides and other hosts.
 REFUSALS: Final = {
-    "HOST_NOT_ENOUGH_FREE_MEMORY": _FREE_MEMORY,
-    "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN": _FREE_MEMORY,
-    "SR_FULL": _FREE_SPACE,
-    "SR_SUSPEND_SPACE_INSUFFICIENT": _FREE_SPACE,
-    "HOST_DISABLED": _ENABLE_HOST,
-    "HOST_EVACUATE_IN_PROGRESS": _ENABLE_HOST,
-    "VM_NO_SUSPEND_SR": "Set the pool's suspend_image_SR to a directory or NFS SR.",
+    "HOST_NOT_ENOUGH_FREE_MEMORY": ("the host has no free memory for a test VM", _FREE_MEMORY),
+    "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN": (
+        "a test VM would take memory that the failover plan needs",
+        _FREE_MEMORY,
+    ),
+    "SR_FULL": ("the SR has too little free space above its reserve", _FREE_SPACE),
+    "SR_SUSPEND_SPACE_INSUFFICIENT": ("the SR for suspend images is too full", _FREE_SPACE),
+    "HOST_DISABLED": ("a host of this check has been disabled", _ENABLE_HOST),
+    "HOST_EVACUATE_IN_PROGRESS": ("a host of this check is being evacuated", _ENABLE_HOST),
+    "VM_NO_SUSPEND_SR": (
+        "the host has no SR for suspend images",
+        "Set the pool's suspend_image_SR to a directory or NFS SR.",
+    ),
 }
 
 
@@ -61,6 +70,7 @@ class RevocableClient(PoolClient):
 
     Attributes:
         tasks: The references of the tasks that it has created and not yet destroyed.
+        last_task_method: The operation of its latest task, for the message after a timeout.
         leader_error: The last error that showed that the leader was unavailable.
     """
 
@@ -68,6 +78,7 @@ class RevocableClient(PoolClient):
         super().__init__(target)
         self.is_revoked = False
         self.tasks: list[str] = []
+        self.last_task_method = ""
         self.leader_error: ClientError | None = None
 
     def call(self, method: str, *parameters: Any) -> Any:
@@ -82,6 +93,9 @@ class RevocableClient(PoolClient):
             raise
         if method.startswith("Async.") or method == "task.create":
             self.tasks.append(result)
+            self.last_task_method = (
+                method.removeprefix("Async.") if method != "task.create" else "a transfer"
+            )
         elif method == "task.destroy" and parameters[0] in self.tasks:
             self.tasks.remove(parameters[0])
         return result
@@ -151,9 +165,12 @@ class Runner:
             self._clean_up(context.cleanups)
 
     def _run_check(self, check: Check, context: Context, client: RevocableClient) -> CheckResult:
-        started_at = time.monotonic()
-        ended = self._within(check.timeout_s, client, partial(_attempt, check, context, client))
-        timeout = f"it did not finish within {check.timeout_s:.0f} s, and was cancelled"
+        started_at, timeout_s = time.monotonic(), min(check.timeout_s, TIMEOUT_S_MAX)
+        client.last_task_method = ""
+        ended = self._within(timeout_s, client, partial(_attempt, check, context, client))
+        timeout = f"it did not finish within {timeout_s:.0f} s, and was cancelled"
+        if client.last_task_method:
+            timeout += f"; its last operation was {client.last_task_method}"
         outcome, reason, remedy = ended or (Outcome.FAILED, timeout, check.remedy)
         return CheckResult(
             area=check.area,
@@ -233,9 +250,10 @@ def _attempt(check: Check, context: Context, client: RevocableClient) -> tuple[O
         client.call("pool.get_all")
         if client.leader_error is not None:
             raise client.leader_error from error
-        reason = describe_error(client, error) if isinstance(error, ClientError) else str(error)
         if isinstance(error, ApiError) and error.code in REFUSALS:
-            return Outcome.SKIPPED, reason, REFUSALS[error.code]
+            reason, remedy = REFUSALS[error.code]
+            return Outcome.SKIPPED, f"{error.code}: {reason}", remedy
+        reason = describe_error(client, error) if isinstance(error, ClientError) else str(error)
         remedy = error.remedy if isinstance(error, CheckFailed) else ""
         return Outcome.FAILED, reason, remedy or check.remedy
 
