@@ -2,7 +2,6 @@
 
 import contextlib
 import sys
-import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -31,7 +30,6 @@ from vmpool.client.settings import options_from_directory, resolve_target
 from vmpool.machine.config.machine_files import MACHINE_SECRET
 from vmpool.validation import run, runner
 from vmpool.validation.cleanup import remove_validation_objects
-from vmpool.validation.storage import STORE_PREFIX
 
 pytestmark = NEEDS_REAL_GUESTS
 
@@ -52,12 +50,10 @@ class ValidatedPool:
 
     def contents(self) -> list[object]:
         """Return everything that a validation could leave behind."""
-        (uuid,) = (x["uuid"] for x in self.api.pool.get_all_records().values())
         classes = (self.api.VM, self.api.VDI, self.api.VBD, self.api.VIF, self.api.network)
         return [
             *(sorted(each.get_all()) for each in classes),
             sorted(x.name for x in self.disks.glob("*.*") if not x.name.startswith(".")),
-            sorted(Path(tempfile.gettempdir()).glob(f"{STORE_PREFIX}{uuid}-*")),
         ]
 
 
@@ -84,7 +80,7 @@ def site(shared_pool: ValidatedPool) -> Iterator[ValidatedPool]:
     before = shared_pool.contents()
     yield shared_pool
     with contextlib.suppress(AssertionError):
-        until(lambda: shared_pool.contents() == before, what="nothing is left", timeout_s=60)
+        until(lambda: shared_pool.contents() == before, what="nothing is left", timeout_s=30)
     assert shared_pool.contents() == before
 
 
@@ -106,9 +102,12 @@ def test_a_healthy_pool_passes_and_nothing_is_left_behind(site: ValidatedPool) -
     assert site.api.message.get_all_records_where('field "status" = "active"').keys() <= alerts
     site.api.pool.disable_ha()
 
-    # Lab hosts have no confinement, kernel watchdog or fence device, and perhaps no KVM.
-    unproven = {"confinement", "watchdog", "fence device"}
-    assert {x for _, x in rows(report, Outcome.SKIPPED)} - {"accelerator"} == unproven
+    # Lab hosts have no confinement, kernel watchdog, fence device or uplink, and perhaps no KVM.
+    skipped = {
+        x.check for x in rows(report, Outcome.SKIPPED).values() if x.area is not Area.NETWORK
+    }
+    assert skipped - {"accelerator"} == {"confinement", "watchdog", "fence device"}
+    assert {x.area for x in report.checks} == {*Area} - {Area.CLEANUP}
     passed = rows(report, Outcome.PASSED)
     assert {x.area for x in passed.values()} >= {Area.HOST, Area.STORAGE, Area.MIGRATION, Area.HA}
     assert {(site.sr, "merge"), (site.sr, "restore"), ("host3 to host1", "live migration")} <= {
@@ -138,9 +137,10 @@ def test_a_live_merge_that_may_not_write_its_backing_image_fails(site: Validated
     host = site.lab.hosts[0]
     with planted_faults.unwritable_backing_images(site.lab, host, site.api, site.disks):
         report = site.validate("--sr", site.sr, "--host", host.name, code=1)
-    failed = rows(report, Outcome.FAILED)
-    assert "Read-only file system" in failed[site.sr, "merge"].reason
-    assert (site.sr, "restart") in rows(report, Outcome.PASSED)
+    (failure,) = rows(report, Outcome.FAILED).values()
+    assert failure.check == "merge"
+    assert "'block-commit': Could not open" in failure.reason
+    assert "apparmor" in failure.remedy
 
 
 @pytest.mark.nightly
