@@ -349,6 +349,8 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         ended: How a stopped domain ended, if the host knows.
         disk_error: The disks that caused the domain to pause, and the reason. With `ended` FENCED,
             it is set if the domain was killed because its disk locks were revoked.
+        is_asleep: The guest has suspended itself to RAM (ACPI S3). It can wake at any time, so its
+            `state` is RUNNING.
     """
 
     vm_uuid: str
@@ -366,6 +368,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     addresses: dict[str, str] = field(default_factory=dict)
     ended: DomainChange | None = None
     disk_error: str = ""
+    is_asleep: bool = False
 
 
 class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -448,6 +451,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
             if it has been silent for minutes. Guests in between are omitted.
         iscsi_iqn: The machine's iSCSI initiator name, or "".
         lun_paths: The paths of each connected LUN, by the UUID of its SR.
+        virtualization, kernel_watchdog: See `shared.hardware.host_facts`.
     """
 
     hostname: str
@@ -478,6 +482,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     guest_agents: dict[str, bool] = field(default_factory=dict)
     iscsi_iqn: str = ""
     lun_paths: dict[str, tuple[LunPath, ...]] = field(default_factory=dict)
+    virtualization: dict[str, str] = field(default_factory=dict)
+    kernel_watchdog: dict[str, str] = field(default_factory=dict)
 
 
 ReportBody = (

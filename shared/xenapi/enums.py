@@ -194,6 +194,16 @@ class JobPurpose(StrEnum):
     VALIDATION = "validation"
 
 
+class FenceStatus(StrEnum):
+    """The result of `host.get_fence_status`."""
+
+    ON = "on"
+    OFF = "off"
+    FAILED = "failed"
+    MISWIRED = "miswired"
+    NONE = "none"
+
+
 class SnapshotPurpose(StrEnum):
     """The kind of job that uses a working snapshot (vmpool extension)."""
 
@@ -218,12 +228,14 @@ class ImportMode(StrEnum):
 
     IMPORT never keeps it, and PRESERVE always does. RESTORE keeps it if the original was in this
     pool and no longer exists. CHECK is for a temporary VM that only boots as a test.
+    VALIDATION is for a temporary VM of a validation, which gets a new identity.
     """
 
     IMPORT = "import"
     RESTORE = "restore"
     PRESERVE = "preserve"
     CHECK = "check"
+    VALIDATION = "validation"
 
 
 class AlertStatus(StrEnum):

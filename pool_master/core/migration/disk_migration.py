@@ -30,6 +30,7 @@ from pool_master.core.rules.hardware.vtpms import (
     vtpm_sr_of,
 )
 from pool_master.core.rules.lookup import host_of, sr_of, vdi_of, vm_of
+from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.replica_queries import MatchingBases, matching_bases
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
@@ -353,7 +354,8 @@ def _check_common_host(pool: Pool, vdis: list[tuple[Vdi, SrRef]]) -> None:
 
 def _destination_disk(context: Context, vdi: Vdi, sr: SrRef, number: int) -> NewDisk:
     disk = copied_disk(context, vdi, sr, number)
-    return with_changes(disk, config=with_changes(disk.config, read_only=vdi.config.read_only))
+    config = with_changes(disk.config, read_only=vdi.config.read_only)
+    return with_changes(disk, config=config, job=inherited_job(vdi.job))
 
 
 # --- Live migration
@@ -424,6 +426,7 @@ def _record_incomplete_disk(pool: Pool, disk: NewDisk, vm: Vm, parent: VdiRef) -
         format=new_disk_format(pool, disk),
         parent=parent,
         image_of=vm.ref,
+        job=disk.job,
         is_incomplete=True,
     )
 

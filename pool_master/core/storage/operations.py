@@ -11,11 +11,13 @@ from typing import Any
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.managed_state import is_validation
 from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from shared.backup.managed_state import OwningJob
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import StorageObservation
 from shared.xenapi.errors import HostOffline
@@ -63,11 +65,25 @@ def begin_storage(
     )
 
 
-def choose_storage_host(pool: Pool, sr: SrRef, context: Context) -> HostRef:
+def choose_storage_host(
+    pool: Pool, sr: SrRef, context: Context, *, first: HostRef = NULL_HOST
+) -> HostRef:
     """Return a live host that can access the SR. The caller has checked that one exists."""
-    host = host_for_srs(pool, [sr], context)
+    host = host_for_srs(pool, [sr], context, first=first)
     assert host is not None
     return host
+
+
+def validated_host(pool: Pool, job: OwningJob | None) -> HostRef:
+    """Return the host that should execute the storage operations on a job's disk, or NULL_HOST.
+
+    A validation names the host under test as the job's ID. With a random host, a fault of one host
+    would fail the checks of the others at random, and could go unnoticed in its own checks.
+    """
+    if job is None or not is_validation(job):
+        return NULL_HOST
+    responsive = (x for x in pool.hosts.values() if not x.is_unresponsive)
+    return next((host.ref for host in responsive if host.uuid == job.id), NULL_HOST)
 
 
 def host_for_srs(

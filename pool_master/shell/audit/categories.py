@@ -60,13 +60,14 @@ _TYPES_BY_CATEGORY: Final = {
         EvacuationForced
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
+        VmFellAsleep VmWokeUp
         VmRestartScheduled VmRestartMemoryReserved VmRestartAttempted VmRestartWaitLimited VmRestartPostponed
         VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
         BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
         FailoverForecastCompleted FailoverForecastFailed HostLoadChanged AlertsResolved
-        FenceDeviceRemoved
+        FenceDeviceRemoved ValidationAttempted ValidationCleanupScheduled
     """,
 }
 _TYPES_BY_OUTCOME: Final = {
@@ -79,7 +80,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted
         EvacuationAccepted EjectionAccepted SnapshotRunAccepted CancelRequested ActionRequested
-        TaskCreated
+        TaskCreated ValidationAccepted
     """,
 }
 # The API methods that give their caller a copy of a guest's data.

@@ -220,6 +220,7 @@ ADVICE: Final[dict[str, str]] = {
     "TASK_CANCELLED": "the task was cancelled.",
     "UNKNOWN_BOOTLOADER": "no host has the boot loader {2}: Xen hosts support pygrub.",
     "UUID_INVALID": "there is no {1} with the UUID {2}: see `vmpool {1:list}`.",
+    "VALIDATION_ABORTED": "the validation has no result: {1}.",
     "VALUE_NOT_SUPPORTED": "{1} cannot be {2}: {3}.",
     "FEATURE_RESTRICTED": (
         "no host of the pool supports this feature ({1}). For TPMs, install swtpm and swtpm-tools."
@@ -285,6 +286,9 @@ ADVICE: Final[dict[str, str]] = {
     "DEVICE_ALREADY_DETACHED": "{1} is not attached to the guest.",
     "DEVICE_DETACH_TIMEOUT": (
         "the guest has not released {2}; it will be detached when the VM stops."
+    ),
+    "VM_PCI_BUS_FULL": (
+        "{1} has no free hot-plug slot; the device will be attached at the VM's next start."
     ),
     "DEVICE_ALREADY_EXISTS": "the VM already has a device {1}.",
     "INVALID_CIDR_ADDRESS_SPECIFIED": (
