@@ -39,14 +39,16 @@ def test_a_validation_that_is_killed_at_ten_random_moments_leaves_nothing(stage:
         until(partial(has_reached, stage.api, task, progress), what="progress", timeout_s=600)
         time.sleep(chance.uniform(0.0, JITTER_S))
         step = stage.api.task.get_name_description(task)
-        sys.stderr.write(f"VMPOOL_SEED={seed}: {fault} at {progress:.2f}, during {step}\n")
+        sys.stderr.write(f"{time.strftime('%X')} VMPOOL_SEED={seed}: {fault} during {step}\n")
         scratch = interrupt(stage, fault)
         # The next attempt would repeat all checks. It cleans up in the same way if it is cancelled.
         stage.api.task.cancel(task)
         until(lambda: not stage.api.task.get_jobs(), what="the job has ended", timeout_s=600)
         assert stage.api.pool.get_validation_objects() == {}
         with suppress(AssertionError):  # The next assertion shows the difference.
-            until(lambda: observe(stage, bystander.vm) == before, what="nothing is left")
+            until(
+                lambda: observe(stage, bystander.vm) == before, what="nothing is left", timeout_s=60
+            )
         assert observe(stage, bystander.vm) == before
         until(lambda: not worker_pids(stage.pool), what="the worker has exited")
         for directory in scratch:
@@ -82,7 +84,7 @@ def observe(stage: LabPool, vm: str) -> dict[str, object]:
         **inventory(stage.api),
         "alerts": {(x["name"], x["obj_uuid"]) for x in alerts.values() if x["cls"] == "VM"},
         "domains": {name for host in stage.lab.hosts for name in domain_names(host)},
-        "files": {path for path in stage.lab.shared.rglob("*") if path.is_file()},
+        "files": {*stage.disks.rglob("*"), *(stage.lab.shared / "storage").rglob("*")},
         "other VM": stage.api.VM.get_record(vm),
     }
 
