@@ -1,1 +1,1 @@
-import"./chunk-MRUE4TTN.js";
+import"./chunk-LVYOWPD7.js";

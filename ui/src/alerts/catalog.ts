@@ -65,6 +65,7 @@ export const VM_CRASHED = "VM_CRASHED";
 export const VM_WATCHDOG_RESET = "VM_WATCHDOG_RESET";
 export const VM_GUEST_AGENT_RECOVERED = "VM_GUEST_AGENT_RECOVERED";
 export const VM_GUEST_AGENT_UNRESPONSIVE = "VM_GUEST_AGENT_UNRESPONSIVE";
+export const VM_ASLEEP = "VM_ASLEEP";
 export const VM_DISK_ERROR = "VM_DISK_ERROR";
 export const VM_STORAGE_RECOVERED = "VM_STORAGE_RECOVERED";
 export const VM_STORAGE_STALLED = "VM_STORAGE_STALLED";
@@ -147,6 +148,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   VM_CRASHED: "vm-output",
   VM_WATCHDOG_RESET: "vm-output",
   VM_GUEST_AGENT_UNRESPONSIVE: "vm-console",
+  VM_ASLEEP: "vm-console",
   VM_DISK_ERROR: "vm-devices",
   VM_STORAGE_STALLED: "vm-devices",
   VM_FAILED_OVER: "vm-snapshots",

@@ -1,1 +1,0 @@
-import{I as o,aa as t}from"./chunk-MRUE4TTN.js";var m=10;function e({vms:r}){return r.length>0?o("p",{children:o("strong",{children:t(r,m)})}):null}export{e as a};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-QQJ2IYEI.js";import"./chunk-M5JVGTGU.js";import"./chunk-RTBUER5K.js";import"./chunk-WHIOVXUF.js";import"./chunk-QDHB3A6M.js";import"./chunk-MRUE4TTN.js";export{o as CreateVm,m as images,r as isos};

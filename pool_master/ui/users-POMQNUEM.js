@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-K6TXKMYT.js";import"./chunk-NSQWOET6.js";import"./chunk-FZWMRKOQ.js";import"./chunk-7ZLJHAMF.js";import"./chunk-EGF74T5J.js";import"./chunk-MRUE4TTN.js";export{o as UsersView,r as issueToken};
