@@ -39,8 +39,8 @@ _ACCELERATOR_CAUSES: Final = {
 }
 _ACCELERATOR_REMEDIES: Final = {
     AcceleratorReason.CONFIGURED: "remove `accelerator` from agent.toml, and restart vmpool-agent",
-    AcceleratorReason.UNVERIFIED: "the agent repeats the probe; if no guest boots on this host, "
-    'set accelerator = "tcg" in agent.toml',
+    AcceleratorReason.UNVERIFIED: "wait for the agent's next probe, or, if no guest boots on this "
+    'host, set accelerator = "tcg" in agent.toml',
     AcceleratorReason.NO_CPU_SUPPORT: "enable virtualization in the machine's firmware, or nested "
     "virtualization if the machine is a VM",
     AcceleratorReason.NO_DEVICE: "enable virtualization in the machine's firmware, run `modprobe "

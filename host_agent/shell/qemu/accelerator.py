@@ -6,10 +6,10 @@ The time that a guest takes to boot does not identify them, because a loaded ser
 Mechanism: emulation is selected only on evidence that does not depend on time (ADR 108):
 
 - KVM has no hardware support. Software implementations, such as PVM, interpret a guest's firmware.
-- A probe guest fails under KVM, but boots under emulation. It is a boot sector that makes QEMU exit
+- A probe guest fails under KVM, but not under emulation. It is a boot sector that makes QEMU exit
   with an unusual status through its debug exit device.
 
-A probe that does not finish selects KVM, and is repeated.
+A probe of KVM that does not finish selects KVM, and is repeated.
 """
 
 import os
@@ -99,7 +99,7 @@ def select_accelerator(
     if result.has_booted:
         return Virtualization(accelerator=KVM, reason=AcceleratorReason.VERIFIED)
     # If both fail, the cause is not KVM: QEMU is being upgraded, for example.
-    if result.has_failed and probe(TCG, timeout_s).has_booted:
+    if result.has_failed and not probe(TCG, timeout_s).has_failed:
         reason = AcceleratorReason.PROBE_FAILED
         return Virtualization(accelerator=TCG, reason=reason, detail=result.error)
     return Virtualization(accelerator=KVM, reason=AcceleratorReason.UNVERIFIED, detail=result.error)

@@ -59,6 +59,14 @@ def test_a_slow_server_uses_kvm(root: Path) -> None:
     assert select_accelerator(0.05, root=root) == unverified
 
 
+def test_a_slow_server_whose_kvm_fails_does_not_use_kvm(root: Path) -> None:
+    def probe(name: str, _timeout_s: float) -> accelerator.ProbeResult:
+        return accelerator.ProbeResult(has_failed=name == KVM)
+
+    selected = select_accelerator(PROBE_TIMEOUT_S, root=root, probe=probe)
+    assert (selected.accelerator, selected.reason) == (TCG, Reason.PROBE_FAILED)
+
+
 def test_a_server_with_a_full_disk_uses_kvm(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(root / "missing"))
     assert select_accelerator(PROBE_TIMEOUT_S, root=root).accelerator == KVM
