@@ -27,6 +27,8 @@ from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.process.programs import run_for_error, run_program
 
 SEARCH_INTERVAL_S: Final = 60.0
+# A host without a device tries the refused ones again after this time.
+RETRY_DELAY_S: Final = 600.0
 COMMAND_TIMEOUT_S: Final = 30.0
 UNIT: Final = "vmpool-agent.service"
 # linux/proc_ns.h: the fixed inode numbers of the initial namespaces.
@@ -71,6 +73,7 @@ class Candidate:
     path: str
     driver: str
     is_softdog: bool = False
+    can_reset: bool = True
     objection: str = ""
 
     @property
@@ -94,10 +97,10 @@ def _describe(directory: Path, sysfs: Path) -> Candidate:
     is_softdog = identity == _SOFTDOG_IDENTITY or (
         not identity and (sysfs / "module/softdog").exists() and not (directory / "device").exists()
     )
-    objection = ""
     if identity in _ALARM_ONLY_IDENTITIES:
-        objection = _NO_RESET
-    elif nowayout == "1":
+        return Candidate(path=path, driver=identity, can_reset=False, objection=_NO_RESET)
+    objection = ""
+    if nowayout == "1":
         objection = _NOWAYOUT
     elif not nowayout and not is_softdog:
         objection = "the kernel does not say whether it can be disarmed"
@@ -115,12 +118,12 @@ def _legacy_device(sysfs: Path) -> Iterator[Candidate]:
     if not parameters.exists():
         yield Candidate(path=LEGACY_DEVICE, driver="", objection="its driver is unknown")
         return
-    objection = ""
-    if _read(parameters / "nowayout") != "N":
-        objection = _NOWAYOUT
-    elif _read(parameters / "action") == "none":
-        objection = _NO_RESET
-    yield Candidate(path=LEGACY_DEVICE, driver="ipmi_watchdog", objection=objection)
+    device = Candidate(path=LEGACY_DEVICE, driver="ipmi_watchdog")
+    if _read(parameters / "action") == "none":
+        device = replace(device, can_reset=False, objection=_NO_RESET)
+    elif _read(parameters / "nowayout") != "N":
+        device = replace(device, objection=_NOWAYOUT)
+    yield device
 
 
 def _read(file: Path) -> str:
@@ -133,7 +136,10 @@ def describe_configured(path: str) -> KernelWatchdog:
     """Return the kernel watchdog of a host whose configuration names the device `path`."""
     names = _names_of(os.path.realpath(path))
     found = (each for each in list_devices() if each.path in names)
-    return replace(next(found, Candidate(path=path, driver="")).when_armed, device=path)
+    device = next(found, Candidate(path=path, driver=""))
+    if not device.can_reset:
+        return KernelWatchdog(state=WatchdogState.UNAVAILABLE, detail=f"{path}: {_NO_RESET}")
+    return replace(device.when_armed, device=path)
 
 
 def _names_of(path: str) -> tuple[str, ...]:
@@ -206,7 +212,7 @@ def _choose(
         objection = device.objection or refused.get(device.path)
         if device.path in reserved:
             objection = "systemd uses it"
-            state = state if device.objection == _NO_RESET else WatchdogState.SYSTEMD
+            state = WatchdogState.SYSTEMD if device.can_reset else state
         if not objection:
             return replace(device.when_armed, detail="; ".join(skipped))
         skipped.append(f"{device.path}: {objection}")
@@ -226,7 +232,7 @@ class DeviceSelector:
         self.choice: KernelWatchdog | None = None
         self.error = ""
         self._refused: dict[str, str] = {}
-        self._search_at = -math.inf
+        self._search_at = self._retry_at = -math.inf
         self._thread: threading.Thread | None = None
         self._result: KernelWatchdog | OSError | None = None
 
@@ -239,6 +245,9 @@ class DeviceSelector:
             self.error = str(result)
         elif result is not None and result.device not in self._refused:
             self.choice, self.error = result, ""
+        has_no_device = self.choice is not None and not self.choice.is_armed
+        if has_no_device and time.monotonic() >= self._retry_at:
+            self._refused = {}
         if time.monotonic() >= self._search_at:
             self._thread = threading.Thread(
                 target=self._run, args=(dict(self._refused),), name="watchdog-search", daemon=True
@@ -250,7 +259,7 @@ class DeviceSelector:
     def refuse(self, device: str, reason: str) -> None:
         """Exclude a device that the watchdog process cannot use, and search again."""
         if device not in self._refused:
-            self._refused[device] = reason
+            self._refused[device], self._retry_at = reason, time.monotonic() + RETRY_DELAY_S
             self.choice, self._search_at = None, -math.inf
 
     def reset(self) -> None:

@@ -2,8 +2,10 @@
 
 import os
 import signal
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final
 
 import pytest
@@ -15,12 +17,14 @@ from host_agent.shell.lease.kernel_watchdog import (
     UNIT,
     DeviceSearch,
     DeviceSelector,
+    describe_configured,
     list_devices,
     owns_machine,
     query_systemd_device,
 )
 from host_agent.shell.lease.watchdog_guests import GuestTracker
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
+from tests.support.pool import until
 
 INSTALLED: Final = AgentConfig(pool="p", nats_urls=("nats://n",))
 
@@ -50,13 +54,15 @@ class Kernel:
         write(self.sysfs, {"class/misc/watchdog/dev": "10:130"})
         self.count = 1
 
-    def search(self, systemd_device: str = "") -> KernelWatchdog:
+    def search(
+        self, systemd_device: str = "", refused: Mapping[str, str] | None = None
+    ) -> KernelWatchdog:
         return DeviceSearch(
             list_devices=lambda: list_devices(self.sysfs),
             query_systemd_device=lambda: systemd_device,
             wait_for_drivers=lambda: self.register(self.late_driver) if self.late_driver else None,
             load_softdog=self._load_softdog,
-        ).run({})
+        ).run(refused or {})
 
     def _load_softdog(self) -> str:
         if not self.has_softdog:
@@ -131,6 +137,33 @@ def test_a_kernel_without_any_watchdog_is_reported_with_the_error(tmp_path: Path
     found = Kernel(tmp_path, has_softdog=False).search()
     assert (found.state, found.detail) == (WatchdogState.UNAVAILABLE, "Module softdog not found")
     assert KernelWatchdog.from_map(found.to_map()) == found
+
+
+def test_a_host_without_a_device_retries_one_that_was_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kernel, now = Kernel(tmp_path), 1_000.0
+    monkeypatch.setattr(kernel_watchdog, "time", SimpleNamespace(monotonic=lambda: now))
+    selector = DeviceSelector(lambda refused: kernel.search(refused=refused))
+
+    def selects(state: WatchdogState) -> bool:
+        selector.poll()
+        return selector.choice is not None and selector.choice.state is state
+
+    until(lambda: selects(WatchdogState.SOFTDOG), what="softdog is selected")
+    selector.refuse("/dev/watchdog0", "it is busy or does not respond")
+    until(lambda: selects(WatchdogState.UNAVAILABLE), what="no device is left")
+    now += 3_600.0
+    until(lambda: selects(WatchdogState.SOFTDOG), what="softdog is selected again")
+
+
+@pytest.mark.parametrize(("identity", "is_armed"), [("iTCO_wdt", True), ("iamt_wdt", False)])
+def test_a_configured_device_counts_only_if_it_resets_the_machine(
+    identity: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_armed: bool
+) -> None:
+    Kernel(tmp_path).register(identity, nowayout="1")
+    monkeypatch.setattr(kernel_watchdog, "list_devices", lambda: list_devices(tmp_path))
+    assert describe_configured("/dev/watchdog").is_armed is is_armed
 
 
 @pytest.mark.parametrize(
