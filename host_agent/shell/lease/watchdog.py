@@ -104,9 +104,16 @@ class Order:
         self.fields = fields
         self.deadline: float = math.inf if deadline is None else deadline + suspended_s
         self.overdue_at: float = self.deadline + fields.get("last_s", 0.0)
-        self.kill_at: float = (
-            self.deadline if kill_at is None else max(self.deadline, kill_at + suspended_s)
-        )
+        self._freezes_until: float = -math.inf if kill_at is None else kill_at + suspended_s
+
+    @property
+    def kill_at(self) -> float:
+        """The time from which the guests are killed instead of frozen."""
+        return max(self.deadline, self._freezes_until)
+
+    def act_for_agent(self) -> None:
+        """Move the deadline `last_s` earlier, to the time at which the agent would self-fence."""
+        self.deadline = self.overdue_at - 2 * self.fields.get("last_s", 0.0)
 
 
 NO_ORDER = Order({"deadline": None})
@@ -224,6 +231,9 @@ class Watchdog:
             if self.is_standing_down:
                 self.order = NO_ORDER
                 break
+            # Hardware may expire early, so the guests should stop well before it does.
+            if not self.agent.is_connected and self.feeder.device is not None:
+                self.order.act_for_agent()
             # A command of an earlier order could stop a guest that the agent has thawed.
             is_command_running = not self.command_worker.is_idle()
             self.fence(now)

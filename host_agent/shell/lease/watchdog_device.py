@@ -15,8 +15,11 @@ from array import array
 from collections.abc import Callable
 from typing import Protocol
 
-# linux/watchdog.h: _IOWR('W', 6, int)
+# linux/watchdog.h: _IOWR('W', 6, int) and _IOWR('W', 8, int)
 WDIOC_SETTIMEOUT = 0xC0045706
+WDIOC_SETPRETIMEOUT = 0xC0045708
+# The last feeding may come this much earlier than necessary, because the time is polled.
+EARLY_RESET_S_MAX = 0.2
 # A shortened timeout of the device leaves this much time to feed it again.
 DEVICE_SLACK_S = 1.0
 # After a takeover, the new process needs this long to stop the guests and to feed the device.
@@ -41,6 +44,9 @@ class KernelDevice:
 
     def __init__(self, path: str) -> None:
         self.descriptor = os.open(path, os.O_WRONLY)
+        # A pretimeout can make the kernel panic before the timeout: by default 9 s with hpwdt.
+        with contextlib.suppress(OSError):  # Most drivers have none.
+            fcntl.ioctl(self.descriptor, WDIOC_SETPRETIMEOUT, array("i", [0]))
 
     def set_timeout(self, timeout_s: int) -> int:
         """Request a timeout from the driver, and return the timeout that it has set."""
@@ -144,7 +150,7 @@ class DeviceFeeder:
         and long enough for the initial timeout. This happens when peers give short or late
         promises.
         """
-        has_moved = time.monotonic() + left_s > self.resets_at + 2 * DEVICE_SLACK_S
+        has_moved = time.monotonic() + left_s > self.resets_at + EARLY_RESET_S_MAX
         return has_moved and self.first_timeout_s + DEVICE_SLACK_S <= left_s < self.timeout_s
 
     def change_timeout(self, device: Device, timeout_s: int) -> None:

@@ -520,6 +520,24 @@ async def test_an_unbound_guest_does_not_keep_the_watchdog_at_shutdown(tmp_path:
         assert is_alive(host.guest)
 
 
+async def test_without_an_agent_the_guests_are_killed_well_before_the_device_expires(
+    tmp_path: Path,
+) -> None:
+    """Hardware may expire early, and a reset would also stop the guests that are not bound."""
+    async with a_host(tmp_path) as host:
+        agent, _ = await host.running_agent()
+        # The agent itself would have to stop the guests now.
+        await agent.set_deadline(time.monotonic() + 2 * WAIT_S, FencingOptions(last_s=2 * WAIT_S))
+        await eventually(agent.is_up_to_date)
+        await anyio.sleep(SETTLE_S)
+        assert is_alive(host.guest)
+
+        await agent.close()
+
+        await host.wait_until_killed()
+        await host.wait_until_fed()
+
+
 # --- the selection of a device ------------------------------------------------------------------
 
 HA_ON = FencingOptions(unbound=UnboundGuests(version=(1, 1)))

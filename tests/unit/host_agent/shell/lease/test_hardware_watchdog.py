@@ -1,15 +1,18 @@
 """The hardware watchdog, with a fake device, resets the machine before the deadline."""
 
 import errno
+import fcntl
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import pytest
 
 from host_agent.core.control.lease import LeaseGuard
-from host_agent.shell.lease.watchdog_device import DeviceFeeder
+from host_agent.shell.lease.watchdog_device import DeviceFeeder, KernelDevice
 from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.messages import LeaseGranted
 
@@ -175,8 +178,42 @@ def test_it_does_not_reset_a_machine_whose_peers_give_short_promises(
     device, now = FakeDevice(), 1_000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
     watchdog = armed(device)
-    assert is_fed(watchdog, device, left_s=69.0, timeout_s=69)
+    assert is_fed(watchdog, device, left_s=69.0 - LAST_S, timeout_s=69)
     now += 60.0
-    assert not is_fed(watchdog, device, left_s=9.0, timeout_s=69)
+    assert not is_fed(watchdog, device, left_s=9.0 - LAST_S, timeout_s=69)
     assert is_fed(watchdog, device, left_s=55.0, timeout_s=69)
     assert device.timeout_s <= 55.0 + LAST_S
+
+
+@pytest.mark.parametrize("moved_s", [0.5, 1.0, 1.9])
+def test_the_reset_follows_a_deadline_that_has_moved_only_a_little(
+    moved_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reset would otherwise come before the watchdog process has stopped the guests."""
+    device, now = FakeDevice(), 1_000.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    watchdog, deadline = armed(device), now + 68.0
+    assert is_fed(watchdog, device, left_s=deadline - now, timeout_s=69)
+    now, deadline = now + 30.0, deadline + moved_s
+    while now < deadline:
+        is_fed(watchdog, device, left_s=deadline - now, timeout_s=69)
+        now += 0.1
+    assert deadline + LAST_S - 0.2 <= watchdog.resets_at <= deadline + LAST_S
+
+
+def test_a_pretimeout_does_not_stop_the_machine_before_the_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By default, hpwdt makes the kernel panic 9 s before the timeout."""
+    set_timeout, set_pretimeout = 0xC0045706, 0xC0045708
+    driver = {set_timeout: 30, set_pretimeout: 9}
+
+    def ioctl(_descriptor: int, request: int, value: Sequence[int], *_flags: object) -> None:
+        driver[request] = value[0]
+
+    monkeypatch.setattr(fcntl, "ioctl", ioctl)
+    (tmp_path / "device").touch()
+    watchdog = feeder()
+    assert watchdog.arm(KernelDevice(str(tmp_path / "device")), 10) == ""
+    watchdog.release()
+    assert driver == {set_timeout: 10, set_pretimeout: 0}
