@@ -62,6 +62,7 @@ def until(
     *,
     what: str,
     timeout_s: float = WAIT_TIMEOUT_S,
+    interval_min_s: float = POLL_INTERVAL_MIN_S,
     interval_max_s: float = POLL_INTERVAL_MAX_S,
 ) -> T:
     """Poll `condition` until it returns a true value, and return that value.
@@ -78,7 +79,7 @@ def until(
     while not (found := condition()):
         waited_s = time.monotonic() - started_at
         assert waited_s < timeout_s, f"timed out after {timeout_s:.0f} s waiting until {what}"
-        time.sleep(min(interval_max_s, max(POLL_INTERVAL_MIN_S, waited_s / 20)))
+        time.sleep(max(interval_min_s, min(interval_max_s, waited_s / 20)))
     return found
 
 

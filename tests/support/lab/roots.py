@@ -98,13 +98,15 @@ def chosen_release() -> str:
     return next(line.split("=")[1] for line in lines if line.startswith("VERSION_CODENAME="))
 
 
-def package_layer(release: str, packages: Sequence[str]) -> Path:
+def package_layer(release: str, packages: Sequence[str], *, over: Sequence[Path] = ()) -> Path:
     """Return the overlay layer that adds these packages to a release's bare root.
 
-    The layer is built on first use and then cached, so it must not be modified.
+    The layer is built on first use and then cached, so it must not be modified. `over` are the
+    layers between the new one and the bare root, uppermost first.
     """
     bare = minimal_root(release)
-    choice = hashlib.sha256(" ".join(packages).encode()).hexdigest()[:12]
+    recipe = " ".join([*packages, *(layer.name for layer in over)])
+    choice = hashlib.sha256(recipe.encode()).hexdigest()[:12]
     cached = bare.with_name(f"{release}-{choice}")
     if cached.exists():
         return cached
@@ -112,7 +114,7 @@ def package_layer(release: str, packages: Sequence[str]) -> Path:
     for directory in (draft, work, root):
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
-    mount_overlay(root, [bare], draft, work)
+    mount_overlay(root, [*over, bare], draft, work)
     _mount_system(root)
     try:
         run("chroot", str(root), "apt-get", "update", "--quiet")
