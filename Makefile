@@ -1,5 +1,5 @@
 # Start with `make run` or `make test`. Each target first sets up .venv, which is quick if it is up to date.
-.PHONY: run quick test test-system check bench faults mutants nightly audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
+.PHONY: run quick test test-system test-servers check bench faults mutants nightly audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -23,6 +23,14 @@ test:
 test-system:
 	@deploy/setup.sh --for-tests
 	@deploy/run-tests.sh system
+
+# Tests on virtual servers with KVM and AppArmor, for each of RELEASES. Requires root, and an idle machine.
+SERVER_TESTS ?= tests/servers
+test-servers:
+	@deploy/setup.sh --for-servers
+	@failed=0; for release in $(RELEASES); do \
+		VMPOOL_SERVERS_RELEASE=$$release $(PYTHON) -m pytest --verbose --durations=0 $(SERVER_TESTS) || failed=1; \
+	done; exit $$failed
 
 # Only the static checks.
 check: setup

@@ -36,6 +36,7 @@ select_other_tests() {
     # The paths must not overlap, or pytest would reorder them.
     for path in tests/*/*/__init__.py tests/*/test_*.py tests/test_*.py; do
         path=${path%/__init__.py}
+        [[ $path != tests/servers/* ]] || continue # only `make test-servers` runs them
         [[ " ${FIRST[*]} " == *" $path "* || " ${FIRST[*]} " == *" ${path%/*} "* ]] || paths+=("$path")
     done
     # --ignore applies only within the directories that are named.

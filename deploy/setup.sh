@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Creates .venv with vmpool in it, and installs the required system packages. Most make targets
-# call this script. `make test` passes --for-tests, and `make nightly` passes --for-nightly.
-# `make run` and `make package` pass --to-run, which omits the development tools.
+# call this script. `make test` passes --for-tests, `make nightly` --for-nightly, and
+# `make test-servers` --for-servers. `make run` and `make package` pass --to-run, which omits the
+# development tools.
 #
 # Every Python package is installed from the lock files in requirements/, with its hash checked.
 #
@@ -79,6 +80,13 @@ readonly TEST_PACKAGES=(
 readonly NIGHTLY_PACKAGES=(
     "golang-go command -v go"
     "golang-golang-x-mod-dev test -d /usr/share/gocode/src/golang.org/x/mod/sumdb"
+)
+# `make test-servers` uses these packages instead of TEST_PACKAGES.
+readonly SERVER_PACKAGES=(
+    "debootstrap command -v debootstrap"
+    "util-linux-extra command -v pivot_root"
+    "e2fsprogs command -v mkfs.ext4"
+    "openssh-client command -v ssh"
 )
 # A test sends the audit log to rsyslog. Installing it would start a service and replace other syslog
 # daemons, so it is only unpacked, with its libraries.
@@ -261,9 +269,10 @@ apt_install() {
 }
 
 install_for_tests() {
-    [[ $OPTION == --for-tests || $OPTION == --for-nightly ]] || return 0
+    [[ $OPTION == --for-* ]] || return 0
     local known needs=("${TEST_PACKAGES[@]}")
     [[ $OPTION != --for-nightly ]] || needs+=("${NIGHTLY_PACKAGES[@]}")
+    [[ $OPTION != --for-servers ]] || needs=("${SERVER_PACKAGES[@]}")
     # shellcheck disable=SC2046 # split the list into packages
     known=$(filter_known_to_apt $(filter_missing "${needs[@]}"))
     if [[ -n $known ]] && can_be_root; then

@@ -38,6 +38,9 @@ SHARED_POOL_DIRECTORIES: Final = ("tests/e2e", "tests/e2e/cluster", "tests/e2e/s
 # These files form a group with a pool of its own. Otherwise their directory's worker finishes last.
 WEB_UI_TESTS: Final = "tests/e2e/test_web_ui"
 
+# pytest collects the tests on virtual servers only if they are named, as by `make test-servers`.
+collect_ignore = ["servers"]
+
 # Log exceptions without the local variables of each frame, which take a second to render.
 structlog.configure(
     processors=[

@@ -1,0 +1,69 @@
+"""The pool of virtual servers, and the evidence that a failed test prints."""
+
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from typing import Final
+
+import pytest
+
+from deploy.lab.preflight import LabFailed, lab_unavailable_reason
+from tests.support.pool import tail_of
+from tests.support.servers.pool import ServerPool, chosen_release
+from tests.support.servers.server import Server
+
+# The first test also builds and boots the servers.
+TEST_TIMEOUT_S: Final = 7_200
+# The end of each server's journal at the start of a test.
+CURSORS: Final = pytest.StashKey[dict[Server, str]]()
+POOL: Final = pytest.StashKey[ServerPool]()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    item.add_marker(pytest.mark.timeout(TEST_TIMEOUT_S))
+
+
+@pytest.fixture(scope="session")
+def session_pool() -> Iterator[ServerPool]:
+    """The pool. It keeps running after the tests if it was running before them."""
+    if reason := lab_unavailable_reason():
+        pytest.exit(reason, returncode=1)
+    pool = ServerPool(chosen_release())
+    was_running = bool(pool.native.pid)
+    try:
+        pool.up()
+        yield pool
+    finally:
+        if not was_running:
+            pool.down()
+
+
+@pytest.fixture
+def pool(session_pool: ServerPool, request: pytest.FixtureRequest) -> ServerPool:
+    """The running pool, for a test that cleans up after itself."""
+    if not session_pool.native.pid:
+        session_pool.up()
+    request.node.stash[POOL] = session_pool
+    request.node.stash[CURSORS] = {each: each.journal_cursor() for each in session_pool.servers}
+    return session_pool
+
+
+@pytest.fixture
+def disposable_pool(pool: ServerPool) -> Iterator[ServerPool]:
+    """The running pool, for a test that may damage it. The next test starts from the checkpoint."""
+    yield pool
+    pool.down()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the logs of all machines to the report of a failed test."""
+    report = yield
+    if report.failed and report.when != "teardown" and CURSORS in item.stash:
+        log = item.stash[POOL].native.changes / "var/log/vmpool/vmpool-master.log"
+        report.sections.append(("master", tail_of(log)))
+        with suppress(LabFailed):
+            for server, cursor in item.stash[CURSORS].items():
+                report.sections.append((server.name, server.evidence(cursor)))
+    return report
