@@ -94,17 +94,12 @@ class AgentConfig:
     )
     storage_shared: bool = setting(
         False,
-        "whether all hosts share storage_directory, iso_directory and vtpm_directory under the same paths",
+        "whether all hosts share storage_directory and iso_directory under the same paths",
     )
     storage_share: str = setting(
         "",
         "NFS share that holds these directories, as SERVER:/PATH, which this host mounts below "
         "/run/vmpool/srs; empty: none",
-    )
-    vtpm_directory: str = setting(
-        "",
-        "directory for copies of VTPM state, so that a VM can start on any host; empty: vtpm in "
-        "storage_directory",
     )
     postinstall_directory: str = setting(
         "",
@@ -181,8 +176,9 @@ class AgentConfig:
     )
     watchdog_device: str = setting(
         "auto",
-        "hardware watchdog that resets the machine if its guests cannot otherwise be stopped in "
-        "time; empty: none; auto: /dev/watchdog, if it is usable and the hypervisor is QEMU. It "
+        "kernel watchdog that resets the machine if its guests cannot otherwise be stopped in "
+        "time; empty: none; auto: the hardware's, or else softdog, while HA is on and only on a "
+        "machine where systemd runs the agent outside a container; a path: always that device. It "
         "resets a machine that stalls for longer than the HA timeout plus 9 s, or the device's "
         "own maximum",
     )

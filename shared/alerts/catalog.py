@@ -164,7 +164,7 @@ HOST_WITHOUT_KVM: Final = _HOSTS.condition(
     "HOST_WITHOUT_KVM",
     WARNING,
     "A host emulates its guests' CPUs in software.",
-    remedy="Enable virtualization in its firmware.",
+    remedy="`vmpool host show` gives the cause, which is usually a setting of the firmware.",
     until="the host has KVM",
     link=Link.HOST_SYSTEM,
 )
@@ -484,6 +484,15 @@ VM_GUEST_AGENT_UNRESPONSIVE: Final = _VMS.condition(
     remedy="Check the guest's console.",
     resolved_by=(VM_GUEST_AGENT_RECOVERED,),
     until="the VM is halted",
+    link=Link.VM_CONSOLE,
+)
+VM_ASLEEP: Final = _VMS.condition(
+    "VM_ASLEEP",
+    WARNING,
+    "A guest has [suspended itself to RAM](../how-to/crashes-and-hangs.md#sleeping-guests), so its "
+    "services do not respond.",
+    remedy="Open its console to wake it, and disable sleep in the guest.",
+    until="the guest wakes or stops",
     link=Link.VM_CONSOLE,
 )
 VM_DISK_ERROR: Final = _VMS.condition(

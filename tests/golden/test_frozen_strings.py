@@ -20,7 +20,7 @@ FROZEN: Final = {
     "# Seed of derived IDs: do not reword.": (
         *("control domain", "control domain metrics", "without memory", "Scheduled snapshots"),
         *("failover {}", "failover task", "update to {}", "replica in {}", "scan {}"),
-        *("until {}", " since {}", "failover forecast {:.6f} {:.6f}"),
+        *("until {}", " since {}", "failover forecast {:.6f} {:.6f}", "cleanup"),
     ),
     "# Key of stored data: do not reword.": (
         # Codes in `blocked_operations`.
@@ -34,6 +34,8 @@ FROZEN: Final = {
         *("leased_boot_id", "no_watchdog"),
         # The mark in a LUN's multipath configuration.
         "# vmpool-added-wwid",
+        # The subdirectory of an SR with TPM state.
+        "tpm",
     ),
     "# Format of backups: do not reword.": (),
     "# Value that guests see: do not reword.": ("vmpool-disk-{}",),

@@ -14,6 +14,7 @@ about to return.
 
 import asyncio
 import contextlib
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Collection, Hashable
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +26,8 @@ from pathlib import Path
 from signal import SIGCONT, SIGKILL
 from threading import Thread
 from typing import Any, Final, TypeVar
+
+import anyio
 
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.core.domains.state import DomainStatus
@@ -41,7 +44,12 @@ from host_agent.shell.libvirt.devices import change_device
 from host_agent.shell.libvirt.disk_errors import DiskErrorRecovery
 from host_agent.shell.libvirt.disk_jobs import run_job
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
-from host_agent.shell.libvirt.guest import query_filesystems, query_guest_info, vcpu_times
+from host_agent.shell.libvirt.guest import (
+    query_filesystems,
+    query_guest_info,
+    request_agent_shutdown,
+    vcpu_times,
+)
 from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
@@ -77,7 +85,12 @@ from host_agent.shell.ports.hypervisor import (
     UseOverlays,
 )
 from host_agent.shell.ports.storage import CommandControl
-from host_agent.shell.qemu.accelerator import probe_accelerator
+from host_agent.shell.qemu.accelerator import (
+    FIRST_PROBE_TIMEOUT_S,
+    PROBE_TIMEOUT_S,
+    PROVISIONAL_REASONS,
+    select_accelerator,
+)
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
@@ -88,6 +101,7 @@ from host_agent.shell.qemu.processes import (
     kill_guests,
     signal_frozen_guests,
 )
+from shared.hardware.host_facts import AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
@@ -106,8 +120,7 @@ from shared.protocol.messages import (
     ResumeDomain,
 )
 from shared.protocol.requests.found_domains import DomainsFound, FindDomains
-from shared.protocol.storage import DiskConfig
-from shared.protocol.vtpm import CopyVtpm
+from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import (
     OperationNotAllowed,
@@ -121,6 +134,8 @@ T = TypeVar("T")
 
 _RECONNECT_DELAY_S_MIN: Final = 0.1
 _RECONNECT_DELAY_S_MAX: Final = 2.0
+_PROBE_DELAY_S_MIN: Final = 5.0
+_PROBE_DELAY_S_MAX: Final = 600.0
 _POLL_INTERVAL_S: Final = 2.0
 _PROGRESS_INTERVAL_S: Final = 0.5
 _CLOSE_TIMEOUT_S: Final = 5.0
@@ -128,6 +143,11 @@ _SLOW_CHECK_S: Final = 1.0
 _LATE_EVENT_DELAY_S: Final = 0.3
 # Guests that libvirt has not stopped in this time are killed by signal.
 _KILL_GRACE_PERIOD_S: Final = 1.0
+
+
+async def _probe_accelerator(timeout_s: float) -> Virtualization:
+    # The agent's exit would wait for a thread of asyncio's executor.
+    return await anyio.to_thread.run_sync(select_accelerator, timeout_s, abandon_on_cancel=True)
 
 
 class LibvirtHypervisor:
@@ -150,6 +170,7 @@ class LibvirtHypervisor:
         self._connection: LibvirtConnection | None = None
         self._connect_lock = asyncio.Lock()
         self._emulation = DomainEmulation(driver="")
+        self.virtualization = Virtualization()
         self.console_logs = ConsoleLogs(settings.console_directory)
         self.vtpms = create_local_vtpms(settings, self.cleanups)
         # Self-fencing must not wait for a thread behind calls that hang on libvirt or on storage.
@@ -171,18 +192,46 @@ class LibvirtHypervisor:
             await asyncio.to_thread(prepare_embedded, root)
             socket_directory = str(root / SOCKET_DIRECTORY)
         driver = await self._call(lambda libvirt: libvirt.driver)
-        accelerator = self._settings.accelerator
-        if driver == "qemu" and not accelerator:
-            accelerator = await asyncio.to_thread(probe_accelerator)
+        if driver == "qemu":
+            await self._select_virtualization()
         self._emulation = DomainEmulation(
             driver=driver,
-            accelerator=accelerator or "none",
+            accelerator=self.virtualization.accelerator or self._settings.accelerator or "none",
             console_directory=self._settings.console_directory,
             socket_directory=socket_directory,
             has_vnc=self._settings.has_vnc,
             cgroup=cgroup_version(),
         )
         self._tracker.reset(await self.inventory())
+
+    async def _select_virtualization(self) -> None:
+        """Read the confinement, and select the accelerator unless an earlier connection has."""
+        confinement = await self._call(lambda libvirt: libvirt.security_model)
+        selected = self.virtualization
+        if configured := self._settings.accelerator:
+            selected = Virtualization(accelerator=configured, reason=AcceleratorReason.CONFIGURED)
+        elif not selected.accelerator:
+            selected = await _probe_accelerator(FIRST_PROBE_TIMEOUT_S)
+        self.virtualization = replace(selected, confinement=confinement)
+
+    async def review_accelerator(self) -> None:
+        """Repeat the selection of the accelerator for as long as its result is provisional.
+
+        A change applies to the guests that start afterwards. Running and suspended guests keep
+        their accelerator, which is part of their domain's definition.
+        """
+        backoff = Backoff(initial_s=_PROBE_DELAY_S_MIN, max_s=_PROBE_DELAY_S_MAX)
+        while self.virtualization.reason in PROVISIONAL_REASONS:
+            await asyncio.sleep(backoff.next_delay_s())
+            selected = await _probe_accelerator(PROBE_TIMEOUT_S)
+            if selected.accelerator != self.virtualization.accelerator:
+                # An inconclusive probe does not overrule the failure of an earlier one.
+                reasons = (self.virtualization.reason, selected.reason)
+                if reasons == (AcceleratorReason.PROBE_FAILED, AcceleratorReason.UNVERIFIED):
+                    continue
+                await self._call(LibvirtConnection.refresh_guest_cpu)
+            self.virtualization = replace(selected, confinement=self.virtualization.confinement)
+            self._emulation = replace(self._emulation, accelerator=selected.accelerator)
 
     async def close(self) -> None:
         """Disconnect; guests keep running."""
@@ -198,17 +247,18 @@ class LibvirtHypervisor:
         """
         facts = await self._call(LibvirtConnection.facts)
         networks = await self._call(LibvirtConnection.networks)
-        emulation = self._emulation
+        emulation, virtualization = self._emulation, self.virtualization
         bridges = await asyncio.to_thread(MachineNetworks().observe)
         supports_migration = emulation.driver == "qemu" and not embedded_root(self._settings.uri)
         migrate_uri = self._settings.migrate_uri or f"qemu+tls://{facts.hostname}/system"
-        return build_host_description(
+        description = build_host_description(
             facts,
             emulation,
             hardware=optional_hardware(self._settings),
             migrate_uri=migrate_uri if supports_migration else "",
             networks=merge_libvirt_networks(bridges, networks),
         )
+        return replace(description, virtualization=virtualization.to_map())
 
     async def query_qemu(self) -> QemuHost:
         """Return the version of the installed QEMU, and the CPU's vendor."""
@@ -308,7 +358,7 @@ class LibvirtHypervisor:
                 return self._mark_reported(await adopt_domain(self._call, config))
             await self._finish_kill(vm_uuid)
             if config.has_vtpm:
-                await self._restore_vtpm(vm_uuid, incarnation, config.vtpm_sr)
+                await self._restore_vtpm(vm_uuid, incarnation, config.vtpm_storage)
             status = await self._call_vm(
                 vm_uuid,
                 lambda libvirt: libvirt.start(vm_uuid, incarnation, xml, paused=paused),
@@ -322,7 +372,9 @@ class LibvirtHypervisor:
         has_log = await asyncio.to_thread(self.console_logs.prepare, vm_uuid, vm_ref)
         return self._emulation if has_log else replace(self._emulation, console_directory="")
 
-    async def _restore_vtpm(self, vm_uuid: str, incarnation: int, sr_uuid: str) -> None:
+    async def _restore_vtpm(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
+    ) -> None:
         """Load the VM's latest TPM state before a start, unless the domain is already active.
 
         Raises:
@@ -332,7 +384,7 @@ class LibvirtHypervisor:
         if status is not None and status.is_active:
             return  # The start is a repetition.
         try:
-            await self.vtpms.run_in_thread(self.vtpms.prepare_start, vm_uuid, incarnation, sr_uuid)
+            await self.vtpms.run_in_thread(self.vtpms.prepare_start, vm_uuid, incarnation, storage)
         except OSError as error:
             raise OperationNotAllowed(f"the VM's TPM state cannot be copied: {error}") from error
 
@@ -367,6 +419,26 @@ class LibvirtHypervisor:
         """Send the guest an ACPI power button event."""
         await self._call_vm(vm_uuid, lambda libvirt: libvirt.shutdown(vm_uuid, incarnation))
 
+    async def request_agent_shutdown(
+        self, vm_uuid: str, incarnation: int, timeout_s: float
+    ) -> bool:
+        """Ask the guest agent to power off, without the VM's lock and in separate threads."""
+        if self._emulation.driver != "qemu":
+            return False
+        request = partial(request_agent_shutdown, deadline=time.monotonic() + timeout_s)
+        with contextlib.suppress(XenApiError, TimeoutError):
+            # The timeout of `_call` would drop the connection.
+            async with asyncio.timeout(timeout_s):
+                return await self._call(
+                    lambda libvirt: libvirt.on_domain(vm_uuid, incarnation, request),
+                    partition=("agent shutdown", self.srs_of(vm_uuid)),
+                )
+        return False
+
+    async def wake(self, vm_uuid: str, incarnation: int) -> None:
+        """Wake the guest if it is asleep."""
+        await self._call_vm(vm_uuid, lambda libvirt: libvirt.wake(vm_uuid, incarnation))
+
     async def change(self, vm_uuid: str, incarnation: int, change: LiveChange) -> DomainObservation:
         """Tune the domain or change one of its devices, and return the domain's new state.
 
@@ -385,6 +457,7 @@ class LibvirtHypervisor:
 
         def apply_change(libvirt: LibvirtConnection) -> DomainStatus:
             if isinstance(change, WHILE_PAUSED):
+                libvirt.wake(vm_uuid, incarnation)
                 libvirt.on_process(vm_uuid, incarnation, action)
                 if (seen := libvirt.domain_status(vm_uuid)) is not None:
                     return seen
@@ -398,6 +471,7 @@ class LibvirtHypervisor:
         self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
     ) -> Quiescence:
         """Switch to the overlays while the guest agent has frozen the file systems."""
+        await self.wake(vm_uuid, incarnation)
         switch = partial(self.change, vm_uuid, incarnation, UseOverlays(disks=overlays))
         return await self.quiescer.run_frozen(
             vm_uuid, incarnation, overlays=overlays, switch=switch
@@ -501,7 +575,7 @@ class LibvirtHypervisor:
                 timeout_s=self._settings.save_s_max,
             )
             await self.vtpms.run_in_thread(
-                self.vtpms.on_guest_arrived, vm_uuid, incarnation, wanted.vtpm_sr
+                self.vtpms.on_guest_arrived, vm_uuid, incarnation, wanted.vtpm_storage
             )
             return self._mark_reported(status)
 
@@ -517,9 +591,23 @@ class LibvirtHypervisor:
         await self.vtpms.run_in_thread(self.vtpms.copy, copy.source)
         await self.vtpms.run_in_thread(lambda _: self.vtpms.store.copy(copy), copy.source)
 
-    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
-        """Delete the VM's TPM state, both on this host and in the VTPM store."""
-        await self.vtpms.run_in_thread(self.vtpms.discard, vm_uuid, sr_uuid)
+    async def begin_vtpm_move(self, vm_uuid: str, target: StorageConfig) -> None:
+        """Copy a guest's TPM state to the SR `target` too, now and after each change.
+
+        Raises:
+            OperationNotAllowed: the state cannot be copied.
+        """
+        try:
+            await self.vtpms.run_in_thread(self.vtpms.begin_move, vm_uuid, target)
+        except OSError as error:
+            raise OperationNotAllowed(f"the VM's TPM state cannot be copied: {error}") from error
+
+    async def discard_vtpm(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False
+    ) -> None:
+        """Delete the VM's TPM state in the VTPM store and, unless `is_copy`, on this host."""
+        step = self.vtpms.discard_copy if is_copy else self.vtpms.discard
+        await self.vtpms.run_in_thread(step, vm_uuid, storage)
 
     async def efi_variables(self, vm_uuid: str) -> str:
         """Return the guest's UEFI variables, or "" if it has none or has not run on this host."""
@@ -685,7 +773,7 @@ class LibvirtHypervisor:
         )
 
     async def settle_incoming(
-        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+        self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:
         """Resume a migrated guest that has arrived completely, or destroy an incomplete copy.
 
@@ -703,7 +791,7 @@ class LibvirtHypervisor:
                 await self.vtpms.on_guest_stopped(vm_uuid)
                 return None
             await self.vtpms.run_in_thread(
-                self.vtpms.on_guest_arrived, vm_uuid, incarnation, vtpm_sr
+                self.vtpms.on_guest_arrived, vm_uuid, incarnation, vtpm_storage
             )
             return self._mark_reported(status)
 

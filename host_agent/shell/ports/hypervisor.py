@@ -36,9 +36,8 @@ from shared.protocol.messages import (
     ResumeDomain,
 )
 from shared.protocol.requests.found_domains import DomainsFound, FindDomains
-from shared.protocol.storage import DiskConfig
+from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
 from shared.protocol.usb import UsbDevice
-from shared.protocol.vtpm import CopyVtpm
 from shared.xenapi.enums import Quiescence
 
 Progress = Callable[[float], None]
@@ -161,6 +160,7 @@ class HostDescription:
         boot_id: an ID that changes with every boot of the machine.
         boot_time_s: the UNIX time of the last boot.
         free_interfaces: the MAC address, by name, of each interface in no bridge or bond.
+        virtualization: the map of a `Virtualization`.
     """
 
     hostname: str
@@ -178,6 +178,7 @@ class HostDescription:
     bios_strings: dict[str, str] = field(default_factory=dict)
     free_interfaces: dict[str, str] = field(default_factory=dict)
     usb_devices: tuple[UsbDevice, ...] = ()
+    virtualization: dict[str, str] = field(default_factory=dict)
 
 
 class Hypervisor(Protocol):
@@ -295,10 +296,31 @@ class Hypervisor(Protocol):
         ...
 
     async def request_shutdown(self, vm_uuid: str, incarnation: int) -> None:
-        """Ask the guest to power off, without waiting. `events` reports the shutdown.
+        """Press the guest's power button, without waiting. `events` reports the shutdown.
 
         Raises:
             VmBadPowerState: the incarnation is not running here.
+        """
+        ...
+
+    async def request_agent_shutdown(
+        self, vm_uuid: str, incarnation: int, timeout_s: float, /
+    ) -> bool:
+        """Ask the guest agent to power off the guest, and return whether it has accepted.
+
+        The result is False if the guest is not running or is asleep, or if its agent is missing,
+        refuses, or does not respond within `timeout_s`. An agent that accepts may still do nothing.
+        """
+        ...
+
+    async def wake(self, vm_uuid: str, incarnation: int) -> None:
+        """Wake the guest if it is asleep, and otherwise do nothing.
+
+        `pause`, `request_shutdown`, `change`, `switch_quiesced`, `signal`, `suspend` and `migrate`
+        do this themselves. Queries and disk jobs leave a guest asleep.
+
+        Raises:
+            OperationNotAllowed: the guest does not stay awake.
         """
         ...
 
@@ -313,6 +335,7 @@ class Hypervisor(Protocol):
             VmBadPowerState: the incarnation is not running here.
             OperationNotAllowed: the hypervisor or the guest does not support the change.
             InvalidValue: a parameter is not a valid number or CPU list.
+            VmPciBusFull: the domain has no slot for a new disk or NIC. Nothing was changed.
         """
         ...
 
@@ -387,8 +410,20 @@ class Hypervisor(Protocol):
         """Copy the current TPM state of the source VM, if it has any, to the target VM."""
         ...
 
-    async def discard_vtpm(self, vm_uuid: str, sr_uuid: str = "") -> None:
-        """Remove the state of the VM's TPM, if any. `sr_uuid` names the SR that holds it, if any."""
+    async def begin_vtpm_move(self, vm_uuid: str, target: StorageConfig) -> None:
+        """Copy a guest's TPM state to the SR `target` too, now and after each change.
+
+        This ends when the guest arrives on a host or stops, or when one of the copies is discarded.
+        """
+        ...
+
+    async def discard_vtpm(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False
+    ) -> None:
+        """Remove the state of the VM's TPM, if any. `storage` is the SR that holds it, if any.
+
+        With `is_copy`, only the copy in that location is removed, and the guest keeps its TPM.
+        """
         ...
 
     async def efi_variables(self, vm_uuid: str) -> str:
@@ -483,7 +518,7 @@ class Hypervisor(Protocol):
         ...
 
     async def settle_incoming(
-        self, vm_uuid: str, incarnation: int, vtpm_sr: str = ""
+        self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:
         """Commit an incoming migration by resuming the guest, or discard an incomplete copy.
 

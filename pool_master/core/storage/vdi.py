@@ -9,7 +9,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
-from pool_master.core.rules.managed_state import owning_job
+from pool_master.core.rules.managed_state import inherited_job, owning_job
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     is_suspended_and_idle,
@@ -40,6 +40,7 @@ from pool_master.core.storage.operations import (
     choose_storage_host,
     record_sr_size,
     task_succeeded,
+    validated_host,
 )
 from pool_master.core.storage.sr import guard_sr
 from shared.backup.managed_state import OwningJob
@@ -96,7 +97,8 @@ def copied_disk(context: Context, vdi: Vdi, sr: SrRef, number: int = 0) -> NewDi
     # A disk that is created from a snapshot is writable.
     is_read_only = vdi.config.read_only and not vdi.is_a_snapshot
     config = with_changes(vdi.config, SR=sr, read_only=is_read_only)
-    return with_changes(new_disk(context, config, number), source=vdi.ref)
+    job = inherited_job(vdi.job, context.actor)
+    return with_changes(new_disk(context, config, number), source=vdi.ref, job=job)
 
 
 def cloned_disk(pool: Pool, context: Context, vdi: Vdi, number: int = 0) -> NewDisk:
@@ -182,7 +184,7 @@ def _decide_create(
     if type_of(sr).has_isos:
         check_new_iso(pool, planned)
         planned = with_changes(planned, config=with_changes(config, read_only=True))
-    host = choose_storage_host(pool, sr.ref, context)
+    host = choose_storage_host(pool, sr.ref, context, first=validated_host(pool, job))
     return [accept_storage(context, StorageTask.CREATE, host=host, sr=sr.ref, new_disks=(planned,))]
 
 
@@ -225,7 +227,7 @@ def _accept_on_disk(
 ) -> sev.StorageOperationAccepted:
     """Return the event that starts an operation on a disk, on any host of its SR."""
     sr = vdi.config.SR
-    host = choose_storage_host(pool, sr, context)
+    host = choose_storage_host(pool, sr, context, first=validated_host(pool, vdi.job))
     return accept_storage(context, kind, host=host, sr=sr, vdi=vdi.ref, arguments=arguments)
 
 

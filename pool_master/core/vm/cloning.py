@@ -25,6 +25,7 @@ from pool_master.core.rules.copying.adjustments import label_with_device, report
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.copying.inheritance import cloned_settings, current_vm, inherited_vifs
 from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.vifs import copies_of_vifs
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vm, vdi_in
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
@@ -41,7 +42,12 @@ from pool_master.core.state.storage import (
 )
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.storage.operations import accept_storage, host_for_srs, pick_host
+from pool_master.core.storage.operations import (
+    accept_storage,
+    host_for_srs,
+    pick_host,
+    validated_host,
+)
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.vdi import (
     cloned_disk,
@@ -165,6 +171,7 @@ def _accept_clone(
     new = created_vm(context)
     if new in pool.vms:
         return []
+    job = job or inherited_job(vm.job, context.actor)
     if not new_disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new}</value>")
         role = role_of_actor(context.actor)
@@ -173,7 +180,7 @@ def _accept_clone(
     srs = [new_disk.config.SR for new_disk in new_disks] + [
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks
     ]
-    host = host_for_srs(pool, srs, context)
+    host = host_for_srs(pool, srs, context, first=validated_host(pool, vm.job))
     if host is None:
         raise NoHostsAvailable
     return [
@@ -283,8 +290,9 @@ def provision(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     fails, the template remains a template, and the new disks are deleted. XenAPI reference 1.2.
     """
     assert_vm_operation_allowed(vm, VmOperation.PROVISION)
-    vtpm = create_template_vtpm(pool, context, vm)
     disks, script = _parse_template_disks(vm), vm.config.other_config.get(POST_INSTALL_KEY, "")
+    srs = [_sr_for(pool, disk.get("sr", "")).ref for disk in disks]
+    vtpm = create_template_vtpm(pool, context, vm, srs)
     if not script and not disks:
         return [*vtpm, _clear_template_flag(vm), ev.TaskSucceeded(task=context.task)]
     return [*vtpm, accept_provision(pool, context, vm, disks, script)]

@@ -24,7 +24,7 @@ pytestmark = INSTALLED
 OF_THIS_LAB = (
     *("libvirt:", "during an incoming migration", "the clock is not synchronized", "no KVM"),
     *("VMs on this host reach no external network", "qemu-img is not", "swtpm_setup is not"),
-    "the frame filter cannot be loaded",
+    *("the frame filter cannot be loaded", "the accelerator and the kernel watchdog are unknown"),
 )
 
 
@@ -48,6 +48,14 @@ def test_three_clean_machines_become_a_pool(machines: list[InstalledMachine]) ->
         assert [text for text in wrong if not text.startswith(OF_THIS_LAB)] == []
     with client_of(machines) as client:
         client.call("VM.create", vm_record("guest"))
+
+
+def test_the_package_contains_the_disk_of_the_validation_guest(
+    machines: list[InstalledMachine],
+) -> None:
+    script = "import deploy.lab.guest as guest; print(guest.guest_disk())"
+    path = machines[0].command("/opt/vmpool/.venv/bin/python", "-I", "-c", script)
+    assert path.startswith("/opt/vmpool/")
 
 
 def test_a_pool_is_restored_on_new_machines_from_its_backup(
