@@ -38,7 +38,7 @@ SERVICE_PACKAGES: Final = (
 )
 # A change to any other file of the product does not rebuild the package: see `sources.py`.
 PACKAGE_INPUTS: Final = (
-    *("pyproject.toml", "requirements", "deploy/systemd", "deploy/lab/*.[cS]"),
+    *("pyproject.toml", "requirements", "deploy/systemd", "deploy/lab/guest*"),
     *("deploy/package/build.sh", "deploy/package/p*"),
 )
 DISK_SIZE: Final = "30G"
