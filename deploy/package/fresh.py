@@ -91,19 +91,24 @@ def fresh_clone(directory: Path, release: str, *, commit: str = "") -> Iterator[
         each.mkdir(parents=True)
     mount_overlay(root, [minimal_root(release)], changes, work)
     try:
-        clone = FreshClone(root)
-        if commit:
-            _export_commit(commit, clone.directory)
-        else:
-            _copy_working_tree(clone.directory)
-        shutil.copy("/etc/resolv.conf", root / "etc")
-        shutil.copy(os.environ.get("SSL_CERT_FILE", f"/{CERTIFICATES}"), root / CERTIFICATES)
-        (root / CACHE).mkdir(parents=True, exist_ok=True)
-        with suppress(FetchError, FileNotFoundError):  # The clone then downloads the package.
-            shutil.copy(cached_package(), root / CACHE)
-        yield clone
+        yield clone_into(root, commit=commit)
     finally:
         subprocess.run(["umount", "--recursive", "--lazy", str(root)], check=True)
+
+
+def clone_into(root: Path, *, commit: str = "") -> FreshClone:
+    """Copy the project into the system that is mounted on `root`, and let it reach the registries."""
+    clone = FreshClone(root)
+    if commit:
+        _export_commit(commit, clone.directory)
+    else:
+        _copy_working_tree(clone.directory)
+    shutil.copy("/etc/resolv.conf", root / "etc")
+    shutil.copy(os.environ.get("SSL_CERT_FILE", f"/{CERTIFICATES}"), root / CERTIFICATES)
+    (root / CACHE).mkdir(parents=True, exist_ok=True)
+    with suppress(FetchError, FileNotFoundError):  # The clone then downloads the package.
+        shutil.copy(cached_package(), root / CACHE)
+    return clone
 
 
 def _export_commit(commit: str, directory: Path) -> None:
