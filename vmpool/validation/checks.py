@@ -2,7 +2,7 @@
 
 A check is a function that performs real operations. It passes by returning what it has observed. It
 fails by raising `CheckFailed`, any other `ClientError` or an `OSError`, and is skipped by raising
-`CheckSkipped`. The runner turns each of these into a row of the report, and enforces the time limit.
+`CheckSkipped`. The runner turns the outcome into a row of the report, and enforces the time limit.
 """
 
 import time

@@ -18,7 +18,7 @@ from vmpool.validation.probe import Probe
 
 START: Final = "start"
 CONSOLE: Final = "text console"
-# The first checks of a host. A host on which one of them has not passed is not used for further checks.
+# The first checks of a host. Unless they pass, the host is not used for further checks.
 ESSENTIAL_CHECKS: Final = (START, CONSOLE)
 _RFB_GREETING: Final = b"RFB "
 _PLUGGED_DEVICE: Final = 1

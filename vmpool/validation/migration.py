@@ -13,7 +13,7 @@ from vmpool.validation.probe import Probe
 
 
 def migration_series(migration: Migration) -> Series:
-    """Return the check in which a new guest boots on the source, and migrates to the destination."""
+    """Return the check in which a new guest boots on one host, and migrates to another."""
     source, destination = migration.source, migration.destination
     check = Check(
         area=Area.MIGRATION,

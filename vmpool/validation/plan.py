@@ -6,7 +6,7 @@ networks. It avoids the hosts and SRs on which a guest did not work in the first
 fault causes one failure and does not hide the state of everything else.
 
 The selection has this meaning:
-- `hosts` restricts where checks run. Other hosts only serve as partners for migrations and networks.
+- `hosts` restricts where checks run. Other hosts are only partners for migrations and networks.
 - `srs` and `networks` restrict what is checked. If either is given, only those objects are tested.
 
 The number of guests is linear in the hosts and PBDs.
@@ -208,8 +208,8 @@ def _plan_srs(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Place]:
 def _plan_migrations(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Migration]:
     """Yield migrations into and out of each selected host, and between each two kinds of host.
 
-    Each migration has a new guest, because a guest's CPU and machine type come from the host on which
-    it has booted. The way back to that host would prove nothing.
+    Each migration has a new guest, because a guest's CPU and machine type come from the host on
+    which it has booted. The way back to that host would prove nothing.
     """
     pairs = {(a.ref, b.ref): (a, b) for a, b in _ring_pairs(scope)}
     covered = {(a.kind, b.kind) for a, b in pairs.values()}
@@ -241,8 +241,8 @@ def _plan_migrations(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Migrati
 def _ring_pairs(scope: _Scope) -> Iterator[tuple[HostInfo, HostInfo]]:
     """Yield a pair of hosts (source, destination) into and out of each selected working host.
 
-    The hosts of each CPU vendor form a ring, because guests cannot migrate between vendors. Selected
-    hosts have each other as partners if possible.
+    The hosts of each CPU vendor form a ring, because guests cannot migrate between vendors.
+    Selected hosts have each other as partners if possible.
     """
     for host in scope.working:
         if host.ref not in scope.selected:

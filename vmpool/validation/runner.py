@@ -3,9 +3,9 @@
 Any step of a check can hang: an API call, a transfer, a console, or a write to the backup store. A
 hanging host must neither stop the checks of the other hosts nor the validation as a whole.
 
-Each check therefore runs in a thread that the runner can abandon. When the time limit expires or the
-validation is cancelled, the runner revokes the series' client, and cancels the client's tasks. This
-is safe because a revoked client makes no further call, so the abandoned thread cannot start another
+Each check therefore runs in a thread that the runner can abandon. When the time limit expires or
+the validation is cancelled, the runner revokes the series' client, and cancels its tasks. This is
+safe because a revoked client makes no further call, so the abandoned thread cannot start another
 operation in the pool.
 """
 
@@ -46,8 +46,8 @@ SECRETS: Final = re.compile(r"OpaqueRef(:|%3A)[\w-]+|(?<=\?)\w+=\S+|(?<=://)[^/\
 _FREE_MEMORY: Final = "Stop or migrate a VM to free some memory, and validate again."
 _FREE_SPACE: Final = "Free some space on the SR, and validate again."
 _ENABLE_HOST: Final = "Validate again when the host is back in service."
-# The reason and the remedy for each refusal by which the pool protects its VMs. These are no faults.
-# The client's usual advice does not fit, because it suggests overrides and other hosts.
+# The reason and the remedy for each refusal by which the pool protects its VMs.
+# These are not faults. The client's usual advice would suggest overrides and other hosts.
 REFUSALS: Final = {
     "HOST_NOT_ENOUGH_FREE_MEMORY": ("the host has no free memory for a test VM", _FREE_MEMORY),
     "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN": (
