@@ -98,17 +98,16 @@ def plan(
         quorum = _quorum_loss(client, record, tolerated, hosts)
         pending, unfenced = restart_lines(client), _srs_without_reservations(client)
     if terminal.is_json:
-        result = {"ha_enabled": bool(record["ha_enabled"]), "tolerated_host_failures": tolerated}
-        extra = {
+        result = {
+            "ha_enabled": bool(record["ha_enabled"]),
+            "tolerated_host_failures": tolerated,
             "timeout_s": view.ha_timeout_s(record),
             "pending_restarts": pending,
             "quorum": quorum,
             "srs_without_reservations": unfenced,
             "kernel_watchdogs": {x["name_label"]: x["kernel_watchdog"] for x in records.values()},
         }
-        terminal.print_json(
-            {**result, **extra, "awaited": awaited, "moves": rows, "others": others}
-        )
+        terminal.print_json({**result, "awaited": awaited, "moves": rows, "others": others})
         return
     configured = int(record["ha_host_failures_to_tolerate"])
     terminal.out.print(_summary(record))
@@ -123,8 +122,7 @@ def plan(
         terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
     for line in (*pending, *(NO_RESERVATIONS_WARNING.format(name=name) for name in unfenced)):
         terminal.print_text(line, "yellow")
-    if record["ha_enabled"]:
-        _print_kernel_watchdogs(terminal, records)
+    _print_kernel_watchdogs(terminal, records if record["ha_enabled"] else {})
     if hosts and not rows:
         terminal.print_text("No protected VM runs on these hosts.")
     _print_moves(terminal, rows)
