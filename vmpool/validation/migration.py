@@ -6,7 +6,6 @@ from shared.xenapi.validation import Area
 from vmpool.client.alerts import describe_error
 from vmpool.client.disks import disks_of
 from vmpool.client.errors import ApiError
-from vmpool.client.pool_client import NULL
 from vmpool.validation.checks import CHECK_TIMEOUT_S, Check, CheckFailed, Context, Series
 from vmpool.validation.plan import Migration
 from vmpool.validation.probe import Probe
@@ -40,9 +39,8 @@ def _migrate(migration: Migration, context: Context) -> str:
         if source.sr == destination.sr:
             context.tasks.VM.pool_migrate(probe.vm, destination.host)
         else:
-            ticket = context.api.host.migrate_receive(destination.host, NULL)
             moves = dict.fromkeys(disks_of(context.client, probe.vm), destination.sr)
-            context.tasks.VM.migrate_send(probe.vm, ticket, True, moves)
+            context.tasks.VM.migrate_send(probe.vm, {"host": destination.host}, True, moves)
     except ApiError as error:
         if error.code != "VM_INCOMPATIBLE_WITH_THIS_HOST":
             raise

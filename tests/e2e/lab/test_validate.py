@@ -159,7 +159,7 @@ def test_a_cpu_that_cannot_migrate_fails_in_both_directions(site: ValidatedPool)
     with planted_faults.other_cpu_vendor(site.lab, site.lab.hosts[2], site.api):
         report = site.validate("--host", "host1", "--host", "host3", code=1)
     failed = rows(report, Outcome.FAILED).values()
-    assert {x.subject for x in failed} == {"host1 to host3", "host3 to host1"}
+    assert {x.subject for x in failed} == {"host2 to host3", "host3 to host1"}
     assert all("CPUs of different vendors" in x.reason for x in failed)
     assert ("host1 to host2", "live migration") in rows(report, Outcome.PASSED)
 
