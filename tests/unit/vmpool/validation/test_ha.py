@@ -1,0 +1,66 @@
+"""An HA check passes only on evidence that the mechanism works now."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import count
+from types import SimpleNamespace
+from typing import Any, Final
+
+import pytest
+
+from shared.backup.managed_state import OwningJob
+from shared.hardware.host_facts import KernelWatchdog, WatchdogState
+from shared.xenapi.enums import FenceStatus, JobPurpose
+from shared.xenapi.validation import Outcome
+from vmpool.client.errors import ApiError
+from vmpool.validation import ha
+from vmpool.validation.checks import CheckFailed, CheckSkipped, Context
+from vmpool.validation.inventory import HostInfo
+
+HOST: Final = HostInfo(ref="h1", name="host1")
+READER: Final = HostInfo(ref="h2", name="host2")
+
+
+def outcome_of(name: str, answer: Callable[..., str], host: HostInfo = HOST) -> Outcome:
+    """Run one HA check in a pool whose API is `answer(method, *parameters)`."""
+    (check,) = (x for x in ha.ha_series(host, READER, is_ha_active=True).checks if x.name == name)
+    client: Any = SimpleNamespace(call=answer)
+    try:
+        check.action(Context(client=client, job=OwningJob(JobPurpose.VALIDATION, "job")))
+    except CheckFailed:
+        return Outcome.FAILED
+    except CheckSkipped:
+        return Outcome.SKIPPED
+    return Outcome.PASSED
+
+
+@pytest.mark.parametrize("status", FenceStatus)
+def test_a_fence_device_must_report_that_the_power_is_on(status: FenceStatus) -> None:
+    expected = {FenceStatus.ON: Outcome.PASSED, FenceStatus.NONE: Outcome.SKIPPED}
+    assert outcome_of("fence device", lambda *_: status) is expected.get(status, Outcome.FAILED)
+
+
+@pytest.mark.parametrize("state", WatchdogState)
+def test_a_watchdog_passes_only_if_it_is_armed_and_its_process_runs(state: WatchdogState) -> None:
+    host = replace(HOST, watchdog=KernelWatchdog(state=state))
+    is_armed = state in {WatchdogState.HARDWARE, WatchdogState.SOFTDOG}
+    assert (outcome_of("watchdog", str, host) is Outcome.PASSED) == is_armed
+    assert outcome_of("watchdog", str, replace(host, has_watchdog_process=False)) is Outcome.FAILED
+
+
+def test_a_storage_heartbeat_must_change_as_another_host_reads_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ha, "HEARTBEAT_TIMEOUT_S", 0.0)
+    ids = map(str, count())
+
+    def only_local(_method: str, reader: str, _peer: str) -> str:
+        return next(ids) if reader == HOST.ref else ""
+
+    def without_storage(*_: str) -> str:
+        raise ApiError(["FEATURE_RESTRICTED", "storage heartbeat"])
+
+    assert outcome_of("storage heartbeat", lambda *_: next(ids)) is Outcome.PASSED
+    assert outcome_of("storage heartbeat", lambda *_: "old") is Outcome.FAILED
+    assert outcome_of("storage heartbeat", only_local) is Outcome.FAILED
+    assert outcome_of("storage heartbeat", without_storage) is Outcome.SKIPPED
