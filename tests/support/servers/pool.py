@@ -47,7 +47,7 @@ HOST_SOURCES: Final = ("host_agent/", "shared/", "vmpool/machine/")
 # master cannot prove that a host is dead.
 AGENT_SETTINGS: Final = {
     "etc/systemd/system/vmpool-agent.service.d/virtual-server.conf": (
-        "[Service]\nEnvironment=VMPOOL_AGENT_ACCELERATOR=kvm VMPOOL_AGENT_HEARTBEAT_S=0.15\n"
+        "[Service]\nEnvironment=VMPOOL_AGENT_HEARTBEAT_S=0.15\n"
     )
 }
 # Runs a command in a temporary network namespace. $0 is the address, and $1 is the ID of a process
