@@ -17,9 +17,13 @@ from host_agent.core.domains.migration_destinations import is_destination
 from shared.limits.names import is_guest_address, is_share
 from shared.process.config import ConfigError, UnknownKeyError, load_settings, setting
 from shared.protocol.messages import REPORTS_PER_MESSAGE_MAX
+from shared.protocol.peers import GRANT_GAP_S_MAX
 from shared.protocol.version import earlier_build_error
 
 ENVIRONMENT_PREFIX: Final = "VMPOOL_AGENT_"
+# The leader declares a host dead only if it has renewed the leases of other hosts without a gap. In
+# a pool of two, that depends on the renewals of one host.
+HEARTBEAT_S_MAX: Final = GRANT_GAP_S_MAX / 2
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 HYPERVISOR_URI: Final = re.compile(r"(qemu|test|xen|simulated)(\+[a-z]+)?:.+")
@@ -157,7 +161,7 @@ class AgentConfig:
         "address",
     )
     metrics_port: int = setting(0, "port of the Prometheus endpoint on 127.0.0.1; 0: none")
-    heartbeat_s: float = setting(0.5, "interval between lease renewals (seconds)")
+    heartbeat_s: float = setting(0.5, "interval between lease renewals (seconds), at most 1")
     first_lease_s: float = setting(6.0, "lease time until the first grant of a leader (seconds)")
     first_fence_s: float = setting(3.0, "fence time until the first grant of a leader (seconds)")
     lease_wait_s_max: float = setting(20.0, "how long a command may wait for a lease (seconds)")
@@ -231,6 +235,10 @@ def _validate(config: AgentConfig) -> None:
     if config.storage_share and not is_share(config.storage_share):
         raise ConfigError(f"storage_share: {config.storage_share!r} is not SERVER:/PATH")
     _validate_values(config)
+    if config.heartbeat_s > HEARTBEAT_S_MAX:
+        raise ConfigError(
+            f"heartbeat_s: must be at most {HEARTBEAT_S_MAX:g}, or failover may not be possible"
+        )
     if config.first_lease_s < 3 * config.heartbeat_s:
         raise ConfigError("first_lease_s: must be at least 3 times heartbeat_s")
 

@@ -9,6 +9,9 @@ DIGEST_CHARACTERS: Final = 16
 # lease, but at least this long, because the ports of a rebooted switch come up one after another.
 # Failover after the loss of a single host never waits for this.
 PROMISED_S_MIN: Final = 6.0
+# After this long without a grant to any host, it is no longer certain that some host has held a
+# lease all the time.
+GRANT_GAP_S_MAX: Final = 2.0
 
 
 def peers_digest(uuids: Iterable[str]) -> str:

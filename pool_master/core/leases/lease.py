@@ -33,16 +33,13 @@ from dataclasses import astuple, dataclass, field
 from typing import Final
 
 from pool_master.core.leases.authority import Predecessor
-from shared.protocol.peers import PROMISED_S_MIN
+from shared.protocol.peers import GRANT_GAP_S_MAX, PROMISED_S_MIN
 from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S
 
 FENCE_S_MIN: Final = 1.5
 LEASE_S_MIN: Final = 3.5
 # A lease lasts for at least this many heartbeats, so that it survives two lost requests.
 HEARTBEATS_PER_LEASE: Final = 3
-# After this long without a grant to any host, it is no longer certain that some host has held a
-# lease all the time.
-GRANT_GAP_S_MAX: Final = 2.0
 # The time that a host needs to switch to another nats-server and send a lease request.
 FIRST_REQUEST_TIMEOUT_S: Final = 3.0
 # A longer period without any renewal is a general outage. A shorter one may be a leader election,

@@ -43,7 +43,7 @@ RELEASE_VARIABLE: Final = "VMPOOL_SERVERS_RELEASE"
 OPERATION_TIMEOUT_S: Final = 900.0
 # The sources of the services that run on a host.
 HOST_SOURCES: Final = ("host_agent/", "shared/", "vmpool/machine/")
-# In real time, heartbeats must be more frequent than the master's GRANT_GAP_S_MAX. Otherwise the
+# In real time, heartbeats must be more frequent than GRANT_GAP_S_MAX. Otherwise the
 # master cannot prove that a host is dead.
 AGENT_SETTINGS: Final = {
     "etc/systemd/system/vmpool-agent.service.d/virtual-server.conf": (

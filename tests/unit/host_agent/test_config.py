@@ -45,7 +45,8 @@ def test_the_environment_wins_over_the_file(tmp_path: Path) -> None:
         ("ACCELERATOR", "warp"),
         ("HEARTBEAT_S", "0"),
         ("HEARTBEAT_S", "nan"),
-        ("HEARTBEAT_S", "3"),
+        ("HEARTBEAT_S", "2"),
+        ("FIRST_LEASE_S", "1"),
         ("HEARTBEAT_S", "fast"),
         ("STARTS_MAX", "0"),
         ("STARTS_MAX", "1.5"),
@@ -57,8 +58,7 @@ def test_a_wrong_value_is_refused_in_one_line_that_names_the_key(key: str, value
     with pytest.raises(ConfigError) as error:
         load_config(None, {**NEEDED, f"VMPOOL_AGENT_{key}": value})
     text = str(error.value)
-    named = "first_lease_s" if (key, value) == ("HEARTBEAT_S", "3") else key.lower()
-    assert text.startswith(named)
+    assert text.startswith(key.lower())
     assert "\n" not in text
 
 
