@@ -77,7 +77,7 @@ def validate(
 
     If all three sets are empty, the whole pool is tested. The task shows the progress and the
     current step, and can be cancelled. It succeeds when all checks have run, even if some have
-    failed. Its result is the report, as in pool.get_validation.
+    failed. pool.get_validation then returns the report, and the task's result is the report's `at`.
     """
     if context.task in pool.tasks:
         return []
@@ -236,7 +236,7 @@ def end_validation(
     report = bound_report(with_changes(report, at=at, user=user, is_partial=is_partial))
     return [
         vev.ValidationCompleted(pool=pool.record.ref, report=report),
-        ev.TaskSucceeded(task=task.ref, result=msgspec.json.encode(report).decode()),
+        ev.TaskSucceeded(task=task.ref, result=at),
         *cleanup,
     ]
 

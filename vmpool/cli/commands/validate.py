@@ -1,5 +1,6 @@
 """`vmpool validate`: tests the pool with real operations, and prints the report."""
 
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -56,14 +57,17 @@ def validate(
     if last and any(selected.values()):
         raise UsageError("--last cannot be combined with --host, --sr or --network")
     with pool_session(context) as client:
-        if last:
-            result = client.call("pool.get_validation")
-        else:
+        finished_at = ""
+        if not last:
             refs = ([find(client, name, x) for x in names] for name, names in selected.items())
-            result = _follow(client, terminal, client.call(_METHOD, *refs))
+            finished_at = _follow(client, terminal, client.call(_METHOD, *refs))
+        read_report = partial(client.call, "pool.get_validation")
+        result = retry_on_leader_change(client, read_report, terminal.notify)
     if not result:
         raise NotFound("the pool has not been validated yet: run `vmpool validate`")
     report = msgspec.json.decode(result, type=Report)
+    if finished_at not in {"", report.at}:
+        raise NotFound("a later validation has replaced the report: see `vmpool validate --last`")
     if terminal.is_json:
         terminal.print_json(msgspec.to_builtins(report))
     else:
@@ -73,7 +77,9 @@ def validate(
 
 
 def _follow(client: PoolClient, terminal: Terminal, task: str) -> str:
-    """Show the task's progress, and return its result. Ctrl-C cancels it and awaits the cleanup.
+    """Show the task's progress, and return its report's time.
+
+    Ctrl-C cancels the task, and awaits the cleanup.
 
     Raises:
         Interrupted: The user has cancelled the validation.

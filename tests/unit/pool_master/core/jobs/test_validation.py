@@ -66,7 +66,7 @@ def test_one_event_records_the_report_with_its_time_and_user() -> None:
     ended = finish(example, row(Outcome.PASSED), row(Outcome.SKIPPED))
     report = json.loads(example.answer("pool.get_validation"))
     assert (report["user"], report["is_partial"]) == ("alice", True)
-    assert (ended.status, json.loads(ended.result)) == (TaskStatus.SUCCESS, report)
+    assert (ended.status, ended.result) == (TaskStatus.SUCCESS, report["at"])
     counts = {"at": report["at"], "passed": "1", "failed": "0", "skipped": "1"}
     assert record(example, "pool", POOL)["last_validation"] == counts
     sentence = describe("ValidationCompleted", msgspec.to_builtins(example.log[-2].event), str)
@@ -157,7 +157,9 @@ def test_the_report_of_100_hosts_fits_and_keeps_its_counts_and_its_failures(fail
     hosts = tuple(HostFacts(name=f"n{number}", facts=facts) for number in range(100))
     rows = [*[row(Outcome.PASSED, "x" * 80)] * 10_000, *[row(Outcome.FAILED, '"' * 500)] * failed]
     example = validating()
-    result = finish(example, *rows, hosts=hosts).result
+    task = finish(example, *rows, hosts=hosts)
+    assert len(task.result) < 100, "clients that list the tasks do not receive the report"
+    result = example.answer("pool.get_validation")
     assert REPORT_BYTES_MAX - 5_000 < len(msgspec.json.encode(result)) <= REPORT_BYTES_MAX
     report = msgspec.json.decode(result, type=Report)
     assert (report.count(Outcome.PASSED), report.count(Outcome.FAILED)) == (10_000, failed)
