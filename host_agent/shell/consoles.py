@@ -118,8 +118,8 @@ class ConsoleService:
             return await self._host_console.open(request.protocol)
         seen = await self._active_domain(request)
         if seen.is_asleep:
-            # The console of a guest that does not stay awake is needed to repair it.
-            with contextlib.suppress(OperationNotAllowed):
+            # The console of a guest that cannot be woken is needed to repair it.
+            with contextlib.suppress(XenApiError):
                 await self._hypervisor.wake(seen.vm_uuid, seen.incarnation)
         return await self._consoles.open(seen, request.protocol)
 

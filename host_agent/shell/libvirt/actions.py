@@ -129,17 +129,43 @@ def send_signal(domain: Any, signal: DomainSignal, *, driver: str) -> None:
 def wake(domain: Any) -> None:
     """Wake a QEMU guest that sleeps in ACPI S3, and give it WAKE_DURATION_S to resume.
 
-    libvirt follows QEMU's events, and misses those of a guest that falls asleep or wakes while
-    libvirtd restarts or the guest migrates. It then shows a running guest as asleep or paused for
-    ever. Stopping and continuing such a guest produces the event that corrects this.
+    This is safe at any time, because QEMU refuses the request for a guest in any other state.
     """
-    if _monitor(domain, "query-status")["status"] == "suspended":
+    if _run_state(domain) != "suspended":
+        return
+    try:
         domain.pMWakeup(0)
-        time.sleep(WAKE_DURATION_S)
-    is_shown_as_running = domain.state()[0] == libvirt.VIR_DOMAIN_RUNNING
-    if not is_shown_as_running and _monitor(domain, "query-status")["running"]:
+    except libvirt.libvirtError:
+        # A console or the guest's RTC alarm may have woken it first.
+        if _run_state(domain) == "suspended":
+            raise
+    time.sleep(WAKE_DURATION_S)
+
+
+def wake_and_resync(domain: Any) -> None:
+    """Wake a QEMU guest, and correct libvirt if it does not show the guest as running.
+
+    libvirt follows QEMU's events, and misses those of a guest that falls asleep or wakes while
+    libvirtd restarts or the guest migrates. It then shows a running guest as asleep or paused
+    indefinitely. Stopping and continuing such a guest produces the event that corrects this.
+
+    Only a command for the VM may call this. Beside a pause or a migration, it could continue the
+    guest that they have just stopped (I1).
+    """
+    wake(domain)
+    if (shown := domain.state()[0]) == libvirt.VIR_DOMAIN_RUNNING:
+        return
+    actual = _run_state(domain)
+    # libvirt cannot pause a sleeping guest, so only an interrupted call leaves this combination.
+    was_interrupted = (shown, actual) == (libvirt.VIR_DOMAIN_PMSUSPENDED, "paused")
+    if actual == "running" or was_interrupted:
         _monitor(domain, "stop")
         _monitor(domain, "cont")
+
+
+def _run_state(domain: Any) -> str:
+    """Return QEMU's RunState, such as "running", "suspended" or "postmigrate"."""
+    return str(_monitor(domain, "query-status")["status"])
 
 
 def _monitor(domain: Any, command: str) -> Any:

@@ -44,7 +44,7 @@ from host_agent.core.domains.xml import (
     read_metadata,
     read_nics,
 )
-from host_agent.shell.libvirt.actions import wake
+from host_agent.shell.libvirt.actions import wake, wake_and_resync
 from host_agent.shell.libvirt.addresses import define_with_addresses
 from host_agent.shell.libvirt.apparmor import discard_job_rules
 from host_agent.shell.libvirt.disk_errors import disk_error
@@ -430,23 +430,32 @@ class LibvirtConnection:
             return self._active_domain(vm_uuid, incarnation)[1]
 
     def wake(self, vm_uuid: str, incarnation: int) -> None:
-        """Wake the incarnation's guest if it is asleep, and otherwise do nothing.
+        """Send the incarnation's guest a wake-up event if it is asleep. This is safe at any time."""
+        with self._translate_errors(vm_uuid, Operation.CHANGE), ignoring(libvirt.VIR_ERR_NO_DOMAIN):
+            if (found := self._find_sleeping(vm_uuid, incarnation)) and self.driver == "qemu":
+                wake(found[0])
+
+    def ensure_awake(self, vm_uuid: str, incarnation: int) -> None:
+        """Wake the incarnation's guest for a command, if libvirt shows it as asleep.
 
         Raises:
             OperationNotAllowed: the guest has not woken.
         """
         with self._translate_errors(vm_uuid, Operation.CHANGE), ignoring(libvirt.VIR_ERR_NO_DOMAIN):
-            domain = self._find(vm_uuid)
-            if domain and domain.state()[0] == libvirt.VIR_DOMAIN_PMSUSPENDED:
-                status = self._status(domain)
-                if status is not None and status.is_up(incarnation):
-                    self._wake_if_asleep(domain, status)
+            if found := self._find_sleeping(vm_uuid, incarnation):
+                self._wake_if_asleep(*found)
+
+    def _find_sleeping(self, vm_uuid: str, incarnation: int) -> tuple[Any, DomainStatus] | None:
+        domain = self._find(vm_uuid)
+        is_asleep = domain and domain.state()[0] == libvirt.VIR_DOMAIN_PMSUSPENDED
+        status = self._status(domain) if is_asleep else None
+        return (domain, status) if status is not None and status.is_up(incarnation) else None
 
     def _wake_if_asleep(self, domain: Any, status: DomainStatus) -> None:
         if not status.observation.is_asleep:
             return
         if self.driver == "qemu":
-            wake(domain)
+            wake_and_resync(domain)
         if domain.state()[0] == libvirt.VIR_DOMAIN_PMSUSPENDED:
             raise OperationNotAllowed(
                 "the guest is asleep (ACPI S3) and does not stay awake; disable sleep in the guest,"
@@ -460,7 +469,7 @@ class LibvirtConnection:
         if is_ignored and self.driver == "qemu":
             # The guest may have fallen asleep unnoticed by libvirt, or may be powering off.
             with contextlib.suppress(libvirt.libvirtError):
-                wake(domain)
+                wake_and_resync(domain)
 
     def shutdown(self, vm_uuid: str, incarnation: int) -> None:
         """Send the guest an ACPI power button event, without waiting for the shutdown.

@@ -436,7 +436,7 @@ class LibvirtHypervisor:
         return False
 
     async def wake(self, vm_uuid: str, incarnation: int) -> None:
-        """Wake the guest if it is asleep."""
+        """Send the guest a wake-up event if it is asleep, without the VM's lock."""
         await self._call_vm(vm_uuid, lambda libvirt: libvirt.wake(vm_uuid, incarnation))
 
     async def change(self, vm_uuid: str, incarnation: int, change: LiveChange) -> DomainObservation:
@@ -457,7 +457,7 @@ class LibvirtHypervisor:
 
         def apply_change(libvirt: LibvirtConnection) -> DomainStatus:
             if isinstance(change, WHILE_PAUSED):
-                libvirt.wake(vm_uuid, incarnation)
+                libvirt.ensure_awake(vm_uuid, incarnation)
                 libvirt.on_process(vm_uuid, incarnation, action)
                 if (seen := libvirt.domain_status(vm_uuid)) is not None:
                     return seen
@@ -471,7 +471,8 @@ class LibvirtHypervisor:
         self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
     ) -> Quiescence:
         """Switch to the overlays while the guest agent has frozen the file systems."""
-        await self.wake(vm_uuid, incarnation)
+        async with self._lock(vm_uuid):
+            await self._call_vm(vm_uuid, lambda libvirt: libvirt.ensure_awake(vm_uuid, incarnation))
         switch = partial(self.change, vm_uuid, incarnation, UseOverlays(disks=overlays))
         return await self.quiescer.run_frozen(
             vm_uuid, incarnation, overlays=overlays, switch=switch

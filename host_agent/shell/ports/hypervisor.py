@@ -316,11 +316,12 @@ class Hypervisor(Protocol):
     async def wake(self, vm_uuid: str, incarnation: int) -> None:
         """Wake the guest if it is asleep, and otherwise do nothing.
 
-        `pause`, `request_shutdown`, `change`, `switch_quiesced`, `signal`, `suspend` and `migrate`
-        do this themselves. Queries and disk jobs leave a guest asleep.
+        The call never continues a paused, migrated or frozen guest, so it may run beside any
+        command (I1).
 
-        Raises:
-            OperationNotAllowed: the guest does not stay awake.
+        `pause`, `request_shutdown`, `change`, `switch_quiesced`, `signal`, `suspend` and `migrate`
+        wake a guest themselves, and raise OperationNotAllowed if it does not stay awake. Queries and
+        disk jobs leave a guest asleep.
         """
         ...
 
