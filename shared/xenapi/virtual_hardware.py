@@ -105,6 +105,8 @@ HARDWARE_CHANGES: Final[tuple[str, ...]] = (
 # The keys of VM.platform that offer the guest suspend to RAM and suspend to disk (ADR 109).
 ACPI_S3: Final = "acpi_s3"
 ACPI_S4: Final = "acpi_s4"
+# The entries that hide both states from an imported VM of version 1.
+NO_SLEEP_STATES: Final = {ACPI_S3: "false", ACPI_S4: "false"}
 # With "true", `actions_after_crash` also restarts a guest that crashes soon after its boot.
 CRASH_BACKOFF: Final = "crash-backoff"
 

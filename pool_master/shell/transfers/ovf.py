@@ -20,6 +20,7 @@ from shared.xenapi.virtual_hardware import (
     DEVICE_ADDRESSES,
     HARDWARE_VERSION,
     MACHINE_TYPE,
+    NO_SLEEP_STATES,
     Q35,
 )
 
@@ -149,10 +150,11 @@ class OvfVm:
 
     @property
     def platform(self) -> dict[str, str]:
-        """The entries of VM.platform for the CPU topology, the device types and the identity."""
+        """The entries of VM.platform for the CPU topology, devices, sleep states and identity."""
         cores = str(self.cores_per_socket) if self.cores_per_socket > 1 else ""
         topology = {CORES_PER_SOCKET: cores} if cores else {}
-        return {**self.device_platform, **dict(self.identity), **topology}
+        sleep_states = {} if self.has_current_hardware else NO_SLEEP_STATES
+        return {**self.device_platform, **dict(self.identity), **topology, **sleep_states}
 
     @property
     def device_platform(self) -> dict[str, str]:

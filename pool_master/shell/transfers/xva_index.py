@@ -18,6 +18,7 @@ from shared.protocol.codec import DecodeError, decode, encode, from_plain
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.product import PRODUCT
+from shared.xenapi.virtual_hardware import NO_SLEEP_STATES
 from shared.xenapi.xva import INDEX
 
 # A larger index is parsed in a separate process, because a thread would slow down the event loop.
@@ -147,9 +148,9 @@ def _adapt_xen_vm(vm: Record) -> Record:
     """Return the record of a VM from Xen, with device types that let it boot under QEMU.
 
     Windows has built-in drivers for SATA and e1000, and Linux has them for the default, virtio.
-    XenServer sets `viridian` only for Windows.
+    XenServer sets `viridian` only for Windows, and hides the sleep states by default.
     """
-    platform = dict(vm.get("platform", {}))
+    platform = NO_SLEEP_STATES | dict(vm.get("platform", {}))
     if str(platform.get("viridian", "")).lower() in {"true", "1"}:
         platform |= {"disk_type": "sata", "nic_type": "e1000"}
     return {**vm, "platform": platform}

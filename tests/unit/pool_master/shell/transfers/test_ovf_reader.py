@@ -49,7 +49,7 @@ def test_an_ovf_file_from_xencenter_is_read() -> None:
     assert (found.memory, found.vcpus) == (512 * MIB, 2)
     assert found.has_uefi
     assert found.has_secure_boot
-    assert found.platform == EMULATED_HARDWARE
+    assert found.platform == EMULATED_HARDWARE | {"acpi_s3": "false", "acpi_s4": "false"}
 
 
 @pytest.mark.parametrize(

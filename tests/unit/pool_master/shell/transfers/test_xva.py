@@ -203,3 +203,10 @@ async def test_an_invalid_large_index_is_rejected_like_a_small_one(
     large = index_of(*map(str, range(vms)), filling=filling * IN_THREAD_BYTES_MAX)
     with pytest.raises(ImportFailed, match=problem):
         await parse_index_async(large)
+
+
+def test_a_vm_from_xenserver_gets_only_the_sleep_states_that_it_had() -> None:
+    snapshot = {"name_label": "web", "platform": {"acpi_s4": "1"}}
+    index: Any = {"version": {}, "objects": [{"class": "VM", "id": "Ref:0", "snapshot": snapshot}]}
+    (found,) = read_index(value_text(index).encode())
+    assert found.vm["platform"] == {"acpi_s3": "false", "acpi_s4": "1"}

@@ -145,7 +145,7 @@ def test_an_ova_preserves_the_version(platform: dict[str, str]) -> None:
         has_viridian="viridian" in platform,
     )
     (imported,) = read_ovf(render_ovf(exported).encode())
-    assert imported.platform == platform
+    assert imported.platform == (platform or {"acpi_s3": "false", "acpi_s4": "false"})
 
 
 def test_only_vms_of_the_current_version_get_a_generation_id() -> None:
