@@ -20,6 +20,7 @@ from shared.protocol.messages import (
     CancelCommand,
     DestroyDomain,
     DiscardVtpm,
+    DomainChange,
     DomainConfig,
     DomainObservation,
     DomainState,
@@ -73,8 +74,9 @@ async def _(host: Host, pending: PendingCommand, _unpause: UnpauseDomain) -> Res
 async def _(host: Host, pending: PendingCommand, shutdown: ShutdownDomain) -> Result:
     if await _is_active(host, *pending.domain):
         await _shut_down_cleanly(host, pending, pending.command.incarnation, shutdown.timeout_s)
+    ended = await _unclean_end(host, *pending.domain)
     await remove_domain(host, *pending.domain)
-    return None
+    return ended
 
 
 @command_handler
@@ -274,11 +276,33 @@ async def _shut_down_cleanly(
         await _wait_for_change(host, pending, deadline)
 
 
+async def _unclean_end(host: Host, vm_uuid: str, incarnation: int) -> DomainObservation | None:
+    """Return how a stopped guest has ended, or None if it has powered off or has no domain (I16).
+
+    A preserved crash is returned as SHUTOFF too, because the caller removes the domain.
+    """
+    seen = await host.hypervisor.observe(vm_uuid)
+    if seen is None or seen.incarnation != incarnation:
+        return None
+    end = DomainChange.CRASHED if seen.state is DomainState.CRASHED else seen.ended
+    if end in {None, DomainChange.POWERED_OFF}:
+        return None
+    return DomainObservation(
+        vm_uuid=vm_uuid,
+        incarnation=incarnation,
+        state=DomainState.SHUTOFF,
+        ended=end,
+        disk_error=seen.disk_error,
+    )
+
+
 async def _press_power_button(host: Host, vm_uuid: str, incarnation: int) -> None:
     try:
         await host.hypervisor.request_shutdown(vm_uuid, incarnation)
     except VmBadPowerState:
-        if await _is_active(host, vm_uuid, incarnation):
+        # libvirt also refuses the button while it terminates a guest that has powered off.
+        seen = await host.hypervisor.observe(vm_uuid)
+        if seen and (seen.incarnation, seen.state) == (incarnation, DomainState.PAUSED):
             raise
 
 

@@ -37,7 +37,7 @@ from pool_master.core.reconciler.storage.luns import decide_luns
 from pool_master.core.recovery.crashes import decide_crash, halt_and_restart
 from pool_master.core.recovery.restarts import decide_restart_after_stop, restarts_with_host
 from pool_master.core.rules.capacity.observed_size import record_growth
-from pool_master.core.rules.domains import ALIVE, is_domain_active
+from pool_master.core.rules.domains import ALIVE, HALT_CAUSES, halt_cause, is_domain_active
 from pool_master.core.rules.internal_errors import Subject, contain_errors, step_of_vm
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state.evacuation import Evacuation
@@ -63,13 +63,6 @@ from shared.xenapi.refs import NULL_TASK, HostRef
 
 SIGNALS: Final = operations_with(Trait.SIGNALS)
 GUEST_INITIATED: Final = (DomainChange.POWERED_OFF, DomainChange.REBOOTED)
-# The cause of VmHalted, by the way the domain ended (I16). See recovery/crashes.py for crashes.
-HALT_CAUSES: Final = {
-    DomainChange.POWERED_OFF: HaltCause.POWERED_OFF,
-    DomainChange.REBOOTED: HaltCause.REBOOTED,
-    DomainChange.DESTROYED: HaltCause.DESTROYED,
-    DomainChange.FENCED: HaltCause.HOST_SELF_FENCED,
-}
 # The causes that a host reports for a guest that stopped because the host itself was down.
 UNEXPLAINED_CAUSES: Final = (HaltCause.DESTROYED, HaltCause.NOT_FOUND)
 
@@ -106,10 +99,8 @@ def reconcile_change(  # noqa: PLR0911 - one return per case
             return decide_crash(pool, vm, observed, context)
         case DomainChange.REBOOTED:
             return _reconcile_reboot(pool, vm, changed, context)
-        case DomainChange.FENCED if observed.disk_error:
-            return [_halt_event(vm, HaltCause.LOCKS_REVOKED)]
         case DomainChange.DESTROYED | DomainChange.FENCED:
-            return [_halt_event(vm, HALT_CAUSES[changed.change])]
+            return [_halt_event(vm, halt_cause(changed.change, observed))]
         case _:
             return _reconcile_pause_state(vm, observed)
 

@@ -16,13 +16,20 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.protocol.fields import struct_from
-from shared.protocol.messages import CommandFailed, DomainObservation, DomainState
+from shared.protocol.messages import CommandFailed, DomainChange, DomainObservation, DomainState
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, VmMigrateFailed
 from shared.xenapi.refs import HostRef
 
 # The states of a domain whose guest can continue to run.
 ALIVE: Final = (DomainState.RUNNING, DomainState.PAUSED)
+# The cause of VmHalted, by the way the domain ended (I16). See recovery/crashes.py for crashes.
+HALT_CAUSES: Final = {
+    DomainChange.POWERED_OFF: HaltCause.POWERED_OFF,
+    DomainChange.REBOOTED: HaltCause.REBOOTED,
+    DomainChange.DESTROYED: HaltCause.DESTROYED,
+    DomainChange.FENCED: HaltCause.HOST_SELF_FENCED,
+}
 _CREATES_DOMAIN: Final = (*operations_with(Trait.BOOTS), *operations_with(Trait.RESTORES))
 
 
@@ -43,6 +50,12 @@ def power_state_of(seen: DomainObservation) -> PowerState:
 def is_current_target(operation: Operation, vm: Vm) -> bool:
     """Return whether the VM still has the incarnation and the host that the operation acted on."""
     return (vm.incarnation, vm.resident_on) == (operation.incarnation, operation.host)
+
+
+def halt_cause(change: DomainChange, seen: DomainObservation) -> HaltCause:
+    """Return the cause of VmHalted for a domain that has ended with a `change` in HALT_CAUSES."""
+    has_lost_locks = change is DomainChange.FENCED and seen.disk_error
+    return HaltCause.LOCKS_REVOKED if has_lost_locks else HALT_CAUSES[change]
 
 
 # --- events
@@ -94,13 +107,15 @@ def halt_events(
 
     There is no event if the VM is already halted, has a newer incarnation than the operation, or is
     not on the operation's host. `ended` is the stopped domain, if its host still has the
-    definition.
+    definition. If it shows a crash, that replaces `reason` (I16).
     """
     if vm.power_state is PowerState.HALTED or vm.incarnation > operation.incarnation:
         return []
     if vm.resident_on != operation.host:
         return []
     is_crash = isinstance(operation.arguments, args.Crash)
+    if not is_crash and ended is not None and _has_crashed(ended):
+        is_crash, reason = True, f"the guest crashed during {operation.kind.value}"
     return [
         ev.VmHalted(
             vm=vm.ref,
@@ -109,6 +124,10 @@ def halt_events(
             incarnation_left=0 if ended is None else ended.incarnation,
         )
     ]
+
+
+def _has_crashed(seen: DomainObservation) -> bool:
+    return seen.state is DomainState.CRASHED or seen.ended is DomainChange.CRASHED
 
 
 def _active_domain_events(

@@ -13,8 +13,15 @@ from typing import Final
 from pool_master.core.ha.desired_state import decide_always_run_for_operation
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.halt_causes import describe_halt
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.domains import halt_events, is_current_target, is_halted
+from pool_master.core.rules.domains import (
+    HALT_CAUSES,
+    halt_cause,
+    halt_events,
+    is_current_target,
+    is_halted,
+)
 from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import operation
@@ -22,6 +29,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.suspend_images import discard_saved_memory
 from pool_master.core.vm.operations import (
     accept,
@@ -34,6 +42,7 @@ from shared.protocol.messages import (
     CommandFailed,
     DestroyDomain,
     DiscardImage,
+    DomainChange,
     DomainObservation,
     HostAction,
     ShutdownDomain,
@@ -174,7 +183,16 @@ def _escalate_to_hard_shutdown(
 def _on_success(
     operation: Operation, vm: Vm, observation: DomainObservation | None
 ) -> list[ev.Event]:
-    return halt_events(operation, vm, observation, reason=operation.kind.value)
+    """Return the event that halts the VM, whose domain the host has removed.
+
+    The host sends an `observation` if the guest has ended without powering off (I16).
+    """
+    halted = halt_events(operation, vm, observation, reason=operation.kind.value)
+    end = observation.ended if observation else None
+    if observation and end in HALT_CAUSES and end is not DomainChange.POWERED_OFF:
+        cause = halt_cause(end, observation)
+        halted = [with_changes(x, cause=cause, reason=describe_halt(cause)) for x in halted]
+    return [with_changes(x, incarnation_left=0) for x in halted]
 
 
 def _on_forced_success(

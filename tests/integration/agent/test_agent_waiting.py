@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.actions import HAS_AGENT, IGNORES_SHUTDOWN, REFUSES_UNPLUG
+from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedTimings
 from shared.network import outbound
 from shared.protocol.address_policy import AddressPolicy
@@ -20,6 +21,7 @@ from shared.protocol.messages import (
     CommitMigration,
     DestroyDomain,
     DetachNic,
+    DomainChange,
     DomainState,
     ForgetDomain,
     HostAction,
@@ -29,6 +31,8 @@ from shared.protocol.messages import (
     StartDomain,
 )
 from shared.protocol.storage import CreateDisks, DiskSpec, StorageConfig
+from shared.xenapi.enums import OnCrashBehaviour, PowerState
+from shared.xenapi.errors import VmBadPowerState
 from tests.support.agents import (
     HOST,
     SHUTDOWN_IGNORING_DOMAIN,
@@ -116,6 +120,50 @@ async def test_the_power_button_is_pressed_only_if_the_guest_agent_does_not_stop
             tasks.cancel_scope.cancel()
         assert isinstance(outcome, CommandSucceeded)
         assert max(counted) == presses
+
+
+@pytest.mark.parametrize("action", ["destroy", "coredump_and_destroy"])
+@virtual
+async def test_a_shutdown_reports_a_crash_and_that_the_domain_is_gone(action: str) -> None:
+    config = replace(SHUTDOWN_IGNORING_DOMAIN, actions_after_crash=OnCrashBehaviour(action))
+    async with one_host() as pool:
+        await pool.leader.send(
+            HOST,
+            command("start", StartDomain(config=config)),
+            command("shutdown", ShutdownDomain(timeout_s=30.0)),
+        )
+        await anyio.sleep(3.0)
+        pool.fabric.guest_crash(VM)
+        outcome = await pool.leader.outcome("shutdown")
+        assert isinstance(outcome, CommandSucceeded)
+        assert outcome.observation is not None
+        assert (outcome.observation.ended, outcome.observation.domid) == (DomainChange.CRASHED, -1)
+        assert pool.fabric.get("host1", VM) is None
+
+
+def test_a_shutdown_succeeds_if_the_button_is_refused_while_the_guest_powers_off(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    press = SimulatedHypervisor.request_shutdown
+
+    async def refuse(hypervisor: SimulatedHypervisor, vm_uuid: str, incarnation: int) -> None:
+        await press(hypervisor, vm_uuid, incarnation)
+        raise VmBadPowerState(vm_uuid, expected=(PowerState.RUNNING,), actual=PowerState.HALTED)
+
+    @virtual
+    async def shut_down() -> None:
+        async with agent_test_bed() as pool, AsyncExitStack() as stack:
+            pool.timings = SimulatedTimings(shutdown_s=1.0)
+            await stack.enter_async_context(pool.agent())
+            await pool.leader.send(
+                HOST,
+                command("start", StartDomain(config=domain(platform={HAS_AGENT: "false"}))),
+                command("shutdown", ShutdownDomain(timeout_s=30.0)),
+            )
+            assert isinstance(await pool.leader.outcome("shutdown"), CommandSucceeded)
+
+    monkeypatch.setattr(SimulatedHypervisor, "request_shutdown", refuse)
+    shut_down()
 
 
 @virtual

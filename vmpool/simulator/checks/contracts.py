@@ -26,7 +26,7 @@ from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from pool_master.core.log import events as ev
 from pool_master.core.log.halt_causes import HaltCause
-from pool_master.core.reconciler.inventory import HALT_CAUSES
+from pool_master.core.rules.domains import HALT_CAUSES
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.shell.election.leadership import decode_leader_key

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.reconciler.commands import plan_stale_removals
 from pool_master.core.reconciler.reports import UnknownHost
 from shared.protocol import messages as says
@@ -120,8 +121,9 @@ def test_unpause_succeeds_fails_or_finds_the_guest_gone() -> None:
     gone = in_flight(VmOperation.UNPAUSE, paused()).when_failed(
         1, "INTERNAL_ERROR", "x", observation=domain_observation(DomainState.CRASHED)
     )
-    reason = "unpause failed and left no domain"
-    gone.then(ev.VmHalted(vm=VM, reason=reason, incarnation_left=1), FAILED)
+    reason = "the guest crashed during unpause"
+    halted = ev.VmHalted(vm=VM, reason=reason, cause=HaltCause.CRASHED, incarnation_left=1)
+    gone.then(halted, FAILED)
 
 
 @pytest.mark.parametrize("operation", SHUTDOWNS)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from pool_master.core.apply.alert_store import GUEST_ALERTS_MAX
 from pool_master.core.log import events as ev
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.log.live_events import VmFellAsleep, VmWokeUp
 from pool_master.core.reconciler.guest_reports import decide_sleep
 from pool_master.core.recovery.restarts import decide_restarts
@@ -160,3 +161,42 @@ def test_falling_asleep_and_waking_are_each_recorded_once() -> None:
         assert decide_sleep(example.vm(), observed) == [event(vm=VM)]
         example.when_host_reports(inventory(1, observed)).then_apply()
         assert decide_sleep(example.vm(), observed) == []
+
+
+@pytest.mark.parametrize("method", ["VM.clean_shutdown", "VM.shutdown"])
+@pytest.mark.parametrize("action", list(OnCrashBehaviour))
+def test_a_crash_during_a_shutdown_is_reported_and_the_vm_stays_halted(
+    method: str, action: OnCrashBehaviour
+) -> None:
+    example = a_guest(actions_after_crash=action).when_called(method, VM).then_apply()
+    ended = domain_observation(DomainState.SHUTOFF, ended=DomainChange.CRASHED)
+    example.when_done(1, ended).then_apply()
+    run_until_stable(example, decide_restarts)
+    assert len(alerts(example, "VM_CRASHED")) == 1
+    assert example.vm().power_state is PowerState.HALTED
+    assert not any((example.pool.operations, example.pool.restarts, example.pool.stale_domains))
+
+
+@pytest.mark.parametrize(
+    ("end", "disk_error", "cause"),
+    [
+        (DomainChange.POWERED_OFF, "", HaltCause.OTHER),
+        (DomainChange.DESTROYED, "", HaltCause.DESTROYED),
+        (DomainChange.FENCED, "", HaltCause.HOST_SELF_FENCED),
+        (DomainChange.FENCED, "locks lost", HaltCause.LOCKS_REVOKED),
+    ],
+)
+def test_a_guest_that_is_killed_during_a_shutdown_has_not_shut_down_cleanly(
+    end: DomainChange, disk_error: str, cause: HaltCause
+) -> None:
+    example = a_guest().when_called("VM.clean_shutdown", VM).then_apply()
+    ended = domain_observation(DomainState.SHUTOFF, ended=end, disk_error=disk_error)
+    events = example.when_done(1, ended).events
+    assert [x.cause for x in events if isinstance(x, ev.VmHalted)] == [cause]
+
+
+def test_a_crash_that_fails_an_operation_is_reported() -> None:
+    example = a_guest().when_called("VM.pause", VM).then_apply()
+    ended = domain_observation(DomainState.CRASHED)
+    example.when_failed(1, "VM_BAD_POWER_STATE", observation=ended).then_apply()
+    assert len(alerts(example, "VM_CRASHED")) == 1
