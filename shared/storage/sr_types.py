@@ -111,6 +111,11 @@ class SrType:
         return self.driver is SrDriver.CEPH
 
     @property
+    def has_live_snapshots(self) -> bool:
+        """Return whether a running VM with a disk in the SR can be snapshotted or backed up."""
+        return self.driver in {SrDriver.DIRECTORY, SrDriver.LVM}
+
+    @property
     def has_overlays(self) -> bool:
         """Return whether a disk can be an overlay on another image of the SR."""
         return QCOW2 in self.formats

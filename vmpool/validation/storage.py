@@ -3,7 +3,8 @@
 import json
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -100,6 +101,7 @@ class _SrSteps:
 
     def __init__(self, place: Place, sr_type: SrType) -> None:
         self._place, self._type = place, sr_type
+        self._captured_state = "running" if sr_type.has_live_snapshots else "halted"
 
     def write(self, context: Context) -> str:
         self._probe = Probe.create(context, self._place)
@@ -109,9 +111,10 @@ class _SrSteps:
 
     def snapshot(self, context: Context) -> str:
         self._first_snapshot = self._take_snapshot(context)
-        return "the guest has continued to write after a live snapshot"
+        return f"the guest has continued to write after a snapshot of the {self._captured_state} VM"
 
-    def restart(self, _context: Context) -> str:
+    def restart(self, context: Context) -> str:
+        self._ensure_running(context)
         self._probe.stop()
         self._probe.boot()
         return "the records have survived a stop and a start"
@@ -160,16 +163,14 @@ class _SrSteps:
         self._store = Store(directory)
         self._store.initialize()
         self._back_up(context)
-        return "the running VM was backed up to a temporary store"
+        return f"the {self._captured_state} VM was backed up to a temporary store"
 
     def incremental_backup(self, context: Context) -> str:
         self._back_up(context)
         (disk,) = self._backup.disks
         if backing_image(self._store.path(self._backup) / disk.file) is not None:
             return "only the changes were backed up"
-        if self._type.has_overlays:
-            raise CheckFailed("the whole disk was backed up again, instead of its changes")
-        raise CheckSkipped("every backup of this SR type is a full one", "No action is needed.")
+        raise CheckFailed("the whole disk was backed up again, instead of its changes")
 
     def restore(self, context: Context) -> str:
         if context.api.VM.get_power_state(self._probe.vm) != "Halted":
@@ -196,21 +197,35 @@ class _SrSteps:
     def _disk(self, context: Context) -> str:
         return disks_of(context.client, self._probe.vm)[0]
 
+    @contextmanager
+    def _capturing(self) -> Iterator[None]:
+        """Let the block take a snapshot, and then let the guest verify its records and write.
+
+        The VM is halted during the block if the SR has no snapshots of running VMs.
+        """
+        if self._type.has_live_snapshots:
+            before = self._probe.console.status()
+            yield
+            self._probe.verify_uninterrupted(before)
+        else:
+            self._probe.stop()
+            yield
+            self._probe.boot()
+            self._probe.write()
+
     def _take_snapshot(self, context: Context) -> str:
-        before = self._probe.console.status()
-        snapshot = context.tasks.VM.snapshot(self._probe.vm, "validation snapshot")
-        self._probe.verify_uninterrupted(before)
-        return snapshot
+        with self._capturing():
+            return context.tasks.VM.snapshot(self._probe.vm, "validation snapshot")
 
     def _back_up(self, context: Context) -> None:
-        before = self._probe.console.status()
+        client, vm = context.client, self._probe.vm
         try:
-            self._backup = back_up(context.client, context.progress, self._probe.vm, self._store)
+            with self._capturing():
+                self._backup = back_up(client, context.progress, vm, self._store)
+                self._backed_up = dict(self._probe.written)
         except NoSpace as error:
             remedy = f"Free some space in {self._store.directory.parent} on the leader's machine."
             raise CheckSkipped(str(error), remedy) from error
-        self._backed_up = dict(self._probe.written)
-        self._probe.verify_uninterrupted(before)
 
     def _merge_after_deleting(self, context: Context, snapshot: str) -> None:
         """Delete a snapshot, and wait until a live merge has removed its image from the chain.
