@@ -170,6 +170,13 @@ def test_a_disk_moves_only_if_the_hosts_share_no_sr_with_room(planned: Planned) 
         assert each.source.sr == each.destination.sr or not any(x.has_room for x in common)
 
 
+@given(plans())
+def test_a_heartbeat_is_read_by_another_host_that_works_if_there_is_one(planned: Planned) -> None:
+    for host, reader in planned.second.ha:
+        assert reader != host
+        assert reader in planned.working or planned.working in ([], [host])
+
+
 def test_the_work_is_linear_for_100_hosts_with_local_srs_even_if_all_differ() -> None:
     for kinds, migrations in ((1, 100), (100, 100 + KIND_MIGRATIONS_MAX)):
         hosts = tuple(a_host(number, f"a{number % kinds}") for number in range(100))

@@ -13,7 +13,7 @@ The number of guests is linear in the hosts and PBDs.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import permutations
 from typing import Final
@@ -256,15 +256,14 @@ def _ring_pairs(scope: _Scope) -> Iterator[tuple[HostInfo, HostInfo]]:
 
 
 def _plan_ha(scope: _Scope) -> Iterator[tuple[HostInfo, HostInfo | None]]:
+    """Yield each selected live host with a reader, which is the next working host if possible."""
     states = (HostState.READY, HostState.DISABLED)
     live = [host for host in scope.inventory.hosts if host.state in states]
-    for host, reader in zip(live, _rotated(live), strict=True):
+    for index, host in enumerate(live):
         if host.ref in scope.selected:
-            yield host, None if reader is host else reader
-
-
-def _rotated(hosts: Sequence[HostInfo]) -> list[HostInfo]:
-    return [*hosts[1:], *hosts[:1]]
+            others = [*live[index + 1 :], *live[:index]]
+            readers = [x for x in others if scope.usable_srs[x.ref]] or others
+            yield host, readers[0] if readers else None
 
 
 def _place(host: HostInfo, sr: SrInfo) -> Place:
