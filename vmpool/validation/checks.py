@@ -48,12 +48,16 @@ class Context:
         client: The series' own client. After a timeout or a cancellation, its tasks are cancelled,
             and each further call raises `Interrupted`.
         job: The owner of every object that a check creates.
+        isolate: Runs a step that can hang with its own client and a time limit in seconds, and
+            returns its result. After the limit, it raises OperationError, and the check can
+            continue. Several threads may call it concurrently.
         progress: For functions that need one. The runner itself reports the validation's progress.
         cleanups: See `defer`.
     """
 
     client: PoolClient
     job: OwningJob
+    isolate: Callable[[Callable[[PoolClient], str], float], str]
     progress: Progress = field(default_factory=BackgroundProgress)
     cleanups: list[Callable[[PoolClient], object]] = field(default_factory=list)
 

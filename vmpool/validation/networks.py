@@ -7,14 +7,15 @@ host that cannot run its guest is left out, and the network's check then does no
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 from pool_master.core.rules.formatting import join_truncated
+from shared.backup.managed_state import OwningJob
 from shared.xenapi.validation import Area
 from vmpool.client.alerts import describe_error
-from vmpool.client.disks import destroy_with_disks
 from vmpool.client.errors import ApiError, ClientError, OperationError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.tasks import start_task
@@ -39,6 +40,7 @@ from vmpool.validation.guest import (
     vif_record,
 )
 from vmpool.validation.plan import Place
+from vmpool.validation.probe import destroy_vm
 
 CHECK_NAME: Final = "frames between hosts"
 # A bridge with STP forwards the frames of a new port only after 30 s.
@@ -46,12 +48,17 @@ FORWARDING_TIMEOUT_S: Final = 35.0
 # The limit for an operation that all hosts execute concurrently.
 OPERATION_TIMEOUT_S: Final = 240.0
 TIMEOUT_S_PER_HOST: Final = 60.0
+# Each creation uploads a disk, and the pool limits the concurrent transfers of a user.
+CONCURRENT_CREATIONS_MAX: Final = 8
 # Each selected host needs two partners, so that a fault can be attributed.
 PARTNERS: Final = 2
 HOSTS_LISTED_MAX: Final = 5
 
 _Record = Mapping[str, Any]
 _HOST_REMEDY: Final = "Run `vmpool validate --host` for that host, and then validate again."
+_UNPLUGGED_REMEDY: Final = (
+    "Restore the network's bridge on that host, or run `vmpool pif-forget` if it is not needed."
+)
 _MTU_REMEDY: Final = (
     "Set the same MTU on the bridge and its uplink on every host, and allow frames of that size "
     "on the switch ports."
@@ -67,7 +74,7 @@ def plan_networks(
 ) -> list[Series]:
     """Return the checks of the networks that span hosts.
 
-    A network spans hosts if at least two hosts are attached to it, and it has an uplink.
+    A network spans hosts if at least two hosts have a PIF in it, and one of them has an uplink.
 
     Args:
         places: Every host of the pool that can run a guest, whether it is selected or not.
@@ -81,8 +88,10 @@ def plan_networks(
     for network, record in sorted(records, key=lambda item: item[1]["name_label"]):
         if networks and network not in networks:
             continue
-        attached = _attached_pifs(pifs, record)
-        members = _choose_members([*attached], hosts, guests.places)
+        own = [pifs[ref] for ref in record["PIFs"] if ref in pifs]
+        attached = _attached_pifs(own)
+        partners = attached.keys() & guests.places.keys()
+        members = _choose_members([*dict.fromkeys(pif["host"] for pif in own)], hosts, partners)
         subject = record["name_label"] or record["bridge"]
         if len(members) > 1 and any(map(_has_uplink, attached.values())):
             used.update(members)
@@ -105,10 +114,9 @@ def plan_networks(
     return [Series(tuple(checks), tuple(sorted(used))), *others] if checks else others
 
 
-def _attached_pifs(pifs: Mapping[str, _Record], network: _Record) -> dict[str, _Record]:
-    """Return the records of a network's attached PIFs, by host."""
-    found = (pifs[ref] for ref in network["PIFs"] if ref in pifs)
-    return {pif["host"]: pif for pif in found if pif["currently_attached"]}
+def _attached_pifs(pifs: Sequence[_Record]) -> dict[str, _Record]:
+    """Return the records of the attached PIFs, by host."""
+    return {pif["host"]: pif for pif in pifs if pif["currently_attached"]}
 
 
 def _has_uplink(pif: _Record) -> bool:
@@ -116,29 +124,33 @@ def _has_uplink(pif: _Record) -> bool:
 
 
 def _choose_members(
-    attached: list[str], selected: Collection[str], usable: Collection[str]
+    hosts: list[str], selected: Collection[str], usable: Collection[str]
 ) -> list[str]:
     """Return those of a network's hosts that take part in its check."""
     if not selected:
-        return attached
-    chosen = [host for host in attached if host in selected]
-    partners = [host for host in attached if host not in selected and host in usable]
+        return hosts
+    chosen = [host for host in hosts if host in selected]
+    partners = [host for host in hosts if host not in selected and host in usable]
     return chosen and chosen + partners[:PARTNERS]
 
 
 def _check_network(guests: "_Guests", network: str, members: list[str], context: Context) -> str:
     client = context.client
     record = client.call("network.get_record", network)
-    pifs = _attached_pifs({x: client.call("PIF.get_record", x) for x in record["PIFs"]}, record)
+    pifs = _attached_pifs([client.call("PIF.get_record", x) for x in record["PIFs"]])
     names = {host: str(client.call("host.get_name_label", host)) for host in {*members, *pifs}}
     mtus = {host: int(pif["MTU"]) for host, pif in pifs.items()}
     # Guests get the smallest of these MTUs.
     mtu = min(int(record["MTU"]) or PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MAX, *mtus.values())
-    members = sorted(members, key=names.__getitem__)
+    unplugged = [host for host in members if host not in pifs and host in guests.places]
+    members = sorted({*members}.difference(unplugged), key=lambda host: (names[host], host))
     with guests.connected(context, network, members) as (macs, plug_errors):
         found = _probe_hosts(guests, client, macs, mtu)
     faults = _describe_faults(found, names, len(macs), mtu=mtu, pifs=pifs)
     faults += _describe_mtus(mtus, names, int(record["MTU"]))
+    if unplugged:
+        reason = f"its PIF is not plugged on {_list([names[host] for host in unplugged])}"
+        faults.append((reason, _UNPLUGGED_REMEDY))
     if plug_errors:
         reason = f"a guest cannot be connected to it on {_list_errors(plug_errors, names)}"
         faults.append((reason, "Check the network's bridge on that host with `vmpool doctor`."))
@@ -279,13 +291,18 @@ class _Guests:
 
     @contextmanager
     def console(self, client: PoolClient, host: str) -> Iterator[GuestConsole]:
-        """Yield the console of a host's guest. A GuestError marks the host as unusable."""
-        try:
-            with GuestConsole.of(client, self._vms[host]) as console:
-                yield console
-        except GuestError as error:
-            self.unusable[host] = str(error)
-            raise
+        """Yield the console of a host's guest.
+
+        Raises:
+            GuestError: The console or the guest has failed. The host is now unusable.
+        """
+        with (
+            _recording(client, self.unusable, host),
+            GuestConsole.of(client, self._vms[host]) as console,
+        ):
+            yield console
+        if host in self.unusable:
+            raise GuestError(self.unusable[host])
 
     def _usable(self, hosts: Sequence[str]) -> list[str]:
         return [host for host in hosts if host not in self.unusable]
@@ -293,17 +310,18 @@ class _Guests:
     def _start(self, context: Context, hosts: Sequence[str]) -> None:
         client = context.client
         new = [host for host in self._usable(hosts) if host not in self._vms]
-        for host in new:
-            if (place := self.places.get(host)) is None:
-                self.unusable[host] = "the host cannot run a test VM"
-                continue
+        self.unusable |= {x: "the host cannot run a test VM" for x in new if x not in self.places}
+        # Each host writes its guest's disk, so a creation hangs if its host does.
+        steps = {x: partial(_create_guest, self.places[x], context.job) for x in self._usable(new)}
+        with ThreadPoolExecutor(CONCURRENT_CREATIONS_MAX) as executor:
+            creations = {
+                host: executor.submit(context.isolate, step, OPERATION_TIMEOUT_S)
+                for host, step in steps.items()
+            }
+        for host, creation in creations.items():
             with _recording(client, self.unusable, host):
-                name = f"Validation of the networks of {place.host_name}"
-                vm = create_guest(
-                    client, place.owner(context.job), name=name, sr=place.sr, host=host
-                )
-                context.defer(partial(_delete_guest, vm))
-                self._vms[host] = vm
+                self._vms[host] = creation.result()
+                context.defer(partial(destroy_vm, vm=self._vms[host]))
         starts = {host: (self._vms[host], host, False, False) for host in self._usable(new)}
         self.unusable |= _run_tasks(client, "VM.start_on", starts)
         self._await_guests(client, dict.fromkeys(self._usable(new), ""))
@@ -316,6 +334,11 @@ class _Guests:
             with suppress(GuestError), self.console(client, host) as console:
                 has_nic = partial(lambda mac, status: mac in {"", *status.nics}, mac)
                 console.wait_until(has_nic, "found its NIC", timeout_s)
+
+
+def _create_guest(place: Place, job: OwningJob, client: PoolClient) -> str:
+    name = f"Validation of the networks of {place.host_name}"
+    return create_guest(client, place.owner(job), name=name, sr=place.sr, host=place.host)
 
 
 @contextmanager
@@ -355,9 +378,3 @@ def _run_tasks(
 def _ended_task(client: PoolClient, task: str) -> _Record | None:
     record: _Record = client.call("task.get_record", task)
     return None if record["status"] in {"pending", "cancelling"} else record
-
-
-def _delete_guest(vm: str, client: PoolClient) -> None:
-    if client.call("VM.get_power_state", vm) != "Halted":
-        client.call("VM.hard_shutdown", vm)
-    destroy_with_disks(client, [vm])

@@ -23,7 +23,7 @@ from shared.backup.managed_state import OwningJob
 from shared.process.control_characters import sanitize_text
 from shared.xenapi.validation import CheckResult, Outcome
 from vmpool.client.alerts import describe_error
-from vmpool.client.errors import ApiError, ClientError, Interrupted
+from vmpool.client.errors import ApiError, ClientError, Interrupted, OperationError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.settings import Target
@@ -69,6 +69,7 @@ class RevocableClient(PoolClient):
     """A client that remembers its tasks, and that another thread can disable.
 
     Attributes:
+        parent: The client whose revocation also disables this one.
         tasks: The references of the tasks that it has created and not yet destroyed.
         last_task_method: The operation of its latest task, for the message after a timeout.
         leader_error: The last error that showed that the leader was unavailable.
@@ -77,13 +78,15 @@ class RevocableClient(PoolClient):
     def __init__(self, target: Target) -> None:
         super().__init__(target)
         self.is_revoked = False
+        self.parent: RevocableClient | None = None
         self.tasks: list[str] = []
         self.last_task_method = ""
         self.leader_error: ClientError | None = None
 
     def call(self, method: str, *parameters: Any) -> Any:
         """Call an API method like `PoolClient.call`. Raise `Interrupted` once revoked."""
-        if self.is_revoked and method != "task.destroy":
+        is_disabled = self.is_revoked or (self.parent is not None and self.parent.is_revoked)
+        if is_disabled and method != "task.destroy":
             raise Interrupted("the check was stopped")
         try:
             result = super().call(method, *parameters)
@@ -146,7 +149,7 @@ class Runner:
     def _run_series(self, series: Series, rows: list[CheckResult]) -> None:
         """Append a row for each check to `rows`, and then run the series' cleanups."""
         client = self._new_client()
-        context = Context(client=client, job=self._job)
+        context = Context(client=client, job=self._job, isolate=partial(self._isolate, client))
         latest: dict[str, CheckResult] = {}
         expired: CheckResult | None = None
         try:
@@ -168,9 +171,7 @@ class Runner:
         started_at, timeout_s = time.monotonic(), min(check.timeout_s, TIMEOUT_S_MAX)
         client.last_task_method = ""
         ended = self._within(timeout_s, client, partial(_attempt, check, context, client))
-        timeout = f"it did not finish within {timeout_s:.0f} s, and was cancelled"
-        if client.last_task_method:
-            timeout += f"; its last operation was {client.last_task_method}"
+        timeout = _describe_timeout(timeout_s, client)
         outcome, reason, remedy = ended or (Outcome.FAILED, timeout, check.remedy)
         return CheckResult(
             area=check.area,
@@ -181,6 +182,21 @@ class Runner:
             remedy=printable(remedy),
             duration_s=round(time.monotonic() - started_at, 1),
         )
+
+    def _isolate(
+        self, parent: RevocableClient, step: Callable[[PoolClient], str], timeout_s: float
+    ) -> str:
+        """Implement `Context.isolate` for the series whose client is `parent`."""
+        client = self._new_client()
+        client.parent = parent
+        try:
+            result = self._within(timeout_s, client, partial(step, client))
+        finally:
+            if not client.is_revoked:
+                client.logout()
+        if result is None:
+            raise OperationError(_describe_timeout(timeout_s, client))
+        return result
 
     def _clean_up(self, cleanups: Sequence[Callable[[PoolClient], object]]) -> None:
         client = self._new_client()
@@ -258,15 +274,22 @@ def _attempt(check: Check, context: Context, client: RevocableClient) -> tuple[O
         return Outcome.FAILED, reason, remedy or check.remedy
 
 
+def _describe_timeout(timeout_s: float, client: RevocableClient) -> str:
+    text = f"it did not finish within {timeout_s:.0f} s, and was cancelled"
+    method = client.last_task_method
+    return f"{text}; its last operation was {method}" if method else text
+
+
 def _blocked_row(check: Check, blocker: CheckResult) -> CheckResult:
     """Return the row of a check that is skipped because `blocker` has not passed."""
     has_failed = blocker.outcome is Outcome.FAILED
+    subject = "" if blocker.subject == check.subject else f" of {blocker.subject}"
     return CheckResult(
         area=check.area,
         subject=check.subject,
         check=check.name,
         outcome=Outcome.SKIPPED,
-        reason=f'the check "{blocker.check}" has failed' if has_failed else blocker.reason,
+        reason=f'the check "{blocker.check}"{subject} has failed' if has_failed else blocker.reason,
         remedy="Correct that failure, and validate again." if has_failed else blocker.remedy,
     )
 

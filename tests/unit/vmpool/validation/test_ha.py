@@ -25,8 +25,9 @@ def outcome_of(name: str, answer: Callable[..., str], host: HostInfo = HOST) -> 
     """Run one HA check in a pool whose API is `answer(method, *parameters)`."""
     (check,) = (x for x in ha.ha_series(host, READER, is_ha_active=True).checks if x.name == name)
     client: Any = SimpleNamespace(call=answer)
+    job = OwningJob(JobPurpose.VALIDATION, "job")
     try:
-        check.action(Context(client=client, job=OwningJob(JobPurpose.VALIDATION, "job")))
+        check.action(Context(client=client, job=job, isolate=lambda step, _: step(client)))
     except CheckFailed:
         return Outcome.FAILED
     except CheckSkipped:

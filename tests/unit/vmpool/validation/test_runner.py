@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from threading import Barrier, Event, Lock
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import JobPurpose
 from shared.xenapi.validation import Area, CheckResult, Outcome
 from vmpool.client.errors import ApiError, ClientError, NoResponse, Unreachable
+from vmpool.client.pool_client import PoolClient
 from vmpool.client.settings import Target
 from vmpool.validation.checks import Check, CheckFailed, CheckSkipped, Context, Series
 from vmpool.validation.runner import (
@@ -118,6 +120,33 @@ def test_a_hanging_check_is_cancelled_and_cleaned_up_while_others_pass(pool: Mem
     assert [x.outcome for x in rows] == [Outcome.FAILED, Outcome.SKIPPED, Outcome.PASSED]
     assert "did not finish within 1 s" in rows[0].reason
     assert pool.calls == ["Async.VM.start", "task.cancel", "VM.destroy"]
+
+
+def test_a_check_that_is_skipped_after_a_timeout_names_the_subject_that_hung(
+    pool: MemoryPool,
+) -> None:
+    hanging = check("write", pool.hang, timeout_s=0.1)
+    _, row = pool.run(Series((hanging, replace(check("write"), subject="host2"))))
+    assert row.reason == 'the check "write" of host1 has failed'
+
+
+def test_an_isolated_step_makes_no_call_after_its_check_has_timed_out(pool: MemoryPool) -> None:
+    ended = Event()
+
+    def step(client: PoolClient) -> str:
+        try:
+            assert pool.cancelled.wait(WAIT_TIMEOUT_S)
+            return str(client.call("VM.clone"))
+        finally:
+            ended.set()
+
+    def action(context: Context) -> str:
+        context.client.call("Async.VM.start", "vm")
+        return context.isolate(step, WAIT_TIMEOUT_S)
+
+    pool.run(Series((check("a", action, timeout_s=1.0),)))
+    assert ended.wait(WAIT_TIMEOUT_S)
+    assert "VM.clone" not in pool.calls
 
 
 def test_an_interruption_cancels_the_tasks_and_starts_nothing_more(pool: MemoryPool) -> None:
