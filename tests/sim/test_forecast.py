@@ -15,8 +15,11 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HaEnabled
+from pool_master.core.rules.managed_state import set_state
+from shared.backup.managed_state import OwningJob
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, ForecastRequest, VmForecast
 from shared.untrusted.sandbox import _CREATE_RULESET, _libc
+from shared.xenapi.enums import JobPurpose
 from tests.support.forecast_pools import GIB, VmPlan, incident_of, memory_fields, pool_events
 from vmpool.cli.app import main
 from vmpool.cli.commands import forecast as command
@@ -97,6 +100,16 @@ def test_downtime_is_the_sum_of_fencing_the_start_order_and_the_boot() -> None:
     assert {x.cause: x.seconds for x in web.waits}["start order"] == pytest.approx(21, abs=2)
     assert (db.misses_objective, web.misses_objective) == (False, True)
     assert vms["scratch"].stays_down
+
+
+def test_a_test_vm_is_left_out() -> None:
+    events = events_of()
+    db = next(event for event in events if isinstance(event, ev.VmCreated))
+    incident = incident_of(
+        [*events, set_state(db.vm, "job", OwningJob(JobPurpose.VALIDATION, db.uuid))]
+    )
+    found = forecast_case(incident, find_case(incident, "a"))
+    assert [vm.name for vm in found.vms] == ["web.example", "scratch"]
 
 
 def test_the_leader_is_fenced_almost_as_soon_as_a_standby() -> None:

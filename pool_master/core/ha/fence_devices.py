@@ -20,6 +20,7 @@ from pool_master.core.log.ha_events import (
     FenceDeviceRemoved,
     FenceDeviceVerified,
 )
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -85,9 +86,10 @@ def needs_power_cut(pool: Pool, host: Host) -> bool:
 
     Cutting the power also stops unprotected guests, so the pool does it for no other reason.
 
-    Only VMs that are bound to the host's lease count. The result is False for a host that is
-    already declared dead, unless the restart storm protection is waiting for it. It is also False
-    for a host that has not reported since a restore of the pool.
+    Only VMs that are bound to the host's lease count, except test VMs, which are never restarted.
+    The result is False for a host that is already declared dead, unless the restart storm
+    protection is waiting for it. It is also False for a host that has not reported since a restore
+    of the pool.
 
     While HA is active, the power is also cut if an operation waits for the host's fencing from a
     LUN, and no preemption can achieve that.
@@ -96,10 +98,11 @@ def needs_power_cut(pool: Pool, host: Host) -> bool:
         return True
     # An awaited host was declared lost with many others, and its VMs wait for stronger proof.
     is_pending = not pool.is_lost(host.ref) or host.ref in pool.record.ha_awaited_hosts
+    vms = (pool.vms[ref] for ref in pool.residents_of(host.ref))
     return (
         is_pending
         and host.ref not in pool.unconfirmed_hosts
-        and any(is_bound(pool, pool.vms[ref]) for ref in pool.residents_of(host.ref))
+        and any(is_bound(pool, vm) and not is_test_vm(vm) for vm in vms)
     )
 
 

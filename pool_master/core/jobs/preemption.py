@@ -17,10 +17,16 @@ from pool_master.core.jobs.validation import abort_validations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation_plan import is_leaving, plan_evacuation
-from pool_master.core.rules.capacity.placement import hosts_if_memory_freed, possible_hosts
+from pool_master.core.recovery.restarts import is_active
+from pool_master.core.rules.capacity.placement import (
+    hosts_if_memory_freed,
+    memory_available,
+    memory_needed,
+    possible_hosts,
+)
 from pool_master.core.rules.managed_state import is_test_vm, is_validation
-from pool_master.core.schema.restart_causes import HELD_BACK
 from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
@@ -28,7 +34,7 @@ from pool_master.core.vm.shutdown import hard_shutdown
 from shared.protocol.codec import datetime_to_us
 from shared.xenapi.enums import TaskStatus, VmOperation
 from shared.xenapi.errors import XenApiError
-from shared.xenapi.refs import NULL_HOST
+from shared.xenapi.refs import NULL_HOST, HostRef
 
 # The delay after a failed attempt to power off a VM.
 RETRY_DELAY: Final = timedelta(seconds=30)
@@ -70,21 +76,44 @@ def _evacuation_reason(pool: Pool, vm: Vm) -> str:
 
 
 def _restart_reason(pool: Pool, vm: Vm) -> str:
-    """Return a phrase for a restart that lacks memory on the VM's host, or "".
+    """Return a phrase for a restart that lacks memory on the VM's host or destination, or "".
 
-    A restart that was already waiting when the VM started does not count. Otherwise, one VM that
-    fits nowhere would prevent all tests.
+    A restart that was already waiting when the VM was placed counts only if it would fit without
+    the host's test VMs. Otherwise, one VM that fits nowhere would prevent all tests.
     """
+    own = [x for x in (vm.resident_on, vm.scheduled_to_be_resident_on) if x != NULL_HOST]
     for restart in pool.restarts.values():
-        waiting = pool.vms.get(restart.vm)
-        if waiting is None or not restart.obstacle or waiting.resident_on != NULL_HOST:
+        if not _is_stalled(pool, restart):
             continue
-        if waiting.current_operations or datetime_to_us(restart.due_at) < vm.placed_us:
+        waiting, is_newer = pool.vms[restart.vm], vm.placed_us <= datetime_to_us(restart.due_at)
+        hosts = [x for x in own if is_newer or _fits_without_tests(pool, waiting, x)]
+        if not hosts:
             continue
-        lacks_memory = restart.obstacle == HELD_BACK or not possible_hosts(pool, waiting)
-        if lacks_memory and vm.resident_on in hosts_if_memory_freed(pool, waiting):
+        lacks_memory = (is_newer and restart.is_held_back) or not possible_hosts(pool, waiting)
+        if lacks_memory and any(host in hosts for host in hosts_if_memory_freed(pool, waiting)):
             return f"the restart of {waiting.config.name_label}"
     return ""
+
+
+def _is_stalled(pool: Pool, restart: Restart) -> bool:
+    """Return whether a restart has found no host or has failed, and will be attempted again."""
+    vm = pool.vms.get(restart.vm)
+    if vm is None or vm.resident_on != NULL_HOST or vm.current_operations:
+        return False
+    # After a failed attempt, a lack of memory is not recorded as an obstacle.
+    return bool(restart.obstacle or restart.attempts) and is_active(pool, restart)
+
+
+def _fits_without_tests(pool: Pool, vm: Vm, host: HostRef) -> bool:
+    """Return whether the host would have enough memory for the VM without its test VMs."""
+    tests = (
+        x
+        for x in vms_where(pool, is_test_vm)
+        if host in {x.resident_on, x.scheduled_to_be_resident_on}
+    )
+    return memory_needed(vm) <= memory_available(pool, host, without=vm) + sum(
+        map(memory_needed, tests)
+    )
 
 
 def _is_backing_off(pool: Pool, vm: Vm, context: Context) -> bool:

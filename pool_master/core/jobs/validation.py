@@ -272,7 +272,7 @@ def _abort(task: TaskRef, reason: str) -> ev.Event:
 
 
 def _schedule_cleanup(pool: Pool, now: datetime | None, failures: int) -> ev.Event:
-    """Return the event that schedules a cleanup after a backoff, or none if `now` is None."""
+    """Return the event that schedules a cleanup after a backoff. `now=None` unschedules it."""
     delay_s = backoff_delay_s(failures, initial_s=CLEANUP_DELAY_MIN_S, max_s=CLEANUP_DELAY_MAX_S)
     due = EPOCH if now is None else now + timedelta(seconds=delay_s)
     return vev.ValidationCleanupScheduled(pool=pool.record.ref, due=due, failures=failures)

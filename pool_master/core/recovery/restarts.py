@@ -220,7 +220,7 @@ def _reserve_hosts(draft: Draft, new: Sequence[VmRef] = ()) -> HostAssignments:
     """
     pool = draft.pool
     idle = [x for x in pool.restarts.values() if _is_without_host(pool, x.vm) and x.vm not in new]
-    waiting = [x.vm for x in idle if is_protected(pool.vms[x.vm]) and _is_active(pool, x)]
+    waiting = [x.vm for x in idle if is_protected(pool.vms[x.vm]) and is_active(pool, x)]
     reservations = plan_restarts(pool, [*waiting, *new])
     for restart in idle:
         if (host := reservations.get(restart.vm, NULL_HOST)) != restart.host:
@@ -368,7 +368,7 @@ def _begin_starts(draft: Draft) -> None:
     The last group also waits while an evacuation is in flight.
     """
     restarts = [
-        restart for restart in draft.pool.restarts.values() if _is_active(draft.pool, restart)
+        restart for restart in draft.pool.restarts.values() if is_active(draft.pool, restart)
     ]
     in_flight = sum(
         is_starting(draft.pool, draft.pool.vms[x.vm], draft.context.now) for x in restarts
@@ -648,7 +648,7 @@ def _obstacle(pool: Pool, vm: Vm) -> str:
     return ""
 
 
-def _is_active(pool: Pool, restart: Restart) -> bool:
+def is_active(pool: Pool, restart: Restart) -> bool:
     """Return whether the pool still attempts this restart.
 
     A restart that was abandoned continues, for up to LATE_ATTEMPTS_MAX attempts in total, if the VM

@@ -6,6 +6,7 @@ import pytest
 from msgspec import to_builtins
 
 from pool_master.core.api.alerts.notifications import is_in_maintenance
+from pool_master.core.ha.fence_devices import needs_power_cut
 from pool_master.core.jobs.preemption import decide_preemptions
 from pool_master.core.log import events as ev
 from pool_master.core.maintenance.evacuation_steps import decide_evacuations
@@ -25,12 +26,15 @@ from tests.support.facts import (
     ALICE,
     HOST,
     HOST_2,
+    HOST_3,
     OTHER_VM,
+    POOL,
     VM,
     VM_UUID,
     a_pool,
     running,
     task,
+    vm_created,
     vm_started,
 )
 from tests.support.spec import Example, given
@@ -46,7 +50,20 @@ from tests.support.storage import (
     vbd_record,
     vdi_created,
 )
-from tests.unit.pool_master.core.ha.restarts import ENABLED, POOL_ON, a_loss, guest, memory, vm_ref
+from tests.unit.pool_master.core.balancing import affinity_moves
+from tests.unit.pool_master.core.ha.restarts import (
+    BEST_EFFORT,
+    BREAKS_PLAN,
+    ENABLED,
+    NO_ROOM,
+    POOL_ON,
+    a_loss,
+    failed_there,
+    guest,
+    memory,
+    started_there,
+    vm_ref,
+)
 
 JOB: Final = OwningJob(JobPurpose.VALIDATION, VM_UUID)
 WORKER: Final = ev.Actor(ev.ActorKind.MACHINE, "vmpool-machine", "session/job")
@@ -213,3 +230,78 @@ def test_a_test_vm_gives_way_only_to_a_restart_that_needs_its_memory(
     example = given(*a_pool(2), ENABLED, *facts).after(1_000)
     run_until_stable(example.when_lost(HOST).then_apply(), decide_restarts, decide_preemptions)
     assert (operations(example).get(VM) is VmOperation.HARD_SHUTDOWN) is is_in_the_way
+
+
+def start_test_vm(example: Example, purpose: JobPurpose, gib: int) -> None:
+    """Start a test VM on the second host, as its job would."""
+    example.after(1).and_given(vm_created(**memory(gib)), owned(purpose))
+    example.when_called("VM.start_on", VM, HOST_2, False, False).then_apply()
+    started_there(example)
+
+
+@each_test
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_a_test_vm_gives_way_to_the_retry_of_a_restart(
+    purpose: JobPurpose, *, is_abandoned: bool
+) -> None:
+    example = a_loss(*guest("db", **memory(5), **BEST_EFFORT), hosts=2)
+    run_until_stable(example, decide_restarts)
+    failed_there(example, vm_ref("db"))
+    if is_abandoned:
+        example.and_given(ev.VmRestartAbandoned(vm=vm_ref("db"), error_info=("X",)))
+    start_test_vm(example, purpose, 4)
+    run_until_stable(example.after(600), decide_restarts, decide_preemptions)
+    assert operations(example) == ({} if is_abandoned else {VM: VmOperation.HARD_SHUTDOWN})
+
+
+@each_test
+@pytest.mark.parametrize(("gib", "is_in_the_way"), [(4, True), (7, False)])
+def test_a_later_test_vm_gives_way_only_if_the_restart_then_fits(
+    purpose: JobPurpose, gib: int, *, is_in_the_way: bool
+) -> None:
+    other = guest("other", HOST_2, ha_restart_priority="", **memory(2))
+    example = a_loss(*guest("db", **memory(gib), **BEST_EFFORT), *other, NO_ROOM, hosts=2)
+    run_until_stable(example, decide_restarts)
+    example.when_called("host.enable", HOST_2).then_apply()
+    start_test_vm(example, purpose, 3)
+    run_until_stable(example, decide_restarts, decide_preemptions)
+    assert operations(example) == ({VM: VmOperation.HARD_SHUTDOWN} if is_in_the_way else {})
+
+
+@each_test
+def test_a_migrating_test_vm_gives_way_on_its_destination(purpose: JobPurpose) -> None:
+    facts = (*guest("db", **memory(5)), *running(VM, HOST_3, **memory(4)), owned(purpose))
+    example = given(*a_pool(3), ENABLED, *facts, ev.HostDisabled(host=HOST_3))
+    example.when_called("VM.pool_migrate", VM, HOST_2, {}).then_apply()
+    example.after(1_000).when_lost(HOST).then_apply()
+    run_until_stable(example, decide_restarts, decide_preemptions)
+    assert VmOperation.HARD_SHUTDOWN in example.vm().current_operations.values()
+
+
+@each_test
+def test_no_host_is_powered_off_for_a_test_vm(purpose: JobPurpose) -> None:
+    example = given(*a_pool(), ENABLED, *guest("test"))
+    assert needs_power_cut(example.pool, example.host())
+    example.and_given(owned(purpose, vm_ref("test")))
+    assert not needs_power_cut(example.pool, example.host())
+
+
+@each_test
+def test_a_test_vm_is_not_moved_to_its_preferred_host(purpose: JobPurpose) -> None:
+    example = given(*a_pool(), *running(affinity=HOST_2), owned(purpose))
+    assert affinity_moves.look(example.after(2 * affinity_moves.WAIT_S)) == {}
+
+
+def test_the_failover_plan_refuses_the_start_and_the_migration_of_a_test_vm() -> None:
+    # Only the second host has room for "db". The third one has room for the test VM.
+    other = guest("other", HOST_3, ha_restart_priority="", **memory(3))
+    example = given(
+        *a_pool(3), *guest("db", **memory(5)), *other, vm_created(**memory(4)), OWNED[0]
+    )
+    example.when_called("pool.set_ha_host_failures_to_tolerate", POOL, "1").then_apply()
+    example.when_called("pool.enable_ha", [], {}).then_apply()
+    example.actor = WORKER
+    example.when_called("VM.start_on", VM, HOST_2, False, False).then_refused(BREAKS_PLAN)
+    example.when_called("VM.start_on", VM, HOST_3, False, False).then_apply()
+    started_there(example)
+    example.when_called("VM.pool_migrate", VM, HOST_2, {}).then_refused(BREAKS_PLAN)
