@@ -38,7 +38,7 @@ class Planned(NamedTuple):
     def can_use(self, host: HostInfo, sr: SrInfo) -> bool:
         is_ready = host.state is HostState.READY and host.ref not in self.faults.hosts
         is_plugged = host.ref in sr.plugged and (host.ref, sr.ref) not in self.faults.attachments
-        return is_ready and is_plugged and not sr.type.has_isos
+        return is_ready and is_plugged and sr.has_room and not sr.type.has_isos
 
     @property
     def working(self) -> list[HostInfo]:
@@ -167,7 +167,7 @@ def test_a_disk_moves_only_if_the_hosts_share_no_sr_with_room(planned: Planned) 
     for each in planned.second.migrations:
         ends = hosts[each.source.host], hosts[each.destination.host]
         common = [x for x in planned.inventory.srs if all(planned.can_use(y, x) for y in ends)]
-        assert each.source.sr == each.destination.sr or not any(x.has_room for x in common)
+        assert each.source.sr == each.destination.sr or not common
 
 
 def test_the_work_is_linear_for_100_hosts_with_local_srs_even_if_all_differ() -> None:

@@ -33,7 +33,7 @@ _FIELDS: Final = {
     ),
     "pbd": ("host", "SR", "currently_attached"),
 }
-# An SR with less space above its reserve is the last choice for a test guest.
+# An SR with less space above its reserve gets no test guest.
 ROOM_BYTES_MIN: Final = 256 << 20
 _INTERNAL_NETWORKS: Final = "internal-networks"
 

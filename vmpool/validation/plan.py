@@ -126,7 +126,8 @@ def plan_first_stage(inventory: Inventory, selection: Selection) -> FirstStage:
         if scope.is_complete and srs:
             hosts.append(_place(host, srs[0]))
         elif scope.is_complete:
-            reason, remedy = "the host has no SR for disks", "Create or plug an SR on the host."
+            reason = "the host has no SR for disks with free space above its reserve"
+            remedy = "Create or plug an SR on the host, or free some space."
             gaps.append(_gap(Area.HOST, host.name, Outcome.SKIPPED, reason, remedy))
         if shared := [_place(host, sr) for sr in srs if sr.is_shared and sr.ref in scope.srs]:
             writes.append(tuple(shared))
@@ -170,7 +171,8 @@ class _Scope:
         ready = {x.ref for x in inventory.hosts if x.state is HostState.READY} - faults.hosts
         self.usable_srs = defaultdict[str, list[SrInfo]](list)
         for sr in sorted(inventory.srs, key=_preference):
-            for host in () if sr.type.has_isos else sr.plugged & ready:
+            # The pool would create a disk even in the SR's reserve, which is for running guests.
+            for host in sr.plugged & ready if sr.has_room and not sr.type.has_isos else ():
                 if (host, sr.ref) not in faults.attachments:
                     self.usable_srs[host].append(sr)
         self.working = [host for host in inventory.hosts if self.usable_srs[host.ref]]
@@ -183,7 +185,7 @@ class _Scope:
 
 
 def _preference(sr: SrInfo) -> tuple[bool, ...]:
-    return not sr.has_room, not sr.is_default, not sr.is_shared
+    return not sr.is_default, not sr.is_shared
 
 
 def _plan_srs(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Place]:
@@ -200,6 +202,8 @@ def _plan_srs(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Place]:
             why = "an ISO library cannot hold disks", "Select an SR for disks."
         elif scope.selected.isdisjoint(sr.plugged):
             why = "the SR is not plugged on any selected host", "Plug it, or select its host."
+        elif not sr.has_room:
+            why = "the SR has too little free space above its reserve", "Free some space on the SR."
         else:
             why = "no selected host can run a guest on it: see the rows of its hosts", _AGAIN
         gaps.append(_gap(Area.STORAGE, sr.name, Outcome.SKIPPED, *why))
@@ -234,7 +238,7 @@ def _plan_migrations(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Migrati
         gaps.append(_gap(Area.MIGRATION, host.name, Outcome.SKIPPED, *why))
     for source, destination in (*pairs.values(), *between_kinds[:KIND_MIGRATIONS_MAX]):
         here, there = scope.usable_srs[source.ref], scope.usable_srs[destination.ref]
-        common = next((sr for sr in here if sr in there and sr.has_room), None)
+        common = next((sr for sr in here if sr in there), None)
         yield Migration(_place(source, common or here[0]), _place(destination, common or there[0]))
 
 
