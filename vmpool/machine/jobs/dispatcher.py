@@ -193,7 +193,8 @@ class JobDispatcher:
         environment = dict(os.environ)
         if self.target.machine:
             environment[MACHINE_SECRET_VARIABLE] = self.target.machine.secret
-        if isinstance(job, ValidationJob):
+        # A cleanup has no task and writes no files. It must also run if the disk is full.
+        if isinstance(job, ValidationJob) and job.task:
             environment["TMPDIR"] = mkdtemp(prefix=self._scratch_prefix)
         if isinstance(job, BackupTargetJob):
             environment |= read_environment_file(self.secrets) if self.secrets else {}

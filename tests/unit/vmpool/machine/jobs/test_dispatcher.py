@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
@@ -184,3 +185,14 @@ async def test_a_job_that_cannot_be_started_does_not_affect_other_jobs(
         await pool.until(lambda: not pool.queue)
     assert [*pool.ended] in (["first", "second"], ["second", "first"])
     assert all("could not be started" in alert for alert in pool.alerts)
+
+
+async def test_a_full_temporary_directory_fails_a_validation_but_not_its_cleanup(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(pool.folder / "unusable"))
+    cleanup = ValidationJob(id="cleanup", name="cleanup", lane="one", status=JobStatus.RUNNING)
+    async with pool.served(replace(cleanup, id="run", task="run"), cleanup):
+        await pool.until(lambda: "cleanup" in pool.ended or pool.has("cleanup begun"))
+        assert [*pool.ended] == ["run"]
+    assert "unusable" in pool.ended["run"][0]
