@@ -11,7 +11,7 @@ A log never prevents a start: a guest runs without one if the file cannot be cre
 import os
 import re
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -26,6 +26,9 @@ from shared.protocol.requests.console_log import TAIL_BYTES_MAX, ConsoleLogTail
 LOG_BYTES_MAX: Final = 1024 * 1024
 # Of the logs that no domain uses, only the newest are retained.
 UNUSED_LOGS_MAX: Final = 256
+# Logs that have changed within this time count against a separate limit of the same size. The logs
+# of short-lived VMs thus displace no older log before the leader has them deleted.
+RECENT_S: Final = 3_600.0
 # A log that has changed more recently may belong to a domain that is being created.
 UNUSED_AFTER_S: Final = 120.0
 _FILE_NAME: Final = re.compile(rf"{NAME_PREFIX}([A-Za-z0-9-]+)\.(?:log(?:\.(\d+))?|owner|new)")
@@ -93,15 +96,18 @@ class ConsoleLogs:
             now_s: the Unix time.
         """
         owners: dict[str, str] = {}
+        retained = Counter[bool]()
         with self._lock:
             found = self._scan()
             changed = {vm: max(x.st_mtime for x in files.values()) for vm, files in found.items()}
             for vm_uuid in sorted(found, key=changed.__getitem__, reverse=True):
-                if vm_uuid in active or abs(now_s - changed[vm_uuid]) < UNUSED_AFTER_S:
+                age_s = abs(now_s - changed[vm_uuid])
+                if vm_uuid in active or age_s < UNUSED_AFTER_S:
                     continue
-                owner = self._owner_of(vm_uuid)[0]
-                if obsolete.get(vm_uuid) != owner and len(owners) < UNUSED_LOGS_MAX:
+                owner, is_recent = self._owner_of(vm_uuid)[0], age_s < RECENT_S
+                if obsolete.get(vm_uuid) != owner and retained[is_recent] < UNUSED_LOGS_MAX:
                     owners[vm_uuid] = owner
+                    retained[is_recent] += 1
                     continue
                 with suppress(OSError):
                     for file in found[vm_uuid]:

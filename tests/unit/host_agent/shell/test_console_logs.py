@@ -81,6 +81,18 @@ def test_only_unused_logs_are_deleted_if_obsolete_or_surplus(
     assert left == {"running", "halted", "starting"}
 
 
+def test_short_lived_vms_do_not_displace_older_logs(
+    logs: ConsoleLogs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(console_logs, "UNUSED_LOGS_MAX", 1)
+    now_s = time.time()
+    for vm, age_s in {"oldest": 90_000, "halted": 80_000, "test1": 900, "test2": 600}.items():
+        run_guest(logs, b"output", vm=vm)
+        for file in Path(logs.directory).glob(f"*-{vm}.*"):
+            os.utime(file, (0, now_s - age_s), follow_symlinks=False)
+    assert logs.sweep({}, active=(), now_s=now_s).keys() == {"halted", "test2"}
+
+
 def test_escape_sequences_are_removed_with_their_parameters() -> None:
     output = b"\x1b[6n\x1b]52;c;cm0=\x07[\x1b[0;32m OK \x1b[0m]\r\r\n\x1bP$q\x1b\\\x05\x1bZlogin: "
     assert plain_text(output) == "[ OK ]\nlogin: "
