@@ -190,6 +190,30 @@ def test_the_checklist_stays_while_a_validation_has_vms(page: Any, xenapi: Any) 
     finish(xenapi, task, PASSED)
 
 
+def test_a_test_vm_is_not_reported_as_unprotected(page: Any, xenapi: Any) -> None:
+    own = xenapi.VM.create(vm_record("own guest"))
+    job = xenapi.VM.get_uuid(own)
+    vm = xenapi.VM.import_record(vm_record("test guest"), [], [], {}, "", "validation", job)
+    page.get_by_text("0 of 2 VMs running").wait_for()
+
+    open_view(page, "Dashboard")
+
+    region(page, "Protection").get_by_text("1 VM without protection").wait_for()
+    for each in (own, vm):
+        xenapi.VM.destroy(each)
+
+
+def test_a_users_task_is_not_taken_for_a_validation(page: Any, xenapi: Any) -> None:
+    imitation = xenapi.task.create("pool.validate", "an imitation")
+    validate(xenapi, PASSED, PASSED, PASSED)
+
+    open_view(page, "Validation")
+
+    page.get_by_text("0 failed, 0 skipped, 3 passed").wait_for()
+    assert not region(page, "Validation in progress").count()
+    xenapi.task.destroy(imitation)
+
+
 def test_a_read_only_user_sees_the_report_and_why_no_validation_can_be_started(
     browser: Any, xenapi: Any, simulated_pool: RunningPool
 ) -> None:

@@ -124,8 +124,11 @@ addEventListener("beforeunload", (event) => {
   if (pendingActions > 0) event.preventDefault();
 });
 
-/** Return the API method that started a task, without the "Async." prefix. */
-export const methodOf = (task: Task): string => task.name_label.replace("Async.", "");
+/** Return a task's name without the "Async." prefix. */
+export const labelOf = (task: Task): string => task.name_label.replace("Async.", "");
+
+/** Return the API method that started a task, or "" if a client has created and named the task. */
+export const methodOf = (task: Task): string => (task.is_client_managed ? "" : labelOf(task));
 
 /** Run an API method as a task and wait for it. If it fails, show an error banner that begins with `title`. */
 export async function runAndReport(

@@ -26,7 +26,7 @@ import {
   restorePointsOf,
   type RestorePoint,
 } from "./restore-points";
-import { byName, formatBytes, guests, linkTo, pool } from "../model/view";
+import { byName, formatBytes, linkTo, pool, protectableGuests } from "../model/view";
 
 const TIMELINE_DAYS = 30;
 const STATES = {
@@ -59,12 +59,12 @@ interface Row {
 const schedules = (): [string, Schedule][] => Object.entries(pool.value?.backup_schedules ?? {});
 
 /**
- * All guests, and deleted VMs that still have backups, ordered by the date of the last intact
- * backup: none first, then oldest first.
+ * All guests but test VMs, and deleted VMs that still have backups, ordered by the date of the last
+ * intact backup: none first, then oldest first.
  */
 const rows = computed<Row[]>(() => {
   const orphaned = new Map(backupsByVm.value);
-  const result: Row[] = guests.value.map((vm) => ({
+  const result: Row[] = protectableGuests.value.map((vm) => ({
     uuid: vm.uuid,
     name_label: vm.name_label,
     vm,

@@ -12,6 +12,7 @@ import {
   parseTime,
   pluralize,
   pool,
+  protectableGuests,
 } from "../model/view";
 import { Meter, SeverityIcon, type Tone } from "../severity";
 import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
@@ -43,7 +44,7 @@ export function Protection() {
 }
 
 function Coverage() {
-  const vms = guests.value.map((vm) => ({ vm, ...protectionOf(vm) }));
+  const vms = protectableGuests.value.map((vm) => ({ vm, ...protectionOf(vm) }));
   const unprotected = vms.filter(
     ({ hasHa, hasReplica, hasRecentBackup }) => !(hasHa || hasReplica || hasRecentBackup),
   );

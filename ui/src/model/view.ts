@@ -47,6 +47,11 @@ export const guests = computed<Vm[]>(() =>
   [...records.vm.value.values()].filter(isGuest).sort(byName),
 );
 
+/** The guests without the temporary VMs of validations and boot tests, which need no protection. */
+export const protectableGuests = computed<Vm[]>(() =>
+  guests.value.filter(({ job }) => job.purpose !== "validation" && job.purpose !== "boot_test"),
+);
+
 export const templates = computed<Vm[]>(() =>
   [...records.vm.value.values()].filter((vm) => vm.is_a_template && !vm.is_a_snapshot).sort(byName),
 );

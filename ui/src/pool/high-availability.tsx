@@ -17,7 +17,7 @@ import { Menu } from "../menu";
 import { NumberField } from "../number-field";
 import { formatMoment } from "../time";
 import { AffectedVms } from "../vm-list/affected-vms";
-import { formatCount, pluralize, guests, hosts, pool, parseTime } from "../model/view";
+import { formatCount, pluralize, protectableGuests, hosts, pool, parseTime } from "../model/view";
 import { Card } from "../card";
 import { Badge, Notice } from "../severity";
 
@@ -37,9 +37,9 @@ export function HighAvailability() {
   } = pool.value;
   const isPast = !!pastRecords.value;
   const isPaused = parseTime(ha_paused_until).getTime() > Date.now();
-  const unprotected = guests.value.filter((vm) => vm.ha_restart_priority !== "restart");
+  const unprotected = protectableGuests.value.filter((vm) => vm.ha_restart_priority !== "restart");
   const facts = {
-    "Protected VMs": `${formatCount(guests.value.length - unprotected.length)} of ${formatCount(guests.value.length)}`,
+    "Protected VMs": `${formatCount(protectableGuests.value.length - unprotected.length)} of ${formatCount(protectableGuests.value.length)}`,
     ...(isEnabled && {
       "Failures to tolerate": String(tolerated),
       "Failover capacity": pluralize(Number(pool.value.ha_plan_exists_for), "host"),
@@ -265,7 +265,7 @@ async function pauseHa(): Promise<void> {
 }
 
 function ProtectionWarning({ until }: { until: string }) {
-  const vms = guests.value.filter(
+  const vms = protectableGuests.value.filter(
     (vm) => vm.ha_restart_priority === "restart" && vm.power_state === "Running",
   );
   return (

@@ -17,7 +17,7 @@ import { replicaStatuses, type ReplicaStatus } from "../vm/replicas";
 import { isRemoteReplica, remotePools } from "../vm/site-replication";
 import { SiteReplicationForm } from "../vm/site-replication-form";
 import { RemotePools } from "./remote-pools";
-import { guests, hosts, linkTo } from "../model/view";
+import { guests, hosts, linkTo, protectableGuests } from "../model/view";
 
 type Row = ReplicaStatus & { vm: Vm };
 
@@ -103,7 +103,7 @@ function NewReplication({ close, cancel }: FormControls) {
     ["pool", "A remote pool", remotePools().length === 0],
   ];
   const kind = useSignal(kinds.find(([, , isDisabled]) => !isDisabled)?.[0]);
-  const vms = guests.value.filter((vm) => isFullyLoaded(vm) && !isRemoteReplica(vm));
+  const vms = protectableGuests.value.filter((vm) => isFullyLoaded(vm) && !isRemoteReplica(vm));
   const vm = vms.find(({ ref }) => ref === selected.value);
   const PolicyForm = kind.value === "host" ? HostReplicationForm : SiteReplicationForm;
   return (

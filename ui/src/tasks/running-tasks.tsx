@@ -2,7 +2,7 @@
 
 import { pastRecords, records } from "../api/live";
 import type { Task } from "../api/records";
-import { isInProgress, methodOf, callAndReport } from "../api/tasks";
+import { isInProgress, labelOf, callAndReport } from "../api/tasks";
 import { activityOf, guests, nameOf } from "../model/view";
 import { Icon } from "../icon";
 
@@ -62,7 +62,7 @@ export function RunningTasks() {
 /** Return a task's name for users, with the name of its VM while it is running. */
 export function describeTask(task: Task): string {
   const vm = isInProgress(task) && guests.value.find((vm) => task.ref in vm.current_operations);
-  const method = methodOf(task);
+  const method = labelOf(task);
   const removal =
     method.startsWith("pool.eject") && `Removing ${nameOf(task.resident_on) || "a machine"}`;
   return vm

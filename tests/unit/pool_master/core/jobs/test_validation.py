@@ -175,3 +175,8 @@ def test_the_report_of_100_hosts_fits_and_keeps_its_counts_and_its_failures(fail
 def test_a_skipped_check_never_counts_as_passed(outcomes: str, *, has_passed: bool) -> None:
     rows = tuple(row(Outcome(each)) for each in outcomes.split())
     assert Report(version="1", checks=rows).has_passed is has_passed
+
+
+def test_a_task_that_imitates_a_validation_can_be_told_from_the_real_one() -> None:
+    example = validating().when_called("task.create", "pool.validate", "").then_apply()
+    assert [record(example, "task", task(x))["is_client_managed"] for x in (1, 2)] == [False, True]
