@@ -117,6 +117,7 @@ def test_a_running_pool_grows_to_three_masters_and_survives_the_loss_of_any(tmp_
     with clean_machines(tmp_path, "grow", 3, CleanMachine) as machines:
         first, second, third = machines
         told = first.vmpool("pool", "init", "--name", first.name)
+        assert "vmpool validate" in told
         first.start("pool", "run")
         until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
         assert creates([first], "before")

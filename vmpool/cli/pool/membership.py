@@ -4,7 +4,7 @@ They are `vmpool pool init`, `token`, `join`, `find`, `rejoin` and `run`, and `v
 """
 
 import socket
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -65,6 +65,8 @@ WithoutStorageFlag = Annotated[
     ),
 ]
 
+_VALIDATE_HINT: Final = "When all machines have joined, test the pool with `sudo vmpool validate`."
+
 
 def init(
     *,
@@ -108,6 +110,7 @@ def init(
     offer_bridge(machine.address, is_wanted=bridge)
     _print_systemd_hint(terminal)
     _print_web_ui_address(terminal, machine.address)
+    terminal.print_text(_VALIDATE_HINT)
     token()
 
 
@@ -175,6 +178,7 @@ def join(
             f"join one more, run `vmpool pool token` on {plan.master_machines[0].name}."
         )
     _print_systemd_hint(terminal)
+    terminal.print_text(_VALIDATE_HINT)
 
 
 def find(
