@@ -13,11 +13,11 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
+from pool_master.core.ha.restart_attempts import is_active
 from pool_master.core.jobs.validation import abort_validations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation_plan import is_leaving, plan_evacuation
-from pool_master.core.recovery.restarts import is_active
 from pool_master.core.rules.capacity.placement import (
     hosts_if_memory_freed,
     memory_available,

@@ -54,6 +54,12 @@ from pool_master.core.ha.planner import (
     RESTART,
     is_protected,
 )
+from pool_master.core.ha.restart_attempts import (
+    ATTEMPTS_MAX,
+    BEST_EFFORT_ATTEMPTS_MAX,
+    LATE_RETRY_DELAY_S,
+    is_active,
+)
 from pool_master.core.ha.restart_plan import plan_restarts
 from pool_master.core.ha.restart_throttle import decide_awaited_hosts
 from pool_master.core.log import events as ev
@@ -110,11 +116,6 @@ ATTEMPTS_WITHOUT_BACKOFF: Final = 3
 # (XenAPI reference 6.4).
 BACKOFF_INITIAL_S: Final = 15.0
 BACKOFF_MAX_S: Final = 120.0
-ATTEMPTS_MAX: Final = 10
-BEST_EFFORT_ATTEMPTS_MAX: Final = 2
-# All but best-effort VMs are retried for another day, at intervals of LATE_RETRY_DELAY_S.
-LATE_ATTEMPTS_MAX: Final = ATTEMPTS_MAX + 144
-LATE_RETRY_DELAY_S: Final = 600.0
 # The limits on concurrent starts in the whole pool. The second applies if more hosts are dead than
 # the pool is configured to tolerate.
 STARTS_MAX: Final = 32
@@ -646,19 +647,6 @@ def _obstacle(pool: Pool, vm: Vm) -> str:
     except XenApiError as refusal:
         return refusal.code
     return ""
-
-
-def is_active(pool: Pool, restart: Restart) -> bool:
-    """Return whether the pool still attempts this restart.
-
-    A restart that was abandoned continues, for up to LATE_ATTEMPTS_MAX attempts in total, if the VM
-    is protected, the VM starts with its host, or the restart `is_unconditional`.
-    """
-    vm = pool.vms[restart.vm]
-    has_late_attempts = (
-        restart.is_unconditional or is_protected(vm) or starts_with_its_host(pool, vm)
-    )
-    return not restart.is_abandoned or (has_late_attempts and restart.attempts < LATE_ATTEMPTS_MAX)
 
 
 def _retry_delay(tries: int) -> timedelta:

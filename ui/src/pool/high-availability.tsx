@@ -37,9 +37,10 @@ export function HighAvailability() {
   } = pool.value;
   const isPast = !!pastRecords.value;
   const isPaused = parseTime(ha_paused_until).getTime() > Date.now();
-  const unprotected = protectableGuests.value.filter((vm) => vm.ha_restart_priority !== "restart");
+  const vms = protectableGuests.value;
+  const unprotected = vms.filter((vm) => vm.ha_restart_priority !== "restart");
   const facts = {
-    "Protected VMs": `${formatCount(protectableGuests.value.length - unprotected.length)} of ${formatCount(protectableGuests.value.length)}`,
+    "Protected VMs": `${formatCount(vms.length - unprotected.length)} of ${formatCount(vms.length)}`,
     ...(isEnabled && {
       "Failures to tolerate": String(tolerated),
       "Failover capacity": pluralize(Number(pool.value.ha_plan_exists_for), "host"),

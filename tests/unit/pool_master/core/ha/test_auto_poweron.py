@@ -4,8 +4,8 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.ha.restart_attempts import ATTEMPTS_MAX, LATE_RETRY_DELAY_S
 from pool_master.core.log import events as ev
-from pool_master.core.recovery.restarts import ATTEMPTS_MAX, LATE_RETRY_DELAY_S
 from shared.protocol.messages import DomainChange, DomainState
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import TaskRef, derive_ref

@@ -5,6 +5,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.explain.reasons import reasons_of
+from pool_master.core.ha.restart_attempts import BEST_EFFORT_ATTEMPTS_MAX
 from pool_master.core.log import events as ev
 from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.recovery.downtime_causes import cause_of
@@ -14,7 +15,7 @@ from pool_master.core.recovery.locked_disks import (
     LOCK_TIMEOUT_S,
     RETRY_DELAY_S,
 )
-from pool_master.core.recovery.restarts import BEST_EFFORT_ATTEMPTS_MAX, STORM_STARTS_MAX
+from pool_master.core.recovery.restarts import STORM_STARTS_MAX
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import CommandFailed, DomainChange, DomainChanged, DomainState
 from shared.storage.disk_locks import lock_error

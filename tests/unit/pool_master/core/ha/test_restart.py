@@ -2,16 +2,10 @@
 
 import pytest
 
+from pool_master.core.ha.restart_attempts import ATTEMPTS_MAX, LATE_ATTEMPTS_MAX, LATE_RETRY_DELAY_S
 from pool_master.core.log import events as ev
 from pool_master.core.recovery.crashes import CRASH_LOOP_WINDOW_S
-from pool_master.core.recovery.restarts import (
-    ATTEMPTS_MAX,
-    BACKOFF_INITIAL_S,
-    BACKOFF_MAX_S,
-    LATE_ATTEMPTS_MAX,
-    LATE_RETRY_DELAY_S,
-    STORM_STARTS_MAX,
-)
+from pool_master.core.recovery.restarts import BACKOFF_INITIAL_S, BACKOFF_MAX_S, STORM_STARTS_MAX
 from shared.protocol.messages import DomainChange, DomainChanged, DomainState
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, PowerState, VmOperation
 from shared.xenapi.refs import NULL_HOST
