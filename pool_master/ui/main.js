@@ -1,1 +1,1 @@
-import"./chunk-LVYOWPD7.js";
+import"./chunk-TSAPWV2L.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-3CZTDYKS.js";import"./chunk-BQR2FPCW.js";import"./chunk-7EAUNW7R.js";import"./chunk-LHCJ33AG.js";import"./chunk-LCKZCR6K.js";import"./chunk-LVYOWPD7.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-DN3EFZCQ.js";import"./chunk-NZCVVRYS.js";import"./chunk-DVDQTFAA.js";import"./chunk-H7HSOHKY.js";import"./chunk-IC7KC6WS.js";import"./chunk-DM7IGCYK.js";import"./chunk-LVYOWPD7.js";export{o as UsersView,r as issueToken};
