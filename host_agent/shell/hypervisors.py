@@ -264,7 +264,7 @@ def _simulated_backends(path: str, options: Mapping[str, str], config: AgentConf
         consoles=SimulatedConsoles(fabric, host, console_logs),
         console_logs=console_logs,
         meter=SimulatedMeter(fabric, host),
-        vtpms=VtpmStore(str(ensure_vtpm_directory(directory))),
+        vtpms=VtpmStore(str(ensure_vtpm_directory(directory)), is_simulated=True),
         shares=_nfs_mounts(config) if has_real_networks else NoNfsMounts(),
         probe_storage=probe_storage if has_real_networks else probe_without_nfs,
         probe_port=SimulatedPorts(fabric, host).probe,

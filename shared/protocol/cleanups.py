@@ -16,7 +16,6 @@ class CleanupKind(StrEnum):
     ABORT_MIRROR = "abort_mirror"
     REVOKE_ACCESS = "revoke_access"
     SAVE_VTPM = "save_vtpm"
-    DELETE_VTPM = "delete_vtpm"
     RELEASE_VOLUMES = "release_volumes"
     END_WRITES = "end_writes"
     DISCONNECT_SR = "disconnect_sr"

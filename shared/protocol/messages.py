@@ -128,6 +128,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         addresses: The addresses that the devices should have (hardware/device_addresses.py).
         vm_ref: The VM's reference, which owns its console log.
         vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
+        has_vtpm_state: The TPM has had state, so that the start fails if no copy is found.
     """
 
     vm_uuid: str
@@ -165,6 +166,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     addresses: dict[str, str] = field(default_factory=dict)
     vm_ref: str = ""
     vtpm_storage: StorageConfig | None = None
+    has_vtpm_state: bool = False
 
 
 class StartDomain(Action, frozen=True, kw_only=True):

@@ -50,12 +50,18 @@ class CopyVtpm(Struct, frozen=True, kw_only=True):
     """Copy the TPM state of the VM `source` to the VM `target` (vtpm.py).
 
     Either one VM is a snapshot of the other, or both are the same VM, whose state moves to an SR.
+
+    Attributes:
+        has_state: The source has had state, so that a missing copy is an error.
+        incarnation: The target's last incarnation, whose late copies must not replace the new one.
     """
 
     source: str
     target: str
     source_storage: StorageConfig | None = None
     target_storage: StorageConfig | None = None
+    has_state: bool = False
+    incarnation: int = 0
 
 
 class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):

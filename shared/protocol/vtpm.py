@@ -18,18 +18,20 @@ LOCAL_VTPM: Final = "local-vtpm"
 
 
 class ReadVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Request the state of a VM's TPM."""
+    """Request the state of a VM's TPM. With `has_state`, a missing copy is an error."""
 
     vm_uuid: str
     storage: StorageConfig | None = None
+    has_state: bool = False
 
 
 class WriteVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Store the state with which a VM's TPM starts."""
+    """Store the state with which a VM's TPM starts. `incarnation` is the VM's last one."""
 
     vm_uuid: str
     contents: bytes
     storage: StorageConfig | None = None
+    incarnation: int = 0
 
 
 class VtpmResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -358,7 +358,7 @@ class LibvirtHypervisor:
                 return self._mark_reported(await adopt_domain(self._call, config))
             await self._finish_kill(vm_uuid)
             if config.has_vtpm:
-                await self._restore_vtpm(vm_uuid, incarnation, config.vtpm_storage)
+                await self._restore_vtpm(config)
             status = await self._call_vm(
                 vm_uuid,
                 lambda libvirt: libvirt.start(vm_uuid, incarnation, xml, paused=paused),
@@ -372,21 +372,23 @@ class LibvirtHypervisor:
         has_log = await asyncio.to_thread(self.console_logs.prepare, vm_uuid, vm_ref)
         return self._emulation if has_log else replace(self._emulation, console_directory="")
 
-    async def _restore_vtpm(
-        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
-    ) -> None:
+    async def _restore_vtpm(self, config: DomainConfig) -> None:
         """Load the VM's latest TPM state before a start, unless the domain is already active.
 
         Raises:
-            OperationNotAllowed: the state cannot be copied.
+            OperationNotAllowed: the state is missing, or cannot be copied.
         """
+        vm_uuid = config.vm_uuid
         status = await self._call_vm(vm_uuid, lambda libvirt: libvirt.domain_status(vm_uuid))
         if status is not None and status.is_active:
             return  # The start is a repetition.
+        prepare = partial(self.vtpms.prepare_start, has_state=config.has_vtpm_state)
         try:
-            await self.vtpms.run_in_thread(self.vtpms.prepare_start, vm_uuid, incarnation, storage)
+            await self.vtpms.run_in_thread(
+                prepare, vm_uuid, config.incarnation, config.vtpm_storage
+            )
         except OSError as error:
-            raise OperationNotAllowed(f"the VM's TPM state cannot be copied: {error}") from error
+            raise OperationNotAllowed(f"the VM's TPM state cannot be loaded: {error}") from error
 
     async def _finish_kill(self, vm_uuid: str) -> None:
         """If the agent has killed the guest's process, make libvirt register that it is gone."""
@@ -689,7 +691,7 @@ class LibvirtHypervisor:
         """Migrate the domain, and return when it is gone here and paused at the destination.
 
         `progress` receives values from 0 to 1. libvirt continues the migration if the agent dies,
-        unless it is relayed. After a success, the guest's local TPM state is cleaned up.
+        unless it is relayed. After a success, the guest's TPM state is moved to the VTPM store.
 
         Raises:
             OperationNotAllowed: the driver is embedded, or is not QEMU.
@@ -716,7 +718,7 @@ class LibvirtHypervisor:
                 status = await self.migration_status(vm_uuid, incarnation)
                 name, text = destination.destination_host, error.parameters[-1]
                 raise VmMigrateFailed(vm_uuid, "", name, f"{text} ({status})") from error
-        await self.vtpms.on_guest_migrated(vm_uuid)
+        await self.vtpms.on_guest_stopped(vm_uuid)
         progress(1.0)
 
     async def _run_migration(

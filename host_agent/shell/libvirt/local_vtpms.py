@@ -32,15 +32,19 @@ from msgspec.structs import replace
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.pid_files import embedded_root
-from host_agent.shell.qemu.vtpm_store import VtpmStore, swtpm_directory, write_private_file
+from host_agent.shell.qemu.vtpm_store import (
+    GENERATIONS_PER_INCARNATION,
+    REPLACEMENT_OFFSET,
+    VtpmStore,
+    swtpm_directory,
+    write_private_file,
+)
 from shared.process.files import fsync_path
 from shared.process.threads import PartitionedThreads
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import StorageConfig
 
 SYNC_INTERVAL_S: Final = 1.0
-# An incarnation uses one generation for its start, and one for each host to which it migrates.
-GENERATIONS_PER_INCARNATION: Final = 1 << 16
 # How long the report of a guest's stop waits for the final copy if storage does not respond.
 FINAL_COPY_TIMEOUT_S: Final = 10.0
 # The names that libvirt and swtpm use inside the VM's directory.
@@ -92,7 +96,7 @@ class LocalVtpms:
         store: VtpmStore,
         owner: Callable[[], Owner],
         *,
-        is_shared: bool = True,
+        is_shared: bool = False,
         cleanups: Cleanups | None = None,
     ) -> None:
         self._directory = directory
@@ -118,7 +122,7 @@ class LocalVtpms:
         while True:
             if not self.store.is_ready:
                 await self._run_unless_busy("", self._prepare_store)
-            vms = self._unsaved.union(await asyncio.to_thread(self._tracked_vms))
+            vms = self._unsaved.union(await asyncio.to_thread(self._changed_vms))
             copies = (self._run_unless_busy(vm, partial(self._save, vm)) for vm in vms)
             await asyncio.gather(*copies, asyncio.sleep(SYNC_INTERVAL_S))
 
@@ -168,7 +172,12 @@ class LocalVtpms:
         return await self._threads.run(vm_uuid, step, vm_uuid, *arguments)
 
     def prepare_start(
-        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None = None
+        self,
+        vm_uuid: str,
+        incarnation: int,
+        storage: StorageConfig | None = None,
+        *,
+        has_state: bool = False,
     ) -> None:
         """Copy the VM's latest TPM state from the store to swtpm's directory, before a start.
 
@@ -178,10 +187,11 @@ class LocalVtpms:
 
         Raises:
             OSError: the state cannot be read or written, or the VM has since started elsewhere.
+                With `has_state`, missing state is an error too.
         """
         self.copy_and_remove(vm_uuid)
         generation = incarnation * GENERATIONS_PER_INCARNATION
-        latest, contents = self.store.latest(vm_uuid, storage)
+        latest, contents = self.store.latest(vm_uuid, storage, has_state=has_state)
         if latest > generation:
             raise FileExistsError(
                 errno.EEXIST, "the TPM state belongs to a later start of the VM", vm_uuid
@@ -211,14 +221,15 @@ class LocalVtpms:
         file, marker = self._state_path(vm_uuid), self._read_marker(vm_uuid)
         if marker is None or not file.exists():
             return
-        status = file.stat()
-        version = status.st_ino, status.st_mtime_ns
+        version = _version_of(file)
         if self._copied_versions.get(vm_uuid) == version:
             return
         incarnation, generation, storage = marker.incarnation, marker.generation, marker.storage
         latest, _ = self.store.latest(vm_uuid, storage)
-        if latest > (generation or (incarnation + 1) * GENERATIONS_PER_INCARNATION - 1):
-            # The VM has since run on another host.
+        if latest > (
+            generation or incarnation * GENERATIONS_PER_INCARNATION + REPLACEMENT_OFFSET - 1
+        ):
+            # The VM has since run on another host, or its state was replaced.
             self._remove(vm_uuid)
             return
         if not generation:
@@ -249,15 +260,20 @@ class LocalVtpms:
         self.copy(vm_uuid)
 
     def discard_copy(self, vm_uuid: str, storage: StorageConfig | None) -> None:
-        """Delete the copies in the location that a move has left, or has failed to reach.
+        """Delete the copies in the location that the state has left, or has failed to reach.
 
         Raises:
             OSError: a copy cannot be deleted.
         """
+        if storage is None and self._is_shared:
+            return  # The directory has become shared since the move, and may hold the valid state.
         marker = self._read_marker(vm_uuid)
         if marker is not None and marker.target is not None:
             kept = [x for x in (marker.storage, marker.target) if _uuid(x) != _uuid(storage)]
             self._write_marker(vm_uuid, replace(marker, storage=kept[0], target=None))
+        elif marker is not None and _uuid(marker.storage) == _uuid(storage):
+            # The guest has left, and a late final copy must not recreate the state.
+            self._remove(vm_uuid)
         self.store.remove(vm_uuid, storage)
 
     def copy_and_remove(self, vm_uuid: str) -> None:
@@ -269,10 +285,19 @@ class LocalVtpms:
         self.copy(vm_uuid)
         self._remove(vm_uuid)
 
-    def _tracked_vms(self) -> list[str]:
-        """Return the UUIDs of the VMs whose local TPM state is tracked by a marker file."""
-        markers = self._directory.glob(f"*/{_MARKER_FILE}")
-        return [marker.parent.name for marker in markers]
+    def _changed_vms(self) -> list[str]:
+        """Return the UUIDs of the tracked VMs whose local state may differ from its last copy.
+
+        One pass over local files spares the event loop a thread call for each idle TPM.
+        """
+        changed = []
+        for marker in self._directory.glob(f"*/{_MARKER_FILE}"):
+            vm_uuid = marker.parent.name
+            with suppress(OSError):  # The copy reports the error.
+                if _version_of(self._state_path(vm_uuid)) == self._copied_versions.get(vm_uuid):
+                    continue
+            changed.append(vm_uuid)
+        return changed
 
     def _remove(self, vm_uuid: str) -> None:
         with suppress(FileNotFoundError):
@@ -319,21 +344,6 @@ class LocalVtpms:
                 f"swtpm_user or swtpm_group in libvirt's qemu.conf does not exist: {error}"
             ) from error
 
-    async def on_guest_migrated(self, vm_uuid: str) -> None:
-        """Delete the local TPM state of a guest that has migrated away.
-
-        With a shared store, a final copy is made first. Otherwise, this host's copies in the store
-        are deleted too. The destination copies the state from now on. A failure raises an alert.
-        """
-        marker = self._read_marker(vm_uuid)
-        if self._is_shared or (marker is not None and (marker.storage or marker.target)):
-            await self.on_guest_stopped(vm_uuid)
-            return
-        try:
-            await self.run_in_thread(self.discard, vm_uuid)
-        except OSError as error:
-            self._cleanups.give_up(Cleanup(kind=CleanupKind.DELETE_VTPM, vm_uuid=vm_uuid), error)
-
     def discard(self, vm_uuid: str, storage: StorageConfig | None = None) -> None:
         """Delete the VM's TPM state, both locally and in the store.
 
@@ -342,6 +352,11 @@ class LocalVtpms:
         """
         self._remove(vm_uuid)
         self.store.remove(vm_uuid, storage)
+
+
+def _version_of(file: Path) -> tuple[int, int]:
+    status = file.stat()
+    return status.st_ino, status.st_mtime_ns
 
 
 def _uuid(storage: StorageConfig | None) -> str:

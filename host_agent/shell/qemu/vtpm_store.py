@@ -8,16 +8,19 @@ begins to run the VM's TPM takes a higher generation than all existing ones.
 
 Safety: only the copy with the highest generation is read, so the writes of a stale host have no
 effect. The state unlocks the guest's encrypted disks. It is therefore sent only to a master that
-requests it, and never in a report.
+requests it, and never in a report. Every start leaves a copy, if only an empty one. If a TPM that
+has had state has no copy at all, its state is therefore lost, and is not replaced with a new TPM.
 
 The argument `storage` selects the shared SR that holds a VM's copies, or with None the host's VTPM
 directory (ADR 110). An SR without files has a volume for each VM, with the same generations.
 """
 
 import errno
+import os
 import re
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 from uuid import UUID
@@ -36,6 +39,10 @@ from shared.xenapi.errors import XenApiError
 
 # swtpm's state file has about 10 KiB.
 BYTES_MAX: Final = 1 << 20
+# An incarnation uses one generation for its start, and one for each host to which it migrates.
+GENERATIONS_PER_INCARNATION: Final = 1 << 16
+# Its generations from this offset on are for reverts and restores after the guest has stopped.
+REPLACEMENT_OFFSET: Final = GENERATIONS_PER_INCARNATION // 2
 # After the store has moved, other hosts may keep using the old directory for this long.
 RELOCATION_GRACE_PERIOD_S: Final = 300.0
 # The subdirectory of an SR with the copies. It differs from the name of the VTPM directory, which
@@ -45,6 +52,17 @@ SR_SUBDIRECTORY: Final = "tpm"
 _FILE_NAME: Final = re.compile(r"(?P<vm>[0-9a-f-]{36})\.(?P<generation>\d+)", re.ASCII)
 
 log = structlog.get_logger(__name__)
+
+
+class VtpmStateMissingError(OSError):
+    """A TPM that has had state has no copy in its location."""
+
+    def __init__(self, storage: StorageConfig | None) -> None:
+        location = f"the SR {storage.sr_uuid}" if storage else "this host's VTPM directory"
+        super().__init__(
+            f"the state is missing in {location}; restore it from a snapshot or a backup, or call "
+            "VTPM.destroy and VTPM.create for a new TPM, which cannot unlock encrypted disks"
+        )
 
 
 class VtpmVolumes(Protocol):
@@ -121,12 +139,16 @@ class VtpmStore:
             mount point.
         location_file: records the directory in use. If the directory has changed, the copies in the
             previous one are taken over.
+        is_simulated: guests store no state, so that a missing copy is no error.
 
     Attributes:
         volumes: the implementation for each type of SR that this host can use.
     """
 
-    def __init__(self, directory: str, location_file: str = "") -> None:
+    def __init__(
+        self, directory: str, location_file: str = "", *, is_simulated: bool = False
+    ) -> None:
+        self._is_simulated = is_simulated
         self._directory = Path(directory) if directory else None
         self._location_file = Path(location_file) if location_file else None
         self.is_ready = self._directory is None
@@ -135,15 +157,21 @@ class VtpmStore:
         self._previous_until = 0.0
         self._prepare_lock = threading.Lock()
 
-    def latest(self, vm_uuid: str, storage: StorageConfig | None = None) -> tuple[int, bytes]:
+    def latest(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, has_state: bool = False
+    ) -> tuple[int, bytes]:
         """Return the VM's highest generation and its TPM state, or (0, b"") if there is none.
 
         Raises:
-            OSError: the state cannot be read.
+            OSError: the state cannot be read, or `has_state` is set and there is no copy.
         """
-        if storage is not None:
-            return self._volumes(storage).latest(storage, vm_uuid)
-        return _read_latest(self._copies(vm_uuid))
+        if storage is None:
+            generation, contents = _read_latest(self._copies(vm_uuid))
+        else:
+            generation, contents = self._volumes(storage).latest(storage, vm_uuid)
+        if has_state and not generation and not self._is_simulated:
+            raise VtpmStateMissingError(storage)
+        return generation, contents
 
     def write(
         self, vm_uuid: str, generation: int, contents: bytes, storage: StorageConfig | None = None
@@ -169,7 +197,7 @@ class VtpmStore:
     def copy(self, copy: CopyVtpm) -> None:
         """Copy the TPM state of the source VM, if it has any, to the target VM.
 
-        The copy replaces the target's state as a new generation, unless the two are already equal.
+        The copy replaces the target's state, unless it is empty.
         State that moves to another SR gets the generation after its own instead, so that a late or
         repeated move cannot supersede a later start.
 
@@ -177,15 +205,20 @@ class VtpmStore:
             OSError: the state cannot be copied, or a move finds later state in its target.
         """
         generation, contents = self.latest(copy.target, copy.target_storage)
-        source_generation, state = self.latest(copy.source, copy.source_storage)
+        source_generation, state = self.latest(
+            copy.source, copy.source_storage, has_state=copy.has_state
+        )
         if copy.source == copy.target:
             if generation > source_generation + 1 or (contents and not state):
                 raise OSError("the destination SR has later TPM state of the VM")
-            generation = source_generation
-        elif not state or state == contents:
+            generation = source_generation + 1
+        elif contents and not state:
             return
-        self.write(copy.target, generation + 1, state, copy.target_storage)
-        self.release(copy.target)
+        else:
+            generation = _replacement_generation(generation, copy.incarnation)
+        if source_generation:
+            self.write(copy.target, generation, state, copy.target_storage)
+            self.release(copy.target)
 
     def remove(self, vm_uuid: str, storage: StorageConfig | None = None) -> None:
         """Delete the VM's copies in one location. Those in an SR that is not plugged remain."""
@@ -200,8 +233,8 @@ class VtpmStore:
     async def handle_request(self, request: VtpmRequest) -> VtpmResponse:
         """Return a VM's TPM state to a master, after replacing it if this is a write request.
 
-        A write creates a new generation. The contents are b"" if the VM has no state. An I/O error,
-        or the lack of a store on this host, is returned as `error`.
+        The contents are b"" if the VM has no state yet. Missing state, an I/O error, or the lack of
+        a store on this host is returned as `error`.
         """
         partition = request.storage.sr_uuid if request.storage else str(self._directory)
         return await in_sr_thread(partition, self._handle_request, request)
@@ -211,9 +244,13 @@ class VtpmStore:
         if self._directory is None and storage is None:
             return VtpmResponse(error="this host has no directory for VTPM state")
         try:
-            if not isinstance(request, ReadVtpm):
-                self.write(vm_uuid, self.latest(vm_uuid, storage)[0] + 1, request.contents, storage)
-                self.release(vm_uuid)
+            if isinstance(request, ReadVtpm):
+                _, contents = self.latest(vm_uuid, storage, has_state=request.has_state)
+                return VtpmResponse(contents=contents)
+            latest, _ = self.latest(vm_uuid, storage)
+            generation = _replacement_generation(latest, request.incarnation)
+            self.write(vm_uuid, generation, request.contents, storage)
+            self.release(vm_uuid)
             return VtpmResponse(contents=self.latest(vm_uuid, storage)[1])
         except OSError as error:
             log.warning("vtpm.unavailable", vm=request.vm_uuid, why=str(error))
@@ -288,6 +325,34 @@ class VtpmStore:
         return found
 
 
+def _replacement_generation(latest: int, incarnation: int) -> int:
+    """Return the generation for state that replaces the state of a halted VM.
+
+    It exceeds every generation that a host of the VM's last `incarnation` may still write. Further
+    replacements reuse it, because a replica can receive any number of them without a start.
+
+    Raises:
+        OSError: the VM has since started again.
+    """
+    first = incarnation * GENERATIONS_PER_INCARNATION
+    if latest >= first + GENERATIONS_PER_INCARNATION:
+        raise OSError("the TPM state belongs to a later start of the VM")
+    return max(latest, first + REPLACEMENT_OFFSET)
+
+
+def remove_all_copies(sr_directory: Path) -> None:
+    """Delete the copies that remain in an SR that is being destroyed. Other files stay."""
+    directory = sr_directory / SR_SUBDIRECTORY
+    if directory.is_symlink() or not directory.is_dir():
+        return
+    for path in directory.iterdir():
+        # An interrupted write leaves a temporary file.
+        if _FILE_NAME.fullmatch(path.name.removeprefix(".").removesuffix(".new")):
+            path.unlink(missing_ok=True)
+    with suppress(OSError):
+        directory.rmdir()
+
+
 def _subdirectory(storage: StorageConfig) -> Path:
     if not is_directory_path(storage.location):
         raise OSError(f"the location of the SR {storage.sr_uuid} is not a valid directory")
@@ -322,10 +387,10 @@ def _write_copy(
 
 def _copies(directory: Path, vm_uuid: str) -> dict[int, Path]:
     """Return the files with the VM's TPM state in `directory`, by generation."""
-    found = ((_FILE_NAME.fullmatch(path.name), path) for path in directory.iterdir())
-    return {
-        int(match["generation"]): path for match, path in found if match and match["vm"] == vm_uuid
-    }
+    # The directory can have thousands of files, and is listed for every copy.
+    names = (name for name in os.listdir(directory) if name.startswith(vm_uuid))
+    matches = filter(None, map(_FILE_NAME.fullmatch, names))
+    return {int(match["generation"]): directory / match.string for match in matches}
 
 
 def write_private_file(path: Path, contents: bytes) -> None:

@@ -134,7 +134,7 @@ class MachineWideHypervisor(SimulatedHypervisor):
     async def copy_vtpm(self, copy: CopyVtpm) -> None:
         """Copy the current VTPM state of one VM to another."""
         await super().copy_vtpm(copy)
-        VtpmStore(str(ensure_vtpm_directory(self._directory))).copy(copy)
+        VtpmStore(str(ensure_vtpm_directory(self._directory)), is_simulated=True).copy(copy)
 
     async def discard_vtpm(
         self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False

@@ -53,6 +53,7 @@ from host_agent.shell.ports.storage import (
     validate_image_name,
     vdi_missing_error,
 )
+from host_agent.shell.qemu.vtpm_store import remove_all_copies
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.isos import observe_directory
 from shared.limits.names import (
@@ -116,9 +117,9 @@ class FileStorage(AlwaysActive):
         return await _observe_sr(storage)
 
     async def detach(self, storage: StorageConfig, *, is_final: bool) -> None:
-        """If `is_final`, remove the SR's marker and temporary files. Otherwise do nothing.
+        """If `is_final`, remove the SR's marker, temporary files and leftover TPM state.
 
-        The call also does nothing if the marker is missing or belongs to another SR.
+        The call does nothing if the marker is missing or belongs to another SR.
 
         Raises:
             SrNotEmpty: `is_final` is set, but the SR still has images.
@@ -137,6 +138,7 @@ class FileStorage(AlwaysActive):
                 draft.unlink(missing_ok=True)
             for import_directory in directory.glob(".import-*"):  # staging_files.py
                 rmtree(import_directory, ignore_errors=True)
+            remove_all_copies(directory)
             marker.unlink()
             fsync_path(directory)
 

@@ -19,6 +19,7 @@ def _(pool: Pool, event: vev.VtpmCreated, _recorded: RecordedEvent, vm: Vm) -> T
         VM=event.vm,
         is_unique=event.is_unique,
         sr_uuid=event.sr_uuid,
+        has_state=event.has_state,
     )
     return [*pool.put(made), *_set_vtpms(pool, vm, (made.ref,))]
 
@@ -34,6 +35,11 @@ def _(pool: Pool, event: vev.VtpmDestroyed, recorded: RecordedEvent, gone: Vtpm)
     )
     pool.stale_domains[left.key] = left
     return [*pool.drop("VTPM", gone.ref), *_set_vtpms(pool, vm, ())]
+
+
+@applies
+def _(pool: Pool, _event: vev.VtpmInitialized, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
+    return pool.put(with_changes(vtpm, has_state=True))
 
 
 @applies

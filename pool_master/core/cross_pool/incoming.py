@@ -324,6 +324,7 @@ def _create_vtpm(pool: Pool, vm: VmRef, sent: SentVm, context: Context) -> ev.Ev
         uuid=sent.vtpm.uuid,
         vm=vm,
         is_unique=sent.vtpm.is_unique,
+        has_state=sent.vtpm.has_state,
         sr_uuid=choose_vtpm_sr(pool, [disk.vdi.SR for disk in sent.disks if disk.vdi is not None]),
     )
 

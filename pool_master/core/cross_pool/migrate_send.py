@@ -106,12 +106,13 @@ class SentVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The VTPM of a migrating VM.
 
     `contents` is the TPM state of a halted VM. The state of a running guest migrates with the
-    guest.
+    guest. With `has_state`, the destination must not start the VM with a new TPM.
     """
 
     uuid: str
     is_unique: bool = False
     contents: bytes = b""
+    has_state: bool = False
 
 
 class SentVm(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -183,7 +183,10 @@ def _describe_vm(
             for vif in vifs_of(pool, vm.ref)
             if vif.ref in networks
         ),
-        vtpm=next((SentVtpm(uuid=x.uuid, is_unique=x.is_unique) for x in vtpms), None),
+        vtpm=next(
+            (SentVtpm(uuid=x.uuid, is_unique=x.is_unique, has_state=x.has_state) for x in vtpms),
+            None,
+        ),
         cpu_vendor="" if host is None else host.cpu_info.get("vendor", ""),
         cpu_flags=vm.last_boot_CPU_flags,
         is_halted=arguments.is_halted,

@@ -16,6 +16,8 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import (
     choose_vtpm_sr,
     has_obsolete_vtpm_state,
+    has_shared_vtpm_state,
+    has_vtpm_state,
     hosts_with_vtpms,
     vtpm_sr_of,
 )
@@ -146,21 +148,21 @@ def _hosts_with_state(pool: Pool, vm: Vm) -> list[HostRef]:
 def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm | None:
     """Return the action that copies the VTPM state for a snapshot, a revert or a disk move.
 
-    The result is None if there is no VTPM, or if the operation's host has no access to its state.
-    It is also None for a revert to a snapshot with memory, whose memory image includes the state.
+    The result is None if there is no VTPM, or if a snapshot's host has no access to its state.
     """
     arguments, vm = operation.arguments, pool.vms.get(operation.vm)
-    if vm is not None and isinstance(arguments, args.Relocation) and arguments.vtpm_target:
+    if vm is None or not vm.VTPMs:
+        return None
+    storage = vtpm_storage(pool, vm, operation.host)
+    if isinstance(arguments, args.Relocation) and arguments.vtpm_target:
         return CopyVtpm(
             source=vm.uuid,
             target=vm.uuid,
-            source_storage=vtpm_storage(pool, vm, operation.host),
+            source_storage=storage,
             target_storage=vtpm_storage(pool, vm, operation.host, arguments.vtpm_target),
+            has_state=has_vtpm_state(pool, vm),
         )
-    if vm is None or operation.host not in _hosts_with_state(pool, vm):
-        return None
-    storage = vtpm_storage(pool, vm, operation.host)
-    if isinstance(arguments, args.Snapshot) and vm.VTPMs:
+    if isinstance(arguments, args.Snapshot) and operation.host in _hosts_with_state(pool, vm):
         return CopyVtpm(
             source=vm.uuid,
             target=derive(operation.identity, "VM"),
@@ -169,15 +171,17 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
                 pool, vtpm_sr_of(pool, vm), operation.host, derive(operation.identity, "VTPM")
             ),
         )
-    if isinstance(arguments, args.Revert) and vm.VTPMs:
-        snapshot = pool.vms[arguments.snapshot]
-        if snapshot.VTPMs and snapshot.power_state is PowerState.HALTED:
-            return CopyVtpm(
-                source=snapshot.uuid,
-                target=vm.uuid,
-                source_storage=vtpm_storage(pool, snapshot, operation.host),
-                target_storage=storage,
-            )
+    if isinstance(arguments, args.Revert) and (snapshot := pool.vms[arguments.snapshot]).VTPMs:
+        # A checkpoint's memory image includes the state, but the guest may never be resumed.
+        is_halted = snapshot.power_state is PowerState.HALTED
+        return CopyVtpm(
+            source=snapshot.uuid,
+            target=vm.uuid,
+            source_storage=vtpm_storage(pool, snapshot, operation.host),
+            target_storage=storage,
+            has_state=is_halted and has_vtpm_state(pool, snapshot),
+            incarnation=vm.last_incarnation,
+        )
     return None
 
 
@@ -191,7 +195,11 @@ def create_snapshot_vtpm(
     sr_uuid = copy.target_storage.sr_uuid if copy.target_storage else ""
     return [
         vev.VtpmCreated(
-            vtpm=vtpm, uuid=derive(operation.identity, "VTPM"), vm=snapshot, sr_uuid=sr_uuid
+            vtpm=vtpm,
+            uuid=derive(operation.identity, "VTPM"),
+            vm=snapshot,
+            sr_uuid=sr_uuid,
+            has_state=has_vtpm_state(pool, pool.vms[operation.vm]),
         )
     ]
 
@@ -209,6 +217,13 @@ def switch_vtpm(
         vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=target),
         *abandon_vtpm_copy(pool, vm, vtpm_sr_of(pool, vm), writer=writer, dead_host=dead_host),
     ]
+
+
+def abandon_local_vtpm_copy(pool: Pool, vm: Vm, destination: HostRef) -> list[ev.Event]:
+    """Return the event that deletes local TPM state on the host that a migrated guest has left."""
+    if not vm.VTPMs or has_shared_vtpm_state(pool, vm) or vm.resident_on == destination:
+        return []
+    return abandon_vtpm_copy(pool, vm, "", writer=vm.resident_on)
 
 
 def abandon_vtpm_copy(
@@ -248,7 +263,7 @@ _CONTENTS_ERRORS: Final = (
 class VtpmGetContents:
     """Return the VTPM's state, base64-encoded. It is empty until the VM has run.
 
-    The state unlocks the guest's encrypted disks.
+    The state unlocks the guest's encrypted disks. The call fails if the state has been lost.
     """
 
     self: VtpmRef
@@ -270,11 +285,17 @@ class VtpmGetContents:
 class VtpmSetContents:
     """Replace the VTPM's state with a result of get_contents, from this or another VTPM.
 
-    The VM must be Halted.
+    The VM must be Halted. With "", the guest gets a new TPM at its next start.
     """
 
     self: VtpmRef
     contents: str
+
+
+def decide_vtpm_written(pool: Pool, ref: VtpmRef) -> list[ev.Event]:
+    """Return the event that records a VTPM's first state, after a host has stored it."""
+    vtpm = pool.vtpms.get(ref)
+    return [] if vtpm is None or vtpm.has_state else [vev.VtpmInitialized(vtpm=ref)]
 
 
 def vtpm_host_and_vm(pool: Pool, request: VtpmGetContents | VtpmSetContents) -> tuple[Host, Vm]:

@@ -8,6 +8,7 @@ class VtpmCreated(Event, frozen=True, kw_only=True):
     """A VTPM was added to a VM, effective from its next start.
 
     `sr_uuid` names the shared SR that holds its state, or is "" for the hosts' directory.
+    `has_state` is set if it continues a TPM that has had state, in a snapshot or another pool.
     """
 
     vtpm: VtpmRef
@@ -15,6 +16,13 @@ class VtpmCreated(Event, frozen=True, kw_only=True):
     vm: VmRef
     is_unique: bool = False
     sr_uuid: str = ""
+    has_state: bool = False
+
+
+class VtpmInitialized(Event, frozen=True, kw_only=True):
+    """The VTPM has received its first state through `VTPM.set_contents`."""
+
+    vtpm: VtpmRef
 
 
 class VtpmMoved(Event, frozen=True, kw_only=True):
@@ -25,7 +33,7 @@ class VtpmMoved(Event, frozen=True, kw_only=True):
 
 
 class VtpmCopyAbandoned(Event, frozen=True, kw_only=True):
-    """A move has left an unused copy of the VM's TPM state, which `host` must delete.
+    """A move or a migration has left an unused copy of the VM's TPM state, which `host` must delete.
 
     `sr_uuid` names the SR that holds the copy, or is "" for the host's directory.
     """

@@ -24,6 +24,7 @@ from pool_master.core.migration.acceptance import (
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import (
+    assert_no_obsolete_vtpm_state,
     can_access_vtpm_sr,
     choose_vtpm_target,
     has_shared_vtpm_state,
@@ -173,6 +174,8 @@ def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef,
     if vm.power_state is PowerState.RUNNING:
         _check_live_move(pool, vm, host, moves)
         vtpm_target = _live_vtpm_target(pool, vm, host, moves)
+        if vm.VTPMs and not has_shared_vtpm_state(pool, vm):
+            assert_no_obsolete_vtpm_state(pool, vm, host)
         check_destination(pool, vm, host, is_forced=force, srs=tuple(srs), vtpm_target=vtpm_target)
     else:
         _check_common_host(pool, [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves])

@@ -30,7 +30,8 @@ Safety:
   Until then, the old disks contain all writes.
 - The old disks are deleted only after the new disks have been observed in use.
 - TPM state that moves with the disks is written to both locations during MOVE. The VM switches to
-  the new location together with the disks (ADR 110).
+  the new location together with the disks (ADR 110). Local TPM state stays on the source until the
+  guest has been observed on the destination.
 - After a rollback, the new disks are deleted. If no host has access to their SR, the first host
   that regains access deletes them.
 """
@@ -42,7 +43,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from pool_master.core.devices.running_disks import reconcile_disks
-from pool_master.core.devices.vtpm import abandon_vtpm_copy, switch_vtpm
+from pool_master.core.devices.vtpm import abandon_local_vtpm_copy, abandon_vtpm_copy, switch_vtpm
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.domains import (
@@ -476,6 +477,11 @@ def _handle_commit_result(
         *([ev.VmPaused(vm=vm.ref)] if is_paused else []),
         end,
         *switch_to_new_disks(pool, operation),
+        *(
+            []
+            if _vtpm_target(operation)
+            else abandon_local_vtpm_copy(pool, vm, operation.destination)
+        ),
         *release_waiting(pool, operation, vm, operation.destination),
     ]
 

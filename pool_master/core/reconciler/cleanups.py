@@ -47,11 +47,6 @@ _ALERTS: Final = {
         "Another host would start the VM with older state. The host keeps trying. Check the "
         "storage.",
     ),
-    CleanupKind.DELETE_VTPM: (
-        WARNING,
-        "delete the TPM state of {vm} after its migration",
-        "Delete the VM's files in `vtpm` in this host's storage_directory, unless the VM has returned.",
-    ),
     CleanupKind.RELEASE_VOLUMES: (
         WARNING,
         "release its unused volumes on shared LUNs",

@@ -4,8 +4,8 @@ A VM has at most one VTPM. It is created empty, is available on any host on whic
 is deleted with the VM. Its state is stored on the VM's host, with a copy in a shared SR or in the
 hosts' VTPM directory.
 
-Clones and snapshots do not get a VTPM, because a TPM holds the secrets of a single VM. For backups,
-a snapshot shows the VTPM of its VM.
+A clone gets no VTPM, because a TPM holds the secrets of a single VM. A snapshot has its own VTPM,
+or else shows the VTPM of its VM.
 """
 
 from typing import Annotated, Final
@@ -32,6 +32,8 @@ class Vtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     # The UUID of the shared SR that holds the copy, or "" for the hosts' directory. It stays
     # valid if the SR is forgotten and introduced again.
     sr_uuid: str = ""
+    # State has been stored, so that a missing copy is an error instead of a new TPM.
+    has_state: bool = False
 
 
 INERT_VTPM_FIELDS: Final = (

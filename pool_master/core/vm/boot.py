@@ -27,6 +27,7 @@ from pool_master.core.rules.hardware.rtc import platform_at_boot
 from pool_master.core.rules.hardware.sizes import memory_limit, resized, vcpus_limit
 from pool_master.core.rules.hardware.usb import usb_devices_of, usb_error
 from pool_master.core.rules.hardware.virtual_hardware import uefi_config
+from pool_master.core.rules.hardware.vtpms import has_vtpm_state
 from pool_master.core.rules.networks.vifs import network_error, nics_on
 from pool_master.core.rules.storage.disks import (
     attach_error,
@@ -287,6 +288,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         disks=disk_configs(pool, vm.ref, operation.host),
         has_vtpm=bool(vm.VTPMs),
         vtpm_storage=vtpm_storage(pool, vm, operation.host),
+        has_vtpm_state=has_vtpm_state(pool, vm),
         adopts=isinstance(operation.arguments, args.Adoption),
         uefi=uefi_config(vm, host),
         machine_version=machine_version(config, host, pool.hosts.values()),

@@ -25,6 +25,10 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.adjustments import report_adjustments
 from pool_master.core.rules.copying.derivation import Derivation, apply_part_policies
 from pool_master.core.rules.copying.inheritance import inherited_vifs
+from pool_master.core.rules.hardware.vtpms import (
+    assert_no_obsolete_vtpm_state,
+    has_shared_vtpm_state,
+)
 from pool_master.core.rules.internal_errors import (
     contain_errors,
     fail_with_internal_error,
@@ -107,10 +111,13 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
             *_revert_records(pool, vm, snapshot, context.command_id, {}, role=role),
             done,
         ]
+    host = host_for_disks(pool, vm, new_disks, context)
+    if vm.VTPMs and not has_shared_vtpm_state(pool, vm):
+        assert_no_obsolete_vtpm_state(pool, vm, host)
     accepted = accept_storage(
         context,
         StorageTask.CLONE,
-        host=host_for_disks(pool, vm, new_disks, context),
+        host=host,
         sr=new_disks[0].config.SR if new_disks else NULL_SR,
         vm=vm.ref,
         new_disks=new_disks,

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from pool_master.core.api.accounts.session import Session
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, vtpm_host_and_vm
+from pool_master.core.rules.hardware.vtpms import has_vtpm_state
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks, plan_changed_blocks
@@ -96,13 +97,13 @@ async def handle_vtpm_call(
     storage = vtpm_storage(pool, vm, host.ref)
     if isinstance(request, VtpmSetContents):
         contents = _decode_vtpm_state(request.contents)
-        await send_vtpm_request(
-            hosts, host, WriteVtpm(vm_uuid=vm.uuid, contents=contents, storage=storage)
+        write = WriteVtpm(
+            vm_uuid=vm.uuid, contents=contents, storage=storage, incarnation=vm.last_incarnation
         )
+        await send_vtpm_request(hosts, host, write)
         return None
-    return base64.b64encode(
-        await send_vtpm_request(hosts, host, ReadVtpm(vm_uuid=vm.uuid, storage=storage))
-    ).decode()
+    read = ReadVtpm(vm_uuid=vm.uuid, storage=storage, has_state=has_vtpm_state(pool, vm))
+    return base64.b64encode(await send_vtpm_request(hosts, host, read)).decode()
 
 
 async def send_vtpm_request(hosts: HostQueries, host: Host, request: VtpmRequest) -> bytes:

@@ -30,7 +30,7 @@ from pool_master.core.balancing.load_balancing import GetBalanceRecommendations,
 from pool_master.core.balancing.move_limits import running_migrations
 from pool_master.core.cross_pool.migrate_send import MigrateReceive
 from pool_master.core.devices.console_log import GetConsoleLog, decide_console_log_read
-from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents
+from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, decide_vtpm_written
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.hosts.adoption import GetUnknownDomains
 from pool_master.core.hosts.data_sources import MetricsRequest
@@ -225,7 +225,11 @@ class ShellCalls:
             return await probe_storage(self._hosts, pool, request, services.chap_passwords)
         for kind, handler in _HOST_QUERY_HANDLERS:
             if isinstance(request, kind):
-                return await handler(self._hosts, pool, request)
+                result = await handler(self._hosts, pool, request)
+                if isinstance(request, VtpmSetContents):
+                    decide = partial(decide_vtpm_written, ref=request.self)
+                    await services.writer.submit(caller.proposal(decide))
+                return result
         assert isinstance(request, MetricsRequest)
         return await handle_metrics_call(self._hosts, pool, request, now)
 

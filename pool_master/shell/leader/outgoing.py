@@ -292,11 +292,10 @@ class OutgoingVms:
         sr_uuid = vtpm_sr_of(pool, vm) if vm else ""
         host = choose_vtpm_host(pool, srs_of_vm(pool, migration_request.vm), sr_uuid)
         storage = vtpm_sr_config(pool, sr_uuid, host.ref, sent.vtpm.uuid)
-        request = ReadVtpm(vm_uuid=sent.uuid, storage=storage)
+        request = ReadVtpm(vm_uuid=sent.uuid, storage=storage, has_state=sent.vtpm.has_state)
         contents = await send_vtpm_request(self._hosts, host, request)
-        return replace(
-            migration_request, sent=replace(sent, vtpm=replace(sent.vtpm, contents=contents))
-        )
+        vtpm = replace(sent.vtpm, contents=contents, has_state=bool(contents))
+        return replace(migration_request, sent=replace(sent, vtpm=vtpm))
 
     async def _record(self, task: TaskRef, stage: Stage, response: MigrationResponse) -> None:
         """Write the events that follow from the destination's response; log a failure."""

@@ -227,6 +227,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "VusbCreated": "the USB device of {usb_group} was added to {vm}, effective from its next start",
     "VusbDestroyed": "the USB device {vusb} was removed from its VM",
     "VusbUnplugged": "the USB device {vusb} was unplugged from its guest",
+    "VtpmInitialized": "the TPM {vtpm} has received its first state",
     "VtpmMoved": "the state of the TPM {vtpm} was moved to the SR {sr_uuid}",
     "VtpmCopyAbandoned": "{host} removes an unused copy of the TPM state of {vm}",
     "VtpmDestroyed": "the TPM {vtpm} was deleted; {host} removes its state",

@@ -296,7 +296,12 @@ class IncomingVms:
         host = choose_vtpm_host(pool, _destination_srs(sent), vtpm_sr_of(pool, vm))
         storage = vtpm_storage(pool, vm, host.ref)
         # The uuid in a repeated request is not checked, and could be that of any VM in this pool.
-        request = WriteVtpm(vm_uuid=vm.uuid, contents=sent.vtpm.contents, storage=storage)
+        request = WriteVtpm(
+            vm_uuid=vm.uuid,
+            contents=sent.vtpm.contents,
+            storage=storage,
+            incarnation=vm.last_incarnation,
+        )
         await send_vtpm_request(self._hosts, host, request)
 
     @periodic("cleanup of stalled incoming migrations", every_s=60.0)

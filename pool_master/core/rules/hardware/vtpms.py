@@ -4,7 +4,7 @@ A VTPM stores its state in a shared SR, or in the hosts' VTPM directory (ADR 110
 have plugged that SR can use the VTPM. The state moves to another shared SR with the VM's disks.
 
 If the VTPM directory is local to each host, a VM with its state there must have a disk on a
-non-shared SR. Otherwise the VM could start on a host that lacks the state, with an empty TPM.
+non-shared SR. Otherwise the VM could start on a host that lacks the state, and fail.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -15,7 +15,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM, VTPM_STATE
 from shared.xenapi.errors import OperationNotAllowed, VmIncompatibleWithThisHost, XenApiError
-from shared.xenapi.refs import NULL_SR, HostRef, SrRef, VtpmRef
+from shared.xenapi.refs import NULL_HOST, NULL_SR, HostRef, SrRef, VtpmRef
 
 
 def vtpms_of(pool: Pool, vm: Vm) -> tuple[VtpmRef, ...]:
@@ -30,6 +30,11 @@ def vtpms_of(pool: Pool, vm: Vm) -> tuple[VtpmRef, ...]:
 def vtpm_sr_of(pool: Pool, vm: Vm) -> str:
     """Return the UUID of the SR that holds the VM's TPM state, or "" if no SR does."""
     return next((pool.vtpms[ref].sr_uuid for ref in vtpms_of(pool, vm) if ref in pool.vtpms), "")
+
+
+def has_vtpm_state(pool: Pool, vm: Vm) -> bool:
+    """Return whether the VM's TPM has had state, which hosts must therefore find."""
+    return any(pool.vtpms[ref].has_state for ref in vtpms_of(pool, vm) if ref in pool.vtpms)
 
 
 def choose_vtpm_sr(pool: Pool, srs: Sequence[SrRef]) -> str:
@@ -62,11 +67,20 @@ def choose_vtpm_target(pool: Pool, vm: Vm, srs: Sequence[SrRef], hosts: Sequence
     if not vm.VTPMs or (find_vtpm_sr(pool, current) in srs if current else shares_vtpms(pool)):
         return ""
     target = _first_shared_sr(pool, srs, hosts, all)
-    if target and has_obsolete_vtpm_state(pool, vm.uuid):
+    if target:
+        assert_no_obsolete_vtpm_state(pool, vm)
+    return target
+
+
+def assert_no_obsolete_vtpm_state(pool: Pool, vm: Vm, host: HostRef = NULL_HOST) -> None:
+    """Raise OperationNotAllowed if `host`, or any host, has yet to delete TPM state of the VM.
+
+    The deletion could otherwise remove state that has arrived meanwhile.
+    """
+    if has_obsolete_vtpm_state(pool, vm.uuid, host):
         raise OperationNotAllowed(
             "an earlier copy of the VM's TPM state has not been deleted yet; try again later"
         )
-    return target
 
 
 def _first_shared_sr(
@@ -83,10 +97,11 @@ def _first_shared_sr(
     return ""
 
 
-def has_obsolete_vtpm_state(pool: Pool, vm_uuid: str) -> bool:
-    """Return whether a host has yet to delete TPM state of the VM with this UUID."""
+def has_obsolete_vtpm_state(pool: Pool, vm_uuid: str, host: HostRef = NULL_HOST) -> bool:
+    """Return whether `host`, or any host, has yet to delete TPM state of the VM with this UUID."""
     return any(
         (stale.vm_uuid, stale.incarnation) == (vm_uuid, VTPM_STATE)
+        and host in {NULL_HOST, stale.host}
         for stale in pool.stale_domains.values()
     )
 

@@ -12,8 +12,9 @@ from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.libvirt.local_vtpms import LocalVtpms
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.vtpm_store import VtpmStore
+from host_agent.shell.storage.files import FileStorage
 from shared.protocol.storage import CopyVtpm, StorageConfig
-from shared.protocol.vtpm import ReadVtpm
+from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.storage.sr_types import SrDriver
 from tests.support.cleanups import next_report
 from tests.support.facts import VM_UUID
@@ -174,13 +175,11 @@ async def test_tpm_state_on_a_san_follows_a_migration_and_a_restart(tmp_path: Pa
     for host, each in zip((first, second), volumes, strict=True):
         store = VtpmStore("")
         store.volumes[SrDriver.LVM] = each
-        host.vtpms = LocalVtpms(
-            host.own, store, lambda: (os.geteuid(), os.getegid()), is_shared=False
-        )
+        host.vtpms = LocalVtpms(host.own, store, lambda: (os.geteuid(), os.getegid()))
     first.vtpms.prepare_start(VM_UUID, 1, san)
     for host in (first, second):
         host.write(b"migrated")
-    await first.vtpms.on_guest_migrated(VM_UUID)
+    await first.vtpms.on_guest_stopped(VM_UUID)
     assert (copies["sr", VM_UUID][1], volumes[0].active) == (b"migrated", set())
 
     second.vtpms.on_guest_arrived(VM_UUID, 1, san)
@@ -213,23 +212,6 @@ async def test_a_final_copy_that_fails_is_reported_and_retried(
         tasks.cancel_scope.cancel()
     second.vtpms.prepare_start(VM_UUID, 2)
     assert second.file.read_bytes() == b"one"
-
-
-async def test_state_that_cannot_be_deleted_after_a_migration_is_reported(
-    tmp_path: Path,
-) -> None:
-    cleanups, store, directory = Cleanups(), VtpmStore(str(tmp_path)), tmp_path / "own" / VM_UUID
-    vtpms = LocalVtpms(
-        directory.parent,
-        store,
-        lambda: (os.geteuid(), os.getegid()),
-        is_shared=False,
-        cleanups=cleanups,
-    )
-    vtpms.prepare_start(VM_UUID, 1)
-    directory.symlink_to(directory.rename(tmp_path / "moved"))
-    await vtpms.on_guest_migrated(VM_UUID)
-    assert await next_report(cleanups) == ("delete_vtpm", True)
 
 
 async def test_a_stalled_copy_does_not_delay_other_vms(hosts: tuple[Host, Host]) -> None:
@@ -325,3 +307,108 @@ def test_a_late_move_does_not_replace_the_state_of_a_later_start(tmp_path: Path)
     with pytest.raises(OSError, match="later TPM state"):
         store.copy(move)
     assert store.latest(VM_UUID, new) == (7, b"two")
+
+
+async def test_missing_state_is_an_error_until_it_is_replaced(tmp_path: Path) -> None:
+    host, sr = Host(tmp_path, "a"), directory_sr(tmp_path / "sr")
+    vtpms, store, other = host.vtpms, host.vtpms.store, directory_sr(tmp_path / "other")
+    move = CopyVtpm(
+        source=VM_UUID, target=VM_UUID, source_storage=sr, target_storage=other, has_state=True
+    )
+    with pytest.raises(OSError, match=r"missing in the SR sr.*VTPM\.create"):
+        vtpms.prepare_start(VM_UUID, 1, sr, has_state=True)
+    with pytest.raises(OSError, match="missing"):
+        store.copy(move)
+    read = ReadVtpm(vm_uuid=VM_UUID, storage=sr, has_state=True)
+    assert "missing" in (await store.handle_request(read)).error
+
+    await store.handle_request(WriteVtpm(vm_uuid=VM_UUID, contents=b"", storage=sr, incarnation=1))
+    vtpms.prepare_start(VM_UUID, 2, sr, has_state=True)
+    assert not host.file.exists()
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+async def test_a_dead_host_does_not_overwrite_restored_state(
+    hosts: tuple[Host, Host], has_arrived: bool
+) -> None:
+    dead, other = hosts
+    dead.vtpms.prepare_start(VM_UUID, 3)
+    dead.write(b"stale")
+    if has_arrived:
+        dead.vtpms.on_guest_arrived(VM_UUID, 3)
+    else:
+        other.vtpms.discard(VM_UUID)
+    write = WriteVtpm(vm_uuid=VM_UUID, contents=b"restored", incarnation=3)
+    await other.vtpms.store.handle_request(write)
+    dead.vtpms.copy(VM_UUID)
+    other.vtpms.prepare_start(VM_UUID, 4)
+    assert other.file.read_bytes() == b"restored"
+
+
+async def test_a_late_write_does_not_replace_the_state_of_a_running_guest(
+    hosts: tuple[Host, Host],
+) -> None:
+    host, _ = hosts
+    host.vtpms.prepare_start(VM_UUID, 2)
+    host.write(b"in use")
+    late = WriteVtpm(vm_uuid=VM_UUID, contents=b"late", incarnation=1)
+    assert (await host.vtpms.store.handle_request(late)).error
+    host.vtpms.copy(VM_UUID)
+    assert host.vtpms.store.latest(VM_UUID)[1] == b"in use"
+
+
+async def test_a_late_final_copy_does_not_recreate_a_deleted_copy(hosts: tuple[Host, Host]) -> None:
+    host, _ = hosts
+    host.vtpms.prepare_start(VM_UUID, 1)
+    host.write(b"secret")
+    host.vtpms.discard_copy(VM_UUID, None)
+    await host.vtpms.on_guest_stopped(VM_UUID)
+    assert host.vtpms.store.latest(VM_UUID) == (0, b"")
+
+
+async def test_only_a_changed_tpm_is_copied(
+    hosts: tuple[Host, Host], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("host_agent.shell.libvirt.local_vtpms.SYNC_INTERVAL_S", 0.01)
+    host, _ = hosts
+    host.vtpms.prepare_start(VM_UUID, 1)
+    host.write(b"one")
+    host.vtpms.copy(VM_UUID)
+    copied, loop = asyncio.Queue[str](), asyncio.get_running_loop()
+    monkeypatch.setattr(
+        host.vtpms, "copy", lambda vm: loop.call_soon_threadsafe(copied.put_nowait, vm)
+    )
+    with anyio.move_on_after(0.1):
+        await host.vtpms.run()
+    assert copied.empty()
+    host.write(b"two")
+    async with asyncio.timeout(60.0), anyio.create_task_group() as tasks:
+        tasks.start_soon(host.vtpms.run)
+        assert await copied.get() == VM_UUID
+        tasks.cancel_scope.cancel()
+
+
+async def test_no_tpm_state_remains_in_a_destroyed_sr(tmp_path: Path) -> None:
+    sr = directory_sr(tmp_path / "sr")
+    VtpmStore("").write(VM_UUID, 1, b"secret", sr)
+    (tmp_path / f"sr/tpm/.{VM_UUID}.2.new").write_bytes(b"secret")
+    await FileStorage().detach(sr, is_final=True)
+    assert list((tmp_path / "sr").iterdir()) == []
+
+
+def test_a_late_deletion_of_a_local_copy_spares_a_directory_that_is_now_shared(
+    tmp_path: Path,
+) -> None:
+    store = VtpmStore(str(tmp_path))
+    store.write(VM_UUID, 1, b"valid")
+    LocalVtpms(tmp_path / "own", store, lambda: (0, 0), is_shared=True).discard_copy(VM_UUID, None)
+    assert store.latest(VM_UUID) == (1, b"valid")
+
+
+async def test_the_writes_to_a_replica_do_not_use_up_its_generations(tmp_path: Path) -> None:
+    store, generations = VtpmStore(str(tmp_path)), set()
+    for contents in (b"one", b"two"):
+        write = WriteVtpm(vm_uuid=VM_UUID, contents=contents)
+        assert (await store.handle_request(write)).contents == contents
+        generations.add(store.latest(VM_UUID)[0])
+    assert len(generations) == 1

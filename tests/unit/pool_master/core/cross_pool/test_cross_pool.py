@@ -359,6 +359,13 @@ def test_a_tpm_goes_with_its_vm_and_stays_with_one_that_does_not_leave(
     assert not holds_old_tpm(leaves.there)
 
 
+def test_a_tpm_that_has_had_state_requires_it_in_the_destination_pool() -> None:
+    ref, uuid = VtpmRef(derive_ref("tpm", "VTPM")), derive("tpm", "VTPM")
+    pools = TwoPools(here=leaving(VtpmCreated(vtpm=ref, uuid=uuid, vm=VM, has_state=True))).send()
+    pools.ask()
+    assert [vtpm.has_state for vtpm in pools.there.pool.vtpms.values()] == [True]
+
+
 def holds_old_tpm(example: Example) -> bool:
     """Whether a host has yet to remove what the VM's TPM held."""
     return VTPM_STATE in {stale.incarnation for stale in example.pool.stale_domains.values()}

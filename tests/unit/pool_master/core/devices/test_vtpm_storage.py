@@ -4,6 +4,7 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.devices.vtpm import decide_vtpm_written, vtpm_copy_action
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.vtpm_events import VtpmCreated
@@ -12,12 +13,13 @@ from pool_master.core.reconciler.commands import plan_commands, plan_stale_remov
 from pool_master.core.rules.capacity.placement import agile_error
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.disk_configs import vtpm_storage
-from shared.protocol.vtpm import LOCAL_VTPM, DiscardVtpm
+from shared.protocol.vtpm import LOCAL_VTPM, VTPM_STATE, DiscardVtpm
 from shared.xenapi.refs import HostRef, SrRef, VtpmRef, derive, derive_ref
 from tests.support.facts import (
     HOST,
     HOST_2,
     VM,
+    VM_UUID,
     a_pool,
     domain_observation,
     task,
@@ -182,3 +184,75 @@ def test_tpm_state_is_forgotten_with_the_disks_of_its_vm() -> None:
     example.and_given(*(sev.PbdDetached(pbd=pbd_ref(number)) for number in (1, 2)))
     example.when_called("SR.forget", SR).then_apply()
     assert example.answer("VM.get_possible_hosts", VM) == []
+
+
+@pytest.mark.parametrize("history", ["new", "started", "restored"])
+def test_a_start_requires_the_state_that_the_tpm_has_had(history: str) -> None:
+    example = with_vtpm(1)
+    if history == "started":
+        example.and_given(vm_started(), ev.VmHalted(vm=VM, reason="test"))
+    elif history == "restored":
+        example.and_given(*decide_vtpm_written(example.pool, VTPM))
+    example.when_called("VM.start", VM, False, False).then_apply()
+    assert next_action(example).config.has_vtpm_state == (history != "new")
+
+
+def migrate_to_local_sr(example: Example) -> int:
+    """Migrate the VM to local storage of HOST_2 until the commit, and return the task's number."""
+    local = SrRef(derive_ref("local", "SR"))
+    example.and_given(*an_sr(2, sr=local, device_config={"location": "/srv/local"}))
+    call: tuple[Any, ...] = (
+        "VM.migrate_send",
+        VM,
+        {"host": HOST_2},
+        True,
+        {VDI: local},
+        {},
+        {},
+        {},
+    )
+    example.when_called(*call).then_apply()
+    (number,) = (x for x in range(1, 9) if task(x) in example.pool.operations)
+    example.when_done(number).then_apply().when_done(number).then_apply()
+    return number
+
+
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_local_state_stays_on_the_source_until_the_guest_has_arrived(has_arrived: bool) -> None:
+    example = with_vtpm(1).and_given(vm_started())
+    number = migrate_to_local_sr(example)
+    assert discarded_copies(example) == []
+    example.when_done(number, domain_observation() if has_arrived else None).then_apply()
+    assert discarded_copies(example) == ([(HOST, "")] if has_arrived else [])
+
+
+def test_a_revert_on_the_former_host_restores_the_local_state_there() -> None:
+    example = with_vtpm(1).and_given(vm_started(), ev.VmHalted(vm=VM, reason="test"))
+    example.when_called("VM.snapshot", VM, "snapshot", []).then_apply()
+    host_succeeded(example, 1, disk_observation(next_action(example).specs[0].name)).then_apply()
+    (snapshot,) = (vm.ref for vm in example.pool.vms.values() if vm.is_a_snapshot)
+    number = migrate_to_local_sr(example.and_given(vm_started()))
+    example.when_done(number, domain_observation()).then_apply()
+    example.and_given(ev.VmHalted(vm=VM, reason="test"))
+    example.when_called("VM.revert", snapshot).then_refused(
+        "OPERATION_NOT_ALLOWED",
+        "an earlier copy of the VM's TPM state has not been deleted yet; try again later",
+    )
+    example.and_given(ev.StaleDomainRemoved(host=HOST, vm_uuid=VM_UUID, incarnation=VTPM_STATE))
+    example.when_called("VM.revert", snapshot).then_apply()
+    ((host, command),) = plan_commands(example.pool, list(example.vm().current_operations))
+    action: Any = command.action
+    assert (host, action.vtpm.target, action.vtpm.has_state) == (HOST, VM_UUID, True)
+
+
+def test_a_revert_to_a_checkpoint_restores_the_state_for_a_start_without_its_memory() -> None:
+    example = with_vtpm(1)
+    example.when_called("VM.snapshot", VM, "snapshot", []).then_apply()
+    host_succeeded(example, 1, disk_observation(next_action(example).specs[0].name)).then_apply()
+    (snapshot,) = (vm for vm in example.pool.vms.values() if vm.is_a_snapshot)
+    example.when_called("VM.revert", snapshot.ref).then_apply()
+    example.and_given(ev.VmMemoryImageSet(vm=snapshot.ref, vdi=VDI))
+    (revert,) = example.pool.in_flight(StorageOperationRecord).values()
+    copy = vtpm_copy_action(example.pool, revert)
+    assert copy is not None
+    assert (copy.source, copy.target) == (snapshot.uuid, VM_UUID)
