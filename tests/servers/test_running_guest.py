@@ -9,6 +9,7 @@ from host_agent.core.domains.xml import domain_name
 from tests.support.installer import installer_iso
 from tests.support.servers.guests import Guest, lab_guest, temporary_guest, unique_name
 from tests.support.servers.pool import OPERATION_TIMEOUT_S, ServerPool
+from vmpool.validation.guest import vif_record
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +54,13 @@ def test_a_disk_is_plugged_and_unplugged(pool: ServerPool, guest: Guest) -> None
     guest.command("remove-disk", name, "--destroy", "--yes")
     guest.next_tick("blocks=vda ")
     assert pool.call("VDI.get_by_name_label", name) == []
+
+
+def test_a_first_nic_is_plugged(pool: ServerPool, guest: Guest) -> None:
+    guest.next_tick("nics=-")
+    (pif, *_) = pool.call("PIF.get_all_records").values()
+    pool.call("VIF.plug", pool.call("VIF.create", vif_record(guest.ref, pif["network"], 0)))
+    guest.next_tick("nics=eth0")
 
 
 @pytest.mark.usefixtures("pool")

@@ -13,6 +13,8 @@ import defusedxml.ElementTree
 
 from host_agent.core.domains.images_xml import source_path
 
+# As libvirt writes it.
+VHOST_NET_RULE: Final = '  "/dev/vhost-net" rw,\n'
 # Quotes, control characters, and the characters of patterns and variables.
 _SPECIAL_CHARACTER: Final = re.compile(r'[\x00-\x1f"\\*?\[\]{}^]')
 _GENERATED_INCLUDE: Final = re.compile(
@@ -25,6 +27,11 @@ def has_generated_profile(xml: str) -> bool:
     """Return whether libvirt maintains an AppArmor profile for the running domain with this XML."""
     label = "seclabel[@model='apparmor'][@type='dynamic']/label"
     return defusedxml.ElementTree.fromstring(xml).find(label) is not None
+
+
+def is_kvm_domain(xml: str) -> bool:
+    """Return whether the domain with this XML uses KVM. Only such a domain uses vhost-net."""
+    return bool(defusedxml.ElementTree.fromstring(xml).get("type") == "kvm")
 
 
 def writable_images(*definitions: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Keeps a guest's AppArmor profile correct while its disk chains change (ADR 98).
+"""Keeps a guest's AppArmor profile correct while its disks and NICs change (ADR 98).
 
 Problem: a guest's profile includes a file of rules that libvirt generates. libvirt grants access to
 an image by appending write access to its whole backing chain. It revokes access by regenerating the
@@ -25,7 +25,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from host_agent.core.domains.apparmor_rules import (
+    VHOST_NET_RULE,
     has_generated_profile,
+    is_kvm_domain,
     missing_rules,
     read_only_images,
     with_generated_rules,
@@ -65,6 +67,19 @@ def protect_new_disk(domain: Any, definition: str) -> None:
     if has_generated_profile(xml := domain.XMLDesc(0)):
         with _changing_profile(domain.UUIDString()) as profile:
             _complete_rules(profile, xml, definition)
+
+
+def allow_new_nic(domain: Any) -> None:
+    """Allow the use of vhost-net, before libvirt attaches a virtio NIC.
+
+    libvirt generates this rule only for a KVM domain that already has such a NIC.
+    """
+    xml = domain.XMLDesc(0)
+    if has_generated_profile(xml) and is_kvm_domain(xml):
+        with _changing_profile(domain.UUIDString()) as profile:
+            if VHOST_NET_RULE not in _read_generated(profile):
+                _append_generated(profile, VHOST_NET_RULE)
+                _load(profile)
 
 
 def protect_backing_images(domain: Any) -> None:
@@ -153,19 +168,29 @@ def _complete_rules(profile: Path, *definitions: str) -> str:
     """
     writable = _resolve(writable_images(*definitions))
     read_only = _resolve(read_only_images(*definitions))
+    rules = _read_generated(profile)
+    if (current := without_former_volumes(rules, read_only=read_only)) != rules:
+        write_atomically(profile.with_suffix(_GENERATED_SUFFIX), os.fsencode(current))
+        rules = current
+    if missing := missing_rules(rules, writable=writable, read_only=read_only):
+        _append_generated(profile, missing)
+    return rules + missing
+
+
+def _read_generated(profile: Path) -> str:
     generated = profile.with_suffix(_GENERATED_SUFFIX)
     rules = _read(generated)
     if not rules.endswith("\n"):
         raise OSError(f"libvirt has not finished writing {generated}")
-    if (current := without_former_volumes(rules, read_only=read_only)) != rules:
-        write_atomically(generated, os.fsencode(current))
-        rules = current
-    if missing := os.fsencode(missing_rules(rules, writable=writable, read_only=read_only)):
-        with generated.open("ab", buffering=0) as file:
-            if (written := file.write(missing)) < len(missing):
-                file.truncate(file.tell() - written)  # A partial rule would be a syntax error.
-                raise OSError(f"there is no space for {generated}")
-    return rules + os.fsdecode(missing)
+    return rules
+
+
+def _append_generated(profile: Path, rules: str) -> None:
+    generated, data = profile.with_suffix(_GENERATED_SUFFIX), os.fsencode(rules)
+    with generated.open("ab", buffering=0) as file:
+        if (written := file.write(data)) < len(data):
+            file.truncate(file.tell() - written)  # A partial rule would be a syntax error.
+            raise OSError(f"there is no space for {generated}")
 
 
 def _load(profile: Path) -> None:

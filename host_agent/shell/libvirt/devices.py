@@ -28,7 +28,7 @@ from host_agent.core.domains.xml import (
     read_nics,
 )
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
-from host_agent.shell.libvirt.apparmor import protect_new_disk
+from host_agent.shell.libvirt.apparmor import allow_new_nic, protect_new_disk
 from host_agent.shell.libvirt.image_chains import record_disk_in_metadata, use_mirror, use_overlays
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import add_backing_chains, assert_disk_exists
@@ -113,6 +113,8 @@ def _attach_nic(domain: Any, xml: str, change: AttachNic, emulation: DomainEmula
         if metadata is not None and emulation.driver == "qemu":
             definition = with_nic_queues(definition, metadata.config)
         abort_merges(domain)
+        if nic.model == "virtio":
+            allow_new_nic(domain)
         domain.attachDeviceFlags(with_hotplug_address(definition, change.address, xml), _LIVE)
     elif update_xml := nic_update_xml(xml, nic):
         create_internal_bridges((nic,))

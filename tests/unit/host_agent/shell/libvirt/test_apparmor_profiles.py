@@ -30,12 +30,13 @@ DISK: Final = """<disk><source file='/sr/active'/><backingStore><source file='/s
 class Domain:
     label: str = LABEL
     disk: str = DISK
+    type: str = "kvm"
 
     def UUIDString(self) -> str:
         return UUID
 
     def XMLDesc(self, _flags: int) -> str:
-        return f"<domain><devices>{self.disk}</devices>{self.label}</domain>"
+        return f"<domain type='{self.type}'><devices>{self.disk}</devices>{self.label}</domain>"
 
     def blockJobInfo(self, _device: str, _flags: int) -> dict[str, int]:
         return {}
@@ -57,6 +58,13 @@ def test_a_commit_lifts_only_the_deny_rules_of_its_images(profile: Path) -> None
     apparmor.allow_commit(Domain(), ["/sr/base"])
     rules = [line.strip() for line in profile.read_text().splitlines() if "w" in line]
     assert rules == ['"/sr/active" rwk,', 'deny "/sr/template" w,', '"/sr/base" rwk,']
+
+
+@pytest.mark.parametrize(("kind", "rules"), [("kvm", 1), ("qemu", 0)])
+def test_a_kvm_guest_may_use_vhost_for_its_first_nic(profile: Path, kind: str, rules: int) -> None:
+    for _ in range(2):
+        apparmor.allow_new_nic(Domain(type=kind))
+    assert profile.with_suffix(".files").read_text().count('"/dev/vhost-net" rw,') == rules
 
 
 def test_the_original_profile_is_restored_after_the_last_job(profile: Path) -> None:
