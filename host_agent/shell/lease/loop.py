@@ -318,13 +318,8 @@ class LeaseKeeper:
             while True:
                 sent_at = self._clock()
                 requests.create_task(self._request_lease(sent_at))
-                while (left_s := sent_at + self._renewal_interval_s - self._clock()) > 0.0:
+                while (left_s := sent_at + self._heartbeat_s - self._clock()) > 0.0:
                     await self.changed.wait(timeout_s=left_s)
-
-    @property
-    def _renewal_interval_s(self) -> float:
-        # Two lost requests must not cost the lease, whatever the configured heartbeat interval is.
-        return min(self._heartbeat_s, self.guard.lease_s / 3)
 
     async def query_arrivals(self, vm_uuid: str) -> tuple[IncomingVmPermit, ...] | None:
         """Ask the leader, through a lease request, whether the VM is migrating to this host.

@@ -1,7 +1,5 @@
 """The agent's lease: timely self-fencing, failsafe, promises, and effects on commands."""
 
-from dataclasses import replace
-
 import anyio
 import pytest
 from msgspec import structs
@@ -333,16 +331,6 @@ async def test_the_watchdog_kills_for_an_agent_that_is_gone() -> None:
         assert pool.running() == [VM]
         assert await seconds_until_fenced(pool) < LEASE_S + FENCE_S
         assert pool.watchdogs[1].kills == 1
-
-
-@virtual
-async def test_a_host_with_a_long_renewal_interval_renews_as_often_as_its_lease_needs() -> None:
-    async with agent_test_bed() as pool:
-        pool.config = replace(pool.config, heartbeat_s=20.0, first_lease_s=60.0)
-        async with pool.agent():
-            await anyio.sleep(10 * LEASE_S)
-            # Two of three requests may get lost.
-            assert len(pool.leader.requests) >= 3 * 9
 
 
 @virtual

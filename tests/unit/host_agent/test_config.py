@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from host_agent.config import AgentConfig, load_config
+from host_agent.config import HEARTBEAT_S_MAX, AgentConfig, load_config
+from pool_master.core.leases.lease import HEARTBEATS_PER_LEASE, LEASE_S_MIN
 from shared.process.config import ConfigError, as_toml
 
 NEEDED = {"VMPOOL_AGENT_POOL": "lab", "VMPOOL_AGENT_NATS_URLS": "nats://a:1, nats://b:2"}
@@ -60,6 +61,10 @@ def test_a_wrong_value_is_refused_in_one_line_that_names_the_key(key: str, value
     text = str(error.value)
     assert text.startswith(key.lower())
     assert "\n" not in text
+
+
+def test_the_shortest_lease_survives_two_lost_requests_at_the_longest_interval() -> None:
+    assert HEARTBEATS_PER_LEASE * HEARTBEAT_S_MAX <= LEASE_S_MIN
 
 
 def test_a_written_configuration_can_be_loaded_again(tmp_path: Path) -> None:
