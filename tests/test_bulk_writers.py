@@ -30,6 +30,7 @@ CLAIMED_BY: Final = {
 EXEMPT: Final = {
     f"{AGENT}images/image_map.py": "only discards data",
     f"{AGENT}simulated/storage.py": "simulates storage",
+    f"{AGENT}storage/ceph_vtpms.py": "writes a TPM's state to a small image of fixed size",
     f"{AGENT}storage/lvm/images.py": "writes to a thick volume, which owns its space",
     "vmpool/cli/disks/contents.py": "exports to a file that the user names",
     "vmpool/cli/disks/ova.py": "exports to a file that the user names",

@@ -36,6 +36,7 @@ LIMITERS = {
     "pool_master/shell/api/findings.py": "one limiter per call",
     "pool_master/shell/api/migration_checks.py": "one limiter per call",
     "pool_master/shell/hosts/fence_checks.py": "used by the leader alone",
+    "pool_master/shell/hosts/power_fencing.py": "only status queries, each with a time limit",
     "pool_master/shell/leader/readiness.py": "a probe has a time limit",
     "pool_master/shell/server/server.py": "CALLS, EVENT_WAITS and CONSOLES",
     "pool_master/shell/transfers/http.py": "one limiter per transfer",

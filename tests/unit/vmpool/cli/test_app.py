@@ -65,7 +65,7 @@ def test_common_commands_avoid_unneeded_slow_imports(command: str) -> None:
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [
-        ("vmpool v", ["vm", "vdi"]),
+        ("vmpool v", ["vm", "vdi", "validate"]),
         ("vmpool --data x sta", ["status"]),
         ("vmpool vm res", ["resume", "reset-power-state", "restore-points"]),
         ("vmpool host a", ["add", "adopt"]),
