@@ -47,8 +47,10 @@ BOOT_TIMEOUT_S: Final = 120.0
 RESPONSE_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.2
 _RESEND_DELAY_S_MAX: Final = 4.0
-# A console that has been silent for this long is opened again.
-_RECONNECT_INTERVAL_S: Final = 10.0
+# A console that stays silent is opened again. The delay grows, because a slow host may need longer
+# than the first one to notice a new connection.
+_RECONNECT_DELAY_S_MIN: Final = 10.0
+_RECONNECT_DELAY_S_MAX: Final = 40.0
 _CLOCK_SAMPLES: Final = 5
 _LINE_BYTES_MAX: Final = 4_096
 _RESPONSE: Final = re.compile(rb"=((\d{1,10}) (ok|error)([ -)+-<>-~]*))\*(\d{1,5})\r?$")
@@ -177,6 +179,7 @@ class GuestConsole:
         self._connect, self._timeout_s = connect, timeout_s
         self._socket: socket.socket | None = None
         self._reconnect_at = 0.0
+        self._silence = Backoff(initial_s=_RECONNECT_DELAY_S_MIN, max_s=_RECONNECT_DELAY_S_MAX)
         self._unread = b""
         # Random, so that a late response to an earlier instance is not mistaken for a new one.
         self._tag = secrets.randbelow(2**30)
@@ -312,6 +315,7 @@ class GuestConsole:
             if response is None:
                 cause = ""
                 if time.monotonic() > self._reconnect_at:
+                    self._silence.increase()
                     self.close()
             elif response[3] == b"ok":
                 return response[4].decode().split()
@@ -324,7 +328,7 @@ class GuestConsole:
     def _connection(self) -> socket.socket:
         if self._socket is None:
             self._socket = self._connect()
-            self._reconnect_at = time.monotonic() + _RECONNECT_INTERVAL_S
+            self._reconnect_at = time.monotonic() + self._silence.delay_s
         self._socket.settimeout(_RESEND_DELAY_S_MAX)
         return self._socket
 
@@ -342,7 +346,8 @@ class GuestConsole:
             self._unread = rest[-_LINE_BYTES_MAX:]
             for found in filter(None, map(_RESPONSE.search, lines)):
                 if int(found[2]) == self._tag and int(found[5]) == _checksum(found[1]):
-                    self._reconnect_at = time.monotonic() + _RECONNECT_INTERVAL_S
+                    self._silence.reset()
+                    self._reconnect_at = time.monotonic() + self._silence.delay_s
                     return found
         return None
 

@@ -59,7 +59,7 @@ class _HostSteps:
         return f"a VM with the default hardware has started, with its disk on {self._place.sr_name}"
 
     def text_console(self, _context: Context) -> str:
-        self._probe.console.wait_for_boot()
+        self._probe.wait_for_boot()
         self._probe.write()
         return "the guest has booted, and responds"
 

@@ -14,6 +14,7 @@ from vmpool.validation.guest import (
     RECORD_BYTES,
     RECORDS_OFFSET,
     GuestConsole,
+    GuestError,
     GuestStatus,
     Records,
     create_guest,
@@ -62,10 +63,19 @@ class Probe:
         """Start the VM on its host, without waiting for the guest."""
         self._context.tasks.VM.start_on(self.vm, self._host, False, False)
 
+    def wait_for_boot(self) -> GuestStatus:
+        """Wait for the guest. If it does not respond, the error says what it has printed last."""
+        try:
+            return self.console.wait_for_boot()
+        except GuestError as error:
+            lines = self._context.client.call("VM.get_console_log", self.vm).strip().splitlines()
+            output = f"its last output was {lines[-1]!r}" if lines else "it has printed nothing"
+            raise GuestError(f"{error}; {output}") from error
+
     def boot(self) -> GuestStatus:
         """Start the VM, wait for the guest, and verify its records."""
         self.start()
-        status = self.console.wait_for_boot()
+        status = self.wait_for_boot()
         self.verify()
         return status
 
