@@ -57,8 +57,10 @@ def wait_without_expiry(server: Server, condition: Callable[[], bool], what: str
 
 def test_an_update_does_not_reset_a_server(watched: Server) -> None:
     guests = watched.run("cat /run/libvirt/qemu/*-*.pid")
+    # A planned restart of the agent extends the timeout for a while, so it is read first.
+    timeout_s = int(watched.run(ARMED_TIMEOUT))
     # This runs the package's scripts as in an upgrade, but does not replace the checkout's code.
-    update = f"dpkg-reconfigure vmpool && sleep $((2 * $({ARMED_TIMEOUT})))"
+    update = f"dpkg-reconfigure vmpool && sleep {2 * timeout_s}"
     watched.run(f"({update}; echo update ended with $?) </dev/null >/dev/ttyS0 2>&1 &")
     wait_without_expiry(watched, lambda: "update ended" in watched.serial_output(), "it is updated")
     assert "update ended with 0" in watched.serial_output()
