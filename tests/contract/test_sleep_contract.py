@@ -112,9 +112,15 @@ async def test_qemu_offers_only_the_selected_sleep_states(machine: str, device: 
 
 
 def _path_of(domain: Any, device: str) -> str:
-    parent = "/machine/unattached"
-    children = _qmp(domain, "qom-list", path=parent)
-    return next(f"{parent}/{x['name']}" for x in children if x["type"] == f"child<{device}>")
+    """Return the QOM path of a chipset device. QEMU 10 has PIIX4_PM inside the south bridge."""
+    parents = ["/machine/unattached"]
+    for parent in parents:
+        for child in _qmp(domain, "qom-list", path=parent):
+            if child["type"] == f"child<{device}>":
+                return f"{parent}/{child['name']}"
+            if child["type"].startswith("child<PIIX"):
+                parents.append(f"{parent}/{child['name']}")
+    raise AssertionError(f"the machine has no {device}")
 
 
 def _qmp(domain: Any, command: str, **arguments: str) -> Any:
