@@ -4,8 +4,8 @@ A dead worker leaves operations in flight, which can still create a disk or star
 deletion can hang on a stalled SR, or fail on a dead host.
 
 The cleanup therefore works in rounds. Each round asks the pool what is left, cancels the tasks of
-earlier workers, and begins the next step for each object without waiting for it. An object that
-keeps failing is given up, and does not delay the others.
+earlier workers, and begins the next step for each object without waiting for it. After repeated
+failures, an object is left for a later cleanup, so that it does not delay the others.
 
 Safety: only objects that the pool has recorded as a validation's are deleted (I36). A VM is
 destroyed without its disks, so a disk that a user has attached to it is never deleted.

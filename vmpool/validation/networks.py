@@ -126,7 +126,7 @@ def _has_uplink(pif: _Record) -> bool:
 def _choose_members(
     hosts: list[str], selected: Collection[str], usable: Collection[str]
 ) -> list[str]:
-    """Return those of a network's hosts that take part in its check."""
+    """Return the hosts between which a network is tested."""
     if not selected:
         return hosts
     chosen = [host for host in hosts if host in selected]

@@ -349,7 +349,7 @@ def remove_all_copies(sr_directory: Path) -> None:
         # An interrupted write leaves a temporary file.
         if _FILE_NAME.fullmatch(path.name.removeprefix(".").removesuffix(".new")):
             path.unlink(missing_ok=True)
-    with suppress(OSError):
+    with suppress(OSError):  # The directory stays if it has other files.
         directory.rmdir()
 
 
