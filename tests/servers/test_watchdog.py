@@ -1,13 +1,14 @@
-"""The hardware watchdog resets a server that hangs, and no other."""
+"""The kernel watchdog resets a server that hangs, and no other."""
 
 from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
 
+from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from tests.support.pool import until
 from tests.support.servers.guests import protected_guest, wait_for_failover
-from tests.support.servers.pool import ServerPool
+from tests.support.servers.pool import OPERATION_TIMEOUT_S, ServerPool
 from tests.support.servers.server import BOOT_TIMEOUT_S, Server
 
 # The initramfs prints this line.
@@ -34,6 +35,36 @@ def test_a_hung_server_is_reset(disposable_pool: ServerPool) -> None:
     )
     assert "Kernel panic" in server.serial_output()
     wait_for_failover(guest, tick)
+
+
+def test_softdog_is_used_if_the_hardware_is_missing_or_systemd_has_it(
+    disposable_pool: ServerPool,
+) -> None:
+    pool = disposable_pool
+    without_hardware, with_systemd = pool.servers
+    without_hardware.run("modprobe --remove i6300esb")
+    with_systemd.run(
+        "echo RuntimeWatchdogSec=60 >>/etc/systemd/system.conf; systemctl daemon-reexec"
+    )
+    guest = protected_guest(pool, SHORT_TIMEOUT)
+    tick = guest.next_tick()
+
+    def states() -> set[WatchdogState]:
+        hosts = pool.call("host.get_all_records").values()
+        return {KernelWatchdog.from_map(host["kernel_watchdog"]).state for host in hosts}
+
+    until(
+        lambda: states() == {WatchdogState.SOFTDOG},
+        what="softdog protects both servers",
+        timeout_s=OPERATION_TIMEOUT_S,
+    )
+    assert "/dev/watchdog0" in with_systemd.run("readlink /proc/1/fd/*")
+
+    without_hardware.run("systemctl kill --signal=STOP vmpool-agent")
+    without_hardware.disconnect_ssh()
+
+    wait_for_failover(guest, tick)
+    assert "softdog: Initiating system reboot" in without_hardware.serial_output()
 
 
 @pytest.fixture

@@ -126,10 +126,10 @@ def destroy(guest: Guest) -> None:
     guest.command("destroy", "--disks", "--yes")
 
 
-def protected_guest(pool: ServerPool, *ha_options: str) -> Guest:
+def protected_guest(pool: ServerPool, *ha_options: str, vm_options: tuple[str, ...] = ()) -> Guest:
     """Enable HA, and return a protected lab guest that runs on s1. The pool must be reset later."""
     name = unique_name("protected")
-    pool.vmpool("vm", "create", name, *lab_guest(pool))
+    pool.vmpool("vm", "create", name, *lab_guest(pool), *vm_options)
     pool.vmpool("ha", "enable", *ha_options)
     guest = Guest(pool, name)
     guest.command("protect")
