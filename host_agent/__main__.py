@@ -408,6 +408,7 @@ def _incoming_migration_loops(config: AgentConfig, agent: Agent, backends: Backe
         ports=MigrationPorts(cleanups=agent.cleanups),
         console_log_path=backends.console_logs.path,
         prepare_console_log=backends.console_logs.prepare,
+        has_vtpm_state=backends.has_vtpm_state,
     )
     return [
         partial(proxy.run, config.peer_listen, uri.port or LIBVIRT_TLS_PORT),

@@ -90,6 +90,7 @@ class Backends:
     ) = None
     # None if the host is simulated.
     query_qemu: Callable[[], Awaitable[QemuHost]] | None = None
+    has_vtpm_state: Callable[[str], bool] = lambda _: False
     virtualization: Callable[[], Virtualization] = Virtualization
     # Stops or reboots the host.
     power: Power = Power()
@@ -164,6 +165,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(hypervisor, console_log_path).check,
         query_qemu=hypervisor.query_qemu,
+        has_vtpm_state=hypervisor.vtpms.is_tracked,
         virtualization=lambda: hypervisor.virtualization,
     )
 

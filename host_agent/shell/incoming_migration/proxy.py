@@ -83,6 +83,7 @@ class MigrationProxy:
         console_log_path: returns the path of a VM's serial console log on this host, or "".
         prepare_console_log: creates that log, given the VM's UUID and reference. It blocks, and
             returns False if the guest must run without a log.
+        has_vtpm_state: returns whether this host still has local TPM state of a VM. It blocks.
         socket: the path of the local libvirt socket.
     """
 
@@ -93,6 +94,7 @@ class MigrationProxy:
     ports: MigrationPorts
     console_log_path: Callable[[str], str] = lambda _: ""
     prepare_console_log: Callable[[str, str], bool] = lambda _uuid, _ref: True
+    has_vtpm_state: Callable[[str], bool] = lambda _: False
     socket: str = LIBVIRT_SOCKET
 
     async def run(self, host: str, port: int) -> None:
@@ -199,6 +201,9 @@ class _ProxySession:
         permit = self._permit
         if call.procedure is Procedure.PREPARE:
             permit = await self._find_permit(call)
+            # The retried final copy of that state would delete the state of the arriving guest.
+            if await asyncio.to_thread(self._proxy.has_vtpm_state, permit.vm_uuid):
+                raise NotAllowed("this host has not yet stored the VM's earlier TPM state")
         if permit is None:
             raise NotAllowed("no migration has been prepared on this connection")
         has_log = await asyncio.to_thread(

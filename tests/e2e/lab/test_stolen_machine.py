@@ -58,6 +58,7 @@ class Door:
     authority: Authority
     port: int = 0
     expected: dict[str, IncomingVmPermit] = field(default_factory=dict)
+    unsaved_vtpms: set[str] = field(default_factory=set)
 
     def keys_of(self, name: str, address: str) -> Path:
         """Make a machine's certificate and key, where libvirt looks for them."""
@@ -105,6 +106,7 @@ def door_of(lab: Lab, host: LabHost, folder: Path) -> Iterator[Door]:
         guests_ca_file=own / "cacert.pem",
         query_arrivals=expected,
         query_qemu=query_qemu,
+        has_vtpm_state=lambda uuid: uuid in door.unsaved_vtpms,
         socket=libvirt_socket,
         ports=MigrationPorts(lab.argv_in(host, ["/usr/sbin/nft"])),
         console_log_path=lambda uuid: str(folder / f"consoles/vmpool-{uuid}.log"),
@@ -189,6 +191,9 @@ def test_the_key_of_another_machine_can_only_migrate_announced_guests(
         door.expected[uuid] = IncomingVmPermit(
             vm_uuid=uuid, source=source.address, files=(*files, kernel)
         )
+        door.unsaved_vtpms.add(uuid)
+        assert "earlier TPM state" in refused(move)
+        door.unsaved_vtpms.clear()
         assert_arrives_paused(stage, victim, uuid, move)
 
 
