@@ -15,6 +15,7 @@ from typing import ClassVar, Final
 
 from msgspec import Struct, field
 
+from shared.hardware.host_conditions import HostCondition
 from shared.hardware.rtc import RtcOffsetSeen as RtcOffsetSeen
 from shared.limits.quotas import POOL
 from shared.protocol.action import Action
@@ -576,6 +577,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_frozen_guests: The host may have frozen guests, which it wants to resume.
         time_us: The host's wall clock (UTC, microseconds), or 0. It does not affect the lease.
         protocol: The agent's PROTOCOL_VERSION.
+        conditions: All current conditions of the host, or None if the agent does not know them yet.
     """
 
     host: str
@@ -597,6 +599,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_frozen_guests: bool = False
     time_us: int = 0
     protocol: int = 0
+    conditions: tuple[HostCondition, ...] | None = None
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -1,0 +1,57 @@
+"""Host conditions: the dependencies of a host's guests that do not work, although the host is live.
+
+An agent sends all its current conditions with each lease request, which needs neither libvirt nor
+the command journal. The leader records only the changes. Decisions read the enums and the subject,
+and never the detail.
+"""
+
+from enum import StrEnum
+from typing import Final
+
+from msgspec import Struct
+
+# The most conditions that one host reports.
+CONDITIONS_MAX: Final = 256
+
+
+class Dependency(StrEnum):
+    """Something on a host that its guests need."""
+
+    # libvirtd and its helper daemons.
+    HYPERVISOR = "hypervisor"
+    # Access to one SR. The subject is the SR's UUID.
+    STORAGE = "storage"
+    # The bridge and uplink of one network. The subject is the name of the bridge.
+    NETWORK = "network"
+    MEMORY = "memory"
+    # The file systems that hold the state of the agent, of libvirt and of a master.
+    SYSTEM_DISK = "system_disk"
+
+
+class Failure(StrEnum):
+    """How a dependency is impaired."""
+
+    HANGS = "hangs"
+    FAILS = "fails"
+    FULL = "full"
+    # A warning: the dependency still works, but will soon be full.
+    LOW = "low"
+
+
+class HostCondition(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One impaired dependency of a host. A host has at most one condition for each `key`.
+
+    Attributes:
+        subject: The instance of the dependency, or "" if a host has only one.
+        detail: A sentence for people. A change of it alone is not recorded.
+    """
+
+    dependency: Dependency
+    failure: Failure
+    subject: str = ""
+    detail: str = ""
+
+    @property
+    def key(self) -> tuple[Dependency, str]:
+        """The dependency that this condition is about."""
+        return self.dependency, self.subject
