@@ -10,6 +10,7 @@ from typing import Any, Final
 from pool_master.core.log import events as ev
 from pool_master.core.state import arguments as args
 from pool_master.core.state.vm import VmConfig
+from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol import messages
 from shared.protocol.messages import DomainObservation, DomainState, HostInventory
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, VmOperation, VmTrigger
@@ -158,6 +159,26 @@ def a_pool(hosts: int = 2, **described: Any) -> list[ev.Event]:
     for number in range(1, hosts + 1):
         events += live_host(number, **described)
     return events
+
+
+def condition_began(
+    host: HostRef = HOST,
+    dependency: Dependency = Dependency.HYPERVISOR,
+    failure: Failure = Failure.HANGS,
+    subject: str = "",
+) -> ev.HostConditionBegan:
+    """Return the event that gives a host a condition, by default a hung libvirtd.
+
+    `subject` is the UUID of an SR, or the name of a bridge.
+    """
+    return ev.HostConditionBegan(host=host, dependency=dependency, failure=failure, subject=subject)
+
+
+def condition_ended(began: ev.HostConditionBegan) -> ev.HostConditionEnded:
+    """Return the event that ends the condition of `began`."""
+    return ev.HostConditionEnded(
+        host=began.host, dependency=began.dependency, subject=began.subject
+    )
 
 
 def vm_created(vm: VmRef = VM, uuid: str = VM_UUID, **changes: Any) -> ev.VmCreated:

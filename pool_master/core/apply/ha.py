@@ -146,10 +146,9 @@ def _update_pool_record(pool: Pool, ref: PoolRef, **values: object) -> Touched:
     return [] if record is None else pool.put(with_changes(record, **values))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: HostBootAccepted, _recorded: ev.RecordedEvent, host: Host) -> Touched:
-    pool.put(with_changes(host, machine=event.machine))
-    return []
+    return pool.put(with_changes(host, machine=event.machine, reported_conditions=()))
 
 
 @applies_placement_neutral
@@ -281,6 +280,7 @@ def _(
         # A host that is dead in the backup may have returned since, and may have been allowed to
         # keep any guest running without a lease.
         silent = with_changes(host, is_unreachable=True, survivors=(), unbound=(ALL_VMS,))
+        silent = with_changes(silent, reported_conditions=())
         # The fence device may have been rewired since the backup.
         touched += pool.put(with_changes(silent, is_unresponsive=False, trusted_fence_device=""))
         touched += pool.put(with_changes(pool.host_metrics[host.metrics], live=False))

@@ -27,12 +27,13 @@ from pool_master.core.rules.capacity.placement import invalidate_committed
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
-from pool_master.core.state.host import Host, HostCpu, HostMetrics
+from pool_master.core.state.host import Host, HostCpu, HostMetrics, RecordedCondition
 from pool_master.core.state.pool import UNKNOWN_USAGE, Pool, Touched
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.hardware.host_conditions import Failure
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.protocol.fields import matching_fields
+from shared.protocol.fields import matching_fields, struct_from
 from shared.settings.definitions import VM_BALANCE
 from shared.xenapi.enums import SnapshotState
 from shared.xenapi.refs import (
@@ -251,6 +252,9 @@ def _(
         is_unreachable=bool(survivors)
         or (isinstance(event, HostBecameUnreachable) and (metrics.live or host.is_unreachable)),
         is_unresponsive=False,
+        reported_conditions=()
+        if isinstance(event, ev.HostDeclaredDead)
+        else host.reported_conditions,
         survivors=survivors,
         unbound=() if is_dead else host.unbound,
         lost_count=host.lost_count
@@ -274,6 +278,25 @@ def _(
     pool: Pool, event: HostUnresponsive | HostResponsive, _recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
     return pool.put(with_changes(host, is_unresponsive=isinstance(event, HostUnresponsive)))
+
+
+@applies
+def _(pool: Pool, event: ev.HostConditionBegan, recorded: ev.RecordedEvent, host: Host) -> Touched:
+    conditions, key = (
+        {x.key: x for x in host.reported_conditions},
+        (event.dependency, event.subject),
+    )
+    known = conditions.get(key)
+    continues = known and {known.failure, event.failure} <= {Failure.HANGS, Failure.FAILS}
+    since_us = known.since_us if known and continues else recorded.time_us
+    conditions[key] = struct_from(RecordedCondition, event, since_us=since_us)
+    return pool.put(with_changes(host, reported_conditions=tuple(conditions.values())))
+
+
+@applies
+def _(pool: Pool, event: ev.HostConditionEnded, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+    others = (x for x in host.reported_conditions if x.key != (event.dependency, event.subject))
+    return pool.put(with_changes(host, reported_conditions=tuple(others)))
 
 
 def mark_host_confirmed(pool: Pool, host: HostRef) -> Touched:

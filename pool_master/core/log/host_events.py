@@ -4,6 +4,7 @@ from msgspec import field
 
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
+from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.usb import UsbDevice
 from shared.xenapi.refs import HostRef, VmRef
@@ -111,6 +112,27 @@ class HostDisabled(Event, frozen=True, kw_only=True):
 
     host: HostRef
     until_boot: bool = False
+
+
+class HostConditionBegan(Event, frozen=True, kw_only=True):
+    """A dependency of the host's guests is impaired, or is now impaired in another way.
+
+    The fields are those of `HostCondition`.
+    """
+
+    host: HostRef
+    dependency: Dependency
+    failure: Failure
+    subject: str = ""
+    detail: str = ""
+
+
+class HostConditionEnded(Event, frozen=True, kw_only=True):
+    """A dependency of the host's guests works again, or the host no longer has it."""
+
+    host: HostRef
+    dependency: Dependency
+    subject: str = ""
 
 
 class HostFreeMemoryReported(Event, frozen=True, kw_only=True):

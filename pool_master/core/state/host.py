@@ -15,6 +15,7 @@ from pool_master.core.schema.datamodel import (
     rw,
 )
 from pool_master.core.state.evacuation import EvacuatedGuest
+from shared.hardware.host_conditions import HostCondition
 from shared.protocol.codec import EPOCH
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.usb import UsbDevice
@@ -29,6 +30,17 @@ from shared.xenapi.refs import (
     SrRef,
     VmRef,
 )
+
+
+class RecordedCondition(HostCondition, frozen=True, kw_only=True, omit_defaults=True):
+    """A current condition of a host.
+
+    Attributes:
+        since_us: the pool's time at which the condition began (UTC, microseconds). A change between
+            hanging and failing does not reset it.
+    """
+
+    since_us: int = 0
 
 
 class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -69,6 +81,8 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         failback_until: the deadline for their failback.
         trusted_fence_device: the fingerprint of the verified fence device configuration. The next
             two fields have fingerprints too (ha/fence_devices.py).
+        reported_conditions: the conditions that the agent reports, oldest first. Read them through
+            rules/host_conditions.py.
     """
 
     ref: HostRef
@@ -104,6 +118,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     trusted_fence_device: str = ""
     failed_fence_device: str = ""
     miswired_fence_devices: tuple[str, ...] = ()
+    reported_conditions: tuple[RecordedCondition, ...] = ()
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, rw("a human-readable name")] = ""
     name_description: Annotated[str, rw("a notes field")] = ""

@@ -57,7 +57,7 @@ _TYPES_BY_CATEGORY: Final = {
         HostUnresponsive HostResponsive HostBecameUnreachable HostDeathConfirmed
         RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
         FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
-        EvacuationForced
+        EvacuationForced HostConditionBegan HostConditionEnded
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
         VmFellAsleep VmWokeUp
@@ -75,7 +75,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.FAILURE: """
         LoginFailed TaskFailed HostDeclaredDead HostBecameUnreachable HostUnresponsive FenceDeviceFailed
         StaleDomainRemovalFailed CrashdumpFailed VmWatchdogExpired VmGuestAgentUnresponsive VmRestartAbandoned
-        FailoverForecastFailed
+        FailoverForecastFailed HostConditionBegan
     """,
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted

@@ -39,6 +39,7 @@ from pool_master.core.rules.internal_errors import operation_label
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.shell.hosts.commands import AddPassword, CommandSender
+from pool_master.shell.hosts.condition_recorder import ConditionRecorder
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
 from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
@@ -152,6 +153,7 @@ class HostLink:
         self.clock_readings: dict[str, tuple[int, float]] = {}
         self.unbound = UnboundLists(writer)
         self._sr_requests = SrRequests(writer)
+        self._conditions = ConditionRecorder(writer)
         self.rejected_hosts = RejectedHosts()
         self.heartbeats = HeartbeatMonitor(writer, leases)
         writer.listeners.append(self._on_commit)
@@ -406,6 +408,9 @@ class HostLink:
         self.clock_readings[request.host] = request.time_us, now
         if reason := self._lease_refusal_reason(host, request, now):
             return LeaseRefused(term=term, reason=reason)
+        # The host gets its lease even if this fails.
+        with self._internal_errors.isolate(f"recording of the conditions of {host.name_label}"):
+            self._conditions.record(host, request, now)
         return self._grant(host, request, now)
 
     def _grant(self, host: Host, request: LeaseRequest, now: float) -> LeaseGranted:

@@ -1,0 +1,78 @@
+"""Turns the conditions that an agent reports into events, which record only the changes.
+
+The agent applies the hysteresis. The limits here protect the event log from a faulty agent.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
+from pool_master.core.rules.host_conditions import sr_of
+from pool_master.core.state.pool import Pool
+from shared.hardware.host_conditions import CONDITIONS_MAX, Dependency, HostCondition
+from shared.process.control_characters import sanitize_line
+from shared.protocol.guest_limits import printable
+from shared.xenapi.refs import HostRef
+
+DETAIL_LENGTH_MAX: Final = 500
+# Per dependency, for subjects that are neither an SR nor a network of the pool.
+OTHER_SUBJECTS_MAX: Final = 8
+
+
+def decide_conditions(pool: Pool, ref: HostRef, reported: Iterable[HostCondition]) -> list[Event]:
+    """Return the events that make a host's recorded conditions equal to the reported ones.
+
+    A change of the detail alone causes no event.
+    """
+    host = pool.hosts.get(ref)
+    if host is None:
+        return []
+    current = _valid_conditions(pool, reported)
+    known = {x.key: x.failure for x in host.reported_conditions}
+    events: list[Event] = [
+        HostConditionBegan(
+            host=ref,
+            dependency=x.dependency,
+            failure=x.failure,
+            subject=x.subject,
+            detail=_printable_detail(x.detail),
+        )
+        for key, x in current.items()
+        if known.get(key) is not x.failure
+    ]
+    ended = (key for key in known if key not in current)
+    return events + [HostConditionEnded(host=ref, dependency=x, subject=y) for x, y in ended]
+
+
+def _valid_conditions(
+    pool: Pool, reported: Iterable[HostCondition]
+) -> dict[tuple[Dependency, str], HostCondition]:
+    """Return the reported conditions by key, without duplicates and those beyond the limits.
+
+    Conditions about an SR or a bridge that the pool does not know are dropped, because no VM of the
+    pool depends on them.
+    """
+    conditions = [x for x, _ in zip(reported, range(CONDITIONS_MAX), strict=False)]
+    has_networks = any(x.dependency is Dependency.NETWORK for x in conditions)
+    bridges = {x.config.bridge for x in pool.networks.values()} if has_networks else set()
+    valid: dict[tuple[Dependency, str], HostCondition] = {}
+    counts = Counter[Dependency]()
+    for condition in conditions:
+        dependency, subject = condition.key
+        counts[dependency] += 1
+        if dependency is Dependency.STORAGE:
+            is_valid = bool(sr_of(pool, condition))
+        elif dependency is Dependency.NETWORK:
+            is_valid = subject in bridges
+        else:
+            is_valid = counts[dependency] <= OTHER_SUBJECTS_MAX and subject == printable(subject)
+        if is_valid:
+            valid.setdefault(condition.key, condition)
+    return valid
+
+
+def _printable_detail(text: str) -> str:
+    """Return the detail as one short line that XML-RPC can carry."""
+    line = sanitize_line(" ".join(text[:DETAIL_LENGTH_MAX].split()))
+    return "".join(map(printable, line))
