@@ -45,6 +45,7 @@ from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.power import Power
+from host_agent.shell.reports.condition_watch import ConditionWatch
 from host_agent.shell.reports.configured_storage import StorageLister
 from host_agent.shell.reports.disk_error_watch import DiskErrorWatch
 from host_agent.shell.reports.filesystem_usage import FilesystemUsage
@@ -53,6 +54,7 @@ from host_agent.shell.reports.inventory import ReportedVms, take_inventory
 from host_agent.shell.reports.lun_watch import LunWatch
 from host_agent.shell.reports.reporter import Reporter
 from host_agent.shell.reports.rtc_watch import RtcWatch
+from host_agent.shell.reports.storage_probes import StorageProbes
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
 from host_agent.shell.storage.guest_volumes import GuestVolumes
@@ -119,6 +121,7 @@ class Agent:
     Attributes:
         has_old_journal: the leader has rejected the command journal as outdated, so the next agent
             must start a new one.
+        conditions: the host's conditions. Other parts of the agent can add their probes to it.
     """
 
     has_old_journal = _has_opened_hypervisor = False
@@ -169,12 +172,14 @@ class Agent:
         mounts = guest_files.mounts if guest_files else dict
         self._storage_watch = StorageWatch(mounts, self._reporter.report)
         self._disk_errors = DiskErrorWatch(hypervisor, storage)
+        self.conditions = ConditionWatch(self.internal_errors)
         self.lease = self._create_lease_keeper(watchdog, heartbeat_store, wall_clock)
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage, hypervisor.cleanups)
         self._runner, self._coordinator = self._create_command_runner(storage), coordinator
         self._lun_watch = LunWatch(luns, self.request_inventory) if luns else None
+        self._add_probes()
 
     async def run(self, *extra_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the agent until `stop` is called or a fatal error occurs.
@@ -213,6 +218,7 @@ class Agent:
                 tasks.start_soon(self.internal_errors.run_with_restarts, function_name(loop), loop)
 
         start(self._reporter.run, self._report_fencing, self._report_internal_errors)
+        start(self.conditions.run)
         if self._guest_files is not None:
             start(self._storage_watch.run)
         if not self._has_opened_hypervisor:
@@ -342,6 +348,12 @@ class Agent:
             batch_reports_max=self._config.batch_reports_max,
         )
 
+    def _add_probes(self) -> None:
+        self.conditions.add_source(self._hypervisor.probes)
+        self.conditions.add_source(
+            StorageProbes(self._storage, self._libraries, self._lun_watch, self._coordinator)
+        )
+
     def _create_rtc_watch(self) -> RtcWatch:
         clocks, report = self._hypervisor.clocks, self._reporter.report
         return RtcWatch(clocks, report)
@@ -388,6 +400,8 @@ class Agent:
                 heartbeat_directory=self._config.storage_directory,
             ),
             on_reply=self._on_lease_reply,
+            conditions=lambda: self.conditions.conditions,
+            wants_dependencies=self.conditions.wants_dependencies,
             heartbeat_store=heartbeat_store,
         )
 
@@ -622,6 +636,9 @@ class Agent:
         if isinstance(reply, LeaseRefused) and reply.reason in {OTHER_MACHINE, OLD_JOURNAL}:
             self.has_old_journal = reply.reason == OLD_JOURNAL
             self.stop()
+        if isinstance(reply, LeaseGranted) and reply.dependencies is not None:
+            with self.internal_errors.isolate("the list of dependencies"):
+                self.conditions.set_dependencies(reply.dependencies)
         now = loop_time()
         was_unreachable = now - self._last_reply_at > self.lease.guard.lease_s
         is_requested = isinstance(reply, LeaseGranted) and reply.wants_inventory

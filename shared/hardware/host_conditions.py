@@ -17,7 +17,7 @@ CONDITIONS_MAX: Final = 256
 class Dependency(StrEnum):
     """Something on a host that its guests need."""
 
-    # libvirtd and its helper daemons.
+    # libvirtd, its helper daemons and KVM.
     HYPERVISOR = "hypervisor"
     # Access to one SR. The subject is the SR's UUID.
     STORAGE = "storage"
@@ -26,6 +26,8 @@ class Dependency(StrEnum):
     MEMORY = "memory"
     # The file systems that hold the state of the agent, of libvirt and of a master.
     SYSTEM_DISK = "system_disk"
+    # The ability to start processes and threads, and to open files.
+    PROCESSES = "processes"
 
 
 class Failure(StrEnum):

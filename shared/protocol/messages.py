@@ -578,6 +578,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         time_us: The host's wall clock (UTC, microseconds), or 0. It does not affect the lease.
         protocol: The agent's PROTOCOL_VERSION.
         conditions: All current conditions of the host, or None if the agent does not know them yet.
+        wants_dependencies: The grant should contain `dependencies`.
     """
 
     host: str
@@ -600,6 +601,15 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     time_us: int = 0
     protocol: int = 0
     conditions: tuple[HostCondition, ...] | None = None
+    wants_dependencies: bool = False
+
+
+class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The SRs and networks that a host must probe, and the conditions that the log has for it."""
+
+    srs: tuple[StorageConfig, ...] = ()
+    networks: tuple[HostNetwork, ...] = ()
+    conditions: tuple[HostCondition, ...] = ()
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -621,6 +631,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
         may_thaw: False if the host's frozen guests may have been restarted elsewhere, even though
             `host_epoch` is unchanged.
         protocol: The leader's PROTOCOL_VERSION.
+        dependencies: The response to `wants_dependencies`.
     """
 
     term: int
@@ -636,6 +647,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     dead_hosts: dict[str, int] = field(default_factory=dict)
     may_thaw: bool = False
     protocol: int = 0
+    dependencies: HostDependencies | None = None
 
 
 # The refusal reasons on which the agent or the machine service acts.

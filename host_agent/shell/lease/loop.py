@@ -50,6 +50,7 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.watchdog import FencingOptions, Watchdog
+from shared.hardware.host_conditions import HostCondition
 from shared.hardware.host_facts import KernelWatchdog
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
@@ -142,22 +143,23 @@ class LeaseKeeper:
         first_fence_s: float,
         fencing: SelfFencing,
         on_reply: Callable[[LeaseReply], None],
+        conditions: Callable[[], tuple[HostCondition, ...] | None],
+        wants_dependencies: Callable[[], bool],
         heartbeat_store: HeartbeatStore | None = None,
     ) -> None:
         self.changed = Notifier()
         self._host = host
         self._wall_clock_us = wall_clock_us
         self._machine = machine
-        self._topic = topic
-        self._bus = bus
+        self._topic, self._bus = topic, bus
         self._journal = journal
         self._peers = peers
         self._watchdog = watchdog
         self._metrics = metrics
-        self._clock = clock
-        self._heartbeat_s = heartbeat_s
+        self._clock, self._heartbeat_s = clock, heartbeat_s
         self.fencing = fencing
         self._on_reply = on_reply
+        self._conditions, self._wants_dependencies = conditions, wants_dependencies
         self.guard = LeaseGuard(
             host=host, lease_s=first_lease_s, fence_s=first_fence_s, run_until=-math.inf
         )
@@ -417,6 +419,8 @@ class LeaseKeeper:
             and not self._lease_journal.has_rebooted,
             time_us=self._wall_clock_us(),
             protocol=PROTOCOL_VERSION,
+            conditions=self._conditions(),
+            wants_dependencies=self._wants_dependencies(),
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:

@@ -54,6 +54,7 @@ from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
 from host_agent.shell.libvirt.migration_relay import relay_if_needed
+from host_agent.shell.libvirt.process import DaemonCheck
 from host_agent.shell.libvirt.quiescing import Quiescer
 from host_agent.shell.libvirt.saved_domains import dump, image_path, xml_for_restore
 from host_agent.shell.libvirt.settings import (
@@ -84,6 +85,7 @@ from host_agent.shell.ports.hypervisor import (
     StalledGuest,
     UseOverlays,
 )
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.qemu.accelerator import (
     FIRST_PROBE_TIMEOUT_S,
@@ -101,6 +103,7 @@ from host_agent.shell.qemu.processes import (
     kill_guests,
     signal_frozen_guests,
 )
+from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
@@ -116,6 +119,7 @@ from shared.protocol.messages import (
     DomainState,
     DomainTuning,
     GuestInfo,
+    HostDependencies,
     MigrateDomain,
     ResumeDomain,
 )
@@ -169,6 +173,7 @@ class LibvirtHypervisor:
         self._is_handed_over: dict[str, bool] = {}
         self._connection: LibvirtConnection | None = None
         self._connect_lock = asyncio.Lock()
+        self._daemon = DaemonCheck(settings.uri)
         self._emulation = DomainEmulation(driver="")
         self.virtualization = Virtualization()
         self.console_logs = ConsoleLogs(settings.console_directory)
@@ -239,6 +244,10 @@ class LibvirtHypervisor:
         if connection is not None:
             with contextlib.suppress(HypervisorUnavailable):
                 await self._in_thread(connection.close, timeout_s=_CLOSE_TIMEOUT_S)
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        """Return the probe of libvirtd."""
+        return [Probe(name="libvirtd", dependency=Dependency.HYPERVISOR, check=self._daemon.check)]
 
     async def describe(self) -> HostDescription:
         """Return the host's hardware, software versions, capabilities and networks.

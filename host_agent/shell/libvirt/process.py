@@ -14,7 +14,9 @@ import libvirt
 import libvirt_qemu
 
 from host_agent.core.domains.state import end_of
+from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.qemu.pid_files import embedded_root
+from shared.process.threads import PartitionedThreads
 from shared.protocol.messages import DomainChange
 
 # The keepalive interval, and the number of missed responses that closes a connection.
@@ -83,6 +85,34 @@ class ThreadConnections:
     def forget(self) -> None:
         """Drop the per-thread connections. Each closes when its thread no longer uses it."""
         self._by_thread.clear()
+
+
+class DaemonCheck:
+    """Checks libvirtd on its own thread and connection, so that no other call can delay it."""
+
+    def __init__(self, uri: str) -> None:
+        self._uri, self._thread = uri, PartitionedThreads(1, "libvirt-check")
+        self._connection: Any = None
+
+    async def check(self) -> None:
+        """Return once the daemon has responded, or raise HypervisorUnavailable.
+
+        An embedded driver has no daemon, and is not checked.
+        """
+        if not embedded_root(self._uri):
+            await self._thread.run(None, self._query)
+
+    def _query(self) -> None:
+        try:
+            if self._connection is None:
+                self._connection = open_libvirt(self._uri)
+            # This call locks no domain. Unlike most such queries, it is not served by the priority
+            # workers, which still respond when all ordinary workers are stuck.
+            with ignoring(libvirt.VIR_ERR_NO_SUPPORT):
+                self._connection.getCPUMap(0)
+        except libvirt.libvirtError as error:
+            self._connection = None
+            raise HypervisorUnavailable(str(error)) from None
 
 
 def free_memory(connection: Any) -> int:

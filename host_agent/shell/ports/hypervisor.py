@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.clocks import GuestClocks
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import CommandControl
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
@@ -31,6 +32,7 @@ from shared.protocol.messages import (
     DomainSignal,
     DomainTuning,
     GuestInfo,
+    HostDependencies,
     HostNetwork,
     MigrateDomain,
     ResumeDomain,
@@ -204,6 +206,10 @@ class Hypervisor(Protocol):
 
     async def close(self) -> None:
         """Disconnect from the hypervisor. Guests keep running."""
+        ...
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        """Return the probes of the hypervisor and of these networks. They work before `open`."""
         ...
 
     async def describe(self) -> HostDescription:

@@ -82,6 +82,10 @@ class Lvm(Protocol):
         """Return the volume group's metadata, or None if LVM does not find the group."""
         ...
 
+    async def check_devices(self, group: Group) -> None:
+        """Read from each device of the volume group. Fail if one is missing or read-only."""
+        ...
+
     async def read_headers(self, group: Group, volumes: Sequence[Volume]) -> dict[str, Qcow2Header]:
         """Return the qcow2 headers of volumes by name, omitting the unreadable ones.
 

@@ -214,6 +214,16 @@ class Storage(Protocol):
         """Return all disks of the SR."""
         ...
 
+    async def check(self, storage: StorageConfig) -> None:
+        """Return once the storage behind an SR has responded. The call is cheap and writes nothing.
+
+        The call waits for as long as the storage hangs. Lack of space is not an error.
+
+        Raises:
+            SrBackendFailure, OSError: the SR is missing, unreadable or read-only.
+        """
+        ...
+
     def activate(
         self, storage: StorageConfig, volumes: Mapping[str, bool], *, is_exclusive: bool = False
     ) -> AbstractAsyncContextManager[None]:

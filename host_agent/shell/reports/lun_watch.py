@@ -43,6 +43,11 @@ class LunWatch:
             lun_paths={sr_uuid: self._paths.get(sr_uuid, ()) for sr_uuid in connected},
         )
 
+    def has_lost_all_paths(self, sr_uuid: str) -> bool:
+        """Return whether the SR is on a LUN whose known paths are all down."""
+        paths = self._paths.get(sr_uuid, ())
+        return bool(paths) and not any(path.is_up for path in paths)
+
     async def observe_periodically(self) -> None:
         """Call `observe` every POLL_INTERVAL_S, until cancelled."""
         while True:

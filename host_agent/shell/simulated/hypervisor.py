@@ -33,6 +33,7 @@ from host_agent.shell.ports.hypervisor import (
     StalledGuest,
     UseOverlays,
 )
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.actions import (
     after_wake,
@@ -69,6 +70,7 @@ from host_agent.shell.simulated.machine import (
     SimulatedMachine,
     SimulatedTimings,
 )
+from shared.hardware.host_conditions import Dependency
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import (
@@ -81,6 +83,7 @@ from shared.protocol.messages import (
     DomainState,
     DomainTuning,
     GuestInfo,
+    HostDependencies,
     HostNetwork,
     MigrateDomain,
     ResumeDomain,
@@ -157,6 +160,11 @@ class SimulatedHypervisor:
     async def close(self) -> None:
         """Stop tracking domain changes. The guests keep running."""
         self._tracker.close()
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        """Return a probe that makes a call at the injection point "check"."""
+        check = partial(self._simulate_call, "check")
+        return [Probe(name="the hypervisor", dependency=Dependency.HYPERVISOR, check=check)]
 
     async def describe(self) -> HostDescription:
         """Return the simulated machine's hardware, capabilities and networks.

@@ -265,6 +265,11 @@ class SimulatedStorage(AlwaysActive):
             raise SrNotEmpty
         del self._disks[marker]
 
+    async def check(self, storage: StorageConfig) -> None:
+        """Raise SrBackendFailure if the SR's marker is missing, or belongs to another SR."""
+        await self._simulate_call("check")
+        self._verify_marker(storage)
+
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and all its disks.
 

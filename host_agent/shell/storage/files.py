@@ -63,7 +63,7 @@ from shared.limits.names import (
     is_image_name,
     validate,
 )
-from shared.process.files import fsync_path
+from shared.process.files import check_writable, fsync_path
 from shared.process.threads import directories_of, in_sr_thread, on_sr_file
 from shared.protocol.storage import (
     SKIPPED_MAX,
@@ -143,6 +143,12 @@ class FileStorage(AlwaysActive):
             fsync_path(directory)
 
         await in_sr_thread(directory, clear)
+
+    async def check(self, storage: StorageConfig) -> None:
+        """Verify the SR's marker, and that its file system responds and is writable."""
+        await in_sr_thread(
+            storage.location, lambda: check_writable(_verified_directory(storage) / SR_MARKER)
+        )
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and images.

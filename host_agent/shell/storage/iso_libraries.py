@@ -1,5 +1,6 @@
 """The ISO libraries of a host. The simulator replaces this class, so that it changes no files."""
 
+import os
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -8,7 +9,7 @@ from typing import Final
 import anyio
 
 from host_agent.shell.storage import iso_uploads
-from host_agent.shell.storage.isos import open_library
+from host_agent.shell.storage.isos import ensure_library_directory, open_library
 from host_agent.shell.storage.shares import unmount
 from shared.limits.names import is_share
 from shared.process.threads import PartitionedThreads, in_sr_thread
@@ -64,6 +65,15 @@ class IsoLibraries:
             directory = Path(storage.location)
             return await in_sr_thread(directory, unmount, directory)
         return ""
+
+    async def check(self, storage: StorageConfig) -> None:
+        """Return once a library's file system has responded. It may be read-only.
+
+        Raises:
+            SrBackendFailure, OSError: The directory is missing or unreadable, or its share cannot
+                be mounted again.
+        """
+        await in_sr_thread(storage.location, lambda: os.statvfs(ensure_library_directory(storage)))
 
     async def create(self, spec: DiskSpec) -> StorageObservation:
         """Create the draft of an upload. See `iso_uploads.create`."""

@@ -14,8 +14,9 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.lvm import Lvm
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.storage.sr_session import LeaderLink, SrSession
+from host_agent.shell.storage.sr_session import KEY_CHECK_INTERVAL_S, LeaderLink, SrSession
 from shared.messaging.bus import Bus, BusUnavailable
+from shared.process.event_loop import loop_time
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.messages import ReportBatch
 from shared.protocol.sr_access import SrRequest, SrResponse
@@ -79,6 +80,11 @@ class PoolCoordinator:
         """Contact the leader immediately, because it is new or reachable again."""
         for session in self._sessions.values():
             session.wake()
+
+    def has_reached_lun(self, sr_uuid: str) -> bool:
+        """Return whether the SR is on a LUN whose periodic reading of the keys is up to date."""
+        session = self._sessions.get(sr_uuid)
+        return session is not None and loop_time() - session.reached_at <= KEY_CHECK_INTERVAL_S + 1
 
     def _session(self, storage: StorageConfig) -> SrSession:
         session = self._sessions.get(storage.sr_uuid)

@@ -38,6 +38,7 @@ class StorageRouter:
     attach = _route(Storage.attach)
     detach = _route(Storage.detach)
     scan = _route(Storage.scan)
+    check = _route(Storage.check)
     activate = _route(Storage.activate)
     extend = _route(Storage.extend)
     shrink = _route(Storage.shrink)

@@ -89,6 +89,7 @@ class SrSession:
     Attributes:
         claims: the granted volumes that the driver has not released, each with its write access.
         is_closed: the host has left the SR, or the pool does not know the SR and nothing is held.
+        reached_at: the loop's time at which the LUN last responded to a reading of its keys.
     """
 
     def __init__(self, storage: StorageConfig, luns: Luns, lvm: Lvm) -> None:
@@ -111,7 +112,7 @@ class SrSession:
         self._preempted: tuple[int, ...] = ()
         self._logged: dict[str, str] = {}
         self._last_commands: tuple[object, ...] = ()
-        self._checked_at = -math.inf
+        self._checked_at = self.reached_at = -math.inf
         self._is_dirty, self._changed = False, Notifier()
 
     # --- the callers
@@ -310,6 +311,7 @@ class SrSession:
                 await self._luns.register_paths(self.storage, self._key)
         with self._logging_errors("sr.keys_not_read"):
             self._lun = await self._luns.reservation(self.storage)
+            self.reached_at = loop_time()
 
     async def _obey(self, link: LeaderLink, request: SrRequest, response: SrResponse) -> None:
         """Register and preempt keys as the leader commands, and then read the keys again."""

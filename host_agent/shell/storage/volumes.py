@@ -154,6 +154,16 @@ class PoolStorage(AlwaysActive, WithoutFiles):
 
         await self._call(storage, detach)
 
+    async def check(self, storage: StorageConfig) -> None:
+        """Read the size of the SR's marker from the storage, without refreshing the whole pool."""
+
+        def check(pool: Pool) -> None:
+            if pool.find_volume(_marker_name(storage)) is None:
+                pool.refresh()
+                _verify_marker(pool, storage)
+
+        await self._call(storage, check)
+
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and complete volumes.
 

@@ -8,12 +8,17 @@ from collections.abc import Iterable
 from typing import Final
 
 from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
-from pool_master.core.rules.host_conditions import sr_of
+from pool_master.core.rules.host_conditions import conditions_of, sr_of
+from pool_master.core.rules.networks.vifs import vifs_of
+from pool_master.core.state.network import Pif
 from pool_master.core.state.pool import Pool
+from pool_master.core.storage.disk_configs import storage_config
 from shared.hardware.host_conditions import CONDITIONS_MAX, Dependency, HostCondition
 from shared.process.control_characters import sanitize_line
+from shared.protocol.fields import struct_from
 from shared.protocol.guest_limits import printable
-from shared.xenapi.refs import HostRef
+from shared.protocol.messages import HostDependencies, HostNetwork
+from shared.xenapi.refs import HostRef, PbdRef, PifRef
 
 DETAIL_LENGTH_MAX: Final = 500
 # Per dependency, for subjects that are neither an SR nor a network of the pool.
@@ -43,6 +48,30 @@ def decide_conditions(pool: Pool, ref: HostRef, reported: Iterable[HostCondition
     ]
     ended = (key for key in known if key not in current)
     return events + [HostConditionEnded(host=ref, dependency=x, subject=y) for x, y in ended]
+
+
+def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
+    """Return the plugged SRs and the networks that a host must probe, and its recorded conditions.
+
+    A PIF is detached when its bridge vanishes. It is still listed while VMs on the host use it.
+    """
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host))
+    srs = (storage_config(pool, pbd.SR, host) for pbd in pbds if pbd.currently_attached)
+    pifs = (pool.pifs[PifRef(ref)] for ref in pool.linked_refs("host.PIFs", host))
+    return HostDependencies(
+        srs=tuple(filter(None, srs)),
+        networks=tuple(
+            HostNetwork(bridge=pool.networks[pif.network].config.bridge, device=pif.device)
+            for pif in pifs
+            if pif.currently_attached or _is_in_use(pool, pif)
+        ),
+        conditions=tuple(struct_from(HostCondition, x) for x in conditions_of(pool, host)),
+    )
+
+
+def _is_in_use(pool: Pool, pif: Pif) -> bool:
+    vifs = (vif for vm in pool.residents_of(pif.host) for vif in vifs_of(pool, vm))
+    return any(vif.currently_attached and vif.config.network == pif.network for vif in vifs)
 
 
 def _valid_conditions(

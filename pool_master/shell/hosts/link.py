@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from pool_master.core.ha.bindings import has_bound_guests
 from pool_master.core.hosts.cloned_host import clone_alert
+from pool_master.core.hosts.conditions import dependencies_of
 from pool_master.core.leases.first_lease import decide_admission, is_full_member, may_be_full_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.leases.machine_identity import decide_boot_accepted, identity_refusal
@@ -428,6 +429,7 @@ class HostLink:
         )
         unbound: UnboundGuests | None = None
         arriving: tuple[IncomingVmPermit, ...] = ()
+        dependencies = None
         # The host gets its lease even if this block fails, because it would otherwise have to
         # self-fence.
         with self._internal_errors.isolate(
@@ -441,6 +443,8 @@ class HostLink:
             if is_new:
                 self._commands.resend(host.ref)
             self._commands.release_migrations(request.host)
+            if request.wants_dependencies:
+                dependencies = dependencies_of(self._pool, host.ref)
         times = self._leases.times
         keeps_peers = self._peers.is_current(request.addresses_known)
         is_returning = not self._pool.is_reachable(host.ref)
@@ -455,6 +459,7 @@ class HostLink:
             extra_s=grace_s,
             arrivals=arriving,
             unbound=unbound,
+            dependencies=dependencies,
             # A leader that may have a successor cannot know that a dead host has not returned.
             dead_hosts=self._dead_hosts() if self._writer.is_current() else {},
             # A restored log may lack the record that the host was declared dead.

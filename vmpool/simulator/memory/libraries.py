@@ -20,6 +20,9 @@ class MemoryLibraries(IsoLibraries):
     async def detach(self, storage: StorageConfig) -> str:
         return ""
 
+    async def check(self, storage: StorageConfig) -> None:
+        pass
+
     async def create(self, spec: DiskSpec) -> StorageObservation:
         raise SrBackendFailure("", "", "a simulated ISO library accepts no uploads")
 

@@ -83,6 +83,11 @@ class MemoryLvm:
 
         return await self._read("vgs", group, describe)
 
+    async def check_devices(self, group: Group) -> None:
+        """Fail unless the volume group can be read."""
+        if await self.read_group(group) is None:
+            raise SrBackendFailure("", "", f"the volume group {group.name} is not found")
+
     async def read_headers(self, group: Group, volumes: Sequence[Volume]) -> dict[str, Qcow2Header]:
         """Return the headers of the volumes that hold a qcow2 image."""
         await self._host.run("read", self._host.reach_array(), timeout_s=COMMAND_TIMEOUT_S)

@@ -12,6 +12,7 @@ releases only after the process and its I/O have ended. `is_changing` tests that
 import asyncio
 import fcntl
 import json
+import math
 import mmap
 import os
 import re
@@ -29,6 +30,8 @@ import structlog
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volume
 from host_agent.shell.ports.storage import CommandControl
 from shared.process.background import start_process, wait_for_exit
+from shared.process.event_loop import loop_time
+from shared.process.files import check_writable
 from shared.process.launcher_client import spawn
 from shared.process.threads import PartitionedThreads, in_sr_thread, on_sr_file
 from shared.storage.disk_images import ImageError, Qcow2Header, read_qcow2_header
@@ -61,6 +64,7 @@ _DISCARD_STEP_BYTES: Final = 64 << 30
 # QEMU writes the header, its extensions and the backing file's name within the first sectors.
 _HEADER_BYTES: Final = 16 << 10
 _HEADER_THREADS_MAX: Final = 8
+_DEVICE_LIST_LIFETIME_S: Final = 600.0
 # The device mapper's name of a volume is GROUP-VOLUME, with every hyphen in both names doubled.
 _MAPPED_NAME: Final = re.compile(r"((?:[^-]|--)+)-((?:[^-]|--)+)")
 
@@ -74,6 +78,8 @@ class LvmCommands:
         self._directory = directory
         self._abandoned: list[subprocess.Popen[bytes]] = []
         self._header_threads = PartitionedThreads(_HEADER_THREADS_MAX, "lvm-headers")
+        # For each volume group, the time at which its devices were listed, and their paths.
+        self._devices: dict[str, tuple[float, list[str]]] = {}
 
     async def read_group(self, group: Group) -> GroupMetadata | None:
         """Return the volume group's metadata from one report, or None if LVM does not find it."""
@@ -94,6 +100,20 @@ class LvmCommands:
         options = ("--reportformat", "json", "--foreign", "--shared", "-o", "vg_name")
         output = await self._run(self._lvm(group, "vgs", *options))
         return any(row["vg_name"] == group.name for row in json.loads(output)["report"][0]["vg"])
+
+    async def check_devices(self, group: Group) -> None:
+        """Read from the group's devices. LVM runs only if their names may be outdated."""
+        listed_at, devices = self._devices.pop(group.name, (-math.inf, []))
+        if loop_time() - listed_at > _DEVICE_LIST_LIFETIME_S:
+            options = ("--noheadings", "-o", "pv_name", group.name)
+            devices = (await self._run(self._lvm(group, "vgs", *options))).split()
+            listed_at = loop_time()
+        for device in devices:
+            try:
+                await in_sr_thread(group.name, check_writable, Path(device))
+            except OSError as error:
+                raise SrBackendFailure("", "", f"a device of {group.name}: {error}") from error
+        self._devices[group.name] = listed_at, devices
 
     async def read_headers(self, group: Group, volumes: Sequence[Volume]) -> dict[str, Qcow2Header]:
         """Read the headers with direct I/O, because another host may have rewritten them."""

@@ -90,6 +90,13 @@ class LvmStorage(WithoutFiles):
         """Disconnect a shared LUN. With `is_final`, first remove the SR from its storage."""
         await (destroy_group if is_final else detach_group)(self._groups, storage)
 
+    async def check(self, storage: StorageConfig) -> None:
+        """Read the keys of a shared LUN, or the first block of each device of a local group."""
+        if storage.kind.needs_fencing:
+            await self._groups.luns.reservation(storage)
+        else:
+            await self._lvm.check_devices(await self._groups.group(storage))
+
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and disks, without activating any volume of a shared LUN.
 

@@ -1,0 +1,150 @@
+"""Runs the probes of the guests' dependencies, and holds the conditions for the lease requests.
+
+Problem: a probe of a broken dependency may never return. That must not delay the lease or another
+probe, and must not consume more threads over time.
+
+Mechanism: each probe runs in its own task. A round reads the results that the previous round has
+started, and counts a probe that is still running as hanging. That probe is neither cancelled nor
+started again. The lease loop only reads `conditions`.
+
+A new agent does not know its SRs and networks, nor the conditions that its predecessor has
+reported. It requests them with its lease, and reports no conditions until it has them. An inherited
+condition is cleared like any other, after the probes have succeeded for a while.
+"""
+
+import asyncio
+import errno
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from host_agent.core.control.conditions import (
+    ROUND_INTERVAL_S,
+    Histories,
+    after_round,
+    current_conditions,
+    inherit,
+)
+from host_agent.shell.ports.probes import Probe
+from shared.hardware.host_conditions import Failure, HostCondition
+from shared.process.event_loop import loop_time
+from shared.process.internal_errors import InternalErrorHandler
+from shared.protocol.messages import HostDependencies
+from shared.xenapi.errors import XenApiError
+
+# Too short for the probe of an SR that was just unplugged to raise a condition.
+REFRESH_INTERVAL_S: Final = 15.0
+DETAIL_CHARACTERS_MAX: Final = 300
+_EXHAUSTED: Final = (errno.ENOSPC, errno.EDQUOT)
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Run:
+    """One call of a probe. `findings` is None until it has returned."""
+
+    findings: Sequence[HostCondition] | None = None
+    rounds: int = 0
+
+
+class ConditionWatch:
+    """The probes and the conditions of this host.
+
+    Attributes:
+        conditions: The current conditions, or None until a leader has listed the dependencies.
+    """
+
+    def __init__(self, internal_errors: InternalErrorHandler) -> None:
+        self.conditions: tuple[HostCondition, ...] | None = None
+        self._internal_errors = internal_errors
+        self._sources: list[Callable[[HostDependencies], Iterable[Probe]]] = []
+        self._dependencies, self._refreshed_at = HostDependencies(), -math.inf
+        self._probes: list[Probe] = []
+        self._runs: dict[str, _Run] = {}
+        self._histories: Histories = {}
+
+    def add(self, *probes: Probe) -> None:
+        """Add probes that run for as long as the agent does."""
+        self.add_source(lambda _dependencies: probes)
+
+    def add_source(self, source: Callable[[HostDependencies], Iterable[Probe]]) -> None:
+        """Add a function that returns the probes for the host's current SRs or networks."""
+        self._sources.append(source)
+        self._probes += source(self._dependencies)
+
+    def wants_dependencies(self) -> bool:
+        """Return whether the next lease request should ask for the host's dependencies."""
+        return loop_time() >= self._refreshed_at + REFRESH_INTERVAL_S
+
+    def set_dependencies(self, dependencies: HostDependencies) -> None:
+        """Probe these SRs and networks from now on. The first call also inherits the conditions."""
+        self._refreshed_at = loop_time()
+        if dependencies != self._dependencies:
+            self._dependencies = dependencies
+            self._probes = [probe for source in self._sources for probe in source(dependencies)]
+        if self.conditions is None:
+            self._histories = {**self._histories, **inherit(dependencies.conditions)}
+            self.conditions = current_conditions(self._histories)
+
+    async def run(self) -> None:
+        """Run a round every ROUND_INTERVAL_S, until cancelled."""
+        self._runs.clear()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                for probe in self._probes:
+                    if probe.name not in self._runs:
+                        run = self._runs[probe.name] = _Run()
+                        tasks.create_task(self._check(probe, run))
+                await asyncio.sleep(ROUND_INTERVAL_S)
+                self._finish_round()
+
+    async def _check(self, probe: Probe, run: _Run) -> None:
+        findings: Sequence[HostCondition] = ()
+        with self._internal_errors.isolate(f"the probe of {probe.name}"):
+            try:
+                findings = await probe.check() or ()
+            # Python raises a RuntimeError if it cannot start a thread.
+            except (OSError, XenApiError, RuntimeError) as error:
+                is_full = isinstance(error, OSError) and error.errno in _EXHAUSTED
+                detail = f"{probe.name}: {_reason(error)}"[:DETAIL_CHARACTERS_MAX]
+                findings = probe.findings(Failure.FULL if is_full else Failure.FAILS, detail)
+        run.findings = findings
+
+    def _finish_round(self) -> None:
+        """Apply the probes' results, and forget the calls that are to be repeated."""
+        findings: list[HostCondition] = []
+        retained = {name: run for name, run in self._runs.items() if run.findings is None}
+        for probe in self._probes:
+            if (run := self._runs.get(probe.name)) is None:
+                continue
+            run.rounds += 1
+            if run.findings is None:
+                findings += probe.findings(Failure.HANGS, f"{probe.name} does not respond")
+            else:
+                findings += run.findings
+            if run.rounds < probe.interval_rounds:
+                retained[probe.name] = run
+        self._runs = retained
+        if findings or self._histories:
+            self._histories = after_round(self._histories, findings)
+            if self.conditions is not None:
+                self._publish(current_conditions(self._histories))
+
+    def _publish(self, conditions: tuple[HostCondition, ...]) -> None:
+        before = {x.key: x.failure for x in self.conditions or ()}
+        for each in conditions:
+            if before.pop(each.key, None) is not each.failure:
+                log.warning("condition.raised", dependency=each.dependency.value, why=each.detail)
+        for dependency, subject in before:
+            log.info("condition.cleared", dependency=dependency.value, subject=subject)
+        self.conditions = conditions
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, XenApiError):
+        return " ".join(filter(None, error.parameters)) or error.code
+    return str(error)
