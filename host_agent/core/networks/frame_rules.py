@@ -1,8 +1,10 @@
 """The nftables rules that keep guests from impersonating the pool's machines (ADR 71).
 
 A guest that answers ARP for a master's address cuts its host off from the pool. The bridge table
-therefore drops frames from guests that claim a protected address. The inet table drops packets
-that reach the host's own IP stack through a tap device or a guest-only bridge.
+therefore drops frames from guests that claim a protected address. It also drops their router
+advertisements in networks that have such addresses: only the guest's own host can tell them from
+those of the real router. The inet table drops packets that reach the host's own IP stack through a
+tap device or a guest-only bridge.
 
 Both tables also match interfaces that do not exist yet: tap devices by their name, and internal
 bridges by their group. A new tap device is filtered against all networks of the host until the
@@ -42,6 +44,10 @@ _EXTENSION_CHAIN: Final = (
     "meta l4proto 58 @th,0,8 != 133-137 return",
     # Neighbor discovery, or a first fragment that hides its protocol (RFC 6980, RFC 7112).
     "counter drop",
+)
+# `_claim_rules` drops those behind extension headers, in fragments, and in LLC/SNAP.
+_DROP_ROUTER_ADVERTISEMENT: Final = (
+    f"meta protocol {_IPV6} {_NEXT_HEADER} 58 {_TYPE} 134 counter drop"
 )
 _TO_HOST_CHAIN: Final = (
     f"meta protocol {_IPV6} meta l4proto 58 @th,0,8 134 counter drop",
@@ -161,7 +167,7 @@ class _Chains:
             "to_host": _TO_HOST_CHAIN,
         }
         self._names: dict[tuple[str, ...], str] = {}
-        self._claims: dict[Protected, str] = {}
+        self._claims: dict[tuple[Protected, bool], str] = {}
 
     def for_segment(self, segment: Segment) -> str:
         """Add the chain that filters a segment's frames by VLAN tag, and return the chain's name.
@@ -170,9 +176,11 @@ class _Chains:
         added too. If any VLAN has protected addresses, double-tagged frames that could hop into the
         segment's VLANs are dropped. An identical chain is reused.
         """
-        rules = [f"@ll,96,16 != {_TAGGED} goto {self._for_claims(segment.untagged)}"]
+        rules = [f"@ll,96,16 != {_TAGGED} goto {self._for_claims(segment.untagged, segment)}"]
         if any(segment.tagged.values()):
-            by_tag = [f"{tag} : goto {self._for_claims(x)}" for tag, x in segment.tagged.items()]
+            by_tag = [
+                f"{tag} : goto {self._for_claims(x, segment)}" for tag, x in segment.tagged.items()
+            ]
             rules += [
                 # VLAN hopping. Kernels differ in how they present the payload of such a frame.
                 f"{_SECOND_TAG} {_VLAN_ID} {_set(map(str, segment.tagged))} counter drop",
@@ -180,11 +188,15 @@ class _Chains:
             ]
         return self._add("network", rules)
 
-    def _for_claims(self, protected: Protected) -> str:
-        if protected not in self._claims:
+    def _for_claims(self, protected: Protected, segment: Segment) -> str:
+        key = protected, segment.is_isolated
+        if key not in self._claims:
             rules = _claim_rules(protected) if protected else []
-            self._claims[protected] = self._add("claims", rules)
-        return self._claims[protected]
+            # Without an uplink, `to_host` protects the only host that an advertisement can reach.
+            if protected and not segment.is_isolated:
+                rules.append(_DROP_ROUTER_ADVERTISEMENT)
+            self._claims[key] = self._add("claims", rules)
+        return self._claims[key]
 
     def _add(self, kind: str, rules: Sequence[str]) -> str:
         name = self._names.setdefault(tuple(rules), f"{kind}_{len(self._names)}")

@@ -40,15 +40,19 @@ class Protected:
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """The protected addresses that a bridge's frames reach: without a tag, and by VLAN tag."""
+    """The protected addresses that a bridge's frames reach: without a tag, and by VLAN tag.
+
+    `is_isolated` means that the bridge has no uplink, so its frames reach no other host.
+    """
 
     untagged: Protected
     tagged: Mapping[int, Protected]
+    is_isolated: bool = False
 
     def without(self, other: Protected) -> "Segment":
         """Return the segment for a guest that may claim the addresses in `other`."""
         tagged = {tag: each.without(other) for tag, each in self.tagged.items()}
-        return Segment(self.untagged.without(other), tagged)
+        return Segment(self.untagged.without(other), tagged, self.is_isolated)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +164,9 @@ def find_segments(
             native = union((untagged, vlans.get(NATIVE_TAG, Protected())))
             tagged = {} if vlan >= 0 else vlans | {NATIVE_TAG: native}
         # Tag 0 is listed even for an empty network, because a second tag can follow it.
-        segments[bridge.name] = Segment(untagged, tagged | {PRIORITY_TAG: untagged})
+        segments[bridge.name] = Segment(
+            untagged, tagged | {PRIORITY_TAG: untagged}, links.is_isolated(bridge)
+        )
     return segments
 
 

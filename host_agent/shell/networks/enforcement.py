@@ -93,19 +93,6 @@ def restrict_arp_replies(name: str) -> None:
     _change_setting(_SYSCTL / f"ipv4/conf/{name}/arp_ignore", "0", "1")
 
 
-def accepts_router_advertisements(name: str) -> bool:
-    """Return whether the kernel processes router advertisements on an interface."""
-    settings = _SYSCTL / "ipv6/conf" / name
-    try:
-        disabled, accept, forwarding = (
-            int((settings / each).read_text())
-            for each in ("disable_ipv6", "accept_ra", "forwarding")
-        )
-    except OSError:
-        return False
-    return not disabled and accept > bool(forwarding)
-
-
 def ignore_router_advertisements(name: str) -> None:
     """Disable router advertisements and IPv6 address generation on an interface."""
     for enabled in ("1", "2"):

@@ -13,6 +13,7 @@ from typing import Final
 from uuid import uuid4
 
 import pytest
+from msgspec import structs
 
 from host_agent.config import AgentConfig
 from host_agent.core.networks.filter_state import Tap
@@ -24,6 +25,7 @@ from shared.protocol.requests.frame_filter import (
     SyncFrameFilter,
 )
 from tests.support.lab import frames as f
+from tests.support.lab.hostile_guests import router_advertisements
 from tests.support.linux.network import ip, new_network_namespace
 from tests.support.pool import until
 
@@ -70,7 +72,9 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def running_filter(directory: Path) -> AsyncIterator[frame_filter.FrameFilter]:
+async def running_filter(
+    directory: Path, policy: FilterPolicy
+) -> AsyncIterator[frame_filter.FrameFilter]:
     async def read_taps() -> dict[str, Tap]:
         return {"vnet0": Tap(GuestNic("vm", f.GUEST_MAC))}
 
@@ -81,7 +85,7 @@ async def running_filter(directory: Path) -> AsyncIterator[frame_filter.FrameFil
         data_dir=str(directory),
     )
     running = frame_filter.FrameFilter(config, read_taps)
-    await running.synchronize(SyncFrameFilter(policy=POLICY))
+    await running.synchronize(SyncFrameFilter(policy=policy))
     tasks = [asyncio.create_task(loop()) for loop in (running.enforce, running.survey)]
     try:
         async with asyncio.timeout(30):
@@ -94,11 +98,11 @@ async def running_filter(directory: Path) -> AsyncIterator[frame_filter.FrameFil
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def apply_filter(directory: Path) -> None:
+def apply_filter(directory: Path, policy: FilterPolicy = POLICY) -> None:
     """Run the filter until it protects the pool. Its rules stay in the kernel."""
 
     async def run() -> None:
-        async with running_filter(directory):
+        async with running_filter(directory, policy):
             pass
 
     asyncio.run(run())
@@ -225,3 +229,74 @@ def test_a_new_tap_device_answers_no_arp_request_while_nft_runs(
     monkeypatch.setattr(enforcement, "load_rules", load_and_attack)
     apply_filter(tmp_path)
     assert set(answers) == {False}
+
+
+def reaching_the_switch(frames: dict[str, bytes]) -> set[str]:
+    with wire("guest") as guest, wire("switch") as switch:
+        return f.forwarded_frames(frames, guest.send, switch)
+
+
+def accept_advertisements(name: str) -> None:
+    """Make the kernel process router advertisements on an interface."""
+    for setting, value in (("disable_ipv6", 0), ("accept_ra", 2)):
+        Path(f"/proc/sys/net/ipv6/conf/{name}/{setting}").write_text(str(value))
+
+
+def routers_of(name: str) -> str:
+    return subprocess.check_output(["ip", "-6", "route", "show", "default", "dev", name], text=True)
+
+
+def test_no_router_advertisement_of_a_guest_leaves_its_host(tmp_path: Path) -> None:
+    frames = router_advertisements()
+    assert reaching_the_switch(frames) == set(frames)
+    apply_filter(tmp_path)
+    assert reaching_the_switch(frames) == set()
+
+
+@pytest.mark.parametrize("is_exempt", [False, True])
+def test_another_host_takes_a_guest_as_its_router_only_if_the_vif_is_exempt(
+    tmp_path: Path, *, is_exempt: bool
+) -> None:
+    """The interface `switch` stands for the other host."""
+    accept_advertisements("switch")
+    exempt = (GuestNic("vm", f.GUEST_MAC),) * is_exempt
+    apply_filter(tmp_path, structs.replace(POLICY, exempt=exempt))
+    with wire("guest") as guest, wire("switch") as switch:
+        guest.send(f.frame(f.IPV6, f.router_advertisement()))
+        f.forwarded_frames({}, guest.send, switch)
+    assert (f.GUEST_IPV6 in routers_of("switch")) == is_exempt
+
+
+def test_the_host_accepts_the_advertisements_of_the_real_router(tmp_path: Path) -> None:
+    accept_advertisements("br0")
+    apply_filter(tmp_path)
+    with wire("switch") as router:
+        router.send(f.frame(f.IPV6, f.router_advertisement()))
+    until(lambda: f.GUEST_IPV6 in routers_of("br0"), what="the host has a default route")
+
+
+def test_a_guest_on_a_trunk_can_be_the_router_only_of_vlans_without_hosts(tmp_path: Path) -> None:
+    in_vlan = Attachment(addresses=("10.5.0.1/24",), vlan=5)
+    apply_filter(tmp_path, structs.replace(POLICY, hosts={"master": (in_vlan,)}))
+    advertisement = f.frame(f.IPV6, f.router_advertisement())
+    frames = {f"VLAN {tag}": f.tagged(advertisement, tag) for tag in (5, 7)}
+    assert reaching_the_switch(frames) == {"VLAN 7"}
+
+
+def test_a_guest_can_be_the_router_of_a_network_without_hosts(tmp_path: Path) -> None:
+    ip("link add guests up type bridge", "link set vnet0 master guests")
+    ip("link set eth0 master guests")
+    until(is_forwarding, what="the kernel has activated all links")
+    apply_filter(tmp_path)
+    assert reaching_the_switch({"plain": f.frame(f.IPV6, f.router_advertisement())}) == {"plain"}
+
+
+def test_a_guest_can_be_the_router_of_an_internal_network_but_not_of_its_host(
+    tmp_path: Path,
+) -> None:
+    ip("link set eth0 down", "link set eth0 name vnet1", "link set vnet1 up")
+    until(is_forwarding, what="the kernel has activated all links")
+    accept_advertisements("br0")
+    apply_filter(tmp_path)
+    assert reaching_the_switch({"plain": f.frame(f.IPV6, f.router_advertisement())}) == {"plain"}
+    assert not routers_of("br0")

@@ -62,6 +62,33 @@ def hostile_frames(address: str, mac: str) -> dict[str, bytes]:
     }
 
 
+def router_advertisements() -> dict[str, bytes]:
+    """Return router advertisements for the untagged network, with the evasions of RFC 7113."""
+    message = f.router_advertisement()[40:]
+
+    def options(next_header: int) -> bytes:
+        return bytes((next_header, 0, 1, 4, 0, 0, 0, 0))
+
+    packets = {
+        "plain": f.ipv6(58, message),
+        "hop-by-hop options": f.ipv6(0, options(58) + message),
+        "routing header": f.ipv6(43, bytes((58, *bytes(7))) + message),
+        "many options": f.ipv6(60, options(60) * 20 + options(58) + message),
+        "atomic fragment": f.ipv6(44, _fragment(58, 0) + message),
+        "first fragment": f.ipv6(44, _fragment(58, 1) + message[:8]),
+        "type in the second fragment": f.ipv6(44, _fragment(60, 1) + options(58)),
+        "protocol in the second fragment": f.ipv6(44, _fragment(60, 1) + options(60)),
+    }
+    snap = b"\xaa\xaa\3\0\0\0\x86\xdd" + packets["plain"]
+    frames = {"RA in SNAP": frame(len(snap), snap)}
+    for name, packet in packets.items():
+        untagged = frame(IPV6, packet)
+        frames[f"RA, {name}, 802.1ad"] = tagged(untagged, 0, kind=f.DOT1AD)
+        for tags in ((), (0,), (1,), (1, 0), (0, 0, 0)):
+            frames[f"RA, {name}, tags {tags}"] = tagged(untagged, *tags)
+    return frames
+
+
 def legitimate_frames(address: str) -> dict[str, bytes]:
     """Return frames that guests must be able to send in the network that has `address`."""
     datagram = struct.pack("!HHHH", 9, 9, 8, 0)
@@ -99,6 +126,7 @@ def assert_guests_cannot_impersonate(master: CleanMachine, *, host: CleanMachine
             lambda: not _frames_on_uplink(host, guest, last), what="the new addresses are protected"
         )
         assert _frames_on_uplink(host, guest, hostile | harmless) == set(harmless)
+        assert _frames_on_uplink(host, guest, router_advertisements()) == set()
 
         guest.send(frame(0x88CC, bytes(46), source=mac, to=f.LLDP))
         for to in (host.command("cat", "/sys/class/net/br0/address").strip(), f.LLDP):

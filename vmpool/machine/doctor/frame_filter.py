@@ -1,7 +1,7 @@
 """`vmpool doctor`: checks that this host's frame filter is active."""
 
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -11,7 +11,6 @@ from host_agent.core.networks.links import Links, guest_only_bridges
 from host_agent.shell.hypervisors import uses_frame_filter
 from host_agent.shell.networks.enforcement import (
     FilterStatus,
-    accepts_router_advertisements,
     loaded_digest,
     read_links,
     read_status,
@@ -37,41 +36,28 @@ def check_frame_filter(config: AgentConfig) -> Iterator[Finding]:
         finding = assess_filter_status(read_status(Path(config.data_dir)), loaded_digest())
     yield finding
     with suppress(OSError):  # `ip` has failed.
-        links = read_links(())
-        yield from assess_advertisements(
-            links, {x.name for x in links.bridges if accepts_router_advertisements(x.name)}
-        )
+        yield from assess_advertisements(read_links(()))
 
 
-def assess_advertisements(links: Links, accepting: Collection[str]) -> Iterator[Finding]:
-    """Report the bridges on which a guest could act as this host's IPv6 router.
+def assess_advertisements(links: Links) -> Iterator[Finding]:
+    """Report the bridges whose only address comes from an IPv6 router advertisement.
 
-    `accepting` names the bridges that accept router advertisements. A bridge whose only address
-    comes from an advertisement is reported too. Bridges that only guests or containers use are
-    skipped.
+    Guests may send advertisements in a network in which no host has an address. Bridges that only
+    guests or containers use are skipped.
     """
     closed = guest_only_bridges(links, created=(), in_use=())
     for bridge in links.bridges:
         # The ports of a bridge for containers lead to no other host.
-        if bridge in closed or all(port.kind == "veth" for port in links.uplinks(bridge)):
+        is_for_containers = all(port.kind == "veth" for port in links.uplinks(bridge))
+        if bridge in closed or bridge.configured or is_for_containers:
             continue
-        setting = f"set `net.ipv6.conf.{bridge.name}.accept_ra = 0` in /etc/sysctl.d"
-        if not bridge.configured:
-            yield Finding(
-                "warning",
-                f"{bridge.name} is open to guests only because it has an address from an IPv6 router"
-                " advertisement, which a guest may have sent",
-                f"if the host does not use this network, {setting}, and run"
-                f" `ip -6 address flush dev {bridge.name}`",
-            )
-        elif bridge.name in accepting:
-            yield Finding(
-                "warning",
-                f"{bridge.name} accepts IPv6 router advertisements, so a guest on another host can"
-                " become this host's router",
-                f"if the host needs no IPv6 autoconfiguration, {setting}; otherwise enable RA guard"
-                " on the switch",
-            )
+        yield Finding(
+            "warning",
+            f"{bridge.name} is open to guests only because it has an address from an IPv6 router"
+            " advertisement, which a guest may have sent",
+            f"if the host does not use this network, set `net.ipv6.conf.{bridge.name}.accept_ra = 0`"
+            f" in /etc/sysctl.d, and run `ip -6 address flush dev {bridge.name}`",
+        )
 
 
 def assess_filter_status(status: FilterStatus | None, digest: str) -> Finding:

@@ -118,12 +118,10 @@ def test_a_guest_that_is_a_server_gets_no_address_of_another_machine() -> None:
     assert (texts(nested), set(nested.macs)) == ({"10.0.0.1", "10.5.0.1", "2001:db8::1"}, {host})
 
 
-def test_doctor_names_the_open_bridges_that_accept_router_advertisements() -> None:
-    (finding,) = assess_advertisements(LINKS, LINKS.by_name)
-    assert finding.text.startswith("br0 accepts IPv6 router advertisements")
-    assert not list(assess_advertisements(LINKS, ()))
+def test_doctor_names_the_bridges_that_a_router_advertisement_has_opened() -> None:
+    assert not list(assess_advertisements(LINKS))
     taken = Link(name="br1", index=8, kind="bridge", automatic=(ip_interface("2001:db8::2/64"),))
-    (finding,) = assess_advertisements(Links([taken, LINKS.by_name["eth1"]]), ())
+    (finding,) = assess_advertisements(Links([taken, LINKS.by_name["eth1"]]))
     assert finding.text.startswith("br1 is open to guests")
 
 
