@@ -148,6 +148,9 @@ def _update_pool_record(pool: Pool, ref: PoolRef, **values: object) -> Touched:
 
 @applies
 def _(pool: Pool, event: HostBootAccepted, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+    residents = (pool.vms[ref] for ref in pool.residents_of(host.ref))
+    lost = {vm.ref: vm.incarnation for vm in residents if vm.resident_on == host.ref}
+    host = with_changes(host, lost_guests=lost)
     return pool.put(with_changes(host, machine=event.machine, reported_conditions=()))
 
 

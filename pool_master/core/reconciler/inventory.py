@@ -35,7 +35,8 @@ from pool_master.core.reconciler.storage.configured import (
 )
 from pool_master.core.reconciler.storage.luns import decide_luns
 from pool_master.core.recovery.crashes import decide_crash, halt_and_restart
-from pool_master.core.recovery.restarts import decide_restart_after_stop, restarts_with_host
+from pool_master.core.recovery.restarts import decide_restart_after_stop
+from pool_master.core.recovery.returned_hosts import restarts_of_lost_guests
 from pool_master.core.rules.capacity.observed_size import record_growth
 from pool_master.core.rules.domains import ALIVE, HALT_CAUSES, halt_cause, is_domain_active
 from pool_master.core.rules.internal_errors import Subject, contain_errors, step_of_vm
@@ -243,7 +244,7 @@ def reconcile_inventory(
             events += contain_errors(pool, _error_subject(pool, host, observed), reconcile)
             events += decide_agent_silence(pool, vm, observed, inventory.guest_agents)
     events = [_refine_halt_cause(pool, host, inventory, event) for event in events]
-    events += restarts_with_host(pool, [x for x in events if not _is_powered_off(x)])
+    events += restarts_of_lost_guests(pool, events, is_inventory=True)
     for observed in inventory.domains:
         known = pool.vm_of_uuid(observed.vm_uuid)
         if known is None or not _is_current_domain(known, host, observed):
@@ -307,10 +308,6 @@ def _refine_halt_cause(
 
 def _has_booted(host: Host, inventory: HostInventory) -> bool:
     return host.boot_id not in {"", inventory.boot_id}
-
-
-def _is_powered_off(event: ev.Event) -> bool:
-    return isinstance(event, ev.VmHalted) and event.cause is HaltCause.POWERED_OFF
 
 
 def _reconcile_current_domain(

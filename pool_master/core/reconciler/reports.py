@@ -28,6 +28,7 @@ from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.restored import decide_host_confirmation
 from pool_master.core.reconciler.storage.usage import decide_usage
 from pool_master.core.recovery.restarts import decide_restart_after_stop
+from pool_master.core.recovery.returned_hosts import restarts_of_lost_guests
 from pool_master.core.rules.domains import events_after_failure, is_halted
 from pool_master.core.rules.hardware.rtc import decide_rtc_offset
 from pool_master.core.rules.internal_errors import (
@@ -92,12 +93,14 @@ def _decide_body(  # noqa: PLR0911 - one return per case
 ) -> list[ev.Event]:
     match body:
         case msg.CommandSucceeded() | msg.CommandFailed():
-            return _decide_result(pool, host, body, context)
+            ended = _decide_result(pool, host, body, context)
+            return [*ended, *restarts_of_lost_guests(pool, ended, is_inventory=False)]
         case msg.CommandProgressed():
             return _decide_progress(pool, host, body)
         case msg.DomainChanged():
             changed = reconcile_change(pool, host, body, context)
-            return [*changed, *decide_restart_after_stop(pool, body, changed)]
+            changed += decide_restart_after_stop(pool, body, changed)
+            return [*changed, *restarts_of_lost_guests(pool, changed, is_inventory=False)]
         case (
             msg.GuestChanged()
             | msg.GuestLoadChanged()

@@ -27,7 +27,7 @@ Retries:
 - A lack of memory does not count as an attempt. Nor does a locked disk (locked_disks.py), which
   delays only later orders of the same priority.
 - All but best-effort VMs are retried for another day after the limit, because their storage may
-  take that long to return after a power failure.
+  take that long to return after a power failure. So are best-effort VMs whose host has returned.
 
 Safety:
 - A VM is reset only after its host was declared dead (HostDeclaredDead), under the same rule as in
@@ -200,7 +200,7 @@ def reset_vms_of_dead_hosts(draft: Draft) -> None:
         draft, PLANNING, partial(_reserve_hosts, draft, protected), HostAssignments()
     )
     for ref, host in due.items():
-        is_unconditional = not _restarts_after_host_failure(draft.pool, draft.pool.vms[ref])
+        is_unconditional = not restarts_after_host_failure(draft.pool, draft.pool.vms[ref])
         draft.add(
             ev.VmRestartScheduled(
                 vm=ref,
@@ -248,7 +248,7 @@ def _reset(draft: Draft, vm: Vm, due: dict[VmRef, HostRef]) -> None:
     # If the only evidence is the expired lease, the pool's own self-fencing may have stopped the
     # guest.
     may_be_self_fenced = draft.pool.hosts[vm.resident_on].presumed_dead_at != EPOCH
-    if _restarts_after_host_failure(draft.pool, vm) or (may_be_self_fenced and not is_test_vm(vm)):
+    if restarts_after_host_failure(draft.pool, vm) or (may_be_self_fenced and not is_test_vm(vm)):
         due[vm.ref] = vm.resident_on
 
 
@@ -301,7 +301,7 @@ def _fail_over(draft: Draft) -> None:
     """
     for restart in list(draft.pool.restarts.values()):
         vm = draft.pool.vms[restart.vm]
-        if _is_down(vm) and _restarts_after_host_failure(draft.pool, vm):
+        if _is_down(vm) and restarts_after_host_failure(draft.pool, vm):
             decide = partial(decide_automatic_failover, draft.pool, vm, draft.context)
             draft.add(*isolate(draft, step_of_vm("failover", vm), decide, list[ev.Event]()))
 
@@ -320,7 +320,7 @@ def _end_obsolete_restarts(draft: Draft) -> None:
             draft.add(ev.VmRestartEnded(vm=restart.vm, reason=reason))
 
 
-def _restarts_after_host_failure(pool: Pool, vm: Vm) -> bool:
+def restarts_after_host_failure(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM's settings ask for a restart after its host has failed."""
     by_ha = is_protected(vm) or vm.config.ha_restart_priority == BEST_EFFORT
     return (pool.record.ha_enabled and by_ha and not is_test_vm(vm)) or starts_with_its_host(
@@ -328,27 +328,11 @@ def _restarts_after_host_failure(pool: Pool, vm: Vm) -> bool:
     )
 
 
-def restarts_with_host(pool: Pool, events: list[ev.Event]) -> list[ev.Event]:
-    """Return the restarts of VMs that are set to start with their host (autostart).
-
-    `events` are those from the host's inventory, and only VMs that they halt are considered.
-    `decide_restarts` finds the VMs that high availability protects. A VM whose restart is already
-    among `events` is skipped.
-    """
-    due = {event.vm for event in events if isinstance(event, ev.VmRestartScheduled)}
-    halted = [event.vm for event in events if isinstance(event, ev.VmHalted)]
-    return [
-        ev.VmRestartScheduled(vm=vm, cause=RestartCause.HOST_WAS_DOWN)
-        for vm in halted
-        if vm not in due and starts_with_its_host(pool, pool.vms[vm])
-    ]
-
-
 def _obsolete_reason(pool: Pool, restart: Restart, vm: Vm | None, context: Context) -> str:
     """Return why the restart is no longer needed, or "" if it still is."""
     if vm is None:
         return "the VM no longer exists"
-    if not (restart.is_unconditional or _restarts_after_host_failure(pool, vm)):
+    if not (restart.is_unconditional or restarts_after_host_failure(pool, vm)):
         return "it no longer has to be restarted"
     if restart.cause is RestartCause.CRASH_LOOP and not restarts_after_crash(pool, vm):
         return "it is no longer set to restart after a crash"

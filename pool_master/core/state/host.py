@@ -75,6 +75,8 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         unbound: the UUIDs of the VMs that are exempt from self-fencing, or "*" for all
             (ha/bindings.py).
         survivors: the exempt VMs that may still run although the host was declared dead.
+        lost_guests: the incarnation of each guest that the host ran when its current boot was
+            accepted. These guests ended with the previous boot, whichever report later shows that.
         pending_power_action: the reboot or shutdown that the pool has ordered, if any.
         evacuated: the guests that were evacuated for maintenance, and return when the host is
             enabled.
@@ -112,6 +114,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     unremoved_domains: dict[str, tuple[int, int]] = field(default_factory=dict)
     unbound: tuple[str, ...] = ()
     survivors: tuple[VmRef, ...] = ()
+    lost_guests: dict[VmRef, int] = field(default_factory=dict)
     pending_power_action: HostOperation | None = None
     evacuated: dict[VmRef, EvacuatedGuest] = field(default_factory=dict)
     failback_until: datetime = EPOCH
