@@ -5,7 +5,8 @@ updates, and keeps the services' configuration up to date.
 
 On a master, it also serves the membership protocol, updates nats-server's configuration, repairs a
 damaged log store, adds new machines as hosts, and runs queued jobs. The first master replicates the
-event log to new masters. On a machine without a master, it redirects API clients to the leader.
+event log to new masters. On a machine without a master, it redirects API clients to the leader. On a
+tiebreaker, it powers the machine off when the whole pool is shut down.
 """
 
 import asyncio
@@ -76,7 +77,11 @@ from vmpool.machine.jobs.dispatcher import RESPONSE_TIMEOUT_S, JobDispatcher, wo
 from vmpool.machine.jobs.ejection import report_machines_periodically
 from vmpool.machine.jobs.installation import install, pending_installation
 from vmpool.machine.jobs.new_versions import check_for_new_versions
-from vmpool.machine.jobs.shutdown import pause_ha_before_shutdown
+from vmpool.machine.jobs.shutdown import (
+    TiebreakerShutdown,
+    call_in_thread,
+    pause_ha_before_shutdown,
+)
 from vmpool.machine.joining.api_redirect import API_PORT, make_redirect_app
 from vmpool.machine.joining.client import ConnectionCache, api_target, fetch_plan
 from vmpool.machine.joining.key_renewal import KeyRenewal
@@ -194,7 +199,7 @@ def _master_tasks(
         local_api, worker_command(ROOT / ETC), secrets=ROOT / ETC / "backup.env"
     )
     leader = PoolClient(replace(local_api, is_fixed=True), response_timeout_s=RESPONSE_TIMEOUT_S)
-    return {
+    tasks: dict[str, Callable[[], Awaitable[None]]] = {
         "membership server": partial(_serve_membership, store),
         "event log replication": jobs.runner(member.replicate_log),
         "check for new versions": jobs.runner(check_for_new_versions, local_api),
@@ -202,6 +207,12 @@ def _master_tasks(
         "job dispatcher": partial(dispatcher.run, jobs),
         "log store monitor": partial(monitor_local_store, store, member.machine(plan), services),
     }
+    # A tiebreaker in a container cannot power itself off, and must not confirm that it will.
+    if not member.machine(plan).is_host and has_systemd():
+        client = PoolClient(local_api, response_timeout_s=RESPONSE_TIMEOUT_S)
+        shutdown = TiebreakerShutdown(partial(call_in_thread, client), member.machine(plan).uuid)
+        tasks["shutdown with the pool"] = jobs.runner(shutdown.poll)
+    return tasks
 
 
 async def _serve_membership(store: PlanStore) -> None:

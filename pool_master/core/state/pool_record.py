@@ -155,6 +155,13 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
             "the reason why the pool depends on the machine"
         ),
     ] = field(default_factory=dict)
+    machine_shutdowns: Annotated[
+        dict[str, int],
+        runtime(
+            "vmpool extension: the machines that have not yet confirmed pool.shutdown_machines, by "
+            "UUID, each with the time at which the request expires (Unix time in seconds)"
+        ),
+    ] = field(default_factory=dict)
     time_zone: Annotated[str, runtime("vmpool extension: the IANA time zone of new schedules")] = (
         UTC_NAME
     )
