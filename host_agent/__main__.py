@@ -5,7 +5,8 @@ Exit codes:
 - 0: stopped by a signal.
 - 1: an internal error, with its traceback.
 - 2: the configuration is invalid.
-- 3: an external resource is unavailable (NATS, the journal, a port or the watchdog).
+- 3: an external resource is unavailable (the journal, a port or the watchdog, or NATS on a host
+  without guests).
 - 4: another agent is using the same data directory.
 
 On SIGTERM or SIGINT the agent stops accepting commands and exits. The next agent resumes the
@@ -97,7 +98,7 @@ from host_agent.shell.request_router import serving_requests
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.messaging.login import nats_credentials
-from shared.messaging.nats_bus import NatsBus, connect
+from shared.messaging.nats_bus import NatsBus, connect, connect_in_background
 from shared.messaging.topics import Topics
 from shared.process import event_loop
 from shared.process.config import ConfigError
@@ -229,8 +230,8 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             changes_max=config.journal_changes_max,
         )
         stack.push_async_callback(journal.close)
-        bus = await _connect_nats(config)
-        stack.push_async_callback(bus.close)
+        has_guests = await backends.hypervisor.has_guest_processes()
+        bus = await stack.enter_async_context(_connect_nats(config, has_guests=has_guests))
         stack.push_async_callback(watchdog.close)
         peers, machine = _peers(config), await _identify_machine(config, bus)
         agent = Agent(
@@ -424,13 +425,25 @@ def _peers(config: AgentConfig) -> TcpPeers:
     )
 
 
-async def _connect_nats(config: AgentConfig) -> NatsBus:
-    return await connect(
-        config.nats_urls,
-        name=f"host-{config.host_uuid}",
-        credentials=nats_credentials(config),
-        timeout_s=CONNECT_TIMEOUT_S,
-    )
+@asynccontextmanager
+async def _connect_nats(config: AgentConfig, *, has_guests: bool) -> AsyncIterator[NatsBus]:
+    """Yield the connection to NATS, which is established in the background if the host `has_guests`.
+
+    During a network outage, only a running agent keeps the watchdog from killing the guests.
+
+    Raises:
+        BusUnavailable: the host has no guests, and no server has accepted the connection in time.
+    """
+    urls, name, credentials = config.nats_urls, f"host-{config.host_uuid}", nats_credentials(config)
+    if has_guests:
+        async with connect_in_background(urls, name=name, credentials=credentials) as bus:
+            yield bus
+        return
+    bus = await connect(urls, name=name, credentials=credentials, timeout_s=CONNECT_TIMEOUT_S)
+    try:
+        yield bus
+    finally:
+        await bus.close()
 
 
 def _tls(config: AgentConfig) -> TlsSettings:

@@ -33,6 +33,7 @@ from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignA
 from host_agent.shell.lease.loop import LeaseKeeper
 from host_agent.shell.lease.peers import Peers
 from host_agent.shell.lease.self_fencing import SelfFencing
+from host_agent.shell.lease.share_heartbeats import ShareHeartbeats
 from host_agent.shell.lease.storage_heartbeat import HeartbeatStore
 from host_agent.shell.networks.mtu import watch_mtus
 from host_agent.shell.ports.cleanups import Cleanups
@@ -198,8 +199,10 @@ class Agent:
                 return
             await stack.enter_async_context(self._peers.serve(self.lease.answer_peer))
             await self.lease.prepare()
-            # Only the hypervisor can tell which guests the watchdog has killed.
-            if self.lease.must_fence() and not await self._connect():
+            # Only the hypervisor can tell which guests the watchdog has killed. Frozen guests cannot
+            # wait for it, because the watchdog kills them unless the lease loops run.
+            may_be_killed = self.lease.must_fence() and not await self._hypervisor.frozen_guests()
+            if may_be_killed and not await self._connect():
                 return
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.lease.run)
@@ -398,6 +401,7 @@ class Agent:
                 self._hypervisor,
                 responding_storage=self._responding_shared_storage,
                 heartbeat_directory=self._config.storage_directory,
+                share_heartbeats=ShareHeartbeats(self.shares.further_mount_points),
             ),
             on_reply=self._on_lease_reply,
             conditions=lambda: self.conditions.conditions,

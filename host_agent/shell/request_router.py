@@ -4,6 +4,7 @@ Each request type has one handler. Requests are answered directly, without the c
 request of an unknown type, for example from a newer master, gets no response.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import reduce
@@ -13,7 +14,7 @@ from typing import Any, Final, get_args, get_type_hints
 import structlog
 
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
-from shared.messaging.bus import Bus
+from shared.messaging.bus import Bus, serve_until_cancelled
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.xenapi.errors import XenApiError
 
@@ -25,12 +26,19 @@ log = structlog.get_logger(__name__)
 
 @asynccontextmanager
 async def serving_requests(bus: Bus, topic: str, *handlers: RequestHandler) -> AsyncIterator[None]:
-    """Serve the masters' requests on `topic` with `handlers` while the block runs."""
-    subscription = await bus.serve(topic, RequestRouter(*handlers).dispatch)
+    """Serve the masters' requests on `topic` with `handlers` while the block runs.
+
+    The block does not wait for the subscription, which is retried until the bus is connected.
+    """
+    dispatch = RequestRouter(*handlers).dispatch
+    serving = asyncio.create_task(
+        serve_until_cancelled(bus, topic, dispatch, failure_event="requests.subscription_failed")
+    )
     try:
         yield
     finally:
-        await subscription.close()
+        serving.cancel()
+        await asyncio.wait([serving])
 
 
 class RequestRouter:

@@ -132,11 +132,17 @@ async def connect_in_background(
     opening = asyncio.create_task(
         bus.open(urls, name, credentials, ping_interval_s), name="connecting to NATS"
     )
+    opening.add_done_callback(_log_failure)
     try:
         yield bus
     finally:
         await _cancel_and_wait(opening)
         await bus.close()
+
+
+def _log_failure(opening: asyncio.Task[None]) -> None:
+    if not opening.cancelled() and (error := opening.exception()) is not None:
+        log.error("nats.not_connected", why=str(error))
 
 
 class NatsBus:

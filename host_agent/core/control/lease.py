@@ -167,7 +167,8 @@ class LeaseGuard:
         promises: by peer, the time until which this host has promised to start nothing.
         losses: how often the leader may have declared this host dead.
         unbound: the guests that outlive the lease.
-        leased_since: the start of the newest series of leases without a gap.
+        leased_since: the start of the newest series of leases without a gap. A postponed failover
+            counts as a gap.
         dead_hosts: the epochs of the hosts that the newest grant lists as declared dead, by UUID.
         must_kill: the pool may be restarting this host's guests, so they must not be frozen.
     """
@@ -239,6 +240,14 @@ class LeaseGuard:
         because no later grant could then prove that thawing is safe.
         """
         return self.host_epoch >= 0 and not self.must_kill
+
+    @property
+    def may_peers_freeze(self) -> bool:
+        """Whether a peer may have frozen guests, and then needs this host's storage heartbeat.
+
+        A dead host may have frozen its guests before high availability was paused or disabled.
+        """
+        return bool(self.others) and (ALL_VMS not in self.unbound.vms or bool(self.dead_hosts))
 
     def may_thaw(self, grant: LeaseGranted) -> bool:
         """Return whether `grant` allows this host to resume its frozen guests.
@@ -419,6 +428,7 @@ class LeaseGuard:
         is_lost = self.was_declared_dead(grant) or (
             sent_at >= self.loss_at and not self.may_thaw(grant)
         )
+        is_continued = sent_at < self.valid_until and not grant.is_failover_postponed
         return replace(
             self,
             lease_s=grant.lease_s,
@@ -433,7 +443,7 @@ class LeaseGuard:
             others=others,
             losses=self.losses + is_lost,
             unbound=self._unbound_after(grant),
-            leased_since=self.leased_since if sent_at < self.valid_until else sent_at,
+            leased_since=self.leased_since if is_continued else sent_at,
             dead_hosts=grant.dead_hosts,
             must_kill=False,
         )

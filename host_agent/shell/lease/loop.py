@@ -41,7 +41,7 @@ from host_agent.core.control.lease import (
     PeerResponse,
     Valid,
 )
-from host_agent.core.control.storage_heartbeat import NO_PROMISE
+from host_agent.core.control.storage_heartbeat import NO_PROMISE, HeartbeatRecord, Promise
 from host_agent.shell.lease.lease_journal import LeaseJournal
 from host_agent.shell.lease.peers import Peers
 from host_agent.shell.lease.self_fencing import SelfFencing
@@ -166,7 +166,7 @@ class LeaseKeeper:
         # Until when peers may be bound by promises to this host, and the peers released since.
         self._promised_by_peers_until = -math.inf
         self._released: set[str] = set()
-        run_id = f"{journal.state.journal}/{journal.state.epoch}"
+        self._run_id = run_id = f"{journal.state.journal}/{journal.state.epoch}"
         self._storage_heartbeat = (
             None if heartbeat_store is None else StorageHeartbeat(heartbeat_store, host, run_id)
         )
@@ -221,13 +221,14 @@ class LeaseKeeper:
         """Maintain the lease until cancelled.
 
         Concurrent tasks renew the lease, exchange promises with the peers, write the storage
-        heartbeat if there is one, flush the lease journal, and self-fence or thaw the guests.
+        heartbeats, flush the lease journal, and self-fence or thaw the guests.
         """
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._renew_lease)
             tasks.start_soon(self._manage_peer_promises)
             if self._storage_heartbeat is not None:
                 tasks.start_soon(self._exchange_heartbeats, self._storage_heartbeat)
+            tasks.start_soon(self._exchange_share_heartbeats)
             tasks.start_soon(self._lease_journal.run)
             tasks.start_soon(self._enforce_lease)
 
@@ -581,10 +582,7 @@ class LeaseKeeper:
                 )
                 continue
             heartbeat.reset()
-            # A dead host may have frozen its guests before high availability was paused or
-            # disabled.
-            is_needed = others and (ALL_VMS not in guard.unbound.vms or guard.dead_hosts)
-            if is_needed and now >= reported_at + LEASE_REPORT_INTERVAL_S:
+            if guard.may_peers_freeze and now >= reported_at + LEASE_REPORT_INTERVAL_S:
                 reported_at = now
                 await heartbeat.report_lease(guard, now)
             left_s = self.guard.renewal_overdue_at - self._clock()
@@ -604,12 +602,26 @@ class LeaseKeeper:
         )
         if result.is_working:
             self.fencing.heartbeat_worked_at = now
+        await self._apply_heartbeats(result.updated, result.promise, now=now)
+
+    async def _exchange_share_heartbeats(self) -> None:
+        """Report failovers, and learn of them, through the NFS shares of further SRs."""
+        while True:
+            await anyio.sleep(LEASE_REPORT_INTERVAL_S)
+            now = self._clock()
+            records = await self.fencing.share_heartbeats.exchange(self.guard, self._run_id, now)
+            await self._apply_heartbeats(records, NO_PROMISE, now=now)
+
+    async def _apply_heartbeats(
+        self, records: list[HeartbeatRecord], promise: Promise, *, now: float
+    ) -> None:
+        """Apply the peers' new `records` and their `promise`, from an exchange that began at `now`."""
         guard = self.guard
-        for record in result.updated:
+        for record in records:
             host_epoch = record.dead_hosts.get(self._host, 0)
             guard = guard.with_peer_report(record.leased_s, host_epoch, now=now)
-        if result.promise != NO_PROMISE:
-            guard = guard.with_promises(result.promise.promise_s, asked_at=result.promise.asked_at)
+        if promise != NO_PROMISE:
+            guard = guard.with_promises(promise.promise_s, asked_at=promise.asked_at)
         if guard is not self.guard:
             self.guard = guard
             await self._update_watchdog()

@@ -28,6 +28,7 @@ import structlog
 from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard
+from host_agent.shell.lease.share_heartbeats import ShareHeartbeats
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.notifier import Notifier
 from shared.protocol.messages import GuestsThawed, LeaseGranted
@@ -51,6 +52,7 @@ class SelfFencing:
         may_have_frozen_guests: whether the agent or the watchdog may have frozen a guest.
         is_freezing_enabled: False while the machine shuts down.
         heartbeat_worked_at: when the storage heartbeat last worked.
+        share_heartbeats: the heartbeats on the NFS shares of further SRs.
         no_peer_had_lease_at: when all peers last answered that they had no lease.
         unreported_kills: the VMs whose guests were killed. The agent removes those it has reported.
         unreported_thaws: the same for thawed guests.
@@ -63,10 +65,12 @@ class SelfFencing:
         *,
         responding_storage: RespondingStorage,
         heartbeat_directory: str,
+        share_heartbeats: ShareHeartbeats | None = None,
     ) -> None:
         self._hypervisor = hypervisor
         self._responding_storage = responding_storage
         self._heartbeat_directory = Path(heartbeat_directory)
+        self.share_heartbeats = share_heartbeats or ShareHeartbeats(list)
         self._frozen: tuple[str, ...] = ()
         self._frozen_at = math.inf
         self._is_thaw_refused = False
@@ -177,7 +181,8 @@ class SelfFencing:
 
         def unobserved_s(mount: str, responding_since: float) -> float:
             has_heartbeat = self._heartbeat_directory.is_relative_to(mount)
-            observed_at = self.heartbeat_worked_at if has_heartbeat else -math.inf
+            on_share_at = self.share_heartbeats.worked_at.get(mount, -math.inf)
+            observed_at = self.heartbeat_worked_at if has_heartbeat else on_share_at
             return now - max(responding_since, observed_at, self.no_peer_had_lease_at)
 
         return [

@@ -94,6 +94,10 @@ class NfsMounts:
             if await self._mount_all():
                 on_mounted()
 
+    def further_mount_points(self) -> list[str]:
+        """Return the mount points of the plugged shares, except that of the `configured` share."""
+        return [mount_point_of(x) for x in self._known_shares if x != self._configured]
+
     @property
     def _known_shares(self) -> list[Share]:
         found = [self._configured, *self._plugged.values()]

@@ -103,7 +103,12 @@ def survivors_on(pool: Pool, host: HostRef) -> tuple[VmRef, ...]:
 
 def has_bound_guests(pool: Pool, host: Host) -> bool:
     """Return whether the host may be running a guest that it has to stop when it self-fences."""
-    return any(not _is_unbound(host, vm) for vm in _guests_on(pool, host.ref))
+    return bool(bound_guests(pool, host))
+
+
+def bound_guests(pool: Pool, host: Host) -> list[Vm]:
+    """Return the VMs that the host may be running, and has to stop when it self-fences."""
+    return [vm for vm in _guests_on(pool, host.ref) if not _is_unbound(host, vm)]
 
 
 def is_drained(pool: Pool, host: Host) -> bool:

@@ -136,6 +136,8 @@ class LeaseTable:
         other_requested_at: the time of the last request from any other host.
         served_at: the time of the last request that arrived while this leader could grant leases.
         late_hosts_due_at: when the timeout after the last general outage ends.
+        postponed_until: no host is declared dead by timeout before this time, because the leader
+            may have been isolated (ha/isolated_leader.py).
     """
 
     times: LeaseTimes
@@ -154,6 +156,7 @@ class LeaseTable:
     other_requested_at: float = -math.inf
     served_at: float | None = None
     late_hosts_due_at: float = -math.inf
+    postponed_until: float = -math.inf
 
     def detect_grant_gap(self, now: float) -> bool:
         """Return whether possibly no host holds a lease, and if so record the time.

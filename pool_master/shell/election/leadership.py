@@ -223,8 +223,11 @@ class Leadership:
 
         A successor assumes that this master may grant for at least as long.
         """
-        last_contact_at = max(self.witnesses.last_contact_at, self.last_host_contact_at())
-        return self._authority.may_grant(asyncio.get_running_loop().time(), last_contact_at)
+        return self._authority.may_grant(asyncio.get_running_loop().time(), self.last_contact_at())
+
+    def last_contact_at(self) -> float:
+        """Return when this master last received anything from another machine."""
+        return max(self.witnesses.last_contact_at, self.last_host_contact_at())
 
     def grace_s(self) -> float:
         """Return the grace period that a host gets with a lease now (seconds)."""

@@ -13,6 +13,8 @@ Safety:
   restarted.
 - An expired lease is no proof for a host that has not reported since the pool was restored from a
   backup.
+- A leader that may itself be isolated does not use the proof while it could restart no VM
+  (core/ha/isolated_leader.py).
 - A host gets no lease while it is being declared dead.
 - Hosts that fail together are declared dead together, so that the limit on simultaneous failures
   (core/ha/restart_throttle.py) counts all of them.
@@ -203,6 +205,8 @@ class FailureDetector:
             return "it has no watchdog, so its guests may still run if its agent is frozen"
         if self._leases.detect_grant_gap(now):
             return "no other host has a lease either, so it may still be running its guests"
+        if now < self._leases.postponed_until and not is_drained(pool, host):
+            return "the leader may itself be isolated, and could not restart its VMs"
         if lacks_steady_member(pool, host, partial(self._leases.is_steady, now=now)):
             return (
                 "it may not know about a new host, and no other host has held a lease for "

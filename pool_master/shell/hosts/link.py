@@ -25,6 +25,7 @@ import structlog
 from msgspec.structs import replace
 
 from pool_master.core.ha.bindings import has_bound_guests
+from pool_master.core.ha.isolated_leader import is_failover_futile
 from pool_master.core.hosts.cloned_host import clone_alert
 from pool_master.core.hosts.conditions import dependencies_of
 from pool_master.core.leases.first_lease import decide_admission, is_full_member, may_be_full_member
@@ -100,6 +101,7 @@ class HostLink:
         grant_grace: takes the desired grace period of a lease, and records and returns the one that
             may be granted.
         configured_grace_s: returns the grace period that follows from the pool's HA settings.
+        last_contact_at: returns when this leader last had contact with another machine.
         metrics: the master's metrics.
         fencing: the fence devices in this master's configuration.
         add_password: returns an action with the CHAP password of its SR.
@@ -115,18 +117,17 @@ class HostLink:
         may_grant: Callable[[], bool],
         grant_grace: Callable[[float], float] = lambda _wanted_s: 0.0,
         configured_grace_s: Callable[[], float] = lambda: 0.0,
+        last_contact_at: Callable[[], float] = loop_time,
         metrics: Metrics,
         fencing: Fencing = NO_FENCING,
         add_password: AddPassword | None = None,
     ) -> None:
-        self._bus = bus
-        self._topics = topics
+        self._bus, self._topics = bus, topics
         self._writer = writer
         self._internal_errors = writer.internal_errors
         self._leases = leases
-        self._may_grant = may_grant
-        self._grant_grace = grant_grace
-        self._configured_grace_s = configured_grace_s
+        self._may_grant, self._last_contact_at = may_grant, last_contact_at
+        self._grant_grace, self._configured_grace_s = grant_grace, configured_grace_s
         # The grace period of each host's last lease.
         self._granted_grace_s: dict[str, float] = {}
         self._inventories: set[str] = set()
@@ -412,7 +413,9 @@ class HostLink:
         # The host gets its lease even if this fails.
         with self._internal_errors.isolate(f"recording of the conditions of {host.name_label}"):
             self._conditions.record(host, request, now)
-        return self._grant(host, request, now)
+        grant = self._grant(host, request, now)
+        is_postponed = self._postpone_futile_failover(host, now)
+        return replace(grant, is_failover_postponed=True) if is_postponed else grant
 
     def _grant(self, host: Host, request: LeaseRequest, now: float) -> LeaseGranted:
         """Record a new lease and return it, with the pool information that the host needs.
@@ -466,6 +469,22 @@ class HostLink:
             may_thaw=not self._pool.is_lost(host.ref)
             and host.ref not in self._pool.unconfirmed_hosts,
         )
+
+    def _postpone_futile_failover(self, host: Host, now: float) -> bool:
+        """Postpone the failover if `host` is the only contact, and could restart no VM.
+
+        Returns whether the failover is postponed. The other hosts' timeouts then start again.
+        """
+        leases, pool = self._leases, self._pool
+        if now - max(self._last_contact_at(), leases.since) <= leases.times.lease_s:
+            return False
+        others = (each for each in pool.hosts.values() if each.ref != host.ref)
+        silence_s = {each.ref: leases.silence_s(each.uuid, now) for each in others}
+        with self._internal_errors.isolate("the check for an isolated leader"):
+            if is_failover_futile(pool, host.ref, silence_s):
+                leases.postponed_until = now + leases.times.dead_after_s(self._configured_grace_s())
+                return True
+        return False
 
     def _dead_hosts(self) -> dict[str, int]:
         """Return the host epoch of each host that is currently declared dead, by UUID."""

@@ -447,6 +447,7 @@ class Master:
             may_grant=parts.leadership.may_grant,
             grant_grace=parts.leadership.grant_grace,
             configured_grace_s=parts.leadership.configured_grace_s,
+            last_contact_at=parts.leadership.last_contact_at,
             metrics=parts.metrics,
             fencing=parts.fencing,
             add_password=parts.secrets.chap.add_to,

@@ -20,7 +20,9 @@ def test_the_cli_warns_but_accepts_the_setting(cluster: RunningCluster) -> None:
 
     assert "quorum" not in output("ha", "enable", "--tolerate", "1")
     # The pool has capacity for more failures than are configured, and the plan reports that.
-    assert WARNING in output("ha", "plan")
+    assert WARNING in (plan := output("ha", "plan"))
+    assert "whose agent is down" in plan
+    assert "until there are three masters" not in plan
     assert WARNING in output("ha", "enable", "--tolerate", "2")
     assert "This failure loses the quorum" in output(
         "ha", "plan", "--kill", "host1", "--kill", "host2"

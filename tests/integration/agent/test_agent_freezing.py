@@ -3,13 +3,16 @@
 Only a valid lease thaws them, and they never block a restart.
 """
 
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import anyio
 import pytest
 
+from host_agent.shell import agent
 from host_agent.shell.lease.self_fencing import AGENT_TIMEOUT_S
+from host_agent.shell.lease.share_heartbeats import ShareHeartbeats
 from shared.protocol.messages import REPLACED, DomainChange, DomainChanged, GuestsThawed
 from tests.support.agents import (
     HOST,
@@ -23,6 +26,8 @@ from tests.support.agents import (
     pool_of,
     seconds_until_fenced,
 )
+from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
+from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.world.virtual_time import virtual
 
 GRACE_S = 30.0
@@ -171,3 +176,54 @@ async def test_an_agent_that_has_lost_its_journal_kills_the_frozen_guests() -> N
         pool.leader.is_silent = False
         async with pool.agent(1):
             await assert_killed_without_running(pool)
+
+
+@pytest.fixture
+def second_share(monkeypatch: pytest.MonkeyPatch) -> SharedHeartbeats:
+    """Put all guests on an NFS share that always responds, and return the heartbeats there."""
+    shared = SharedHeartbeats(random.Random(1), is_available=True)
+
+    def heartbeats(_mounts: object) -> ShareHeartbeats:
+        return ShareHeartbeats(
+            lambda: ["/second"], lambda _, host: MemoryHeartbeatStore(shared, host, StorageStall())
+        )
+
+    monkeypatch.setattr(agent, "ShareHeartbeats", heartbeats)
+    monkeypatch.setattr(
+        agent.Agent,
+        "_responding_shared_storage",
+        lambda _, vms: {vm: {"/second": -1e9} for vm in vms},
+    )
+    return shared
+
+
+@pytest.mark.usefixtures("second_share")
+@virtual
+async def test_a_guest_on_a_second_share_is_frozen_and_resumes() -> None:
+    async with pool_with_frozen_guest() as pool:
+        pool.leader.is_silent = False
+        await anyio.sleep(5.0)
+        assert pool.running() == [VM]
+
+
+@pytest.mark.usefixtures("second_share")
+@pytest.mark.parametrize("is_declared_dead", [True, False])
+@virtual
+async def test_a_frozen_guest_is_killed_when_the_second_share_shows_a_failover(
+    *, is_declared_dead: bool
+) -> None:
+    async with pool_with_frozen_guest() as pool:
+        pool.leader.dead_hosts = {HOST: 1} if is_declared_dead else {}
+        let_peers_report(pool, "neither")
+
+        within_s = 12.0 if is_declared_dead else TOLERATED_S + 15.0
+        await assert_killed_without_running(pool, within_s=within_s)
+
+
+@virtual
+async def test_a_frozen_guest_is_killed_if_its_share_responds_but_takes_no_heartbeat(
+    second_share: SharedHeartbeats,
+) -> None:
+    async with pool_with_frozen_guest() as pool:
+        second_share.is_available = False
+        await assert_killed_without_running(pool, within_s=TOLERATED_S + 5.0)

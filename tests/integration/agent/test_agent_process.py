@@ -24,6 +24,7 @@ from tests.support.agents import (
     VM,
     command,
 )
+from tests.support.nats import frozen
 from tests.support.pool import until
 from vmpool.machine.config.certificate_authority import Authority, public_key_of, serial_of
 from vmpool.machine.config.machine_files import Identity
@@ -112,12 +113,37 @@ async def test_an_agent_that_cannot_start_still_replaces_a_dead_watchdog(tmp_pat
             await eventually(lambda: state(program.data)["order"]["deadline"])
         finally:
             program.end(process)
-    # NATS has stopped, so this agent never gets as far as its lease.
+    # This agent cannot open its journal, so it never gets as far as its lease.
+    (program.data / "journal.sqlite").unlink()
+    (program.data / "journal.sqlite").mkdir()
     process = program.start()
     try:
         await asyncio.to_thread(until, lambda: not program.running(), what="the guest is killed")
     finally:
         program.end(process)
+
+
+@pytest.mark.nats
+async def test_an_agent_with_guests_runs_before_nats_responds(tmp_path: Path) -> None:
+    """Only a running agent keeps the watchdog from killing guests during a network outage."""
+    async with leading(tmp_path / "nats") as (server, leader):
+        leader.extra_s = 120.0
+        program = Program(tmp_path, server.url)
+        process = program.start()
+        try:
+            await leader.send(HOST, START)
+            await leader.outcome("start")
+            process.kill()
+            await ended(process)
+            before = program.watchdog
+            async with frozen(server.pid):
+                process = program.start()
+                taken_over = partial(until, lambda: program.watchdog != before)
+                await asyncio.to_thread(taken_over, what="the new agent has its own watchdog")
+            await leader.send(HOST, command("destroy", DestroyDomain()))
+            assert isinstance(await leader.outcome("destroy"), CommandSucceeded)
+        finally:
+            program.end(process)
 
 
 @pytest.mark.nats

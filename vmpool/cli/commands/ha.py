@@ -68,6 +68,22 @@ NO_RESERVATIONS_WARNING: Final = (
     "The LUN of the SR {name} has no persistent reservations. Its VMs restart only when a fence agent"
     " or `vmpool host declare-dead` has confirmed that their host is off."
 )
+# The cases in which an outage of the whole network kills frozen guests.
+FROZEN_GUESTS_HEADING: Final = (
+    "If the whole network is down for longer than the timeout, protected guests are frozen and"
+    " resume afterwards. These guests are restarted instead:"
+)
+SINGLE_MASTER_CASE: Final = (
+    "Guests on other machines than the leader's, unless its host has lost their storage too, or"
+    " restarts wait after simultaneous failures. To avoid this, add machines until there are three"
+    " masters."
+)
+NO_HEARTBEAT_CASE: Final = (
+    "Guests on the SR {name}, if it stays reachable and is not on the shared storage with which the"
+    " pool was created. Other directories have a storage heartbeat only if the pool mounts them."
+)
+AGENT_DOWN_CASE: Final = "Guests on a host whose agent is down or hangs for more than 15 s."
+REDUNDANT_MASTERS: Final = 3
 KillOption = Annotated[
     list[str] | None,
     typer.Option(metavar="HOST", help="Simulate the failure of this host (repeatable)."),
@@ -97,6 +113,7 @@ def plan(
         awaited = view.awaited_hosts(record, records)
         quorum = _quorum_loss(client, record, tolerated, hosts)
         pending, unfenced = restart_lines(client), _srs_without_reservations(client)
+        losses = _frozen_guest_losses(client) if record["ha_enabled"] and len(records) > 1 else []
     if terminal.is_json:
         result = {
             "ha_enabled": bool(record["ha_enabled"]),
@@ -105,29 +122,44 @@ def plan(
             "pending_restarts": pending,
             "quorum": quorum,
             "srs_without_reservations": unfenced,
+            "frozen_guests_killed": losses,
             "kernel_watchdogs": {x["name_label"]: x["kernel_watchdog"] for x in records.values()},
         }
         terminal.print_json({**result, "awaited": awaited, "moves": rows, "others": others})
         return
+    _print_tolerance(terminal, record, tolerated, quorum, is_what_if=bool(hosts))
+    if awaited:
+        terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
+    for line in (*pending, *(NO_RESERVATIONS_WARNING.format(name=name) for name in unfenced)):
+        terminal.print_text(line, "yellow")
+    _print_kernel_watchdogs(terminal, records if record["ha_enabled"] else {})
+    if losses and not hosts:
+        terminal.print_text("\n- ".join((FROZEN_GUESTS_HEADING, *losses)))
+    if hosts and not rows:
+        terminal.print_text("No protected VM runs on these hosts.")
+    _print_moves(terminal, rows)
+    _print_delay_warnings(terminal, moves)
+    _print_unplanned_vms(terminal, others)
+
+
+def _print_tolerance(
+    terminal: Terminal,
+    record: Mapping[str, Any],
+    tolerated: int,
+    quorum: Mapping[str, str],
+    *,
+    is_what_if: bool,
+) -> None:
+    """Print the HA settings, the number of tolerated failures, and any warning about the quorum."""
     configured = int(record["ha_host_failures_to_tolerate"])
     terminal.out.print(_summary(record))
     terminal.print_text(
         f"The pool tolerates {_host_failures(tolerated)} (configured: {configured})."
     )
     if warning := quorum.get("warning"):
-        terminal.print_text(warning, "bold red" if hosts else "yellow")
-    if tolerated < configured and not hosts:
+        terminal.print_text(warning, "bold red" if is_what_if else "yellow")
+    if tolerated < configured and not is_what_if:
         terminal.print_text(PLAN_HINT, "yellow")
-    if awaited:
-        terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
-    for line in (*pending, *(NO_RESERVATIONS_WARNING.format(name=name) for name in unfenced)):
-        terminal.print_text(line, "yellow")
-    _print_kernel_watchdogs(terminal, records if record["ha_enabled"] else {})
-    if hosts and not rows:
-        terminal.print_text("No protected VM runs on these hosts.")
-    _print_moves(terminal, rows)
-    _print_delay_warnings(terminal, moves)
-    _print_unplanned_vms(terminal, others)
 
 
 def _print_kernel_watchdogs(terminal: Terminal, hosts: Mapping[str, Mapping[str, Any]]) -> None:
@@ -142,6 +174,24 @@ def _print_kernel_watchdogs(terminal: Terminal, hosts: Mapping[str, Mapping[str,
             terminal.print_text(f"{text} To fix this, {remedy}.", "yellow")
         else:
             terminal.print_text(text)
+
+
+def _frozen_guest_losses(client: PoolClient) -> list[str]:
+    """Return the cases in which an outage of the whole network kills guests of this pool."""
+    from shared.storage.sr_types import FILE, NFS, type_named
+
+    masters = query_leader_state(client, "pool.get_masters")
+    srs, names = client.call("SR.get_all_records"), set[str]()
+    for pbd in client.call("PBD.get_all_records").values():
+        sr = srs.get(pbd["SR"], {})
+        is_directory = sr.get("type") in {NFS, FILE} and sr["shared"]
+        if is_directory and type_named(sr["type"]).parse(pbd["device_config"]).share is None:
+            names.add(sr["name_label"])
+    return [
+        *([SINGLE_MASTER_CASE] if 0 < len(masters) < REDUNDANT_MASTERS else []),
+        *(NO_HEARTBEAT_CASE.format(name=name) for name in sorted(names)),
+        AGENT_DOWN_CASE,
+    ]
 
 
 def _srs_without_reservations(client: PoolClient) -> list[str]:
