@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: Host {{ $labels.host }} has stopped reporting metrics
           description: The host is powered off, unreachable (its VMs may still be running), or was removed from the pool. Check `vmpool host list`.
+      - alert: VmpoolHostDegraded
+        expr: count by (host, uuid, dependency) (vmpool_host_condition{effect!="warning"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The {{ $labels.dependency }} of host {{ $labels.host }} is impaired
+          description: "Run `vmpool why {{ $labels.host }}` for the cause."
       - alert: VmpoolHostMemoryLow
         expr: vmpool_host_memory_free_bytes / vmpool_host_memory_total_bytes < 0.03
         for: 10m

@@ -160,6 +160,25 @@ HOST_OVERLOADED: Final = _HOSTS.condition(
     "says why none helps.",
     resolved_by=(HOST_OVERLOAD_ENDED,),
 )
+HOST_DEGRADED: Final = _HOSTS.condition(
+    "HOST_DEGRADED",
+    CRITICAL,
+    "A live host has a [condition](../explanation/host-conditions.md) that affects all its VMs: "
+    "its hypervisor hangs or has failed, or one of its resources is exhausted. `about` is the "
+    "dependency.",
+    remedy="See the [runbook](../how-to/runbook/host-degraded.md).",
+    until="the host no longer reports the condition, or is declared dead",
+    link=Link.HOST_SYSTEM,
+)
+HOST_RESOURCE_LOW: Final = _HOSTS.condition(
+    "HOST_RESOURCE_LOW",
+    WARNING,
+    "A resource of a host, such as its memory or its system disk, is almost exhausted. `about` is "
+    "the dependency.",
+    remedy="See the [runbook](../how-to/runbook/host-degraded.md).",
+    until="the host has enough of the resource again, or has none left",
+    link=Link.HOST_SYSTEM,
+)
 HOST_WITHOUT_KVM: Final = _HOSTS.condition(
     "HOST_WITHOUT_KVM",
     WARNING,
@@ -312,6 +331,36 @@ INTERNAL_ERROR: Final = _SYSTEM.notice(
 
 _STORAGE: Final = Topic("Storage and networks")
 
+SR_INACCESSIBLE: Final = _STORAGE.condition(
+    "SR_INACCESSIBLE",
+    CRITICAL,
+    "Hosts are connected to an SR, but their access to it hangs or fails. The text names the hosts.",
+    remedy="See the [runbook](../how-to/runbook/host-degraded.md).",
+    until="no host reports the condition",
+)
+SR_SPACE_LOW: Final = _STORAGE.condition(
+    "SR_SPACE_LOW",
+    WARNING,
+    "An SR is almost full.",
+    remedy="Free or add space. `vmpool sr usage SR` shows what uses it.",
+    until="the SR has enough space again, or is full",
+)
+SR_SPACE_EXHAUSTED: Final = _STORAGE.condition(
+    "SR_SPACE_EXHAUSTED",
+    CRITICAL,
+    "An SR is full. Guests that need more space in it are paused.",
+    remedy="Free or add space. `vmpool sr usage SR` shows what uses it.",
+    until="the SR has space again",
+)
+NETWORK_DEGRADED: Final = _STORAGE.condition(
+    "NETWORK_DEGRADED",
+    CRITICAL,
+    "The bridge or the uplink of a network does not work on some hosts. The text names the hosts, "
+    "and `about` is the bridge.",
+    remedy="See the [runbook](../how-to/runbook/host-degraded.md).",
+    until="no host reports the condition",
+    link=Link.NETWORKS,
+)
 MULTIPATH_RESTORED: Final = _STORAGE.information(
     "MULTIPATH_RESTORED", NOTE, "All paths from a host to the LUN of an SR work again."
 )
@@ -319,8 +368,7 @@ MULTIPATH_PERIODIC_ALERT: Final = _STORAGE.condition(
     "MULTIPATH_PERIODIC_ALERT",
     WARNING,
     "A path from a host to the LUN of an SR has failed. The alert names the path. If the host has "
-    "no path left, the priority is 2, and its guests with disks in the SR pause until a path "
-    "returns.",
+    "no path left, `SR_INACCESSIBLE` is raised too.",
     remedy="Check the path's cable, switch and SAN controller.",
     resolved_by=(MULTIPATH_RESTORED,),
     until="all paths work, or the host is disconnected from the SR",

@@ -26,6 +26,8 @@ class Dependency(StrEnum):
     MEMORY = "memory"
     # The file systems that hold the state of the agent, of libvirt and of a master.
     SYSTEM_DISK = "system_disk"
+    # The agent's lease requests. Only the leader observes this dependency.
+    HEARTBEAT = "heartbeat"
 
 
 class Failure(StrEnum):
@@ -36,6 +38,8 @@ class Failure(StrEnum):
     FULL = "full"
     # A warning: the dependency still works, but will soon be full.
     LOW = "low"
+    # The pool has revoked the host's key for a shared LUN. Only the leader observes this.
+    FENCED = "fenced"
 
 
 class HostCondition(Struct, frozen=True, kw_only=True, omit_defaults=True):

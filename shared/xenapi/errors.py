@@ -433,6 +433,14 @@ class VmIncompatibleWithThisHost(XenApiError):
     """VM_INCOMPATIBLE_WITH_THIS_HOST [vm, host, reason]."""
 
 
+class HostImpaired(VmIncompatibleWithThisHost):
+    """VM_INCOMPATIBLE_WITH_THIS_HOST [vm, host, reason]: a condition of the host affects the VM."""
+
+    def __init__(self, vm: str, host: str, reason: str, *, cause: str) -> None:
+        super().__init__(vm, host, reason)
+        self.cause = cause
+
+
 class VmHostIncompatibleVirtualHardwarePlatformVersion(XenApiError):
     """VM_HOST_INCOMPATIBLE_VIRTUAL_HARDWARE_PLATFORM_VERSION [host, versions, vm, version]."""
 

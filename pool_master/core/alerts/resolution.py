@@ -13,8 +13,8 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Final
 
-from pool_master.core.apply.alerts import ALL_PATHS
 from pool_master.core.apply.backup import vm_backup_ref
+from pool_master.core.apply.condition_alerts import AlertKey, reported_in
 from pool_master.core.ha.planner import ALIVE, RESTART
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
@@ -104,6 +104,11 @@ def _has_full_plan(pool: Pool) -> bool:
     return not record.ha_enabled or record.ha_plan_exists_for >= record.ha_host_failures_to_tolerate
 
 
+def _is_condition_over(pool: Pool, alert: Alert, _now: datetime) -> bool:
+    key = AlertKey(catalog.ALERT_TYPES[alert.name], alert.cls, alert.obj_uuid, alert.about)
+    return not any(reported_in(pool, key))
+
+
 def _is_domain_removed(pool: Pool, host: Host, about: str) -> bool:
     vm_uuid, _, incarnation = about.partition(".")
     return stale_key(host.ref, vm_uuid, incarnation) not in host.unremoved_domains
@@ -133,11 +138,9 @@ def _pbds(pool: Pool, host: Host, sr_uuid: str = "") -> list[Pbd]:
     return [pbd for pbd in pbds if sr_uuid in {"", pool.srs[pbd.SR].uuid}]
 
 
-def _has_all_paths(pool: Pool, host: Host, about: str) -> bool:
+def _is_lun_disconnected(pool: Pool, host: Host, sr_uuid: str) -> bool:
     # A single path may vanish from the list, so only MULTIPATH_RESTORED tells that it is back.
-    sr_uuid = about.removesuffix(ALL_PATHS)
-    attached = (pbd for pbd in _pbds(pool, host, sr_uuid) if pbd.currently_attached)
-    return all(about != sr_uuid and x.paths and all(x.paths.values()) for x in attached)
+    return not any(pbd.currently_attached for pbd in _pbds(pool, host, sr_uuid))
 
 
 def _is_sr_plugged(pool: Pool, host: Host, about: str) -> bool:
@@ -255,6 +258,12 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     ),
     catalog.FENCE_DEVICE_FAILED: _HAS_WORKING_FENCE_DEVICE,
     catalog.FENCE_DEVICE_MISWIRED: _HAS_WORKING_FENCE_DEVICE,
+    catalog.HOST_DEGRADED: _is_condition_over,
+    catalog.HOST_RESOURCE_LOW: _is_condition_over,
+    catalog.SR_INACCESSIBLE: _is_condition_over,
+    catalog.SR_SPACE_LOW: _is_condition_over,
+    catalog.SR_SPACE_EXHAUSTED: _is_condition_over,
+    catalog.NETWORK_DEGRADED: _is_condition_over,
     catalog.HOST_WITHOUT_KVM: _of_host(lambda _pool, x, _: not is_emulating(x.software_version)),
     catalog.STALE_DOMAIN_REMOVAL_FAILED: _of_host(_is_domain_removed),
     catalog.POOL_RESTORED: _of_pool(lambda pool: not pool.unconfirmed_hosts),
@@ -262,7 +271,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.LOG_STORE_UNSUPPORTED: _has_machine_left,
     catalog.HOST_CLOCK_SKEW: _is_clock_unlisted,
     catalog.UPDATE_AVAILABLE: _is_installed,
-    catalog.MULTIPATH_PERIODIC_ALERT: _of_host(_has_all_paths),
+    catalog.MULTIPATH_PERIODIC_ALERT: _of_host(_is_lun_disconnected),
     catalog.PBD_PLUG_FAILED_ON_SERVER_START: _of_host(_is_sr_plugged),
     catalog.PIF_PLUG_FAILED: _of_host(_is_network_plugged),
     catalog.NETWORK_MTU_MISMATCH: _has_one_mtu,

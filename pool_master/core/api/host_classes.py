@@ -26,6 +26,7 @@ from pool_master.core.networks import uplinks
 from pool_master.core.reconciler import host_death
 from pool_master.core.rules.allowed.host_operations import allowed_host_operations
 from pool_master.core.rules.calls import calls_in
+from pool_master.core.rules.host_conditions import conditions_of, describe_condition, effect_of
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import (
     ClassModel,
@@ -49,6 +50,7 @@ from pool_master.core.state.network import (
 )
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import Certificate, TlsCertificate
+from shared.protocol.codec import datetime_from_us
 from shared.storage.sr_types import HBA_CAPABILITY
 from shared.xenapi.enums import CertificateType, HostOperation
 from shared.xenapi.refs import (
@@ -97,6 +99,21 @@ def _current_host_operations(pool: Pool, host: Host) -> dict[TaskRef, HostOperat
                 if kind in _HOST_OPERATIONS:
                     operations[task] = _HOST_OPERATIONS[kind]
     return operations
+
+
+def _conditions(pool: Pool, host: Host) -> dict[str, dict[str, str]]:
+    """Return the host's `conditions`, with the most severe one for each dependency."""
+    return {
+        ":".join(filter(None, x.key)): {
+            "dependency": x.dependency.value,
+            "subject": x.subject,
+            "failure": x.failure.value,
+            "effect": effect_of(x).name.lower(),
+            "text": describe_condition(pool, x, with_detail=True),
+            **({"since": f"{datetime_from_us(x.since_us):%Y%m%dT%H:%M:%SZ}"} if x.since_us else {}),
+        }
+        for x in sorted(conditions_of(pool, host.ref), key=effect_of)
+    }
 
 
 def _certificates(pool: Pool, host: Host) -> tuple[CertificateRef, ...]:
@@ -185,6 +202,14 @@ HOST_FIELDS: Final[tuple[Field, ...]] = (
         "vmpool extension: reboot or shutdown, from the request until the host is back; otherwise "
         "empty",
         lambda _pool, host: host.pending_power_action or "",
+    ),
+    derived(
+        "conditions",
+        dict[str, dict[str, str]],
+        "vmpool extension: the impaired dependencies of the host's guests. Each has a `dependency`, "
+        "a `subject` (an SR's UUID, a bridge, or empty), a `failure`, an `effect` (warning, "
+        "degraded, delayed or blocked), a `text` for display, and `since` if the agent reports it",
+        _conditions,
     ),
     derived(
         "host_CPUs",

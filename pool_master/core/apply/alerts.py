@@ -50,7 +50,7 @@ from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageT
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
-from shared.alerts.alert_type import CRITICAL, NOTE, ROUTINE, AlertType
+from shared.alerts.alert_type import NOTE, ROUTINE, AlertType
 from shared.hardware.host_facts import Virtualization
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import VTPM_STATE
@@ -65,8 +65,6 @@ _LOG_HINT: Final = ". `vmpool vm console VM --log` shows its last output"
 # The `about` of a guest-caused alert whose name is also used for a user's operation.
 GUEST: Final = "guest"
 FAILED_LOGINS_THRESHOLD: Final = 10
-# The end of the `about` of a multipath alert if no path is left.
-ALL_PATHS: Final = "/all"
 _STOPPED: Final = "was stopped as requested, with no guests on it"
 RESUMING: Final = frozenset(operations_with(Trait.RESTORES))
 
@@ -443,14 +441,15 @@ def _has_host_and_sr(pool: Pool, pbd: Pbd) -> bool:
 def _paths_alert(pool: Pool, event: PbdPathsChanged) -> MaybeAlert:
     """Return the alert for a path to a LUN that has failed, or for the recovery of all paths.
 
-    The alerts are rate-limited like those of guests, because a path can fail repeatedly.
+    The alerts are rate-limited like those of guests, because a path can fail repeatedly. The loss
+    of all paths is also a condition of the host, which has a critical alert.
     """
     pbd = pool.pbds.get(event.pbd)
     if pbd is None or not _has_host_and_sr(pool, pbd):
         return None
     sr, working = pool.srs[pbd.SR], sum(event.paths.values())
     down = [name for name, is_up in event.paths.items() if not is_up]
-    about, worked, priority = sr.uuid, sum(pbd.paths.values()), None
+    about, worked = sr.uuid, sum(pbd.paths.values())
     # A path that has vanished from the list is known only from its alert.
     host_uuid = pool.hosts[pbd.host].uuid
     was_degraded = worked < len(pbd.paths) or active_alert(
@@ -460,16 +459,13 @@ def _paths_alert(pool: Pool, event: PbdPathsChanged) -> MaybeAlert:
         alert_type = catalog.MULTIPATH_PERIODIC_ALERT
         text = f"has {working} of {max(len(event.paths), worked)} paths to {sr.name_label}"
         text += f". These paths have failed: {join_truncated(down, LISTED_VMS_MAX)}" if down else ""
-        if not working:
-            about, priority = sr.uuid + ALL_PATHS, CRITICAL
-            text += ". Its guests with disks in this SR pause until a path returns"
     elif not down and working > worked and was_degraded:
         alert_type = catalog.MULTIPATH_RESTORED
         text = f"has all {working} paths to {sr.name_label} again"
     else:
         return None
     spec = _host_alert(pool, pbd.host, alert_type, text)
-    return spec._replace(about=about, priority=priority, is_by_guest=True)
+    return spec._replace(about=about, is_by_guest=True)
 
 
 def _pif_plug_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:

@@ -1,5 +1,6 @@
 """Applies events about hosts, and the events that set a field of an object of any class."""
 
+from datetime import timedelta
 from typing import Any, Final
 
 from pool_master.core.apply.applies import applies, applies_placement_neutral
@@ -24,6 +25,7 @@ from pool_master.core.log.ha_events import (
     HostWatchdogChanged,
 )
 from pool_master.core.rules.capacity.placement import invalidate_committed
+from pool_master.core.rules.host_conditions import Effect, conditions_of, effect_of
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
@@ -57,6 +59,8 @@ BOOT_TIME: Final = "boot_time"
 AGENT_START_TIME: Final = "agent_start_time"
 # For this long after a host is enabled again, its evacuated guests return as soon as they can.
 RETURN_WINDOW_US: Final = 3_600_000_000
+# Hosts report the beginning or the end of a common outage within this time of each other.
+CONDITIONS_SETTLE_DELAY: Final = timedelta(seconds=30)
 # The maximum number of host_cpu objects per host.
 CPUS_MAX = 4_096
 
@@ -290,13 +294,30 @@ def _(pool: Pool, event: ev.HostConditionBegan, recorded: ev.RecordedEvent, host
     continues = known and {known.failure, event.failure} <= {Failure.HANGS, Failure.FAILS}
     since_us = known.since_us if known and continues else recorded.time_us
     conditions[key] = struct_from(RecordedCondition, event, since_us=since_us)
-    return pool.put(with_changes(host, reported_conditions=tuple(conditions.values())))
+    return _put_conditions(pool, host, tuple(conditions.values()), recorded)
 
 
 @applies
-def _(pool: Pool, event: ev.HostConditionEnded, _recorded: ev.RecordedEvent, host: Host) -> Touched:
+def _(pool: Pool, event: ev.HostConditionEnded, recorded: ev.RecordedEvent, host: Host) -> Touched:
     others = (x for x in host.reported_conditions if x.key != (event.dependency, event.subject))
-    return pool.put(with_changes(host, reported_conditions=tuple(others)))
+    return _put_conditions(pool, host, tuple(others), recorded)
+
+
+def _put_conditions(
+    pool: Pool, host: Host, conditions: tuple[RecordedCondition, ...], recorded: ev.RecordedEvent
+) -> Touched:
+    """Replace a host's reported conditions, and let a change that affects the failover plan settle.
+
+    An equally long time follows each delay, so that a flapping host cannot hide a change of the plan.
+    """
+    before, after = (
+        [x.key for x in each if effect_of(x) is Effect.BLOCKED]
+        for each in (host.reported_conditions, conditions)
+    )
+    now = datetime_from_us(recorded.time_us)
+    if before != after and now >= pool.record.conditions_settle_at + CONDITIONS_SETTLE_DELAY:
+        pool.put(with_changes(pool.record, conditions_settle_at=now + CONDITIONS_SETTLE_DELAY))
+    return pool.put(with_changes(host, reported_conditions=conditions))
 
 
 def mark_host_confirmed(pool: Pool, host: HostRef) -> Touched:
@@ -380,6 +401,9 @@ def _(
     if isinstance(record, Vm) and _is_taken_over(record, record_now):
         record_now = with_changes(record_now, working_snapshot=None)
     touched = pool.put(record_now)
+    if event.object_class in {"SR", "network"} and event.field == "name_label":
+        # The texts of conditions contain these names.
+        touched += [("host", ref) for ref in pool.hosts if conditions_of(pool, ref)]
     if isinstance(record, Vm):
         invalidate_committed(pool, record)
         if event.field == "is_a_template" and not value:

@@ -18,11 +18,12 @@ def _(pool: Pool, event: aev.SrKeyIssued, _recorded: RecordedEvent) -> Touched:
         new = SrAccess(sr_uuid=event.sr_uuid, host=event.host, boot_id=event.boot_id)
         _store(pool, event.sr_uuid, (*pool.sr_access.get(event.sr_uuid, ()), new))
     changes = {"key": event.key, "state": KeyState.VALID, "is_registering": bool(event.key)}
+    touched = _touched_by_key(pool, event, KeyState.VALID)
     _update(pool, event, lambda _: changes)
     sr = pool.srs.get(SrRef(pool.uuids.get(("SR", event.sr_uuid), "")))
     if sr is not None and sr.lacks_reservations == bool(event.key):
-        return pool.put(with_changes(sr, lacks_reservations=not event.key))
-    return []
+        touched += pool.put(with_changes(sr, lacks_reservations=not event.key))
+    return touched
 
 
 @applies_placement_neutral
@@ -33,15 +34,16 @@ def _(pool: Pool, event: aev.SrRegistrationEnded, _recorded: RecordedEvent) -> T
 @applies
 def _(pool: Pool, event: aev.SrKeyRevoked | aev.SrHostFenced, _recorded: RecordedEvent) -> Touched:
     state = KeyState.FENCED if isinstance(event, aev.SrHostFenced) else KeyState.REVOKED
+    touched = _touched_by_key(pool, event, state)
     _update(pool, event, lambda _: {"state": state})
-    return []
+    return touched
 
 
 @applies
 def _(pool: Pool, event: aev.SrHostLeft, _recorded: RecordedEvent) -> Touched:
-    gone = _find(pool, event)
+    gone, touched = _find(pool, event), _touched_by_key(pool, event, KeyState.VALID)
     _store(pool, event.sr_uuid, (x for x in pool.sr_access.get(event.sr_uuid, ()) if x is not gone))
-    return []
+    return touched
 
 
 @applies_placement_neutral
@@ -88,6 +90,15 @@ def _find(
 ) -> SrAccess | None:
     records = pool.sr_access.get(event.sr_uuid, ())
     return next((x for x in records if (x.host, x.boot_id) == (event.host, event.boot_id)), None)
+
+
+def _touched_by_key(
+    pool: Pool, event: aev.AccessChange | aev.SrKeyIssued | aev.SrHostLeft, state: KeyState
+) -> Touched:
+    """Return the host if this new state of its key changes its `conditions`."""
+    old = _find(pool, event)
+    is_changed = old is not None and old.state is not state and event.host in pool.hosts
+    return [("host", event.host)] if is_changed else []
 
 
 def _update(

@@ -34,6 +34,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.acceptance import destination_error
 from pool_master.core.migration.pool_migration import pool_migrate
+from pool_master.core.rules.capacity.impairments import is_move_unwise
 from pool_master.core.rules.capacity.load import would_overload
 from pool_master.core.rules.capacity.placement import (
     choose_among,
@@ -44,7 +45,6 @@ from pool_master.core.rules.capacity.placement import (
 )
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.managed_state import is_test_vm
-from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduling.affinity import (
     colocated_vms,
     count_members,
@@ -95,8 +95,7 @@ def _restore_affinity(pool: Pool, draft: Draft) -> None:
         return
     before_us = datetime_to_us(context.now) - delay_s * 1_000_000
     vms = [vm for vm in vms_where(pool, _is_candidate) if _is_settled(vm, before_us)]
-    avoided = avoided_hosts(pool)
-    if not (vms := [vm for vm in vms if vm.resident_on not in avoided]):
+    if not vms:
         return
     hosts, free_slots = healthy_hosts(pool, before_us), free_migration_slots(pool)
     # Start at a random position, so that VMs that fit nowhere do not starve the others.
@@ -174,6 +173,7 @@ def better_host(pool: Pool, vm: Vm, hosts: list[HostRef]) -> HostRef | None:
         host
         for host in better
         if _can_colocate(pool, unit, host)
+        and not any(is_move_unwise(pool, x, host) for x in unit if effective_host(x) != host)
         and not (is_optional and would_overload(pool, unit, host))
     ]
     if not possible:

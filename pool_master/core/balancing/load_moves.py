@@ -36,6 +36,7 @@ from pool_master.core.migration.acceptance import (
     guard_migration_failover_plan,
 )
 from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.capacity.impairments import is_move_unwise
 from pool_master.core.rules.capacity.load import (
     MINUTE_US,
     busy_for_us,
@@ -51,7 +52,6 @@ from pool_master.core.rules.capacity.placement import (
     memory_needed,
     requirements_of,
 )
-from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduling.affinity import (
     colocated_vms,
     count_members,
@@ -96,6 +96,7 @@ class Obstacle(StrEnum):
     NO_ROOM = "no other host has enough free CPU and memory"
     LOCAL_DISKS = "disks on local storage"
     RULES = "placement rules"
+    CONDITIONS = "a condition of the host or of the other hosts"
     FAILOVER_PLAN = "the failover plan would break"
     USER_PLACED = "placed by a user"
     EXCLUDED = "balance=off"
@@ -167,8 +168,7 @@ class Relief:
         # A delay of 0 disables failback, and does not mean that any host is fit for more VMs.
         delay_s = FAILBACK_DELAY.value_in(pool.record.other_config) or FAILBACK_DELAY.default
         healthy = healthy_hosts(pool, self._now_us - delay_s * 1_000_000)
-        avoided = avoided_hosts(pool) | {source.ref}
-        others = [pool.hosts[x] for x in healthy if x not in avoided and not pool.hosts[x].is_busy]
+        others = [pool.hosts[x] for x in healthy if x != source.ref and not pool.hosts[x].is_busy]
         # A VM whose migration fails stays on its source, where the group rules do not count it.
         migrating = migrating_hosts(pool)
         self._destinations = {
@@ -310,6 +310,8 @@ class _DestinationCheck:
         if is_worse or (allowed is not None and pool.hosts[host].uuid not in allowed):
             return Obstacle.RULES
         error = destination_error(pool, vm, host, needs=self._needs)
+        if is_move_unwise(pool, vm, host):
+            return Obstacle.CONDITIONS
         if isinstance(error, HostNotEnoughFreeMemory | HostNotEnoughPcpus):
             return Obstacle.NO_ROOM
         # A migration would eject a CD that the destination cannot access.

@@ -21,8 +21,8 @@ from pool_master.core.rules.hardware.vtpms import (
     hosts_with_vtpms,
     vtpm_sr_of,
 )
+from pool_master.core.rules.host_conditions import reachable_hosts
 from pool_master.core.rules.lookup import lookup_record
-from pool_master.core.rules.responsiveness import reachable_hosts
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import STRING, Audit, command, secret_call
 from pool_master.core.state import arguments as args
@@ -330,7 +330,7 @@ def choose_vtpm_host(pool: Pool, srs: Sequence[SrRef], sr_uuid: str = "") -> Hos
         )
     if not hosts:
         raise FeatureRestricted("restrict_vtpm")
-    if reachable := reachable_hosts(pool, hosts):
+    if reachable := reachable_hosts(pool, hosts, srs):
         return pool.hosts[reachable[0]]
     raise CannotContactHost(hosts[0])
 

@@ -1,18 +1,27 @@
-"""Explains why a host is unavailable, disabled, or not connected to an SR or network."""
+"""Explains why a host is unavailable, degraded, disabled, or not connected to an SR or network."""
 
 from collections.abc import Iterable, Iterator, Mapping
 
 from pool_master.core.explain.reason_types import EventSelector, Reason, Topic, last_events
 from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.capacity.load import host_load, is_overloaded
+from pool_master.core.rules.host_conditions import (
+    conditions_of,
+    describe_condition,
+    describe_effect,
+    effect_of,
+    find_condition,
+    is_shared_by_all,
+)
 from pool_master.core.rules.networks.pifs import pif_ids, pif_on
 from pool_master.core.rules.storage.disks import pbd_of
-from pool_master.core.state.host import Host
+from pool_master.core.state.host import Host, RecordedCondition
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
+from shared.hardware.host_conditions import Dependency, Failure
 from shared.xenapi.host_status import HostState, HostStatus
 from shared.xenapi.refs import HostRef
 
@@ -20,6 +29,7 @@ from shared.xenapi.refs import HostRef
 def host_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
     """Yield a reason for each abnormal condition of a host, except unresponsiveness."""
     yield from unavailability_reasons(pool, host)
+    yield from condition_reasons(pool, host, conditions_of(pool, host.ref))
     yield from (removal := [*_removal_reasons(pool, host)])
     if not (host.enabled or removal):
         auto_enable = (
@@ -39,6 +49,24 @@ def host_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
         yield from sr_disconnection_reasons(pool, sr, host)
     for network in pool.networks.values():
         yield from network_disconnection_reasons(pool, network, host)
+
+
+def sr_reasons(pool: Pool, sr: Sr) -> Iterator[Reason]:
+    """Yield a reason for each host that is not connected to the SR, or has a condition about it."""
+    for host in pool.hosts.values():
+        yield from sr_disconnection_reasons(pool, sr, host)
+        yield from _subject_reasons(pool, host, (Dependency.STORAGE, sr.uuid))
+
+
+def network_reasons(pool: Pool, network: Network) -> Iterator[Reason]:
+    """Yield a reason for each host that lacks the network, or has a condition about it."""
+    for host in pool.hosts.values():
+        yield from network_disconnection_reasons(pool, network, host)
+        yield from _subject_reasons(pool, host, (Dependency.NETWORK, network.config.bridge))
+
+
+def _subject_reasons(pool: Pool, host: Host, key: tuple[Dependency, str]) -> Iterator[Reason]:
+    return condition_reasons(pool, host, (x for x in host.reported_conditions if x.key == key))
 
 
 def unavailability_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
@@ -93,6 +121,33 @@ def unresponsiveness_reasons(
             stable_state=""
             if status.failover_in_s is None
             else f"{host.name_label} is {status.state}",
+        )
+
+
+def condition_reasons(
+    pool: Pool, host: Host, conditions: Iterable[RecordedCondition]
+) -> Iterator[Reason]:
+    """Yield a reason for each of these conditions of the host, the most severe first.
+
+    Missed heartbeats are left to `unresponsiveness_reasons`.
+    """
+    for condition in sorted(conditions, key=effect_of, reverse=True):
+        if condition.dependency is Dependency.HEARTBEAT:
+            continue
+        advice = f"{describe_effect(condition)} See docs/how-to/runbook/host-degraded.md."
+        peers = (x for x in pool.hosts if x != host.ref and pool.is_reachable(x))
+        is_common = any(find_condition(pool, x, *condition.key) for x in peers)
+        if is_common and is_shared_by_all(pool, condition):
+            advice = f"All hosts have this condition, so look for a common cause. {advice}"
+        kind = "SrKeyRevoked" if condition.failure is Failure.FENCED else "HostConditionBegan"
+        fields = f'"dependency":"{condition.dependency}","failure":"{condition.failure}"'
+        fields += f',"subject":"{condition.subject}"' if condition.subject else ""
+        contains = condition.subject if condition.failure is Failure.FENCED else fields
+        yield Reason(
+            f"On {host.name_label}, {describe_condition(pool, condition, with_detail=True)}",
+            advice,
+            (EventSelector(kind, host.ref, contains),),
+            topic=f"{Topic.HOST_CONDITION}:{host.name_label}",
         )
 
 

@@ -15,6 +15,7 @@ from pool_master.core.explain.reason_types import (
 from pool_master.core.ha.planner import is_protected, srs_needed_for_failover
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.host_conditions import Effect, effect_of
 from pool_master.core.rules.masters import failed_masters
 from pool_master.core.rules.storage.disks import can_access_sr
 from pool_master.core.state.pool import Pool
@@ -30,6 +31,7 @@ _CAPACITY_EVENTS: Final = (
         "HostDeclaredDead",
         "HostBecameUnreachable",
         "HostDisabled",
+        "HostConditionBegan",
         "HostForgotten",
         "HostPropertiesChanged",
     ),
@@ -91,6 +93,11 @@ def _ha_overcommitment(pool: Pool) -> Iterator[Reason]:
         for host in pool.hosts.values()
         if pool.is_reachable(host.ref) and not host.enabled
     ]
+    degraded = [
+        host.name_label
+        for host in pool.hosts.values()
+        if any(effect_of(x) is Effect.BLOCKED for x in host.reported_conditions)
+    ]
     on_local_storage = [
         vm.config.name_label
         for vm in pool.vms.values()
@@ -109,6 +116,7 @@ def _ha_overcommitment(pool: Pool) -> Iterator[Reason]:
             else []
         ),
         *([f"bring back {', '.join(unreachable)}"] if unreachable else []),
+        *([f"repair {', '.join(degraded)}"] if degraded else []),
         *([f"enable {', '.join(disabled)}"] if disabled else []),
         "shut down or unprotect some VMs, add a host, or tolerate fewer host failures",
     ]

@@ -33,7 +33,8 @@ class Topic(StrEnum):
 
     BACKUP = "backup"
     HIGH_AVAILABILITY = "high_availability"
-    # A colon and the name of the host follow.
+    # A colon and the name of the host follow these two.
+    HOST_CONDITION = "host_condition"
     HOST_UNAVAILABLE = "host_unavailable"
     MASTER = "master"
     UPDATE = "update"

@@ -10,9 +10,10 @@ from typing import Final
 
 from pool_master.core.apply.backup import settings_of, vm_backup_ref
 from pool_master.core.explain.host_reasons import (
+    condition_reasons,
     host_reasons,
-    network_disconnection_reasons,
-    sr_disconnection_reasons,
+    network_reasons,
+    sr_reasons,
     unavailability_reasons,
     unresponsiveness_reasons,
 )
@@ -37,6 +38,7 @@ from pool_master.core.recovery.downtime_causes import UNKNOWN, cause_of
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import last_alert
 from pool_master.core.rules.allowed.vm_operations import restart_error
+from pool_master.core.rules.capacity.impairments import conditions_affecting
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.schema.restart_causes import HELD_BACK_TEXT
@@ -88,6 +90,9 @@ def reasons_of(
             hosts = [pool.hosts[ref] for ref in sorted(host_refs & {*pool.hosts})]
             host_problems = [x for host in hosts for x in unavailability_reasons(pool, host)]
             host_problems += unresponsiveness_reasons(hosts, statuses)
+            for host in hosts:
+                conditions = conditions_affecting(pool, record, host.ref)
+                host_problems += condition_reasons(pool, host, conditions)
             reasons = [
                 _power_state_reason(pool, record),
                 *host_problems,
@@ -99,23 +104,20 @@ def reasons_of(
         case Host():
             reasons = [*unresponsiveness_reasons([record], statuses), *host_reasons(pool, record)]
         case Sr():
-            reasons = [
-                x
-                for host in pool.hosts.values()
-                for x in sr_disconnection_reasons(pool, record, host)
-            ]
+            reasons = [*sr_reasons(pool, record)]
         case Vdi():
             reasons = [*_disk_reasons(pool, record)]
         case Network():
-            reasons = [
-                x
-                for host in pool.hosts.values()
-                for x in network_disconnection_reasons(pool, record, host)
-            ]
+            reasons = [*network_reasons(pool, record)]
         case PoolRecord():
             reasons = [
                 *pool_reasons(pool),
                 *unresponsiveness_reasons(pool.hosts.values(), statuses),
+                *(
+                    x
+                    for host in pool.hosts.values()
+                    for x in condition_reasons(pool, host, host.reported_conditions)
+                ),
             ]
         case _:
             raise HandleInvalid("object", ref)

@@ -6,7 +6,8 @@ For large pools, a sufficient condition (`SlotBound`) is used, which can miss a 
 reports one that does not exist.
 
 The planner is conservative. Each VM counts with the memory that a start reserves for it, and only
-on the hosts on which it could boot now.
+on the hosts on which it could boot now. Of the conditions of hosts, only those that block a start
+count. The others are preferences, which restart_plan.py applies if the plan allows it.
 
 In the planner, "protected" means the restart priority `restart` only. Best-effort VMs are also
 subject to self-fencing and are restarted, but no capacity is reserved for them.
@@ -21,6 +22,7 @@ from operator import attrgetter
 from typing import Final
 
 from pool_master.core.rules.allowed.vm_operations import restart_error
+from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import (
     eligible_hosts,
     guest_to_place,
@@ -28,7 +30,7 @@ from pool_master.core.rules.capacity.placement import (
 )
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.networks.vifs import hosts_using, is_internal
-from pool_master.core.rules.replica_queries import failover_hosts
+from pool_master.core.rules.replica_queries import failover_hosts, protecting_replicas
 from pool_master.core.rules.scheduling.affinity import count_members
 from pool_master.core.rules.scheduling.reservations import reserved_host
 from pool_master.core.rules.scheduling.scheduler import (
@@ -162,7 +164,7 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     if not (is_same and isinstance(guest, Guest) and guest.need == needed):
         guest = _restart_candidate(pool, vm, needed)
         ties = (*guest.ties, *_internal_network_rules(pool, vm))
-        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
+        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties, impaired=())
         pool.planner_cache[vm.ref] = (vm.config, hosts, pool.placement_version, guest)
     assert isinstance(guest, Guest)
     return guest
@@ -176,9 +178,12 @@ def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:
     """
     if restart_error(vm):
         return guest_to_place(pool, vm, needed, ())
-    with_disks = eligible_hosts(pool, vm, srs=srs_needed_for_failover(pool, vm))
-    with_replica = failover_hosts(pool, vm)
-    hosts = (host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled)
+    srs = srs_needed_for_failover(pool, vm)
+    with_disks, with_replica = eligible_hosts(pool, vm, srs=srs), failover_hosts(pool, vm)
+    hosts = [host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled]
+    for replica in protecting_replicas(pool, vm) if with_replica else ():
+        srs += srs_of_vm(pool, replica.ref)
+    hosts = without_blocked_hosts(pool, hosts, usage_of(pool, vm, srs))
     guest = guest_to_place(pool, vm, needed, hosts)
     if with_replica and vm.resident_on == NULL_HOST:
         # A halted VM restarts with its own disks as long as their host is live.

@@ -16,10 +16,13 @@ from pool_master.core.ha.planner import (
     max_failures,
     plan_exists,
 )
+from pool_master.core.ha.restart_plan import avoid_impaired_hosts, with_conditions
 from pool_master.core.ha.restart_throttle import awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.capacity.impairments import usage_of
+from pool_master.core.rules.host_conditions import blocking_condition, describe_condition
 from pool_master.core.rules.lookup import host_of, vm_of
 from pool_master.core.rules.scheduling.scheduler import HostAssignments
 from pool_master.core.rules.storage.disks import srs_of_vm
@@ -116,7 +119,7 @@ def ha_compute_vm_failover_plan(
     others = [vm for vm in failed.values() if not is_protected(vm)]
     for vm in (vm for vm in others if vm.resident_on in layout.capacity.memory):
         layout.capacity.assign(guest_of(pool, vm), vm.resident_on, -1)
-    placements = layout.choose_hosts()
+    placements = _place_protected(pool, layout)
     lost: list[ev.Event] = [
         ev.HostDeclaredDead(host=host, evidence="what if") for host in failed_hosts
     ]
@@ -127,8 +130,12 @@ def ha_compute_vm_failover_plan(
     waits = {"awaits_hosts": "true"} if awaited_hosts(after) else {}
     plan = {}
     for vm in failed.values():
-        guest = guest_of(pool, vm)
-        if vm.ref in placements:
+        guest = with_conditions(pool, guest_of(pool, vm))
+        host = placements.get(vm.ref, NULL_HOST)
+        if host != NULL_HOST and (cause := blocking_condition(pool, host, usage_of(pool, vm))):
+            reason = f"{describe_condition(pool, cause)} on every host that could take it"
+            plan[str(vm.ref)] = {"error_code": NoHostsAvailable.code, "reason": reason}
+        elif vm.ref in placements:
             reason = layout.capacity.explain_choice(guest, placements[vm.ref])
             plan[str(vm.ref)] = {"host": str(placements[vm.ref]), "reason": reason, **waits}
             if vm.resident_on in failed_hosts and not _can_be_fenced(pool, vm):
@@ -138,6 +145,13 @@ def ha_compute_vm_failover_plan(
         else:
             plan[str(vm.ref)] = _refusal(vm, has_host=not guest.may_boot_on <= {*failed_hosts})
     return plan
+
+
+def _place_protected(pool: Pool, layout: Layout) -> HostAssignments:
+    """Return the hosts that real restarts would reserve for the unplaced VMs of the layout."""
+    due = frozenset(guest.vm for guest in layout.unplaced)
+    placed = avoid_impaired_hosts(pool, layout.with_placements(layout.choose_hosts()), due)
+    return {x.vm: host for host, guests in placed.guests.items() for x in guests if x.vm in due}
 
 
 def _place_unprotected(
@@ -157,7 +171,7 @@ def _place_unprotected(
     )
     rank = {x: n for n, x in enumerate(x for host in pool.hosts for x in pool.residents_of(host))}
     for vm in sorted(vms, key=lambda vm: rank.get(vm.ref, len(rank))):
-        guest = guest_of(pool, vm)
+        guest = with_conditions(pool, guest_of(pool, vm))
         if vm.config.ha_restart_priority != BEST_EFFORT:
             manual.append(guest)
         elif best := capacity.choose(guest):

@@ -3,7 +3,7 @@
 The failover plan simulates host failures with `Layout.choose_hosts`. Its result is only true if
 real restarts use the same hosts, so they get them from the same function, and keep them while they
 wait (rules/scheduling/reservations.py). A reservation moves only if its host can no longer take the
-VM, is unresponsive, or has failed to start the VM.
+VM, has a condition that affects the VM, or has failed to start the VM.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,8 @@ from dataclasses import replace
 
 from pool_master.core.ha.headroom import remaining_failures
 from pool_master.core.ha.planner import Layout, layout_of, max_failures, plan_exists
-from pool_master.core.rules.responsiveness import avoided_hosts
+from pool_master.core.rules.capacity.impairments import impaired_hosts
+from pool_master.core.rules.host_conditions import Effect, without_impaired
 from pool_master.core.rules.scheduling.scheduler import Guest, HostAssignments, place_all
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, VmRef
@@ -24,15 +25,16 @@ def plan_restarts(pool: Pool, waiting: Sequence[VmRef]) -> HostAssignments:
     layout, wanted = layout_of(pool), frozenset(waiting)
     layout = replace(layout, unplaced=tuple(x for x in layout.unplaced if x.vm in wanted))
     layout = layout.with_placements(layout.choose_hosts())
-    layout = _avoid_unresponsive_hosts(pool, layout, wanted)
+    layout = avoid_impaired_hosts(pool, layout, wanted)
     return _avoid_failed_hosts(pool, layout, wanted)
 
 
 def _avoid_failed_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -> HostAssignments:
     """Return the hosts of the waiting VMs, moved off hosts that failed to start them.
 
-    A VM keeps its host if it fits on no untried host, or if it would move from a responsive host to
-    an unresponsive host. VMs that a strict group keeps together move together, or not at all.
+    A VM keeps its host if it fits on no untried host, or if it would move to a host whose
+    conditions are worse, warnings aside. VMs that a strict group keeps together move together, or
+    not at all.
     """
     guests = [x for host_guests in layout.guests.values() for x in host_guests if x.vm in waiting]
     placements = {
@@ -41,7 +43,7 @@ def _avoid_failed_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -
         for x in host_guests
         if x.vm in waiting
     }
-    capacity = replace(layout.capacity.without(), avoided=avoided_hosts(pool))
+    capacity = layout.capacity.without()
     for guest in guests:
         failed = _failed_hosts(pool, guest)
         if placements[guest.vm] not in failed or guest.may_boot_on <= failed:
@@ -51,27 +53,30 @@ def _avoid_failed_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -
         for each in unit:
             capacity.assign(each, placements[each.vm], -1)
         untried = [replace(x, may_boot_on=x.may_boot_on - _failed_hosts(pool, x)) for x in unit]
-        moved = place_all(untried, capacity) or {}
-        if placements[guest.vm] in capacity.avoided or capacity.avoided.isdisjoint(moved.values()):
+        moved = place_all((with_conditions(pool, x) for x in untried), capacity) or {}
+        if not any(_is_worse(pool, vm, host, placements[vm]) for vm, host in moved.items()):
             placements |= moved
         for each in unit:
             capacity.assign(each, placements[each.vm])
     return placements
 
 
-def _avoid_unresponsive_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -> Layout:
-    """Return the layout with the waiting VMs' reservations moved off unresponsive hosts.
+def avoid_impaired_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -> Layout:
+    """Return the layout with the waiting VMs moved off hosts whose conditions affect them.
 
     The layout is returned unchanged if the VMs do not all fit, or if fewer host failures could be
     tolerated afterwards.
     """
-    avoided = avoided_hosts(pool)
-    if not any(x.vm in waiting for host in avoided for x in layout.guests.get(host, ())):
+    affected: dict[VmRef, Guest] = {}
+    for host, guests in layout.guests.items():
+        for guest in (with_conditions(pool, x) for x in guests if x.vm in waiting):
+            others = [x for x in layout.capacity.memory if x in guest.may_boot_on]
+            if guest.impaired and host not in without_impaired(others, guest.impaired):
+                affected[guest.vm] = guest
+    if not affected:
         return layout
-    released = replace(layout, unplaced=()).without_guests(
-        lambda guest, host: guest.vm in waiting and host in avoided
-    )
-    placements = place_all(released.unplaced, replace(released.capacity, avoided=avoided))
+    released = replace(layout, unplaced=()).without_guests(lambda guest, _: guest.vm in affected)
+    placements = place_all(affected.values(), released.capacity)
     if placements is None:
         return layout
     moved = released.with_placements(placements)
@@ -82,3 +87,14 @@ def _avoid_unresponsive_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmR
 def _failed_hosts(pool: Pool, guest: Guest) -> frozenset[HostRef]:
     restart = pool.restarts.get(guest.vm)
     return frozenset(restart.tried if restart else ())
+
+
+def with_conditions(pool: Pool, guest: Guest) -> Guest:
+    """Return the planner's guest with the hosts that it should avoid because of their conditions."""
+    return replace(guest, impaired=impaired_hosts(pool, pool.vms[guest.vm]))
+
+
+def _is_worse(pool: Pool, vm: VmRef, host: HostRef, other: HostRef) -> bool:
+    """Return whether `host` is more impaired for the VM than `other`, apart from warnings."""
+    impaired = impaired_hosts(pool, pool.vms[vm], Effect.DEGRADED)
+    return host not in without_impaired([host, other], impaired)

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
-from pool_master.core.rules.host_conditions import sr_of
+from pool_master.core.rules.host_conditions import Effect, effect_of, sr_of
 from pool_master.core.state.pool import Pool
 from shared.hardware.host_conditions import CONDITIONS_MAX, Dependency, HostCondition
 from shared.process.control_characters import sanitize_line
@@ -51,7 +51,7 @@ def _valid_conditions(
     """Return the reported conditions by key, without duplicates and those beyond the limits.
 
     Conditions about an SR or a bridge that the pool does not know are dropped, because no VM of the
-    pool depends on them.
+    pool depends on them. So are the conditions that only the leader can observe.
     """
     conditions = [x for x, _ in zip(reported, range(CONDITIONS_MAX), strict=False)]
     has_networks = any(x.dependency is Dependency.NETWORK for x in conditions)
@@ -67,7 +67,7 @@ def _valid_conditions(
             is_valid = subject in bridges
         else:
             is_valid = counts[dependency] <= OTHER_SUBJECTS_MAX and subject == printable(subject)
-        if is_valid:
+        if is_valid and effect_of(condition) is not Effect.DELAYED:
             valid.setdefault(condition.key, condition)
     return valid
 

@@ -50,6 +50,11 @@ def decide_responsiveness(pool: Pool, changes: Mapping[HostRef, bool]) -> list[E
     ]
 
 
+def unresponsive_hosts(pool: Pool) -> frozenset[HostRef]:
+    """Return the hosts that are marked as unresponsive."""
+    return frozenset(host.ref for host in pool.hosts.values() if host.is_unresponsive)
+
+
 def host_statuses(
     pool: Pool, dead_in_s: Mapping[HostRef, float], now: datetime
 ) -> dict[HostRef, HostStatus]:

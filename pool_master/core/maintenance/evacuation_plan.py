@@ -13,14 +13,15 @@ from pool_master.core.ha.desired_state import STOPPING
 from pool_master.core.ha.planner import BEST_EFFORT, RESTART
 from pool_master.core.migration.acceptance import destination_error
 from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.capacity.impairments import usage_of
 from pool_master.core.rules.capacity.placement import (
     capacity_of,
     guest_to_place,
     memory_needed,
     requirements_of,
 )
+from pool_master.core.rules.host_conditions import Effect, prefer_healthy
 from pool_master.core.rules.managed_state import is_test_vm, is_validation
-from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.scheduling.scheduler import (
     Guest,
     HostAssignments,
@@ -129,8 +130,8 @@ def plan_evacuation(
         else:
             tried = failures[vm.ref].destinations if vm.ref in failures else ()
             untried = frozenset(eligible).difference(tried)
-            is_any_left = not untried.isdisjoint(prefer_responsive(pool, eligible))
-            candidates = untried if is_any_left else frozenset(eligible)
+            healthy = prefer_healthy(pool, eligible, usage_of(pool, vm), Effect.DEGRADED)
+            candidates = frozenset(eligible) if untried.isdisjoint(healthy) else untried
             guests.append(guest_to_place(pool, vm, memory_needed(vm), candidates))
     capacity = capacity_of(pool, others, pool.vm_groups).without([host])
     destinations = (

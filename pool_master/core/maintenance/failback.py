@@ -30,6 +30,8 @@ from pool_master.core.ha.overcommit import guard_pending_restarts
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.acceptance import accept_migration, check_destination
+from pool_master.core.rules.capacity.impairments import usage_of
+from pool_master.core.rules.host_conditions import is_stalled
 from pool_master.core.rules.internal_errors import VmStep, isolate, step_of_vm
 from pool_master.core.rules.scheduling.dependencies import (
     DependencyWait,
@@ -244,7 +246,9 @@ def _is_due(vm: Vm, away: EvacuatedGuest, context: Context) -> bool:
 
 def _begin_return(draft: Draft, vm: Vm, host: Host) -> list[ev.Event]:
     """Return the events that start the VM's return, or none if it is not possible now."""
-    if vm.resident_on != NULL_HOST and draft.pool.hosts[vm.resident_on].is_unresponsive:
+    if vm.resident_on != NULL_HOST and is_stalled(
+        draft.pool, vm.resident_on, usage_of(draft.pool, vm)
+    ):
         return []
     method = _RETURN_METHODS[vm.power_state]
     context = draft.context

@@ -76,6 +76,7 @@ from pool_master.core.recovery.restart_waits import (
     limit_wait,
 )
 from pool_master.core.rules.allowed.vm_operations import restart_error
+from pool_master.core.rules.capacity.impairments import usage_of
 from pool_master.core.rules.capacity.placement import (
     choose_among,
     choose_host,
@@ -84,9 +85,9 @@ from pool_master.core.rules.capacity.placement import (
     possible_hosts,
 )
 from pool_master.core.rules.hardware.sizes import resize_events
+from pool_master.core.rules.host_conditions import Effect, prefer_healthy
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
 from pool_master.core.rules.managed_state import is_test_vm
-from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.scheduling.affinity import effective_host
 from pool_master.core.rules.scheduling.dependencies import (
     DependencyWait,
@@ -163,7 +164,7 @@ def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
         isolate(draft, PLANNING, partial(_reserve_hosts, draft), HostAssignments())
     if context.now >= pool.record.ha_restarts_held_until:
         _begin_starts(draft)
-    if pool.record.ha_enabled:
+    if pool.record.ha_enabled and context.now >= pool.record.conditions_settle_at:
         draft.add(
             *isolate(draft, PLANNING, partial(decide_failover_plan, draft.pool), list[ev.Event]())
         )
@@ -556,15 +557,15 @@ class _StartBatch:
         return isolate(self._draft, PLANNING, admit, best)
 
     def _candidates(self, restart: Restart) -> list[HostRef]:
-        """Return the hosts on which the VM can start, without unresponsive ones if possible.
+        """Return the hosts on which the VM can start, without those that would delay it if possible.
 
         Its reserved host always counts: elsewhere the VM could break the failover plan. Hosts that
         a best-effort VM must leave to protected VMs are excluded.
         """
-        possible = possible_hosts(self._draft.pool, self._draft.pool.vms[restart.vm])
-        barred = self._barred_hosts(restart)
-        fitting = [host for host in possible if host not in barred]
-        wanted = (*prefer_responsive(self._draft.pool, fitting), restart.host)
+        pool, barred = self._draft.pool, self._barred_hosts(restart)
+        vm = pool.vms[restart.vm]
+        fitting = [host for host in possible_hosts(pool, vm) if host not in barred]
+        wanted = (*prefer_healthy(pool, fitting, usage_of(pool, vm), Effect.DELAYED), restart.host)
         return [host for host in fitting if host in wanted]
 
     def _record_obstacle(self, restart: Restart, obstacle: str = "") -> None:

@@ -9,8 +9,15 @@ from typing import Final, NamedTuple
 
 from pool_master.core.log.live_events import VmReplicationAdvanced
 from pool_master.core.rules.access.replicator import source_of
+from pool_master.core.rules.capacity.impairments import impairment_error, usage_of
 from pool_master.core.rules.capacity.placement import eligible_hosts, host_error, requirements_of
 from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
+from pool_master.core.rules.host_conditions import (
+    Usage,
+    blocking_condition,
+    conditions_of,
+    effect_of,
+)
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     can_access_sr,
@@ -173,16 +180,26 @@ def replica_error(  # noqa: PLR0911 - one return per case
         )
     if not (hosts := hosts_with_access(pool, [sr.ref])):
         return SrHasNoPbds(sr.ref)
-    needs = replace(requirements_of(pool, vm), srs=(sr.ref,), is_alone=True)
-    errors = [host_error(pool, needs, host, is_memory_counted=False) for host in hosts]
+    needs = replace(
+        requirements_of(pool, vm), srs=(sr.ref,), is_alone=True, ignores_conditions=True
+    )
+    errors = [
+        host_error(pool, needs, host, is_memory_counted=False) or _blocked_error(pool, vm, host, sr)
+        for host in hosts
+    ]
     return None if None in errors else errors[0]
+
+
+def _blocked_error(pool: Pool, vm: Vm, host: HostRef, sr: Sr) -> XenApiError | None:
+    condition = blocking_condition(pool, host, Usage([sr.uuid]))
+    return None if condition is None else impairment_error(pool, vm, host, condition)
 
 
 def choose_replica_sr(pool: Pool, vm: Vm, host: HostRef) -> Sr | None:
     """Return the suitable SR with the most free space for the VM's replica, or None.
 
     No host that can access the VM's own disks may have access to the SR. Unless `host` is null,
-    that host must have access.
+    that host must have access. The conditions of the hosts count before free space.
     """
     own = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)]
     source_hosts = [host for host in pool.hosts if any(can_access_sr(pool, host, sr) for sr in own)]
@@ -193,7 +210,13 @@ def choose_replica_sr(pool: Pool, vm: Vm, host: HostRef) -> Sr | None:
         and (is_null(host) or can_access_sr(pool, host, sr.ref))
         and replica_error(pool, vm, sr) is None
     ]
-    return max(candidates, key=lambda sr: sr.physical_size - sr.physical_utilisation, default=None)
+
+    def rank(sr: Sr) -> tuple[int, int]:
+        best, usage = hosts_with_access(pool, [sr.ref])[0], usage_of(pool, vm, [sr.ref])
+        effect = max(map(effect_of, conditions_of(pool, best, usage)), default=0)
+        return -effect, sr.physical_size - sr.physical_utilisation
+
+    return max(candidates, key=rank, default=None)
 
 
 def _replica_reserve(sr: Sr) -> int:

@@ -44,6 +44,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
 
     Attributes:
         ha_restarts_held_until: no automatic restart begins before this time.
+        conditions_settle_at: the recorded failover plan is not updated before this time, because
+            more hosts may be about to report the same change of a condition.
         is_pause_ending: the end of the HA pause has been announced.
         forgotten_hosts: the host epoch of each removed host that had been live, by UUID. If such a
             host requests a lease, it must stop its guests.
@@ -56,6 +58,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
 
     ref: PoolRef
     ha_restarts_held_until: datetime = EPOCH
+    conditions_settle_at: datetime = EPOCH
     is_pause_ending: bool = False
     # The longest HA timeout that the pool has ever had; 0 if HA was never enabled.
     ha_longest_timeout_s: int = 0

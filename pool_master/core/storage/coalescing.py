@@ -26,6 +26,8 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
+from pool_master.core.rules.capacity.impairments import usage_of
+from pool_master.core.rules.host_conditions import is_stalled, storage_usage
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.replica_queries import is_disk_of_replica
 from pool_master.core.rules.storage.disks import (
@@ -320,11 +322,11 @@ def _awaits_scan(pool: Pool, sr: SrRef) -> bool:
 
 
 def _can_merge_live(pool: Pool, vm: Vm) -> bool:
-    """Return whether the VM's host is responsive and capable, and the VM has no other merge."""
+    """Return whether the VM's host is capable and not stalled, and the VM has no other merge."""
     host = pool.hosts[vm.resident_on]
     is_supported = LIVE_SNAPSHOT_CAPABILITY in host.capabilities
     is_idle = all(merge.vm != vm.ref for merge in merges_in_flight(pool))
-    return is_supported and is_idle and not host.is_unresponsive
+    return is_supported and is_idle and not is_stalled(pool, host.ref, usage_of(pool, vm))
 
 
 def _offline_host(pool: Pool, merge: _MergeCandidate) -> tuple[HostRef | None, float]:
@@ -340,9 +342,8 @@ def _offline_host(pool: Pool, merge: _MergeCandidate) -> tuple[HostRef | None, f
         host
         for host in (pool.hosts[x] for x in hosts_with_access(pool, [merge.plan.lower.config.SR]))
         if is_urgent or load[host.ref] < OFFLINE_MERGES_PER_HOST_MAX
-        if not (
-            host.is_unresponsive or host.pending_power_action or _is_being_evacuated(pool, host.ref)
-        )
+        if not (host.pending_power_action or _is_being_evacuated(pool, host.ref))
+        if not is_stalled(pool, host.ref, storage_usage(pool, [merge.plan.lower.config.SR]))
     ]
     best = min(hosts, key=lambda host: (not host.enabled, load[host.ref]), default=None)
     non_replica_disks = [disk for disk in merge.disks if not is_disk_of_replica(pool, disk)]

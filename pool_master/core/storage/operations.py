@@ -11,8 +11,8 @@ from typing import Any
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.host_conditions import prefer_healthy, storage_usage
 from pool_master.core.rules.managed_state import is_validation
-from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -90,19 +90,20 @@ def host_for_srs(
     pool: Pool, srs: Iterable[SrRef], context: Context, *, first: HostRef = NULL_HOST
 ) -> HostRef | None:
     """Return a live host that can access all the SRs, preferring `first`, or else None."""
-    hosts = hosts_with_access(pool, list(dict.fromkeys(srs)))
+    distinct = list(dict.fromkeys(srs))
+    hosts = hosts_with_access(pool, distinct)
     if first in hosts or not hosts:
         return first if hosts else None
-    return pick_host(pool, hosts, context)
+    return pick_host(pool, hosts, distinct, context)
 
 
-def pick_host(pool: Pool, hosts: list[HostRef], context: Context) -> HostRef:
-    """Return a random host from a non-empty list, for a storage operation.
+def pick_host(pool: Pool, hosts: list[HostRef], srs: list[SrRef], context: Context) -> HostRef:
+    """Return a random host from a non-empty list, for an operation on these SRs.
 
-    Responsive hosts are preferred. Among them, enabled hosts are preferred, because a host in
-    maintenance mode may reboot.
+    The least impaired hosts are preferred. Among them, enabled hosts are preferred, because a host
+    in maintenance mode may reboot.
     """
-    hosts = prefer_responsive(pool, hosts)
+    hosts = prefer_healthy(pool, hosts, storage_usage(pool, srs))
     hosts = [host for host in hosts if pool.hosts[host].enabled] or hosts
     return hosts[int(len(hosts) * context.chance)]
 

@@ -9,7 +9,7 @@ from pool_master.core.rules.alerts import active_alert, alerts_of, resolve
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.responsiveness import reachable_hosts
+from pool_master.core.rules.host_conditions import reachable_hosts
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.rules.storage.unknown_disks import (
@@ -161,7 +161,8 @@ def destroy(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
     """
     guard_sr(pool, sr, StorageOperation.DESTROY)
     pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref)]
-    hosts, connected = reachable_hosts(pool, (x.host for x in pbds)), connected_hosts(pool, sr.uuid)
+    hosts = reachable_hosts(pool, (x.host for x in pbds), [sr.ref])
+    connected = connected_hosts(pool, sr.uuid)
     host = next((x for x in hosts if x in connected), hosts[0])
     if other := next((x for x in connected if x != host), None):
         name = pool.hosts[other].name_label

@@ -11,8 +11,8 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.host_conditions import prefer_healthy, storage_usage
 from pool_master.core.rules.managed_state import inherited_job
-from pool_master.core.rules.responsiveness import prefer_responsive
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
     hosts_with_access,
@@ -149,7 +149,7 @@ def delete_images(
             hosts.append(returned_host)
         if hosts:
             deletion_id, kind = f"{identity}/discard/{ref}", StorageTask.DESTROY
-            host = prefer_responsive(pool, hosts)[0]
+            host = prefer_healthy(pool, hosts, storage_usage(pool, [sr]))[0]
             events.append(
                 begin_storage(deletion_id, "VDI.destroy", kind, host=host, sr=sr, vdi=ref)
             )

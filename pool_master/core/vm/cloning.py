@@ -326,7 +326,8 @@ def accept_provision(
         new_disks.append(new_disk(context, config, number))
         devices.append(choose_userdevice(pool, vm.ref, disk.get("device", ""), reserved=devices))
         bootable.append(disk.get("bootable", "").lower() == "true")
-    hosts = hosts_with_access(pool, list(dict.fromkeys(planned.config.SR for planned in new_disks)))
+    srs = list(dict.fromkeys(planned.config.SR for planned in new_disks))
+    hosts = hosts_with_access(pool, srs)
     if not hosts:
         raise NoHostsAvailable
     if script:
@@ -339,7 +340,7 @@ def accept_provision(
     return accept_storage(
         context,
         StorageTask.CREATE,
-        host=pick_host(pool, hosts, context),
+        host=pick_host(pool, hosts, srs, context),
         sr=new_disks[0].config.SR if new_disks else NULL_SR,
         vm=vm.ref,
         new_disks=tuple(new_disks),

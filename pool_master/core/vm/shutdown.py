@@ -22,7 +22,7 @@ from pool_master.core.rules.domains import (
     is_current_target,
     is_halted,
 )
-from pool_master.core.rules.responsiveness import reachable_hosts
+from pool_master.core.rules.host_conditions import reachable_hosts
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args

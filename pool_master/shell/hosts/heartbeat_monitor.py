@@ -1,6 +1,6 @@
 """The leader's loop that marks hosts as unresponsive, and clears the mark when they recover.
 
-The rules are in core/leases/heartbeats.py; core/rules/responsiveness.py applies the mark.
+The rules are in core/leases/heartbeats.py; core/rules/host_conditions.py applies the mark.
 """
 
 import asyncio
@@ -10,10 +10,13 @@ from typing import Final
 
 import structlog
 
-from pool_master.core.hosts.unresponsive import decide_responsiveness, host_statuses
+from pool_master.core.hosts.unresponsive import (
+    decide_responsiveness,
+    host_statuses,
+    unresponsive_hosts,
+)
 from pool_master.core.leases.heartbeats import HeartbeatTracker
 from pool_master.core.leases.lease import LeaseTable
-from pool_master.core.rules.responsiveness import unresponsive_hosts
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us

@@ -15,6 +15,7 @@ from pool_master.core.hosts.metric_definitions import (
     find_metric_definition,
 )
 from pool_master.core.protection.status import copy_statuses
+from pool_master.core.rules.host_conditions import conditions_of, effect_of
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.hosts.queries import HostQueries
@@ -128,6 +129,26 @@ class AlertCollector(Collector):
         yield family
 
 
+class ConditionCollector(Collector):
+    """A Prometheus collector for the conditions of hosts."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield the gauge, with one series for each current condition."""
+        family = GaugeMetricFamily(
+            "vmpool_host_condition",
+            "1 for each impaired dependency of a host",
+            labels=("host", "uuid", "dependency", "subject", "failure", "effect"),
+        )
+        for host in self._pool.hosts.values():
+            for x in conditions_of(self._pool, host.ref):
+                effect = effect_of(x).name.lower()
+                family.add_metric((host.name_label, host.uuid, *x.key, x.failure, effect), 1)
+        yield family
+
+
 def metrics_registry(pool: Pool, samples: MetricRows, now: datetime = EPOCH) -> CollectorRegistry:
     """Return a Prometheus registry with the latest `samples` and the metrics of the pool's state.
 
@@ -137,6 +158,7 @@ def metrics_registry(pool: Pool, samples: MetricRows, now: datetime = EPOCH) -> 
     registry.register(SampleCollector(pool, samples))
     registry.register(ReplicaCollector(pool, now))
     registry.register(AlertCollector(pool))
+    registry.register(ConditionCollector(pool))
     return registry
 
 

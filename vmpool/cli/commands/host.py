@@ -1,7 +1,7 @@
 """`vmpool host`: lists and manages the pool's hosts."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, Final
@@ -37,6 +37,7 @@ LIVE_TIMEOUT_S: Final = 5.0
 # The time allowed for a machine to boot and for its VMs to return.
 REBOOT_TIMEOUT_S: Final = 3_600.0
 POLL_INTERVAL_S: Final = 0.2
+CONDITIONS_SHOWN_MAX: Final = 10
 NO_WATCHDOG: Final = ", no watchdog"
 
 
@@ -102,6 +103,23 @@ def rejected_host_lines(rejected_hosts: Mapping[str, Mapping[str, str]]) -> list
     return lines
 
 
+def condition_lines(rows: Sequence[view.HostRow]) -> list[Text]:
+    """Return a line for each condition of these hosts, faults first. Equal conditions share a line."""
+    hosts: dict[tuple[str, str], list[str]] = {}
+    for row in rows:
+        for style, texts in (("bold red", row.faults), ("yellow", row.warnings)):
+            for text in texts:
+                hosts.setdefault((style, text), []).append(row.name)
+    lines = [
+        Text(f"On {', '.join(hosts[style, text])}, {text}.", style=style)
+        for style, text in sorted(hosts)
+    ]
+    if len(lines) > CONDITIONS_SHOWN_MAX:
+        more = f"{len(lines) - CONDITIONS_SHOWN_MAX} more conditions: see `vmpool host show HOST`."
+        lines[CONDITIONS_SHOWN_MAX:] = [Text(more, style="yellow")]
+    return lines
+
+
 @app.command("list")
 def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """List the hosts."""
@@ -133,6 +151,8 @@ def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
             Text(format_uuid(row.uuid, terminal.out), style="dim"),
         )
     terminal.out.print(listing)
+    for line in condition_lines(rows):
+        terminal.err.print(line)
 
 
 @app.command()
@@ -175,6 +195,7 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
         ("description", record["name_description"]),
         ("uuid", row.uuid),
         ("state", state_text(row.state, row.status)),
+        ("conditions", Text("\n".join((*row.faults, *row.warnings)), "yellow")),
         ("fencing", "" if row.has_watchdog else no_watchdog),
         ("kernel watchdog", _with_remedy(watchdog.summary, watchdog.remedy)),
         ("enabled", "yes" if row.is_enabled else "no: accepts no new VMs"),

@@ -123,7 +123,7 @@ def _any_host(client: PoolClient) -> str:
     hosts = _live_hosts(client)
     if not hosts:
         raise OperationError("the pool has no live host: check `vmpool status`")
-    return min(hosts, key=lambda x: (hosts[x]["is_unresponsive"], not hosts[x]["multipathing"]))
+    return min(hosts, key=lambda x: (bool(hosts[x]["conditions"]), not hosts[x]["multipathing"]))
 
 
 def _probe(client: PoolClient, terminal: Terminal, request: _Request, *, needs_lun: bool) -> Record:

@@ -9,7 +9,12 @@ import typer
 from rich.console import Group
 from rich.text import Text
 
-from vmpool.cli.commands.host import read_hosts, read_rejected_hosts, rejected_host_lines
+from vmpool.cli.commands.host import (
+    condition_lines,
+    read_hosts,
+    read_rejected_hosts,
+    rejected_host_lines,
+)
 from vmpool.cli.commands.task import task_table
 from vmpool.client.errors import ApiError
 from vmpool.client.lookup import active_alerts
@@ -122,6 +127,7 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
         Text(),
         _host_table(pool),
         *rejected_host_lines(pool.rejected_hosts),
+        *condition_lines(pool.hosts),
     ]
     for host, srs in pool.without_storage.items():
         text = f"{host} cannot use {', '.join(srs)}. See `vmpool alert list` for the reason."

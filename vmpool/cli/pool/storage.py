@@ -78,7 +78,7 @@ def _ensure_sr(
     hosts = client.call("host.get_all_records")
     lost = lost_hosts(hosts, client.call("host_metrics.get_all_records"))
     live = [host for host in hosts if host not in lost]
-    host = min(live, key=lambda host: bool(hosts[host].get("is_unresponsive")), default=None)
+    host = min(live, key=lambda host: bool(hosts[host].get("conditions")), default=None)
     if host is None:
         raise OperationError("no host is live: repeat the command when one is")
     config = share_config(plan.share, location) if plan.share else {LOCATION: location}

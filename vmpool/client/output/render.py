@@ -43,6 +43,7 @@ STATE_STYLES: Final = {
     "disabled": "yellow",
     "joining": "yellow",
     "recovering": "yellow",
+    "degraded": "bold yellow",
     "unresponsive": "bold yellow",
     "rebooting": "yellow",
     "off": "dim",

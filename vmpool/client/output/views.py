@@ -93,6 +93,9 @@ class HostRow:
     pending_power_action: str = ""
     # "unresponsive, failover in N s", "unresponsive" or "recovering"; empty for other hosts.
     unresponsive: str = ""
+    # The texts of the host's conditions, apart from missed heartbeats: its faults, and its warnings.
+    faults: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def state(self) -> str:
@@ -108,7 +111,10 @@ class HostRow:
             return {"reboot": "rebooting", "shutdown": "off"}.get(
                 self.pending_power_action, offline_state
             )
-        return self.unresponsive.partition(",")[0] or ("live" if self.is_enabled else "disabled")
+        in_service = "degraded" if self.faults else "live"
+        return self.unresponsive.partition(",")[0] or (
+            in_service if self.is_enabled else "disabled"
+        )
 
     @property
     def status(self) -> str:
@@ -341,10 +347,17 @@ def host_rows(
             vms=len(host["resident_VMs"]),
             pending_power_action=host["pending_power_action"],
             unresponsive=HostState.UNRESPONSIVE.value if host["is_unresponsive"] else "",
+            faults=_condition_texts(host, is_warning=False),
+            warnings=_condition_texts(host, is_warning=True),
         )
         for ref, host in hosts.items()
     ]
     return tuple(sorted(rows, key=lambda row: (row.name.casefold(), row.uuid)))
+
+
+def _condition_texts(host: Mapping[str, Any], *, is_warning: bool) -> tuple[str, ...]:
+    conditions = (x for x in host["conditions"].values() if x["dependency"] != "heartbeat")
+    return tuple(x["text"] for x in conditions if (x["effect"] == "warning") == is_warning)
 
 
 def task_rows(tasks: Records, vms: Records) -> tuple[TaskRow, ...]:

@@ -33,6 +33,7 @@ from pool_master.core.protection.host_replication.replica_builder import (
     replication_advanced,
 )
 from pool_master.core.rules.clock import may_expire
+from pool_master.core.rules.host_conditions import Usage, blocking_condition
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.replica_queries import (
@@ -64,7 +65,7 @@ from pool_master.core.storage.vdi import destroy as destroy_vdi
 from pool_master.core.vm.creation import created_vm
 from pool_master.core.vm.creation import destroy as destroy_vm
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
-from shared.protocol.codec import EPOCH
+from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.settings.definitions import REPLICATION_INTERVAL
 from shared.xenapi.enums import PowerState, VdiOperation
 from shared.xenapi.errors import (
@@ -313,7 +314,11 @@ def _is_in_grace_period(pool: Pool, sr: Sr, now: datetime) -> bool:
     """
     hosts = [pool.hosts[pool.pbds[PbdRef(ref)].host] for ref in pool.linked_refs("SR.PBDs", sr.ref)]
     since = [pool.host_metrics[host.metrics].last_updated for host in hosts]
-    is_inaccessible = not hosts_with_access(pool, [sr.ref])
+    blocked = [
+        blocking_condition(pool, x, Usage([sr.uuid])) for x in hosts_with_access(pool, [sr.ref])
+    ]
+    since += [datetime_from_us(condition.since_us) for condition in blocked if condition]
+    is_inaccessible = all(blocked)
     return (
         is_inaccessible and max(since, default=EPOCH) + timedelta(seconds=HOST_GRACE_PERIOD_S) > now
     )

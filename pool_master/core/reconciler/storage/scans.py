@@ -16,7 +16,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAdvanced
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
-from pool_master.core.rules.responsiveness import unresponsive_hosts
+from pool_master.core.rules.host_conditions import is_stalled, storage_usage
 from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
@@ -33,13 +33,13 @@ def has_pending_scans(pool: Pool) -> bool:
 def decide_scans(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the event that starts the next due scan, if any; at most one per call.
 
-    A scan waits until its PBD is plugged, its host responds, and the SR allows a scan.
+    A scan waits until its PBD is plugged, its host can work on the SR, and the SR allows a scan.
     """
     for pbd in pool.pbds.values():
         is_due = pbd.scan_due != EPOCH and pbd.scan_due <= context.now
         if not is_due or not pbd.currently_attached or not pool.is_reachable(pbd.host):
             continue
-        if pool.hosts[pbd.host].is_unresponsive:
+        if is_stalled(pool, pbd.host, storage_usage(pool, [pbd.SR])):
             continue
         if sr_operation_error(pool, pool.srs[pbd.SR], StorageOperation.SCAN) is None:
             scan_context = replace(context, label="SR.scan")
@@ -48,17 +48,18 @@ def decide_scans(pool: Pool, context: Context) -> list[ev.Event]:
 
 
 def reassign_scans(pool: Pool, _context: Context) -> list[ev.Event]:
-    """Return the events that move scans from unresponsive hosts to responsive ones.
+    """Return the events that move scans off the hosts on which they are stalled.
 
-    This includes scans that users started. A scan stays where it is if no responsive host has
-    access to the SR.
+    This includes scans that users started. A scan stays where it is if it would stall on all
+    hosts with access to the SR.
     """
     events: list[ev.Event] = []
     for scan in pool.in_flight(StorageOperationRecord).values():
-        if scan.kind is not StorageTask.SCAN or scan.host not in unresponsive_hosts(pool):
+        usage = storage_usage(pool, [scan.sr])
+        if scan.kind is not StorageTask.SCAN or not is_stalled(pool, scan.host, usage):
             continue
         hosts = hosts_with_access(pool, [scan.sr])
-        if hosts and not pool.hosts[hosts[0]].is_unresponsive:
+        if hosts and not is_stalled(pool, hosts[0], usage):
             step, host = scan.step + 1, hosts[0]
             events.append(
                 StorageOperationAdvanced(task=scan.task, step=step, vdi=scan.vdi, host=host)

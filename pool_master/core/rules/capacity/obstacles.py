@@ -7,7 +7,7 @@ from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
-from shared.xenapi.errors import VmRequiresSr, XenApiError
+from shared.xenapi.errors import HostImpaired, VmRequiresSr, XenApiError
 from shared.xenapi.refs import SrRef
 
 # The maximum number of hosts that one sentence lists.
@@ -29,6 +29,8 @@ def boot_obstacles(pool: Pool, vm: Vm, hosts: list[Host]) -> list[str]:
 
 
 def _describe_obstacle(pool: Pool, vm: Vm, error: XenApiError) -> str:
+    if isinstance(error, HostImpaired):
+        return f"is degraded ({error.cause})"
     if isinstance(error, VmRequiresSr):
         sr = pool.srs[SrRef(error.parameters[1])]
         images = (pool.vdis.get(vbd.config.VDI) for vbd in vbds_of_vm(pool, vm.ref))

@@ -11,9 +11,15 @@ ranks the hosts, but never excludes one.
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
+from pool_master.core.rules.capacity.impairments import (
+    excluded_hosts,
+    impaired_hosts,
+    impairment_error,
+    usage_of,
+)
 from pool_master.core.rules.hardware.compatibility import hosts_without_machine_type
 from pool_master.core.rules.hardware.usb import usb_error
 from pool_master.core.rules.hardware.video_memory import extra_video_memory
@@ -24,7 +30,6 @@ from pool_master.core.rules.hardware.virtual_hardware import (
 )
 from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpm_error, vtpm_sr_of
 from pool_master.core.rules.networks.vifs import vif_network_error
-from pool_master.core.rules.responsiveness import avoided_hosts
 from pool_master.core.rules.scheduling.affinity import (
     allowed_hosts,
     group_rules_of,
@@ -47,7 +52,7 @@ from pool_master.core.rules.storage.disks import (
     persistent_disk_error,
     srs_of_vm,
 )
-from pool_master.core.state.host import HARDWARE_VERSIONS
+from pool_master.core.state.host import HARDWARE_VERSIONS, RecordedCondition
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import UNKNOWN_USAGE, HostUsage, Pool
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
@@ -60,6 +65,7 @@ from shared.xenapi.errors import (
     HandleInvalid,
     HostDisabled,
     HostEvacuateInProgress,
+    HostImpaired,
     HostNotEnoughFreeMemory,
     HostNotEnoughPcpus,
     HostNotLive,
@@ -215,7 +221,8 @@ class HostRequirements:
 
     `config_error` prevents a boot on any host. `memory` is in bytes and includes overhead. `ties`
     are the VM's group rules, and `members` counts the other VMs of those groups per host. With
-    `is_alone`, other VMs are ignored in the checks of groups and internal networks.
+    `is_alone`, other VMs are ignored in the checks of groups and internal networks. With
+    `ignores_conditions`, the conditions of hosts are not checked.
     """
 
     vm: Vm
@@ -230,6 +237,9 @@ class HostRequirements:
     is_plain: bool  # No group rules, host list or special hardware.
     is_alone: bool = False
     vtpm_sr: str = ""  # The UUID of the SR that holds the TPM state, if any.
+    ignores_conditions: bool = False
+    # The result of `excluded_hosts`, once a host with conditions has been checked.
+    excluded: list[dict[HostRef, RecordedCondition]] = field(default_factory=list, init=False)
 
 
 def requirements_of(pool: Pool, vm: Vm) -> HostRequirements:
@@ -313,6 +323,7 @@ def host_error(
         or (None if needs.is_plain else firmware_error(vm, pool.hosts[host]))
         or (_memory_error(pool, needs, host) if is_memory_counted else None)
         or _pcpu_error(pool, needs, host)
+        or _condition_error(pool, needs, host)
     )
 
 
@@ -395,6 +406,19 @@ def constraint_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenA
     return None
 
 
+def _condition_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
+    if needs.ignores_conditions or not pool.hosts[host].reported_conditions:
+        return None
+    if not needs.excluded:
+        plain, vtpm_sr = replace(needs, ignores_conditions=True), find_vtpm_sr(pool, needs.vtpm_sr)
+        usage = usage_of(pool, needs.vm, (*needs.srs, vtpm_sr))
+        needs.excluded.append(
+            excluded_hosts(pool, needs.vm, usage, lambda x: host_error(pool, plain, x) is None)
+        )
+    condition = needs.excluded[0].get(host)
+    return None if condition is None else impairment_error(pool, needs.vm, host, condition)
+
+
 def _network_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
     for vif in needs.vifs:
         if error := vif_network_error(pool, needs.vm, vif, host, is_alone=needs.is_alone):
@@ -460,12 +484,14 @@ def hosts_if_memory_freed(pool: Pool, vm: Vm) -> list[HostRef]:
 def eligible_hosts(pool: Pool, vm: Vm, *, srs: Sequence[SrRef]) -> list[HostRef]:
     """Return the hosts on which the VM could boot, ignoring free memory and other VMs' placement.
 
-    Operations in progress on its disks are ignored too. The VM is assumed to need exactly the SRs
-    in `srs`.
+    The conditions of hosts, and operations in progress on its disks, are ignored too. The VM is
+    assumed to need exactly the SRs in `srs`.
     """
     if persistent_disk_error(pool, vm):
         return []
-    needs = replace(requirements_of(pool, vm), is_alone=True, srs=tuple(srs))
+    needs = replace(
+        requirements_of(pool, vm), is_alone=True, srs=tuple(srs), ignores_conditions=True
+    )
     return [
         host
         for host in pool.hosts
@@ -476,6 +502,7 @@ def eligible_hosts(pool: Pool, vm: Vm, *, srs: Sequence[SrRef]) -> list[HostRef]
 # If no host fits, a start reports the first of these errors that occurred. The error that is most
 # likely to be temporary comes first.
 _ERROR_PRIORITY: Final = (
+    HostImpaired,
     HostNotEnoughFreeMemory,
     HostNotEnoughPcpus,
     VmRequiresSr,
@@ -500,7 +527,7 @@ def capacity_of(
     """
     own = (placed.ref,) if placed and reserved_host(pool, placed) != NULL_HOST else ()
     members = members_with_reservations(pool, groups, without=own)
-    capacity = HostCapacity({}, members=members, avoided=avoided_hosts(pool), bands=bands)
+    capacity = HostCapacity({}, members=members, bands=bands)
     for host in hosts:
         metrics, taken = (
             pool.host_metrics[pool.hosts[host].metrics],
@@ -515,7 +542,8 @@ def guest_to_place(pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef]) -> G
     """Return the scheduler's view of a VM that needs `need` bytes of memory on one of `hosts`."""
     affinity = preferred_hosts(pool, vm), group_rules_of(pool, vm)
     avoided = hosts_without_machine_type(vm.config, pool.hosts.values())
-    return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided)
+    impaired = impaired_hosts(pool, vm)
+    return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided, impaired)
 
 
 def choose_among(

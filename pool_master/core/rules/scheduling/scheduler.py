@@ -3,7 +3,7 @@
 It works on plain values, not on the pool's records. The rules, in order of priority:
 
 1. The host must be allowed for the VM, have enough memory, and violate no strict group.
-2. The host should be responsive, and offer the VM's machine type.
+2. The host should have no condition that affects the VM, and offer the VM's machine type.
 3. The host should be the VM's most preferred host.
 4. The host should violate the VM's affinity and anti-affinity groups as little as possible.
 5. The host should be in the lowest band of CPU load. Within a band, it should have the most free
@@ -17,6 +17,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
+from pool_master.core.rules.host_conditions import without_impaired
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef
 
 # The step limit of the backtracking search, which runs if greedy placement fails.
@@ -46,7 +47,8 @@ class Guest:
 
     `need` is its memory in bytes, and `cpu` its CPU usage in percent of one CPU. `may_boot_on` are
     the eligible hosts, `preferred` its preferred hosts (best first), and `ties` its group rules.
-    `avoided` are the hosts that lack its machine type.
+    `avoided` are the hosts that lack its machine type. `impaired` has the hosts with each condition
+    that affects the VM, the most severe condition first.
     """
 
     vm: VmRef
@@ -56,6 +58,7 @@ class Guest:
     preferred: tuple[HostRef, ...] = ()
     ties: tuple[GroupRule, ...] = ()
     avoided: frozenset[HostRef] = frozenset()
+    impaired: tuple[frozenset[HostRef], ...] = ()
 
 
 HostAssignments = dict[VmRef, HostRef]
@@ -95,7 +98,6 @@ class HostCapacity:
         cpu_used: the CPU usage per host, in the same unit.
         members: the number of VMs of each group on each host.
         score: ranks the hosts, highest first. A lower band of CPU load wins; then more free memory.
-        avoided: the unresponsive hosts, which get only the guests that fit nowhere else.
         bands: the number of load bands into which a host's CPU capacity is divided.
     """
 
@@ -104,7 +106,6 @@ class HostCapacity:
     cpu_used: dict[HostRef, int] = field(default_factory=dict)
     members: dict[VmGroupRef, dict[HostRef, int]] = field(default_factory=dict)
     score: dict[HostRef, int] = field(default_factory=dict)
-    avoided: frozenset[HostRef] = frozenset()
     bands: int = COARSE_BANDS
 
     def __post_init__(self) -> None:
@@ -127,7 +128,6 @@ class HostCapacity:
             dict(self.cpu_used),
             {group: dict(mates) for group, mates in self.members.items()},
             dict(self.score),
-            self.avoided,
             self.bands,
         )
         for host in hosts:
@@ -155,7 +155,7 @@ class HostCapacity:
     def best_for(self, guest: Guest) -> list[HostRef]:
         """Return the hosts that are equally best for the guest; empty if none fits.
 
-        Among the hosts that fit, responsive hosts win, then those with the guest's machine type,
+        Among the hosts that fit, the least impaired win, then those with the guest's machine type,
         then its most preferred host, then the hosts with the fewest group violations.
         CPU load and spare memory are not compared.
         """
@@ -165,8 +165,8 @@ class HostCapacity:
             fitting = [
                 host for host in fitting if not violates_strict_group(ties, self.members, host)
             ]
-        if self.avoided:
-            fitting = [host for host in fitting if host not in self.avoided] or fitting
+        if guest.impaired:
+            fitting = without_impaired(fitting, guest.impaired)
         if guest.avoided:
             fitting = [host for host in fitting if host not in guest.avoided] or fitting
         for host in guest.preferred:
@@ -204,8 +204,8 @@ class HostCapacity:
             return "it prefers this host"
         if fitting == [host]:
             return "no other host can take it"
-        if [other for other in fitting if other not in self.avoided] == [host]:
-            return "no other responsive host can take it"
+        if without_impaired(fitting, guest.impaired) == [host]:
+            return "no other healthy host can take it"
         if [other for other in fitting if other not in guest.avoided] == [host]:
             return "no other host that can take it offers its machine type"
         violations = {other: count_violations(guest.ties, self.members, other) for other in fitting}
@@ -220,7 +220,7 @@ def place_all(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignment
 
     Guests are placed greedily, biggest first. If that fails, host preferences and non-strict groups
     are ignored, and then a backtracking search runs for a limited number of steps. As a last
-    resort, all of this is repeated without avoiding unresponsive hosts. `capacity` is not changed.
+    resort, all of this is repeated without avoiding impaired hosts. `capacity` is not changed.
     """
     as_given = biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
     assignments, unplaced = place_most(biggest_first, capacity)
@@ -232,9 +232,9 @@ def place_all(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignment
         if not unplaced:
             return assignments
     found = _Search(biggest_first, capacity.without()).run()
-    if found is None and capacity.avoided:
+    if found is None and any(guest.impaired for guest in as_given):
         # The search is limited, and must not miss the placement on which the failover plan relies.
-        return place_all(as_given, replace(capacity, avoided=frozenset()))
+        return place_all((replace(guest, impaired=()) for guest in as_given), capacity)
     return found
 
 
@@ -276,7 +276,10 @@ class _Search:
     def __init__(self, biggest_first: list[Guest], capacity: HostCapacity) -> None:
         self._guests = biggest_first
         self._capacity = capacity
-        self._hosts = sorted(capacity.memory, key=lambda host: host in capacity.avoided)
+        self._hosts = {
+            impaired: sorted(capacity.memory, key=lambda host: [host in x for x in impaired])
+            for impaired in dict.fromkeys(guest.impaired for guest in biggest_first)
+        }
         self._groups = dict.fromkeys(tie.group for guest in biggest_first for tie in guest.ties)
         self._assignments = HostAssignments()
         self._steps = SEARCH_STEPS_MAX
@@ -292,7 +295,7 @@ class _Search:
         if number == len(self._guests):
             return True
         guest, seen = self._guests[number], []
-        for host in self._hosts:
+        for host in self._hosts[guest.impaired]:
             self._steps -= 1
             if self._steps < 0:
                 return False

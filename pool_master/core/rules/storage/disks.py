@@ -7,7 +7,7 @@ hosts, the recorded attachments and the refusals always agree.
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from pool_master.core.rules.responsiveness import reachable_hosts
+from pool_master.core.rules.host_conditions import reachable_hosts
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.marshal import INT64
@@ -327,9 +327,9 @@ def missing_sr(pool: Pool, vm: Vm, host: HostRef) -> SrRef | None:
 
 
 def hosts_with_access(pool: Pool, srs: list[SrRef]) -> list[HostRef]:
-    """Return the live hosts that can access all these SRs. Unresponsive hosts come last."""
+    """Return the live hosts that can access all these SRs. Impaired hosts come last."""
     hosts = (host for host in pool.hosts if all(can_access_sr(pool, host, sr) for sr in srs))
-    return reachable_hosts(pool, hosts)
+    return reachable_hosts(pool, hosts, srs)
 
 
 def may_have_unknown_child(pool: Pool, vdi: Vdi, *, except_host: HostRef = NULL_HOST) -> bool:

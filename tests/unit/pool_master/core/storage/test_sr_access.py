@@ -10,7 +10,7 @@ from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostBootAccepted
 from pool_master.core.reconciler.host_death import decide_host_dead
-from pool_master.core.rules.responsiveness import prefer_responsive
+from pool_master.core.rules.host_conditions import Usage, prefer_healthy
 from pool_master.core.rules.storage.sr_access import access_of
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import StorageOperationRecord
@@ -472,9 +472,11 @@ def test_a_fenced_host_has_an_alert_and_gets_no_new_work_until_it_has_a_key() ->
     san, hosts = San(), [host_ref(1), host_ref(2)]
     san.fence()
     san.given(alive(1))
-    assert (san.alerts(), prefer_responsive(san.pool, hosts)) == (["SR_HOST_FENCED"], hosts[1:])
+    usage = Usage([*san.pool.sr_access])
+    assert (san.alerts(), prefer_healthy(san.pool, hosts, usage)) == (["SR_HOST_FENCED"], hosts[1:])
+    assert prefer_healthy(san.pool, hosts, Usage()) == hosts
     san.release(1)
-    assert (san.alerts(), prefer_responsive(san.pool, hosts)) == ([], hosts)
+    assert (san.alerts(), prefer_healthy(san.pool, hosts, usage)) == ([], hosts)
 
 
 def test_a_stale_mapping_stays_stale_if_its_vm_is_sent_back_to_the_fenced_host() -> None:

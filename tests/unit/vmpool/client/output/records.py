@@ -36,6 +36,7 @@ def host_of(name: str) -> dict[str, Any]:
         "resident_VMs": [],
         "is_unreachable": False,
         "is_unresponsive": False,
+        "conditions": {},
         "has_watchdog": True,
         "pending_power_action": "",
     }
