@@ -17,7 +17,7 @@ CONDITIONS_MAX: Final = 256
 class Dependency(StrEnum):
     """Something on a host that its guests need."""
 
-    # libvirtd and its helper daemons.
+    # libvirtd, its helper daemons and KVM.
     HYPERVISOR = "hypervisor"
     # Access to one SR. The subject is the SR's UUID.
     STORAGE = "storage"
@@ -28,6 +28,8 @@ class Dependency(StrEnum):
     SYSTEM_DISK = "system_disk"
     # The agent's lease requests. Only the leader observes this dependency.
     HEARTBEAT = "heartbeat"
+    # The ability to start processes and threads, and to open files.
+    PROCESSES = "processes"
 
 
 class Failure(StrEnum):
