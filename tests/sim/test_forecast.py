@@ -20,6 +20,7 @@ from shared.backup.managed_state import OwningJob
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, ForecastRequest, VmForecast
 from shared.untrusted.sandbox import _CREATE_RULESET, _libc
 from shared.xenapi.enums import JobPurpose
+from tests.support.facts import condition_began
 from tests.support.forecast_pools import GIB, VmPlan, incident_of, memory_fields, pool_events
 from vmpool.cli.app import main
 from vmpool.cli.commands import forecast as command
@@ -100,6 +101,14 @@ def test_downtime_is_the_sum_of_fencing_the_start_order_and_the_boot() -> None:
     assert {x.cause: x.seconds for x in web.waits}["start order"] == pytest.approx(21, abs=2)
     assert (db.misses_objective, web.misses_objective) == (False, True)
     assert vms["scratch"].stays_down
+
+
+def test_a_host_with_a_hung_hypervisor_gets_no_vm() -> None:
+    events = events_of(vms=VMS[:1])
+    others = [x.host for x in events if isinstance(x, ev.HostJoined)][1:]
+    incident = incident_of([*events, *map(condition_began, others)])
+    case = forecast_case(incident, find_case(incident, "a"))
+    assert [(vm.name, "degraded" in vm.stays_down) for vm in case.vms] == [("db", True)]
 
 
 def test_a_test_vm_is_left_out() -> None:

@@ -23,6 +23,7 @@ from pool_master.core.log.hash_chain import Tail
 from pool_master.core.migration.pool_migration import pool_migrate
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.pool import Pool
+from pool_master.shell.hosts import condition_recorder
 from pool_master.shell.hosts.link import HostLink
 from pool_master.shell.hosts.rejected_hosts import (
     REJECTED_MAX,
@@ -31,6 +32,7 @@ from pool_master.shell.hosts.rejected_hosts import (
 )
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
+from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
@@ -136,6 +138,8 @@ class Stage:
         arriving: str = "",
         boot_id: str = "",
         is_lease_expired: bool = False,
+        conditions: tuple[HostCondition, ...] | None = None,
+        time_us: int = 0,
     ) -> LeaseReply:
         known = peers_digest(map(host_uuid, knows))
         self.heard += 1
@@ -151,6 +155,8 @@ class Stage:
             arriving=arriving,
             machine=MachineIdentity(boot_id),
             is_lease_expired=is_lease_expired,
+            conditions=conditions,
+            time_us=time_us,
             protocol=PROTOCOL_VERSION,
         )
         subject = self.topics.lease(host_uuid(number))
@@ -681,3 +687,56 @@ async def test_a_restored_pool_lets_no_host_thaw_its_guests() -> None:
     async with stage(*a_pool(1)) as pool:
         await pool.happens(ev.PoolRestored(pool=pool.writer.pool.record.ref, hosts=(host_ref(1),)))
         assert not (await pool.asks_for_a_lease(1)).may_thaw
+
+
+# --- conditions
+
+HUNG = (HostCondition(dependency=Dependency.HYPERVISOR, failure=Failure.HANGS),)
+
+
+async def is_hung_after(
+    pool: Stage, conditions: tuple[HostCondition, ...] | None, time_us: int = 0
+) -> bool:
+    """Request a lease, which must be granted; return whether the pool then has the condition."""
+    assert isinstance(await pool.asks(1, conditions=conditions, time_us=time_us), LeaseGranted)
+    await asyncio.sleep(0.5)
+    return bool(pool.writer.pool.hosts[host_ref(1)].reported_conditions)
+
+
+@virtual
+async def test_neither_a_restarted_agent_nor_a_delayed_request_ends_a_condition() -> None:
+    async with stage(*a_pool(1)) as pool:
+        assert await is_hung_after(pool, HUNG, time_us=2)
+        assert await is_hung_after(pool, None, time_us=3)
+        assert await is_hung_after(pool, (), time_us=1)
+        # The host's clock may have been set back instead.
+        await asyncio.sleep(condition_recorder.REORDERING_WINDOW_S)
+        assert not await is_hung_after(pool, (), time_us=1)
+
+
+@virtual
+async def test_a_flapping_agent_writes_at_a_limited_rate_and_its_last_report_counts() -> None:
+    limit = condition_recorder.WRITES
+    async with stage(*a_pool(1)) as pool:
+        before = pool.writer.pool.sequence
+        for number in range(200):
+            await is_hung_after(pool, () if number % 2 else HUNG)
+        assert pool.writer.pool.sequence - before <= limit.burst + 100 / limit.interval_s + 2
+        for conditions in (HUNG, ()):
+            seen = [
+                await is_hung_after(pool, conditions) for _ in range(int(2 * limit.interval_s) + 1)
+            ]
+            assert seen[-1] == bool(conditions)
+
+
+@virtual
+async def test_a_condition_that_cannot_be_written_costs_no_lease(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with stage(*a_pool(1)) as pool:
+        with monkeypatch.context() as patch:
+            patch.setattr(condition_recorder, "decide_conditions", lambda *_: 1 / 0)
+            assert not await is_hung_after(pool, HUNG)
+        pool.log_is = CallOutcome(latency_s=3.0)
+        seen = [await is_hung_after(pool, HUNG) for _ in range(8)]
+        assert (seen[0], seen[-1]) == (False, True)

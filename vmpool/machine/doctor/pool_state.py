@@ -13,7 +13,7 @@ from vmpool.machine.doctor.luns import check_luns
 
 
 def check_pool(directory: Path) -> Iterator[Finding]:
-    """Report hosts that lack a network or a LUN, and subjects that are only assumed to be groups.
+    """Report degraded or disconnected hosts, and subjects that are only assumed to be groups.
 
     The pool is the one in the client configuration in `directory`. Nothing is reported if that
     configuration is missing, or if an API call fails.
@@ -37,7 +37,17 @@ def check_pool(directory: Path) -> Iterator[Finding]:
         )
         yield Finding("error", f"{host} is not connected to {', '.join(names)}", advice)
     yield from check_luns(records, lost)
+    yield from check_conditions(hosts)
     yield from check_assumed_groups(subjects)
+
+
+def check_conditions(hosts: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
+    """Report each condition that degrades or blocks the VMs of one of these hosts."""
+    for host in hosts.values():
+        for condition in host["conditions"].values():
+            if condition["effect"] in {"degraded", "blocked"}:
+                text = f"on {host['name_label']}, {condition['text']}"
+                yield Finding("error", text, "see docs/how-to/runbook/host-degraded.md")
 
 
 def check_assumed_groups(subjects: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ approximated:
 - Guests run where the event log says, except on hosts that have been declared dead.
 - Unfinished operations have not done any work, except that a migration past its commit point has
   moved its guest.
+- A host's conditions last, although its simulated hypervisor, storage and networks work.
 - A stalled replication stays stalled, although the simulated storage could complete it instantly.
 """
 
@@ -44,8 +45,10 @@ from pool_master.core.vm.boot import domain_config
 from pool_master.shell.archive.records import replica_record
 from pool_master.shell.audit.entries import audit_entry
 from pool_master.shell.log.replica import Savepoint
+from shared.hardware.host_conditions import HostCondition
 from shared.protocol.codec import datetime_from_us, encode
 from shared.protocol.devices import HostNetwork
+from shared.protocol.fields import struct_from
 from shared.protocol.messages import DomainState
 from shared.settings.definitions import READY_PORT
 from shared.xenapi.enums import PowerState, VmOperation
@@ -156,6 +159,9 @@ def restore_state(cluster: Cluster, pool: Pool) -> None:
             memory_total=described.memory_total,
             vendor=described.cpu_info.get("vendor", ""),
             features=described.cpu_info.get("features", ""),
+        )
+        simulated.lasting_conditions = tuple(
+            struct_from(HostCondition, x) for x in host.reported_conditions
         )
         simulated.watchdog.is_enabled = host.has_watchdog
         # The new journal needs a new name, because the old one's reports are already in the state.

@@ -159,4 +159,6 @@ def assumptions_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> tuple[str,
         )
     if any(map(is_replication_stalled, pool.vms.values())):
         found.append("A replication that is failing, late or new is assumed to make no progress.")
+    if degraded := [host.name_label for host in pool.hosts.values() if host.reported_conditions]:
+        found.append(f"The current conditions of {', '.join(degraded)} are assumed to last.")
     return tuple(found)

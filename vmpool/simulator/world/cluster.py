@@ -24,6 +24,7 @@ from host_agent.config import AgentConfig
 from host_agent.shell.agent import Agent
 from host_agent.shell.lease.cloned_host import report_clone
 from host_agent.shell.ports.hypervisor import HostDescription, Hypervisor, HypervisorUnavailable
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.power import Power
 from host_agent.shell.request_router import RequestRouter
 from host_agent.shell.simulated.fabric import SimulatedFabric
@@ -47,6 +48,7 @@ from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.http import transfer_routes
 from pool_master.shell.transfers.vms import send_tar
+from shared.hardware.host_conditions import HostCondition
 from shared.messaging.topics import Topics
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.machine import Hardware, MachineIdentity
@@ -115,7 +117,8 @@ class Host:
     """A simulated host with its hardware, its disk, and its agent's process, if any.
 
     `fault_at(point)` returns the exception to inject at a fault point, or None. If
-    `description` is set, the host reports it instead of the hardware of `machine`.
+    `description` is set, the host reports it instead of the hardware of `machine`. Its agents
+    always find the `lasting_conditions`.
     """
 
     number: int
@@ -130,6 +133,7 @@ class Host:
         default_factory=lambda: SimulatedMachine(memory_total=HOST_MEMORY)
     )
     description: HostDescription | None = None
+    lasting_conditions: tuple[HostCondition, ...] = ()
     process: Process | None = None
     agent: Agent | None = None
     boots: int = 1
@@ -500,6 +504,7 @@ class Cluster:
                 is_stopping=partial(self._is_shutting_down, host),
             ),
         )
+        agent.conditions.add(*map(_constant_probe, host.lasting_conditions))
         if self.direct_links.is_used:
             agent.transfers.streams = MemoryStreamServer(
                 self.direct_links, process, agent.transfers
@@ -802,3 +807,10 @@ class Cluster:
             raise ConnectionDropped(address)
         self.history.record_response(record, outcome, now=self.loop.time())
         return outcome
+
+
+def _constant_probe(condition: HostCondition) -> Probe:
+    async def check() -> list[HostCondition]:
+        return [condition]
+
+    return Probe(name=" ".join(condition.key), dependency=condition.dependency, check=check)

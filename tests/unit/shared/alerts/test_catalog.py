@@ -65,6 +65,7 @@ from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType, Kind
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
 from shared.forecast.summary import summarize
+from shared.hardware.host_conditions import Dependency, Failure
 from shared.messaging.stores import StoreState
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
@@ -91,6 +92,8 @@ from tests.support.facts import (
     VM,
     VM_UUID,
     a_pool,
+    condition_began,
+    condition_ended,
     domain_changed,
     domain_observation,
     host_described,
@@ -245,6 +248,27 @@ def a_failed_host_is_removed() -> Steps:
     example = given(*a_pool(2)).when_lost(HOST_2).then_apply()
     yield example
     call(example, "host.destroy", HOST_2)
+
+
+def conditions_end_one_by_one(dependency: Dependency, failure: Failure, subject: str) -> Steps:
+    example = given(*a_pool(2), *an_sr(1, 2))
+    events = [condition_began(host, dependency, failure, subject) for host in (HOST, HOST_2)]
+    yield example.and_given(*events)
+    yield example.and_given(condition_ended(events[0]))
+    example.and_given(condition_ended(events[1]))
+
+
+SCENARIOS.extend(
+    (alert_type, partial(conditions_end_one_by_one, dependency, failure, subject))
+    for alert_type, dependency, failure, subject in (
+        (catalog.HOST_DEGRADED, Dependency.HYPERVISOR, Failure.HANGS, ""),
+        (catalog.HOST_RESOURCE_LOW, Dependency.MEMORY, Failure.LOW, ""),
+        (catalog.SR_INACCESSIBLE, Dependency.STORAGE, Failure.FAILS, SR_UUID),
+        (catalog.SR_SPACE_LOW, Dependency.STORAGE, Failure.LOW, SR_UUID),
+        (catalog.SR_SPACE_EXHAUSTED, Dependency.STORAGE, Failure.FULL, SR_UUID),
+        (catalog.NETWORK_DEGRADED, Dependency.NETWORK, Failure.FAILS, "br0"),
+    )
+)
 
 
 @scenario(catalog.HA_PROTECTED_VM_DOWN)

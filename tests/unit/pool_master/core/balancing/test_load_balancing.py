@@ -27,6 +27,7 @@ from pool_master.core.state.task import Operation
 from pool_master.core.state.vm_group import VmGroupConfig
 from pool_master.shell.audit.phrases import phrase_of
 from pool_master.shell.log.event_descriptions import describe
+from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol.messages import GuestLoadChanged
 from shared.xenapi.enums import PlacementPolicy, VbdType, VmOperation
 from shared.xenapi.refs import (
@@ -47,6 +48,7 @@ from tests.support.facts import (
     POOL,
     VM,
     a_pool,
+    condition_began,
     host_described,
     host_ref,
     host_uuid,
@@ -314,6 +316,18 @@ def test_a_host_that_was_unreachable_starts_its_15_minutes_again() -> None:
     example = busy_pool().after(14 * MINUTE_S).and_given(*outage)
     assert moves_after(example, 14) == {}
     assert moves_after(example, 1) == {"web": HOST_2}
+
+
+@pytest.mark.parametrize("host", [HOST, HOST_2], ids=["source", "destination"])
+def test_no_vm_moves_for_load_from_or_to_a_host_with_a_hung_hypervisor(host: HostRef) -> None:
+    assert_blocked(busy_pool(condition_began(host)), "a condition of")
+
+
+def test_a_warning_stops_a_move_for_load_only_if_the_source_does_not_have_it() -> None:
+    here, there = (condition_began(x, Dependency.MEMORY, Failure.LOW) for x in (HOST, HOST_2))
+    example = busy_pool(there)
+    assert moves_after(example, 15) == {}
+    assert moves_after(example.and_given(here), 1) == {"web": HOST_2}
 
 
 def test_a_few_missed_heartbeats_do_not_restart_the_15_minutes() -> None:

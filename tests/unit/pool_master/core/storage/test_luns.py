@@ -289,7 +289,7 @@ def test_a_failed_path_is_shown_and_raises_an_alert() -> None:
     report(example, 1, lun_paths=paths(False, False))
     one, none = alerts(example, "MULTIPATH_PERIODIC_ALERT")
     assert "1 of 2 paths to disks. These paths have failed: p1" in one
-    assert "pause" in none
+    assert "0 of 2 paths" in none
     report(example, 1, lun_paths=paths(True, True))
     assert [x.name for x in example.pool.alerts.values()].count("MULTIPATH_RESTORED") == 1
     example.and_given(sev.PbdDetached(pbd=pbd_on(example, 1).ref))
