@@ -89,12 +89,14 @@ from host_agent.shell.metrics.archive import MetricsArchive
 from host_agent.shell.metrics.loop import MetricsCollector
 from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
 from host_agent.shell.reports.host_facts import publish_facts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import serving_requests
 from host_agent.shell.transfers.nbd_exports import nbd_exports
+from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.messaging.login import nats_credentials
 from shared.messaging.nats_bus import NatsBus, connect
@@ -255,6 +257,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             else NO_FOREIGN_CAS,
         )
         peers.others = lambda: agent.lease.guard.others
+        agent.conditions.add(*backends.machine_probes)
         filter_loops = await _prepare_frame_filter(backends, agent)
         loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
         yield (
@@ -279,13 +282,15 @@ async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog
 async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:
     """Load the frame filter before any guest can start, and return its maintenance loops.
 
-    FRAME_FILTER is added to the agent's capabilities. If the host has no frame filter, nothing is
-    done and the list is empty.
+    The agent gets the capability FRAME_FILTER and the filter's probe. If the host has no frame
+    filter, nothing is done and the list is empty.
     """
     if backends.frame_filter is None:
         return []
     await backends.frame_filter.prepare()
     agent.capabilities.append(FRAME_FILTER)
+    check = backends.frame_filter.check
+    agent.conditions.add(Probe(name="nftables", dependency=Dependency.FRAME_FILTER, check=check))
     return [backends.frame_filter.enforce, backends.frame_filter.survey]
 
 

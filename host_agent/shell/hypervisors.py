@@ -1,6 +1,6 @@
 """Creates the hypervisor, storage and console backends that the configuration selects."""
 
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
@@ -26,12 +26,14 @@ from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.meter import Meter
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from host_agent.shell.qemu.vtpm_store import VtpmStore
+from host_agent.shell.reports.machine_probes import machine_probes
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.images import SimulatedImages
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
@@ -100,6 +102,7 @@ class Backends:
     # None if the host is simulated.
     luns: Luns | None = None
     coordinator: PoolCoordinator | None = None
+    machine_probes: Sequence[Probe] = ()
 
 
 def choose_backends(config: AgentConfig) -> Backends:
@@ -144,6 +147,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         storage=machine_storage(hypervisor, groups),
         coordinator=coordinator,
         luns=luns,
+        machine_probes=machine_probes(Path(config.data_dir), uses_libvirtd=uri == SYSTEM_URI),
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),

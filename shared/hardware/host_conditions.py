@@ -30,6 +30,8 @@ class Dependency(StrEnum):
     HEARTBEAT = "heartbeat"
     # The ability to start processes and threads, and to open files.
     PROCESSES = "processes"
+    # The rules that keep guests from claiming the addresses of hosts and servers.
+    FRAME_FILTER = "frame_filter"
 
 
 class Failure(StrEnum):

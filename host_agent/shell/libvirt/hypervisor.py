@@ -36,6 +36,7 @@ from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.shell.images.boot_sectors import bootable_disk_index
 from host_agent.shell.images.space_claims import SpaceRequest
 from host_agent.shell.images.space_guard import abort_when_cancelled, guard_space
+from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.libvirt.actions import send_signal, tune
 from host_agent.shell.libvirt.adoption import adopt_domain, find_domains
 from host_agent.shell.libvirt.clocks import LibvirtClocks
@@ -70,6 +71,7 @@ from host_agent.shell.libvirt.settings import (
 from host_agent.shell.libvirt.usb import with_usb
 from host_agent.shell.networks.bridges import can_create_bridges, merge_libvirt_networks
 from host_agent.shell.networks.interfaces import MachineNetworks
+from host_agent.shell.networks.link_checks import LinkChecks
 from host_agent.shell.networks.mtu import limit_to_bridges
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.hypervisor import (
@@ -96,6 +98,7 @@ from host_agent.shell.qemu.accelerator import (
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
+from host_agent.shell.qemu.helper_probes import HelperDaemon, check_emulator, helper_daemons
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.processes import (
     find_guests,
@@ -104,7 +107,7 @@ from host_agent.shell.qemu.processes import (
     signal_frozen_guests,
 )
 from shared.hardware.host_conditions import Dependency
-from shared.hardware.host_facts import AcceleratorReason, Virtualization
+from shared.hardware.host_facts import KVM, AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
@@ -173,7 +176,9 @@ class LibvirtHypervisor:
         self._is_handed_over: dict[str, bool] = {}
         self._connection: LibvirtConnection | None = None
         self._connect_lock = asyncio.Lock()
-        self._daemon = DaemonCheck(settings.uri)
+        self._daemon, self._links = DaemonCheck(settings.uri), LinkChecks()
+        helpers = helper_daemons() if settings.uri == SYSTEM_URI else []
+        self._helpers = [HelperDaemon(name) for name in helpers]
         self._emulation = DomainEmulation(driver="")
         self.virtualization = Virtualization()
         self.console_logs = ConsoleLogs(settings.console_directory)
@@ -240,14 +245,29 @@ class LibvirtHypervisor:
 
     async def close(self) -> None:
         """Disconnect; guests keep running."""
+        for helper in self._helpers:
+            helper.close()
         connection, self._connection = self._connection, None
         if connection is not None:
             with contextlib.suppress(HypervisorUnavailable):
                 await self._in_thread(connection.close, timeout_s=_CLOSE_TIMEOUT_S)
 
     def probes(self, dependencies: HostDependencies) -> list[Probe]:
-        """Return the probe of libvirtd."""
-        return [Probe(name="libvirtd", dependency=Dependency.HYPERVISOR, check=self._daemon.check)]
+        """Return the probes of libvirtd, its helper daemons, QEMU, KVM and the networks."""
+        probe = partial(Probe, dependency=Dependency.HYPERVISOR)
+        # The test driver's networks do not exist on the machine.
+        has_links = not self._settings.uri.startswith("test")
+        return [
+            probe(name="libvirtd", check=self._daemon.check),
+            probe(name="the emulator", check=self._check_emulator),
+            *(probe(name=helper.name, check=helper.check) for helper in self._helpers),
+            *([self._links.probe(dependencies.networks)] if has_links else ()),
+        ]
+
+    async def _check_emulator(self) -> None:
+        if self._settings.uri.startswith("qemu"):
+            check = partial(check_emulator, needs_kvm=self.virtualization.accelerator == KVM)
+            await self._call_threads.run("emulator check", check)
 
     async def describe(self) -> HostDescription:
         """Return the host's hardware, software versions, capabilities and networks.

@@ -43,7 +43,9 @@ def host_bridges(interfaces: Path = INTERFACES) -> tuple[HostNetwork, ...]:
     if not interfaces.is_dir():
         return ()
     found = (path for path in sorted(interfaces.iterdir()) if (path / "bridge").is_dir())
-    return tuple(_read_bridge(path) for path in found if _read(path / "netdev_group") != GROUP)
+    return tuple(
+        _read_bridge(path) for path in found if read_attribute(path / "netdev_group") != GROUP
+    )
 
 
 def with_addresses(bridges: Iterable[HostNetwork]) -> tuple[HostNetwork, ...]:
@@ -87,17 +89,17 @@ def free_interfaces(interfaces: Path = INTERFACES) -> dict[str, str]:
     if not interfaces.is_dir():
         return {}
     return {
-        path.name: _read(path / "address")
+        path.name: read_attribute(path / "address")
         for path in sorted(interfaces.iterdir())
         if _is_hardware(path)
-        and _read(path / "type") == ETHERNET
+        and read_attribute(path / "type") == ETHERNET
         and not any((path / name).exists() for name in ("master", "wireless", "bonding"))
     }
 
 
 def is_internal(bridge: InterfaceName) -> bool:
     """Return whether a bridge is an internal, guest-only bridge that vmpool has created."""
-    return _read(INTERFACES / bridge / "netdev_group") == GROUP
+    return read_attribute(INTERFACES / bridge / "netdev_group") == GROUP
 
 
 def can_create_bridges() -> bool:
@@ -147,21 +149,25 @@ def merge_libvirt_networks(
     return tuple(by_name[name] for name in sorted(by_name))
 
 
-def _read_bridge(path: Path) -> HostNetwork:
+def uplinks_of(bridge: Path) -> list[str]:
+    """Return the sorted names of the NICs, bonds and VLANs in the bridge with this sysfs directory."""
     try:
-        ports = sorted(port.name for port in (path / "brif").iterdir())
+        ports = sorted(port.name for port in (bridge / "brif").iterdir())
     except OSError:  # The bridge was removed after it was listed.
-        ports = []
-    uplinks = (port for port in ports if _is_uplink(path.parent / port))
-    uplink = next(uplinks, "")
+        return []
+    return [port for port in ports if _is_uplink(bridge.parent / port)]
+
+
+def _read_bridge(path: Path) -> HostNetwork:
+    uplink = next(iter(uplinks_of(path)), "")
     # A bridge whose MTU was set explicitly does not follow its uplink.
-    mtus = [_read(path.parent / name / "mtu") for name in (path.name, uplink) if name]
+    mtus = [read_attribute(path.parent / name / "mtu") for name in (path.name, uplink) if name]
     device, vlan = _vlan_parent(path.parent, uplink)
     found = HostNetwork(
         bridge=path.name,
         device=device,
         vlan=vlan,
-        mac=_read(path / "address"),
+        mac=read_attribute(path / "address"),
         mtu=min((int(mtu) for mtu in mtus if mtu.isdigit()), default=1500),
     )
     return _with_link_state(found, path.parent / uplink) if uplink else found
@@ -170,34 +176,35 @@ def _read_bridge(path: Path) -> HostNetwork:
 def _vlan_parent(interfaces: Path, uplink: str) -> tuple[str, int]:
     """Return (parent interface, VLAN tag) for a VLAN interface, otherwise (uplink, -1)."""
     parents = [path.name.removeprefix("lower_") for path in (interfaces / uplink).glob("lower_*")]
-    tag = re.search(r"\bVID: (\d+)", _read(VLANS / uplink)) if uplink else None
+    tag = re.search(r"\bVID: (\d+)", read_attribute(VLANS / uplink)) if uplink else None
     return (parents[0], int(tag[1])) if tag and parents else (uplink, -1)
 
 
 def _with_link_state(network: HostNetwork, uplink: Path) -> HostNetwork:
-    speed = _read(uplink / "speed")  # -1 without a carrier; absent for virtual interfaces.
+    speed = read_attribute(uplink / "speed")  # -1 without a carrier; absent for virtual interfaces.
     return replace(
         network,
         # Not readable while the interface is down.
-        has_carrier=_read(uplink / "carrier") == "1",
+        has_carrier=read_attribute(uplink / "carrier") == "1",
         speed_mbps=int(speed) if speed.isdigit() else 0,
-        is_full_duplex=_read(uplink / "duplex") == "full",
+        is_full_duplex=read_attribute(uplink / "duplex") == "full",
     )
 
 
 def _is_uplink(port: Path) -> bool:
     """Return whether a bridge port leads out of the machine: a NIC, a bond or a VLAN."""
-    is_vlan = "DEVTYPE=vlan" in _read(port / "uevent").splitlines()
+    is_vlan = "DEVTYPE=vlan" in read_attribute(port / "uevent").splitlines()
     return is_vlan or _is_hardware(port) or (port / "bonding").exists()
 
 
 def _is_hardware(path: Path) -> bool:
     """Return whether an interface is a physical NIC, or a container's veth named eth*."""
-    is_plain = "DEVTYPE=" not in _read(path / "uevent") and not (path / "bridge").exists()
+    is_plain = "DEVTYPE=" not in read_attribute(path / "uevent") and not (path / "bridge").exists()
     return (path / "device").exists() or (path.name.startswith("eth") and is_plain)
 
 
-def _read(path: Path) -> str:
+def read_attribute(path: Path) -> str:
+    """Return the text of a small file, or "" if it is unreadable, as is the carrier of a down link."""
     try:
         return path.read_text(encoding="ascii").strip()
     except OSError:

@@ -124,6 +124,11 @@ class FrameFilter:
             serving_vms=self._state.serving_vms,
         )
 
+    async def check(self) -> None:
+        """Raise OSError if the last attempt to load the rules has failed."""
+        if self._status.error:
+            raise OSError(self._status.error)
+
     # --- enforcement
 
     async def enforce(self) -> None:

@@ -77,11 +77,11 @@ def _pin(bridge: str, mtu: int) -> None:
 
 
 async def watch_mtus(on_change: Callable[[], None]) -> None:
-    """Call `on_change` whenever the MTU of one of the host's bridges has changed, until cancelled."""
+    """Call `on_change` whenever a bridge has vanished or changed its MTU, until cancelled."""
     known = await anyio.to_thread.run_sync(usable_mtus)
     while True:
         await anyio.sleep(POLL_INTERVAL_S)
         current = await anyio.to_thread.run_sync(usable_mtus)
-        if any(known.get(bridge, mtu) != mtu for bridge, mtu in current.items()):
+        if any(current.get(bridge) != mtu for bridge, mtu in known.items()):
             on_change()
         known = current

@@ -13,8 +13,9 @@ class Probe:
     Attributes:
         name: A unique noun phrase for the checked object, such as "libvirtd".
         check: Returns the conditions that it finds, if any. An OSError or a XenApiError means that
-            the dependency fails, and a call that outlasts its round means that it hangs. The call
-            must not block the event loop, and is not repeated before it has returned.
+            the dependency fails, or with ENOSPC that it is full. A call that outlasts its round
+            means that it hangs. The call must not block the event loop, and is not repeated before
+            it has returned.
         subjects: The instances of the dependency that are impaired if `check` fails or hangs.
         interval_rounds: The number of rounds for which the result of an expensive check counts.
     """

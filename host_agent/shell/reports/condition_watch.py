@@ -29,7 +29,7 @@ from host_agent.core.control.conditions import (
     inherit,
 )
 from host_agent.shell.ports.probes import Probe
-from shared.hardware.host_conditions import Failure, HostCondition
+from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.process.event_loop import loop_time
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.messages import HostDependencies
@@ -38,7 +38,8 @@ from shared.xenapi.errors import XenApiError
 # Too short for the probe of an SR that was just unplugged to raise a condition.
 REFRESH_INTERVAL_S: Final = 15.0
 DETAIL_CHARACTERS_MAX: Final = 300
-_EXHAUSTED: Final = (errno.ENOSPC, errno.EDQUOT)
+_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+_NO_DESCRIPTOR: Final = (errno.EMFILE, errno.ENFILE)
 
 log = structlog.get_logger(__name__)
 
@@ -109,10 +110,24 @@ class ConditionWatch:
                 findings = await probe.check() or ()
             # Python raises a RuntimeError if it cannot start a thread.
             except (OSError, XenApiError, RuntimeError) as error:
-                is_full = isinstance(error, OSError) and error.errno in _EXHAUSTED
-                detail = f"{probe.name}: {_reason(error)}"[:DETAIL_CHARACTERS_MAX]
-                findings = probe.findings(Failure.FULL if is_full else Failure.FAILS, detail)
+                findings = self._findings_after(error, probe)
         run.findings = findings
+
+    def _findings_after(self, error: Exception, probe: Probe) -> list[HostCondition]:
+        """Return the findings of a probe that has raised an error.
+
+        A probe that lacks a thread or a descriptor has learned nothing about its dependency, whose
+        conditions therefore stay as they are.
+        """
+        detail = f"{probe.name}: {_reason(error)}"[:DETAIL_CHARACTERS_MAX]
+        number = error.errno if isinstance(error, OSError) else None
+        if number in _NO_DESCRIPTOR or isinstance(error, RuntimeError):
+            full = HostCondition(
+                dependency=Dependency.PROCESSES, failure=Failure.FULL, detail=detail
+            )
+            keys = {(probe.dependency, subject) for subject in probe.subjects}
+            return [full, *(x for x in self.conditions or () if x.key in keys)]
+        return probe.findings(Failure.FULL if number in _NO_SPACE else Failure.FAILS, detail)
 
     def _finish_round(self) -> None:
         """Apply the probes' results, and forget the calls that are to be repeated."""

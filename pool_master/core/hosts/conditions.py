@@ -9,8 +9,8 @@ from typing import Final
 
 from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
 from pool_master.core.rules.host_conditions import Effect, effect_of, sr_of
-from pool_master.core.rules.networks.vifs import vifs_of
-from pool_master.core.state.network import Pif
+from pool_master.core.rules.networks.pifs import pifs_of
+from pool_master.core.state.network import Network, Pif
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.disk_configs import storage_config
 from shared.hardware.host_conditions import CONDITIONS_MAX, Dependency, HostCondition
@@ -18,7 +18,7 @@ from shared.process.control_characters import sanitize_line
 from shared.protocol.fields import struct_from
 from shared.protocol.guest_limits import printable
 from shared.protocol.messages import HostDependencies, HostNetwork
-from shared.xenapi.refs import HostRef, PbdRef, PifRef
+from shared.xenapi.refs import HostRef, PbdRef, VifRef
 
 DETAIL_LENGTH_MAX: Final = 500
 # Per dependency, for subjects that are neither an SR nor a network of the pool.
@@ -53,26 +53,35 @@ def decide_conditions(pool: Pool, ref: HostRef, reported: Iterable[HostCondition
 def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     """Return the plugged SRs and the networks that a host must probe, and its recorded conditions.
 
-    A PIF is detached when its bridge vanishes. It is still listed while VMs on the host use it.
+    The networks are those of its attached PIFs and of its guests. The latter include internal
+    networks, and those whose PIF was detached because its bridge has vanished. A network has a
+    `device` only if it needs an uplink.
     """
     pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host))
     srs = (storage_config(pool, pbd.SR, host) for pbd in pbds if pbd.currently_attached)
-    pifs = (pool.pifs[PifRef(ref)] for ref in pool.linked_refs("host.PIFs", host))
-    reported = pool.hosts[host].reported_conditions
+    pifs = {pif.network: pif for pif in pifs_of(pool, host)}
+    guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
+    vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
+    networks = {pif.network for pif in pifs.values() if pif.currently_attached}
+    networks |= {vif.config.network for vif in vifs if vif.currently_attached}
     return HostDependencies(
         srs=tuple(filter(None, srs)),
-        networks=tuple(
-            HostNetwork(bridge=pool.networks[pif.network].config.bridge, device=pif.device)
-            for pif in pifs
-            if pif.currently_attached or _is_in_use(pool, pif)
+        networks=tuple(_expected_link(pool.networks[x], pifs.get(x)) for x in sorted(networks)),
+        conditions=tuple(
+            struct_from(HostCondition, x) for x in pool.hosts[host].reported_conditions
         ),
-        conditions=tuple(struct_from(HostCondition, x) for x in reported),
     )
 
 
-def _is_in_use(pool: Pool, pif: Pif) -> bool:
-    vifs = (vif for vm in pool.residents_of(pif.host) for vif in vifs_of(pool, vm))
-    return any(vif.currently_attached and vif.config.network == pif.network for vif in vifs)
+def _expected_link(network: Network, pif: Pif | None) -> HostNetwork:
+    if pif is None:
+        return HostNetwork(bridge=network.config.bridge)
+    needs_uplink = pif.physical or pif.VLAN >= 0 or network.uplink is not None
+    return HostNetwork(
+        bridge=network.config.bridge,
+        device=pif.device if needs_uplink else "",
+        libvirt_network=pif.libvirt_network,
+    )
 
 
 def _valid_conditions(

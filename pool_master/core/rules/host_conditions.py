@@ -19,6 +19,7 @@ from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.xenapi.refs import HostRef, NetworkRef, PbdRef, SrRef
 
 UNRESPONSIVE: Final = RecordedCondition(dependency=Dependency.HEARTBEAT, failure=Failure.HANGS)
+_NOT_NEEDED_TO_START: Final = (Dependency.NETWORK, Dependency.FRAME_FILTER)
 
 
 class Effect(IntEnum):
@@ -63,7 +64,7 @@ def effect_of(condition: HostCondition) -> Effect:
         return Effect.WARNING
     if condition.failure is Failure.FENCED or condition.dependency is Dependency.HEARTBEAT:
         return Effect.DELAYED
-    if condition.failure is Failure.FULL or condition.dependency is Dependency.NETWORK:
+    if condition.failure is Failure.FULL or condition.dependency in _NOT_NEEDED_TO_START:
         return Effect.DEGRADED
     return Effect.BLOCKED
 
