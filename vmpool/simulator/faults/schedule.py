@@ -13,6 +13,11 @@ from itertools import zip_longest
 
 from host_agent.shell.simulated.fabric import ACTIVE_STATES
 from vmpool.simulator.faults import machine as machine_faults
+from vmpool.simulator.faults.dependencies import (
+    Impairment,
+    impairment_disruption,
+    inject_impairment,
+)
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.messaging import (
     MessagingFault,
@@ -415,7 +420,11 @@ def start_fault(cluster: Cluster, fault: Fault) -> Callable[[], None]:
         return inject_san_fault(cluster, fault) or no_undo
     if isinstance(fault, MachinePowerCut):
         return _cut_power_of_machine(cluster, cluster.machine(fault.machine))
-    undo = _inject(cluster, fault)
+    undo = (
+        inject_impairment(cluster, fault)
+        if isinstance(fault, Impairment)
+        else _inject(cluster, fault)
+    )
     if undo is no_undo or (disruption := _disruption(cluster, fault)) is None:
         return undo
     disruption.began_at = cluster.loop.time()
@@ -436,6 +445,8 @@ def _disruption(cluster: Cluster, fault: Fault) -> Disruption | None:
     match fault:
         case MessagingFault():
             return messaging_disruption(fault)
+        case Impairment():
+            return impairment_disruption(cluster, fault)
         case BusOutage() | SwitchOutage():
             return Disruption(affects_all_hosts=True)
         case MasterCrash() | MasterStop() | MasterPause():

@@ -5,8 +5,11 @@ A role name such as "leader" is resolved when the fault is injected.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
+from shared.hardware.host_conditions import Failure
+from vmpool.simulator.faults.dependencies import ALL_HOSTS, FAILURES, Impairment
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.messaging import (
     STALL_TARGETS,
@@ -54,6 +57,7 @@ from vmpool.simulator.faults.schedule import (
     StorageStall,
     SwitchOutage,
 )
+from vmpool.simulator.memory.impairments import Component
 
 # Names for masters by role, and for the nats-server that leads the log.
 LEADER: Final = "leader"
@@ -137,7 +141,18 @@ def _flaky(who: str, *numbers: str) -> Fault:
     return FlakyLink(at=0.0, who=who, loss=loss, duplication=duplication, delay_s_max=delay_s_max)
 
 
+def _impair(component: Component, failure: str, host: str = "") -> Fault:
+    number = number_of(host) if host else ALL_HOSTS
+    return Impairment(at=0.0, host=number, component=component, failure=Failure(failure))
+
+
+# Such as "storage hangs host2". Without a host, all hosts are affected.
+IMPAIRMENTS: Final = {
+    component.value: Verb(("|".join(failures), "host"), partial(_impair, component), optional=1)
+    for component, failures in FAILURES.items()
+}
 FAULTS: Final[dict[str, Verb]] = {
+    **IMPAIRMENTS,
     "power-cut": Verb(("host",), lambda host: PowerCut(at=0.0, host=number_of(host))),
     "copy": Verb(
         ("host", "noticed|unnoticed"),

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from host_agent.core.images.blocks import Blocks
 from host_agent.core.images.stored import StoredData
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
+from host_agent.shell.ports.storage import CommandControl, ImageOptions, sr_full_error
 from host_agent.shell.simulated.storage import (
     Faults,
     SimulatedDisk,
@@ -22,11 +22,16 @@ from host_agent.shell.simulated.storage import (
     read_chain,
     read_content,
 )
+from shared.hardware.host_conditions import Failure
 from shared.protocol.codec import decode, encode
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.protocol.storage import DiskSpec, StorageConfig
+from shared.xenapi.errors import SrBackendFailure
+from vmpool.simulator.memory.impairments import Component, Impairments
 from vmpool.simulator.memory.san import Initiator
 from vmpool.simulator.memory.stall import StorageStall
+
+_ALLOCATING_CALLS = ("make", "resize", "merge", "reserve")
 
 CHUNKS: Final = 2
 DISK_BYTES: Final = CHUNKS * CHUNK_BYTES_MAX
@@ -191,7 +196,7 @@ class MemoryImages:
 
 
 class MemoryStorage(SimulatedStorage):
-    """Storage whose disks can be imported and exported, and which can stall."""
+    """Storage whose disks can be imported and exported, and which can stall, fail or be full."""
 
     def __init__(
         self,
@@ -200,12 +205,17 @@ class MemoryStorage(SimulatedStorage):
         *,
         faults: Faults,
         stall: StorageStall,
+        impairments: Impairments | None = None,
     ) -> None:
         super().__init__(disks, host_name, faults=faults)
-        self._stall = stall
+        self._stall, self._impairments = stall, impairments or Impairments()
 
     async def _simulate_call(self, name: str) -> None:
         await self._stall.wait()
+        if self._impairments.has(Component.STORAGE, Failure.FAILS):
+            raise SrBackendFailure("", "", "the simulated storage has failed")
+        if name in _ALLOCATING_CALLS and self._impairments.has(Component.STORAGE, Failure.FULL):
+            raise sr_full_error(1, 0)
         await super()._simulate_call(name)
 
     async def image_options(

@@ -14,6 +14,7 @@ from host_agent.core.control.journal_state import (
 )
 from shared.protocol.codec import decode, encode
 from vmpool.simulator.memory.full_disk import DISK_FULL_MESSAGE, JournalFull
+from vmpool.simulator.memory.stall import StorageStall
 
 
 class MemoryJournalDisk:
@@ -23,6 +24,7 @@ class MemoryJournalDisk:
         flush_s: The duration of a flush that starts now.
         current_flush_s: The duration of the flush that is in progress, or 0.
         full_faults: The number of active faults that make the disk full.
+        stall: Blocks all flushes.
         synced_values: The named values at the last sync, which a power failure cannot lose.
     """
 
@@ -33,6 +35,7 @@ class MemoryJournalDisk:
         self.commands_max = commands_max
         self.changes: list[bytes] = []
         self.full_faults = 0
+        self.stall = StorageStall()
         # Only the latest change of each named value, to save memory in large pools.
         self.named_values: dict[str, bytes] = {}
         self.synced_values: dict[str, bytes] = {}
@@ -85,6 +88,7 @@ class MemoryJournal:
                 await self._flush()
 
     async def _flush(self) -> None:
+        await self._disk.stall.wait()
         batch, written, sequence = list(self._waiting), self._written, self._state.last_sequence
         self._disk.current_flush_s = self._disk.flush_s
         try:

@@ -3,16 +3,18 @@
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
+from shared.hardware.host_conditions import Failure
 from shared.protocol.storage import ConfiguredStorage, DiskSpec, StorageConfig, StorageObservation
 from shared.xenapi.errors import SrBackendFailure
+from vmpool.simulator.memory.impairments import Component, Impairments
 
 
 class MemoryLibraries(IsoLibraries):
     """ISO libraries that list no files. A real pool's ISO images are disks in `storage`."""
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: Storage, impairments: Impairments) -> None:
         super().__init__()
-        self._storage = storage
+        self._storage, self._impairments = storage, impairments
 
     async def attach(self, storage: StorageConfig, *, is_new: bool) -> StorageObservation:
         return StorageObservation(physical_size=0, physical_utilisation=0)
@@ -21,7 +23,9 @@ class MemoryLibraries(IsoLibraries):
         return ""
 
     async def check(self, storage: StorageConfig) -> None:
-        pass
+        await self._impairments.wait((Component.STORAGE,))
+        if self._impairments.has(Component.STORAGE, Failure.FAILS):
+            raise SrBackendFailure("", "", "the simulated storage has failed")
 
     async def create(self, spec: DiskSpec) -> StorageObservation:
         raise SrBackendFailure("", "", "a simulated ISO library accepts no uploads")

@@ -9,6 +9,7 @@ import asyncio
 import errno
 import random
 import uuid
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
@@ -61,6 +62,7 @@ from vmpool.simulator.memory.fence_device import MemoryFenceDevice
 from vmpool.simulator.memory.full_disk import JournalFull, is_disk_full_error
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
 from vmpool.simulator.memory.images import MemoryImages, MemoryStorage
+from vmpool.simulator.memory.impairments import Impairments
 from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.memory.libraries import MemoryLibraries, MemoryMounts
 from vmpool.simulator.memory.peers import PeerNetwork
@@ -261,6 +263,7 @@ class Cluster:
         self.cut_paths: list[tuple[str, str]] = []
         # The events that calls to hanging hypervisors wait for, by host.
         self.hanging: dict[str, list[asyncio.Event]] = {}
+        self.impairments = defaultdict[str, Impairments](Impairments)
         # By host UUID. Empty unless `add_fence_devices` is called.
         self.fence_devices: dict[str, MemoryFenceDevice] = {}
         self.exited_on_full_disk: list[Process | None] = []
@@ -491,7 +494,7 @@ class Cluster:
             wall_clock=self._hosts_time_us,
             images=images,
             files=MemoryReceivedFiles(images),
-            libraries=MemoryLibraries(parts.storage),
+            libraries=MemoryLibraries(parts.storage, self.impairments[host.name]),
             shares=MemoryMounts(),
             heartbeat_store=MemoryHeartbeatStore(self.heartbeats, host.uuid, host.storage_stall),
             machine=host.identity,
@@ -515,7 +518,13 @@ class Cluster:
             return host.fault_at(f"storage.{point}")
 
         stall, initiator = host.storage_stall, host.initiator
-        files = MemoryStorage(self.storage, host.name, faults=faults, stall=stall)
+        files = MemoryStorage(
+            self.storage,
+            host.name,
+            faults=faults,
+            stall=stall,
+            impairments=self.impairments[host.name],
+        )
         images = MemoryImages(self.storage, host.fault_at, stall=stall, initiator=initiator)
         return images, assemble_storage(initiator, files, faults)
 
@@ -553,6 +562,7 @@ class Cluster:
             self.fabric,
             host.name,
             hanging=self.hanging,
+            impairments=self.impairments,
             stall=host.storage_stall,
             timings=self.timings,
             machine=replace(host.machine, boot_id=str(host.boots)),

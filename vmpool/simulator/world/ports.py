@@ -5,7 +5,7 @@ A message in transit survives the process that sent it. Its delivery runs in the
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,12 +16,14 @@ from msgspec import structs
 from host_agent.core.control.lease import PeerRequest, PeerResponse
 from host_agent.shell.lease.loop import LEASE_REPLY
 from host_agent.shell.lease.peers import PeerRequestHandler
-from host_agent.shell.ports.hypervisor import HostDescription
+from host_agent.shell.ports.hypervisor import HostDescription, HypervisorUnavailable
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.simulated.actions import guest_info
 from host_agent.shell.simulated.fabric import ACTIVE_STATES, SimulatedFabric
 from host_agent.shell.simulated.fabric_store import MemoryStore, SimulatedDomain
 from host_agent.shell.simulated.hypervisor import Faults, SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
+from shared.hardware.host_conditions import Failure
 from shared.messaging.bus import Handler
 from shared.protocol.codec import decode, encode
 from shared.protocol.messages import (
@@ -29,17 +31,22 @@ from shared.protocol.messages import (
     DomainObservation,
     DomainState,
     GuestInfo,
+    HostDependencies,
     LeaseGranted,
+    MigrateDomain,
 )
+from shared.xenapi.errors import FailedToStartEmulator, VmMigrateFailed
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryService
 from vmpool.simulator.memory.full_disk import JournalFull
+from vmpool.simulator.memory.impairments import Component, Impairments
 from vmpool.simulator.memory.peers import MemoryPeers, PeerNetwork
 from vmpool.simulator.memory.servers import CUT, ReplicatedBroker
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.memory.streams import Client, matches
 from vmpool.simulator.memory.watchdog import MemoryWatchdog
 from vmpool.simulator.world.guest_boots import GuestBoots
+from vmpool.simulator.world.host_probes import host_probe
 from vmpool.simulator.world.processes import WORLD, Process
 
 FENCE_REPEAT_INTERVAL_S: Final = 0.2
@@ -48,6 +55,16 @@ REQUEST_SUBJECTS: Final = (".lease", ".command", ".report", ".witness", ".reques
 LEADER_KEY: Final = "leader"
 # The hypervisor calls that read or write disks.
 STORAGE_CALLS: Final = ("start", "suspend", "resume", "discard_image", "disk_job", "dump")
+# The components without which no process of a guest can start.
+START_COMPONENTS: Final = (
+    Component.EMULATOR,
+    Component.BRIDGE,
+    Component.MEMORY,
+    Component.PROCESSES,
+    Component.SYSTEM_DISK,
+)
+# How long a call tries to reach a hypervisor that is down.
+RECONNECT_TIMEOUT_S: Final = 1.0
 
 
 class WorldBroker(ReplicatedBroker):
@@ -367,8 +384,8 @@ class ProcessPeers(MemoryPeers):
 class WorldHypervisor(SimulatedHypervisor):
     """A simulated hypervisor whose calls can hang, or block on stalled storage.
 
-    `hanging` holds, for each host, the events that its calls must wait for. `description` is that of
-    a real host, which this one then reports, or None.
+    `hanging` holds, for each host, the events that its calls must wait for, and `impairments` its
+    broken components. `description` is that of a real host, which this one then reports, or None.
     """
 
     def __init__(
@@ -377,6 +394,7 @@ class WorldHypervisor(SimulatedHypervisor):
         host_name: str,
         *,
         hanging: dict[str, list[asyncio.Event]],
+        impairments: Mapping[str, Impairments],
         stall: StorageStall,
         timings: SimulatedTimings,
         machine: SimulatedMachine,
@@ -386,11 +404,31 @@ class WorldHypervisor(SimulatedHypervisor):
     ) -> None:
         super().__init__(fabric, host_name, timings=timings, machine=machine, faults=faults)
         self._hanging = hanging
+        self._impairments, self._own = impairments, impairments[host_name]
         self._stall = stall
         self._description = description
         self._boots = boots
         if description is not None:
             self._connected |= {network.bridge: network for network in description.networks}
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        return [*super().probes(dependencies), host_probe(self._own, dependencies)]
+
+    def _start_domain(self, config: DomainConfig, state: DomainState) -> SimulatedDomain | None:
+        known = self._fabric.get(self._host, config.vm_uuid)
+        is_repeated = known is not None and known.domid >= 0
+        if not is_repeated and (broken := _obstacle(self._own, config, Failure.FAILS)):
+            raise FailedToStartEmulator(config.vm_uuid, "qemu", f"the simulated {broken} is broken")
+        return super()._start_domain(config, state)
+
+    def _assert_destination_ready(
+        self, domain: SimulatedDomain, target: str, destination: MigrateDomain
+    ) -> None:
+        """Refuse a destination that cannot start the guest. A hang counts as a timeout."""
+        impairments = self._impairments[target]
+        if broken := _obstacle(impairments, domain.config, Failure.FAILS, Failure.HANGS):
+            reason = f"the destination's simulated {broken} is broken"
+            raise VmMigrateFailed(domain.config.vm_uuid, self._host, target, reason)
 
     async def describe(self) -> HostDescription:
         simulated = await super().describe()
@@ -419,9 +457,27 @@ class WorldHypervisor(SimulatedHypervisor):
     async def _simulate_call(self, name: str, *, duration_s: float = 0.0) -> None:
         while waits := self._hanging.get(self._host):
             await waits[0].wait()
+        if self._own.active:
+            if self._own.has(Component.HYPERVISOR, Failure.FAILS):
+                await asyncio.sleep(RECONNECT_TIMEOUT_S)
+                raise HypervisorUnavailable(f"the simulated hypervisor of {self._host} is down")
+            await self._own.wait(START_COMPONENTS if name in {"start", "resume"} else ())
         if name in STORAGE_CALLS:
             await self._stall.wait()
         await super()._simulate_call(name, duration_s=duration_s)
+
+
+def _obstacle(impairments: Impairments, config: DomainConfig, *failures: Failure) -> str:
+    """Return a component that the domain needs and that has one of the failures, or ""."""
+    for component, failure, _ in impairments.active:
+        is_needed = {
+            Component.HYPERVISOR: True,
+            Component.STORAGE: bool(config.disks) and failure is not Failure.FULL,
+            Component.BRIDGE: bool(config.nics),
+        }.get(component, component in START_COMPONENTS)
+        if is_needed and (failure in failures or failure is Failure.FULL):
+            return component
+    return ""
 
 
 class WorldWatchdog(MemoryWatchdog):

@@ -56,6 +56,7 @@ class SanHypervisor(WorldHypervisor):
     def _assert_destination_ready(
         self, domain: SimulatedDomain, target: str, destination: MigrateDomain
     ) -> None:
+        super()._assert_destination_ready(domain, target, destination)
         disks = {x.device: x for x in (*domain.config.disks, *destination.disks)}.values()
         wanted, other = self._guests.volumes_of(target, disks), self._initiator.san.hosts[target]
         can_open = not wanted or (other.is_reachable and wanted.keys() <= other.mappings.keys())
