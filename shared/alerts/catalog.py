@@ -163,8 +163,8 @@ HOST_OVERLOADED: Final = _HOSTS.condition(
 HOST_DEGRADED: Final = _HOSTS.condition(
     "HOST_DEGRADED",
     CRITICAL,
-    "A live host has a [condition](../explanation/host-conditions.md) that affects all its VMs: "
-    "its hypervisor hangs or has failed, or one of its resources is exhausted. `about` is the "
+    "A live host has a [condition](../explanation/host-conditions.md) that is not about one SR or "
+    "network, such as a hung hypervisor or an exhausted resource. `about` is the "
     "dependency.",
     remedy="See the [runbook](../how-to/runbook/host-degraded.md).",
     until="the host no longer reports the condition, or is declared dead",

@@ -108,7 +108,7 @@ def test_a_host_with_a_hung_hypervisor_gets_no_vm() -> None:
     others = [x.host for x in events if isinstance(x, ev.HostJoined)][1:]
     incident = incident_of([*events, *map(condition_began, others)])
     case = forecast_case(incident, find_case(incident, "a"))
-    assert [(vm.name, "degraded" in vm.stays_down) for vm in case.vms] == [("db", True)]
+    assert [(vm.stays_down, "is degraded" in vm.reason) for vm in case.vms] == [(True, True)]
 
 
 def test_a_test_vm_is_left_out() -> None:

@@ -164,7 +164,7 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     if not (is_same and isinstance(guest, Guest) and guest.need == needed):
         guest = _restart_candidate(pool, vm, needed)
         ties = (*guest.ties, *_internal_network_rules(pool, vm))
-        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties, impaired=())
+        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
         pool.planner_cache[vm.ref] = (vm.config, hosts, pool.placement_version, guest)
     assert isinstance(guest, Guest)
     return guest
@@ -177,14 +177,14 @@ def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:
     none if the VM's start is not allowed. `needed` is the memory that the VM needs, in bytes.
     """
     if restart_error(vm):
-        return guest_to_place(pool, vm, needed, ())
+        return guest_to_place(pool, vm, needed, (), ignores_conditions=True)
     srs = srs_needed_for_failover(pool, vm)
     with_disks, with_replica = eligible_hosts(pool, vm, srs=srs), failover_hosts(pool, vm)
     hosts = [host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled]
     for replica in protecting_replicas(pool, vm) if with_replica else ():
         srs += srs_of_vm(pool, replica.ref)
     hosts = without_blocked_hosts(pool, hosts, usage_of(pool, vm, srs))
-    guest = guest_to_place(pool, vm, needed, hosts)
+    guest = guest_to_place(pool, vm, needed, hosts, ignores_conditions=True)
     if with_replica and vm.resident_on == NULL_HOST:
         # A halted VM restarts with its own disks as long as their host is live.
         return replace(guest, preferred=(*with_disks, *guest.preferred))

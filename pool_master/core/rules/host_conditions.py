@@ -19,7 +19,8 @@ from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.xenapi.refs import HostRef, NetworkRef, PbdRef, SrRef
 
 UNRESPONSIVE: Final = RecordedCondition(dependency=Dependency.HEARTBEAT, failure=Failure.HANGS)
-_NOT_NEEDED_TO_START: Final = (Dependency.NETWORK, Dependency.FRAME_FILTER)
+# A start can succeed although one of these dependencies hangs or fails.
+_NOT_NEEDED_TO_START: Final = (Dependency.NETWORK, Dependency.FRAME_FILTER, Dependency.PROCESSES)
 
 
 class Effect(IntEnum):
@@ -38,7 +39,7 @@ class Effect(IntEnum):
 class Usage(NamedTuple):
     """The SRs (by UUID) and the bridges that a VM or a storage operation uses.
 
-    All work uses the other dependencies of its host.
+    Work with a bridge also uses the frame filter. All work uses the other dependencies of its host.
     """
 
     srs: Collection[str] = ()
@@ -48,6 +49,8 @@ class Usage(NamedTuple):
         """Return whether the condition is about a dependency that this work uses."""
         if condition.dependency is Dependency.STORAGE:
             return condition.subject in self.srs
+        if condition.dependency is Dependency.FRAME_FILTER:
+            return bool(self.bridges)
         return condition.dependency is not Dependency.NETWORK or condition.subject in self.bridges
 
 
@@ -195,7 +198,7 @@ def _is_current_boot(pool: Pool, access: SrAccess) -> bool:
 
 _SUBJECTS: Final = {
     Dependency.HEARTBEAT: "the agent",
-    Dependency.PROCESSES: "the table of processes or open files",
+    Dependency.PROCESSES: "the capacity for processes and open files",
 }
 _PREDICATES: Final = {
     Failure.HANGS: "does not respond",
@@ -233,5 +236,7 @@ def describe_condition(pool: Pool, condition: HostCondition, *, with_detail: boo
     else:
         subject = _SUBJECTS.get(dependency, f"the {dependency.replace('_', ' ')}")
         subject += f" ({name})" if name else ""
+        if dependency is Dependency.PROCESSES:
+            predicate = "is low" if condition.failure is Failure.LOW else "is exhausted"
     detail = condition.detail.rstrip(". ") if with_detail else ""
     return f"{subject} {predicate}" + (f" ({detail})" if detail else "")

@@ -18,6 +18,7 @@ from pool_master.core.rules.host_conditions import (
     effect_of,
     impairments_of,
     storage_usage,
+    without_impaired,
 )
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.state.host import RecordedCondition
@@ -88,7 +89,8 @@ def without_blocked_hosts(pool: Pool, hosts: list[HostRef], usage: Usage) -> lis
     If the VM is blocked on all of them, the result is all of them. Its restart then only waits, and
     its capacity must stay reserved for the end of the outage.
     """
-    return [x for x in hosts if not blocking_condition(pool, x, usage)] or hosts
+    impaired = (x for x in hosts if pool.hosts[x].reported_conditions)
+    return without_impaired(hosts, [{x for x in impaired if blocking_condition(pool, x, usage)}])
 
 
 def is_move_unwise(pool: Pool, vm: Vm, destination: HostRef) -> bool:

@@ -538,11 +538,13 @@ def capacity_of(
     return capacity
 
 
-def guest_to_place(pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef]) -> Guest:
+def guest_to_place(
+    pool: Pool, vm: Vm, need: int, hosts: Iterable[HostRef], *, ignores_conditions: bool = False
+) -> Guest:
     """Return the scheduler's view of a VM that needs `need` bytes of memory on one of `hosts`."""
     affinity = preferred_hosts(pool, vm), group_rules_of(pool, vm)
     avoided = hosts_without_machine_type(vm.config, pool.hosts.values())
-    impaired = impaired_hosts(pool, vm)
+    impaired = () if ignores_conditions else impaired_hosts(pool, vm)
     return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided, impaired)
 
 

@@ -51,16 +51,20 @@ from tests.unit.pool_master.core.balancing import affinity_moves as moves
 from tests.unit.pool_master.core.ha.restarts import ENABLED, failed_there, guest, memory
 from tests.unit.pool_master.core.maintenance import reboots as maintenance
 from tests.unit.pool_master.core.protection.host_replication.steps import THERE, THIRD
+from vmpool.cli.commands.host import condition_lines
+from vmpool.client.output.views import host_rows
+from vmpool.machine.doctor.pool_state import check_conditions
 
 Kind = tuple[Dependency, Failure, str]
 HUNG: Final[Kind] = Dependency.HYPERVISOR, Failure.HANGS, ""
 NO_STORAGE: Final[Kind] = Dependency.STORAGE, Failure.FAILS, SR_UUID
 NO_LINK: Final[Kind] = Dependency.NETWORK, Failure.FAILS, "br5"
 SR_FULL: Final[Kind] = Dependency.STORAGE, Failure.FULL, SR_UUID
+NO_FILTER: Final[Kind] = Dependency.FRAME_FILTER, Failure.FAILS, ""
 NO_MEMORY: Final[Kind] = Dependency.MEMORY, Failure.FULL, ""
 LOW: Final[Kind] = Dependency.SYSTEM_DISK, Failure.LOW, ""
 BLOCKING: Final = (HUNG, NO_STORAGE)
-DEGRADING: Final = (NO_LINK, SR_FULL, NO_MEMORY)
+DEGRADING: Final = (NO_LINK, NO_FILTER, SR_FULL, NO_MEMORY)
 ALL_HOSTS: Final = (HOST, HOST_2, HOST_3)
 NETWORK: Final = NetworkRef("OpaqueRef:office")
 REFUSAL: Final = "VM_INCOMPATIBLE_WITH_THIS_HOST"
@@ -191,7 +195,7 @@ def test_a_vm_starts_on_the_healthy_host(kind: Kind, healthy: HostRef) -> None:
     assert start(a_vm(*on(kind, *(x for x in ALL_HOSTS if x != healthy)))) == [healthy]
 
 
-@each(NO_STORAGE, NO_LINK, SR_FULL)
+@each(NO_STORAGE, NO_LINK, NO_FILTER, SR_FULL)
 def test_a_vm_that_does_not_use_the_dependency_is_not_affected(kind: Kind) -> None:
     example = a_vm(*on(kind, HOST), set_field("VM", OTHER_VM, "affinity", HOST))
     assert busy_hosts(example.when_called("VM.start", OTHER_VM, False, False).then_apply()) == [
@@ -430,6 +434,19 @@ def test_why_the_api_and_prometheus_show_a_condition() -> None:
         ("host-1", "storage", "blocked"),
         ("host-2", "heartbeat", "delayed"),
     ]
+
+
+def test_the_cli_and_doctor_show_faults_and_warnings() -> None:
+    example = a_vm(*on(HUNG, HOST, HOST_2), *on(LOW, HOST_3))
+    hosts = {str(ref): record(example, "host", ref) for ref in ALL_HOSTS}
+    metrics = {host["metrics"]: {"live": True} for host in hosts.values()}
+    rows = host_rows(hosts, metrics, {}, "")
+    assert [row.state for row in rows] == ["degraded", "degraded", "live"]
+    assert [line.plain for line in condition_lines(rows)] == [
+        "On host-1, host-2, the hypervisor does not respond.",
+        "On host-3, the system disk is almost full.",
+    ]
+    assert [finding.level for finding in check_conditions(hosts)] == ["error", "error"]
 
 
 def test_clients_are_notified_when_the_text_of_a_condition_changes() -> None:
