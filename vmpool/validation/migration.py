@@ -46,8 +46,8 @@ def _migrate(migration: Migration, context: Context) -> str:
             raise
         raise CheckFailed(
             describe_error(context.client, error),
-            "Give the hosts CPUs of one vendor and the same QEMU release, or shut VMs down to move "
-            "them between these hosts.",
+            "Repair the destination if it is degraded. Otherwise, give the hosts CPUs of one vendor "
+            "and the same QEMU release, or shut VMs down to move them between these hosts.",
         ) from error
     if context.api.VM.get_resident_on(probe.vm) != destination.host:
         raise CheckFailed(f"the VM does not run on {destination.host_name} after the migration")

@@ -82,6 +82,17 @@ def site(shared_pool: ValidatedPool) -> Iterator[ValidatedPool]:
     with contextlib.suppress(AssertionError):
         until(lambda: shared_pool.contents() == before, what="nothing is left", timeout_s=30)
     assert shared_pool.contents() == before
+    # A host's condition outlasts the planted fault, and would refuse the next test's VMs.
+    hosts = shared_pool.api.host.get_all_records
+    until(
+        lambda: all(
+            x["effect"] == "warning"
+            for host in hosts().values()
+            for x in host["conditions"].values()
+        ),
+        what="no host is degraded",
+        timeout_s=90,
+    )
 
 
 def logged(report: Report) -> Report:
