@@ -34,6 +34,7 @@ from tests.support.facts import (
     POOL,
     VM,
     a_pool,
+    condition_began,
     live_host,
     vm_created,
     vm_started,
@@ -351,8 +352,15 @@ def place_of(example: Example) -> SrRef:
 
 
 @pytest.mark.parametrize(("host", "place"), [(NULL, THIRD), (HOST_2, THERE)])
-def test_replicas_move_if_an_automatically_chosen_host_stays_down(host: str, place: SrRef) -> None:
-    example = among_three(host).and_given(ev.HostDeclaredDead(host=HOST_2, evidence="no lease"))
+@pytest.mark.parametrize(
+    "fault",
+    [ev.HostDeclaredDead(host=HOST_2, evidence="no lease"), condition_began(HOST_2)],
+    ids=["dead", "hung"],
+)
+def test_replicas_move_if_an_automatically_chosen_host_stays_down(
+    host: str, place: SrRef, fault: ev.Event
+) -> None:
+    example = among_three(host).and_given(fault)
     go_on(example.after(EVERY))
     assert place_of(example) == THERE, "it may only be rebooted"
     go_on(example.after(controller.HOST_GRACE_PERIOD_S))
