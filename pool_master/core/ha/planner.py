@@ -6,7 +6,8 @@ For large pools, a sufficient condition (`SlotBound`) is used, which can miss a 
 reports one that does not exist.
 
 The planner is conservative. Each VM counts with the memory that a start reserves for it, and only
-on the hosts on which it could boot now.
+on the hosts on which it could boot now. Of the conditions of hosts, only those that block a start
+count. The others are preferences, which restart_plan.py applies if the plan allows it.
 
 In the planner, "protected" means the restart priority `restart` only. Best-effort VMs are also
 subject to self-fencing and are restarted, but no capacity is reserved for them.
@@ -21,6 +22,7 @@ from operator import attrgetter
 from typing import Final
 
 from pool_master.core.rules.allowed.vm_operations import restart_error
+from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import (
     eligible_hosts,
     guest_to_place,
@@ -28,7 +30,7 @@ from pool_master.core.rules.capacity.placement import (
 )
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.networks.vifs import hosts_using, is_internal
-from pool_master.core.rules.replica_queries import failover_hosts
+from pool_master.core.rules.replica_queries import failover_hosts, protecting_replicas
 from pool_master.core.rules.scheduling.affinity import count_members
 from pool_master.core.rules.scheduling.reservations import reserved_host
 from pool_master.core.rules.scheduling.scheduler import (
@@ -175,11 +177,14 @@ def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:
     none if the VM's start is not allowed. `needed` is the memory that the VM needs, in bytes.
     """
     if restart_error(vm):
-        return guest_to_place(pool, vm, needed, ())
-    with_disks = eligible_hosts(pool, vm, srs=srs_needed_for_failover(pool, vm))
-    with_replica = failover_hosts(pool, vm)
-    hosts = (host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled)
-    guest = guest_to_place(pool, vm, needed, hosts)
+        return guest_to_place(pool, vm, needed, (), ignores_conditions=True)
+    srs = srs_needed_for_failover(pool, vm)
+    with_disks, with_replica = eligible_hosts(pool, vm, srs=srs), failover_hosts(pool, vm)
+    hosts = [host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled]
+    for replica in protecting_replicas(pool, vm) if with_replica else ():
+        srs += srs_of_vm(pool, replica.ref)
+    hosts = without_blocked_hosts(pool, hosts, usage_of(pool, vm, srs))
+    guest = guest_to_place(pool, vm, needed, hosts, ignores_conditions=True)
     if with_replica and vm.resident_on == NULL_HOST:
         # A halted VM restarts with its own disks as long as their host is live.
         return replace(guest, preferred=(*with_disks, *guest.preferred))

@@ -9,6 +9,7 @@ import asyncio
 import errno
 import random
 import uuid
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
@@ -24,6 +25,7 @@ from host_agent.config import AgentConfig
 from host_agent.shell.agent import Agent
 from host_agent.shell.lease.cloned_host import report_clone
 from host_agent.shell.ports.hypervisor import HostDescription, Hypervisor, HypervisorUnavailable
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.power import Power
 from host_agent.shell.request_router import RequestRouter
 from host_agent.shell.simulated.fabric import SimulatedFabric
@@ -47,6 +49,7 @@ from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.http import transfer_routes
 from pool_master.shell.transfers.vms import send_tar
+from shared.hardware.host_conditions import HostCondition
 from shared.messaging.topics import Topics
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.machine import Hardware, MachineIdentity
@@ -61,6 +64,7 @@ from vmpool.simulator.memory.fence_device import MemoryFenceDevice
 from vmpool.simulator.memory.full_disk import JournalFull, is_disk_full_error
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
 from vmpool.simulator.memory.images import MemoryImages, MemoryStorage
+from vmpool.simulator.memory.impairments import Impairments
 from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.memory.libraries import MemoryLibraries, MemoryMounts
 from vmpool.simulator.memory.peers import PeerNetwork
@@ -115,7 +119,8 @@ class Host:
     """A simulated host with its hardware, its disk, and its agent's process, if any.
 
     `fault_at(point)` returns the exception to inject at a fault point, or None. If
-    `description` is set, the host reports it instead of the hardware of `machine`.
+    `description` is set, the host reports it instead of the hardware of `machine`. Its agents
+    always find the `lasting_conditions`.
     """
 
     number: int
@@ -130,6 +135,7 @@ class Host:
         default_factory=lambda: SimulatedMachine(memory_total=HOST_MEMORY)
     )
     description: HostDescription | None = None
+    lasting_conditions: tuple[HostCondition, ...] = ()
     process: Process | None = None
     agent: Agent | None = None
     boots: int = 1
@@ -261,6 +267,7 @@ class Cluster:
         self.cut_paths: list[tuple[str, str]] = []
         # The events that calls to hanging hypervisors wait for, by host.
         self.hanging: dict[str, list[asyncio.Event]] = {}
+        self.impairments = defaultdict[str, Impairments](Impairments)
         # By host UUID. Empty unless `add_fence_devices` is called.
         self.fence_devices: dict[str, MemoryFenceDevice] = {}
         self.exited_on_full_disk: list[Process | None] = []
@@ -491,7 +498,7 @@ class Cluster:
             wall_clock=self._hosts_time_us,
             images=images,
             files=MemoryReceivedFiles(images),
-            libraries=MemoryLibraries(parts.storage),
+            libraries=MemoryLibraries(parts.storage, self.impairments[host.name]),
             shares=MemoryMounts(),
             heartbeat_store=MemoryHeartbeatStore(self.heartbeats, host.uuid, host.storage_stall),
             machine=host.identity,
@@ -500,6 +507,7 @@ class Cluster:
                 is_stopping=partial(self._is_shutting_down, host),
             ),
         )
+        agent.conditions.add(*map(_constant_probe, host.lasting_conditions))
         if self.direct_links.is_used:
             agent.transfers.streams = MemoryStreamServer(
                 self.direct_links, process, agent.transfers
@@ -515,7 +523,13 @@ class Cluster:
             return host.fault_at(f"storage.{point}")
 
         stall, initiator = host.storage_stall, host.initiator
-        files = MemoryStorage(self.storage, host.name, faults=faults, stall=stall)
+        files = MemoryStorage(
+            self.storage,
+            host.name,
+            faults=faults,
+            stall=stall,
+            impairments=self.impairments[host.name],
+        )
         images = MemoryImages(self.storage, host.fault_at, stall=stall, initiator=initiator)
         return images, assemble_storage(initiator, files, faults)
 
@@ -553,6 +567,7 @@ class Cluster:
             self.fabric,
             host.name,
             hanging=self.hanging,
+            impairments=self.impairments,
             stall=host.storage_stall,
             timings=self.timings,
             machine=replace(host.machine, boot_id=str(host.boots)),
@@ -802,3 +817,10 @@ class Cluster:
             raise ConnectionDropped(address)
         self.history.record_response(record, outcome, now=self.loop.time())
         return outcome
+
+
+def _constant_probe(condition: HostCondition) -> Probe:
+    async def check() -> list[HostCondition]:
+        return [condition]
+
+    return Probe(name=" ".join(condition.key), dependency=condition.dependency, check=check)
