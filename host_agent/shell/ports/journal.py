@@ -2,8 +2,10 @@
 
 The journal holds the state that must survive a restart of the agent (I14). A change is applied to
 the in-memory state immediately, and is durable when `write` returns. Changes become durable in
-order, and writers that arrive during a flush share the next one (group commit). If a write fails,
-the agent exits, because its state would be ahead of the journal.
+order, and writers that arrive during a flush share the next one (group commit). On a full disk, a
+write waits until there is space, as it would on a very slow disk. The lease needs no write, so the
+guests keep running (ADR 114). If a write fails otherwise, the agent exits, because its state would
+be ahead of the journal.
 
 "Durable" means that a change survives a crash of the agent. A write does not wait for the disk, so
 a power failure, which stops the guests anyway, can lose the latest changes. Two kinds of change are
@@ -11,12 +13,14 @@ synced to disk: the record of an agent's start, because report sequence numbers 
 (`journal_state.EPOCH_REPORTS`), and promises to peers, because the peers' guests keep running.
 """
 
+import sqlite3
 import uuid
 from pathlib import Path
 from typing import Final, Protocol
 
 import aiosqlite
 import anyio
+import structlog
 
 from host_agent.core.control.journal_state import (
     JOURNAL_CHANGE,
@@ -34,6 +38,11 @@ SCHEMA_VERSION: Final = 2
 FIRST_SCHEMA_VERSION: Final = 2
 ROWS_PER_INSERT_MAX: Final = 100
 _INSERT: Final = "INSERT INTO changes (data) VALUES"
+FULL_DISK_RETRY_DELAY_S: Final = 0.5
+# SQLite gives the second code if it cannot extend the index of its write-ahead log.
+_DISK_FULL_CODES: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+
+log = structlog.get_logger(__name__)
 
 
 class Journal(Protocol):
@@ -85,7 +94,8 @@ async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> "S
         state, count = await _load_state(connection, JournalState(commands_max=commands_max))
         journal = SqliteJournal(connection, state, path=path, stored=count, changes_max=changes_max)
         started = AgentStarted(journal=state.journal or str(uuid.uuid4()), epoch=state.epoch + 1)
-        await journal.write(started)
+        journal.write_behind(started)
+        await journal.flush()
         await connection.execute("PRAGMA synchronous = NORMAL")
     except BaseException as error:
         with anyio.CancelScope(shield=True):
@@ -160,6 +170,7 @@ class SqliteJournal:
         self._applied = 0
         self._flushed = 0
         self._flush_lock = anyio.Lock()
+        self._is_disk_full = False
         self.flushes = 0
         self._durable_sequence = state.last_sequence
 
@@ -174,8 +185,24 @@ class SqliteJournal:
         return self._durable_sequence
 
     async def write(self, *changes: JournalChange) -> None:
-        """Apply changes, and return when they and all earlier changes are durable."""
+        """Apply changes, and return when they and all earlier changes are durable.
+
+        On a full disk, the call waits until there is space.
+        """
         self.write_behind(*changes)
+        while True:
+            try:
+                return await self.flush()
+            except sqlite3.OperationalError as error:
+                if getattr(error, "sqlite_errorcode", None) not in _DISK_FULL_CODES:
+                    raise
+                if not self._is_disk_full:
+                    log.warning("journal.waiting_for_space", why=str(error))
+                self._is_disk_full = True
+            await anyio.sleep(FULL_DISK_RETRY_DELAY_S)
+
+    async def flush(self) -> None:
+        """Make all changes durable. Raises sqlite3.Error if that fails, even on a full disk."""
         ticket = self._applied
         async with self._flush_lock:
             if self._flushed < ticket:
@@ -201,7 +228,7 @@ class SqliteJournal:
         """Flush, then close the database even on failure: its thread would keep the process alive."""
         with anyio.CancelScope(shield=True):
             try:
-                await self.write()
+                await self.flush()
             finally:
                 await self._connection.close()
 
@@ -213,7 +240,10 @@ class SqliteJournal:
             # The disk may be full. Requeue the rows, because no later change may be stored without
             # them.
             self._pending = rows + self._pending
+            if self._connection.in_transaction:
+                await self._connection.execute("ROLLBACK")
             raise
+        self._is_disk_full = False
 
     async def _flush_rows(self, rows: list[bytes]) -> None:
         applied, sequence = self._applied, self._state.last_sequence
@@ -221,8 +251,8 @@ class SqliteJournal:
             rows = [encode(change) for change in self._state.changes()]
             # If the state alone exceeds the limit, double the limit.
             self._changes_max = max(self._changes_max, 2 * len(rows))
-            self._stored = 0
             await self._insert_in_transaction(["DELETE FROM changes"], rows)
+            self._stored = 0
         elif len(rows) <= ROWS_PER_INSERT_MAX:
             # A single statement is a transaction: one round trip to the database's thread.
             placeholders = ",".join(["(?)"] * len(rows))

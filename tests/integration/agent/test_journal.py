@@ -3,7 +3,8 @@
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import aiosqlite
@@ -23,6 +24,7 @@ from host_agent.core.control.journal_state import (
 )
 from host_agent.shell.ports.journal import Journal, JournalDamagedError, SqliteJournal, open_journal
 from shared.protocol.messages import CommandProgressed, CommandSucceeded, HostReport
+from tests.support.http import eventually
 from vmpool.simulator.memory.journal import MemoryJournal, MemoryJournalDisk, open_memory_journal
 
 Opener = Callable[[], Awaitable[Journal]]
@@ -235,8 +237,9 @@ async def test_a_full_disk_leaves_no_hole_and_keeps_no_thread(tmp_path: Path) ->
     await journal._connection.execute("PRAGMA max_page_count = 20")
     large = ValueStored(name="large", value="x" * 1_000_000)
     for change in (large, ValueStored(name="small", value="later")):
+        journal.write_behind(change)
         with pytest.raises(aiosqlite.OperationalError, match="full"):
-            await journal.write(change)
+            await journal.flush()
     with pytest.raises(aiosqlite.OperationalError, match="full"):
         await journal.close()
     with anyio.fail_after(60.0):
@@ -245,6 +248,27 @@ async def test_a_full_disk_leaves_no_hole_and_keeps_no_thread(tmp_path: Path) ->
     again = await open_journal(tmp_path / "journal", commands_max=5, changes_max=20)
     assert again.state.lease_values == {}
     await again.close()
+
+
+@pytest.mark.parametrize("changes", [1, 150], ids=["one statement", "compaction"])
+async def test_a_write_on_a_full_disk_waits_until_there_is_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: int
+) -> None:
+    monkeypatch.setattr("host_agent.shell.ports.journal.FULL_DISK_RETRY_DELAY_S", 0.0)
+    opener = partial(open_journal, tmp_path / "journal", commands_max=5, changes_max=20)
+    journal, values = await opener(), {str(x): "x" * (300_000 // changes) for x in range(changes)}
+    await journal._connection.execute("PRAGMA max_page_count = 20")
+    stored = (ValueStored(name=name, value=value) for name, value in values.items())
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(journal.close)
+        tasks = await stack.enter_async_context(anyio.create_task_group())
+        tasks.start_soon(journal.write, *stored, report(journal))
+        await eventually(lambda: journal._is_disk_full)
+        assert journal.durable_sequence < journal.state.last_sequence
+        await journal._connection.execute("PRAGMA max_page_count = 1000")
+    assert journal.durable_sequence == journal.state.last_sequence
+    async with opened(opener) as again:
+        assert again.state.lease_values == values
 
 
 async def test_a_sync_includes_changes_that_are_not_flushed(opener: Opener) -> None:

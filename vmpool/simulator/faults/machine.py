@@ -133,7 +133,8 @@ def drift_master(node: MasterNode, rate: float) -> Undo | None:
 def fill_disk(cluster: Cluster, who: str) -> Undo:
     """Fill the disk of the master or host `who`.
 
-    Its process exits at the next write, and is restarted when there is space again.
+    A master exits at its next write, and is restarted when there is space again. So is an agent
+    that starts. A running agent waits for space.
     """
     nodes: list[Host | MasterNode] = [*cluster.masters, *cluster.hosts]
     node = next(node for node in nodes if node.name == who)

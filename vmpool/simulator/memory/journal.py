@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 import anyio
 
@@ -12,6 +13,7 @@ from host_agent.core.control.journal_state import (
     JournalState,
     ValueStored,
 )
+from host_agent.shell.ports.journal import FULL_DISK_RETRY_DELAY_S
 from shared.protocol.codec import decode, encode
 from vmpool.simulator.memory.full_disk import DISK_FULL_MESSAGE, JournalFull
 
@@ -50,7 +52,8 @@ async def open_memory_journal(disk: MemoryJournalDisk) -> "MemoryJournal":
     for data in (*disk.changes, *disk.named_values.values()):
         state.apply(decode(data, JOURNAL_CHANGE))
     journal = MemoryJournal(disk, state)
-    await journal.write(AgentStarted(journal=state.journal or disk.name, epoch=state.epoch + 1))
+    journal.write_behind(AgentStarted(journal=state.journal or disk.name, epoch=state.epoch + 1))
+    await journal.flush()
     return journal
 
 
@@ -79,6 +82,13 @@ class MemoryJournal:
 
     async def write(self, *changes: JournalChange) -> None:
         self.write_behind(*changes)
+        while True:
+            with suppress(JournalFull):
+                return await self.flush()
+            await anyio.sleep(FULL_DISK_RETRY_DELAY_S)
+
+    async def flush(self) -> None:
+        """Make all changes durable, or raise JournalFull."""
         ticket = self._written
         async with self._flushing:
             if self._flushed < ticket:
@@ -113,4 +123,4 @@ class MemoryJournal:
 
     async def close(self) -> None:
         with anyio.CancelScope(shield=True):
-            await self.write()
+            await self.flush()

@@ -58,7 +58,7 @@ from shared.xenapi.refs import derive
 from vmpool.simulator.memory.broker import LinkFaults
 from vmpool.simulator.memory.bus import MemoryKeyValue
 from vmpool.simulator.memory.fence_device import MemoryFenceDevice
-from vmpool.simulator.memory.full_disk import JournalFull, is_disk_full_error
+from vmpool.simulator.memory.full_disk import is_disk_full_error
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
 from vmpool.simulator.memory.images import MemoryImages, MemoryStorage
 from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
@@ -533,7 +533,7 @@ class Cluster:
         host = next(host for host in self.hosts if host.name == name)
 
         async def poll(agent: Agent) -> None:
-            with suppress(HypervisorUnavailable, JournalFull):
+            with suppress(HypervisorUnavailable):
                 async with anyio.create_task_group() as queries:
                     await agent._guests.poll_all(queries)
 

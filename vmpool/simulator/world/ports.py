@@ -33,7 +33,6 @@ from shared.protocol.messages import (
 )
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryService
-from vmpool.simulator.memory.full_disk import JournalFull
 from vmpool.simulator.memory.peers import MemoryPeers, PeerNetwork
 from vmpool.simulator.memory.servers import CUT, ReplicatedBroker
 from vmpool.simulator.memory.stall import StorageStall
@@ -349,11 +348,7 @@ class ProcessPeers(MemoryPeers):
             answered: asyncio.Future[PeerResponse] = asyncio.get_running_loop().create_future()
 
             async def work() -> None:
-                try:
-                    found = await answer(question)
-                except JournalFull:
-                    # Only this request fails, without a response. The agent keeps running.
-                    return
+                found = await answer(question)
                 if not answered.done():
                     answered.set_result(found)
 
