@@ -204,6 +204,13 @@ MASTER_DEGRADED: Final = _MASTERS.condition(
     resolved_by=(MASTER_RECOVERED,),
     link=Link.HOST_SYSTEM,
 )
+MASTER_DISK_LOW: Final = _MASTERS.condition(
+    "MASTER_DISK_LOW",
+    WARNING,
+    "The system disk of a master that is not a host is nearly full. `about` is the machine's name.",
+    remedy="See the [runbook](../how-to/runbook/disk-full.md).",
+    until="the disk has enough free space, or the machine has left the pool",
+)
 POOL_RESTORED: Final = _MASTERS.condition(
     "POOL_RESTORED",
     CRITICAL,
@@ -465,6 +472,12 @@ VM_CRASHED: Final = _VMS.notice(
     "A guest has crashed.",
     remedy="See [crashes and hangs](../how-to/crashes-and-hangs.md).",
     link=Link.VM_OUTPUT,
+)
+VM_OOM_KILLED: Final = _VMS.notice(
+    "VM_OOM_KILLED",
+    CRITICAL,
+    "A host has run out of memory, and the kernel's OOM killer has killed a guest.",
+    remedy="See the [runbook](../how-to/runbook/out-of-memory.md).",
 )
 VM_WATCHDOG_RESET: Final = _VMS.notice(
     "VM_WATCHDOG_RESET",

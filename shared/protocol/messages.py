@@ -354,6 +354,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
             it is set if the domain was killed because its disk locks were revoked.
         is_asleep: The guest has suspended itself to RAM (ACPI S3). It can wake at any time, so its
             `state` is RUNNING.
+        is_oom_killed: The domain counts as crashed, because the host's OOM killer has killed QEMU.
     """
 
     vm_uuid: str
@@ -372,6 +373,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: DomainChange | None = None
     disk_error: str = ""
     is_asleep: bool = False
+    is_oom_killed: bool = False
 
 
 class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -440,6 +442,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
         hypervisor: The libvirt driver.
         cpu_info: A map with the keys of XenAPI's host.cpu_info.
         domains: The domains that have vmpool's metadata.
+        memory_overhead: The bytes that are not offered to VMs. `memory_unmanaged` is the part of
+            them that exceeds the host reserve.
         unknown_domains: The names of all other domains, which are displayed but never changed.
         is_first: This is the agent's first inventory since it started.
         boot_id: The kernel's boot ID.
@@ -468,6 +472,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     software_version: dict[str, str]
     capabilities: tuple[str, ...]
     domains: tuple[DomainObservation, ...]
+    memory_overhead: int = 0
+    memory_unmanaged: int = 0
     unknown_domains: tuple[str, ...] = ()
     peer_address: str = ""
     is_first: bool = False

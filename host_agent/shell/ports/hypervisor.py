@@ -157,7 +157,9 @@ class HostDescription:
 
     Attributes:
         migrate_uri: the `destination_uri` for migrations to this host.
-        memory_total: in bytes, like `memory_free`.
+        memory_total: in bytes, like the other amounts of memory.
+        memory_overhead: the memory that is not offered to VMs. `memory_unmanaged` is the part of it
+            that exceeds the host reserve.
         cpu_info: has the keys of XenAPI's `host.cpu_info`.
         boot_id: an ID that changes with every boot of the machine.
         boot_time_s: the UNIX time of the last boot.
@@ -171,6 +173,8 @@ class HostDescription:
     memory_total: int
     memory_free: int
     cpu_count: int
+    memory_overhead: int = 0
+    memory_unmanaged: int = 0
     cpu_info: dict[str, str] = field(default_factory=dict)
     software_version: dict[str, str] = field(default_factory=dict)
     capabilities: tuple[str, ...] = ()

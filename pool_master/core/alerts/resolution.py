@@ -260,6 +260,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.POOL_RESTORED: _of_pool(lambda pool: not pool.unconfirmed_hosts),
     catalog.LOG_STORE_DAMAGED: _has_machine_left,
     catalog.LOG_STORE_UNSUPPORTED: _has_machine_left,
+    catalog.MASTER_DISK_LOW: _has_machine_left,
     catalog.HOST_CLOCK_SKEW: _is_clock_unlisted,
     catalog.UPDATE_AVAILABLE: _is_installed,
     catalog.MULTIPATH_PERIODIC_ALERT: _of_host(_has_all_paths),

@@ -162,7 +162,7 @@ MISSING: Final = (
     ),
     MissingMethods(
         names={
-            "host": "enable_display disable_display set_display set_sched_gran compute_memory_overhead",
+            "host": "enable_display disable_display set_display set_sched_gran",
             "console": "create destroy",
             "pool": "add_to_guest_agent_config remove_from_guest_agent_config",
         },

@@ -18,6 +18,7 @@ from pool_master.core.log.ha_events import (
     HostBecameUnreachable,
     RestartStormProtectionChanged,
 )
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.log.live_events import (
     VmFellAsleep,
     VmGuestAgentResponsive,
@@ -258,6 +259,8 @@ def _vm_halted_alert(pool: Pool, event: ev.VmHalted) -> MaybeAlert:
     vm = pool.vms.get(event.vm)
     if vm is None or vm.power_state is PowerState.HALTED:
         return None
+    if event.cause is HaltCause.OOM_KILLED:
+        return _guest_alert(pool, vm.ref, catalog.VM_OOM_KILLED, f"is halted: {event.reason}")
     if event.is_crash:
         return _guest_alert(
             pool, vm.ref, catalog.VM_CRASHED, f"is halted: {event.reason}{_LOG_HINT}"

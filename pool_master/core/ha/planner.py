@@ -22,6 +22,7 @@ from typing import Final
 
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.placement import (
+    allocatable_memory,
     eligible_hosts,
     guest_to_place,
     memory_needed,
@@ -228,7 +229,7 @@ def layout_of(pool: Pool) -> Layout:
         residents = [pool.vms[ref] for ref in pool.residents_of(host.ref)]
         if host.enabled and pool.is_reachable(host.ref):
             metrics = pool.host_metrics[host.metrics]
-            free = metrics.memory_total - sum(memory_needed(vm) for vm in residents)
+            free = allocatable_memory(pool, host.ref) - sum(map(memory_needed, residents))
             cpu_used = 100 * sum(vm.config.VCPUs_max for vm in residents)
             capacity.add(host.ref, free, metrics.cpu_count, cpu_used)
         guests[host.ref] = tuple(

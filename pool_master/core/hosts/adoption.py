@@ -20,7 +20,14 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.capacity.placement import config_error, memory_available, memory_needed
+from pool_master.core.rules.capacity.placement import (
+    allocatable_memory,
+    committed_memory,
+    config_error,
+    memory_needed,
+    memory_reserved,
+)
+from pool_master.core.rules.domains import ALIVE
 from pool_master.core.rules.hardware.virtual_hardware import firmware_error
 from pool_master.core.rules.networks.vifs import DEVICES, new_vif
 from pool_master.core.rules.storage.disks import can_access_sr
@@ -141,7 +148,8 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
         raise OperationNotAllowed("; ".join(obstacles))
     vm = Vm(ref=ref, uuid=found.uuid, config=_vm_config(found, context))
     no_firmware = firmware_error(vm, host)
-    if refusal := config_error(vm) or no_firmware or _memory_error(pool, host.ref, vm):
+    no_memory = _memory_error(pool, host.ref, vm, is_running=found.state in ALIVE)
+    if refusal := config_error(vm) or no_firmware or no_memory:
         raise refusal
     _validate_numbers(vm.config, found)
     disks = _disk_events(pool, host.ref, vm, found, context)
@@ -237,9 +245,15 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
     return list(dict.fromkeys(obstacles))
 
 
-def _memory_error(pool: Pool, host: HostRef, vm: Vm) -> XenApiError | None:
-    """Return HOST_NOT_ENOUGH_FREE_MEMORY if the VM does not fit on the host, or else None."""
-    needed, available = memory_needed(vm), memory_available(pool, host)
+def _memory_error(pool: Pool, host: HostRef, vm: Vm, *, is_running: bool) -> XenApiError | None:
+    """Return HOST_NOT_ENOUGH_FREE_MEMORY if the VM does not fit on the host, or else None.
+
+    A running domain is already part of the host's unmanaged memory, and must not count twice.
+    """
+    needed = memory_needed(vm)
+    counted = min(vm.config.memory_static_max, pool.hosts[host].memory_unmanaged)
+    taken = committed_memory(pool, host) + memory_reserved(pool, host)
+    available = max(0, allocatable_memory(pool, host) + (counted if is_running else 0) - taken)
     fits = needed <= available
     return None if fits else HostNotEnoughFreeMemory(needed=needed, available=available)
 

@@ -149,11 +149,17 @@ def disable(
 
 @call(query, returns=INT)
 def compute_free_memory(pool: Pool, host: Host) -> int:
-    """Return the host's memory that is not reserved for any VM, in bytes.
+    """Return the host's memory that is reserved neither for a VM nor for the host, in bytes.
 
     XenAPI reference 1.6.
     """
     return memory_available(pool, host.ref)
+
+
+@call(query, returns=INT)
+def compute_memory_overhead(host: Host) -> int:
+    """Return the host's memory that is not offered to VMs, in bytes."""
+    return host.memory_overhead
 
 
 @call(

@@ -9,6 +9,7 @@ class HaltCause(StrEnum):
 
     OTHER = "other"
     CRASHED = "crashed"
+    OOM_KILLED = "oom_killed"
     POWERED_OFF = "powered_off"
     REBOOTED = "rebooted"
     DESTROYED = "destroyed"
@@ -29,6 +30,8 @@ class HaltCause(StrEnum):
 
 
 _TEXTS: Final = {
+    HaltCause.CRASHED: "the guest crashed",
+    HaltCause.OOM_KILLED: "its host ran out of memory, and the OOM killer killed it",
     HaltCause.POWERED_OFF: "the guest powered itself off",
     HaltCause.REBOOTED: "the guest rebooted, which ends its domain",
     HaltCause.DESTROYED: "stopped outside the pool",
@@ -41,5 +44,5 @@ _TEXTS: Final = {
 
 
 def describe_halt(cause: HaltCause, host_name: str = "its host") -> str:
-    """Return `VmHalted.reason` for a cause other than OTHER and CRASHED, whose texts vary."""
+    """Return `VmHalted.reason` for a cause other than OTHER, whose text varies."""
     return _TEXTS[cause].format(host=host_name)

@@ -40,6 +40,8 @@ class HostPropertiesChanged(Event, frozen=True, kw_only=True):
     cpu_info: StringMap
     software_version: StringMap
     capabilities: tuple[str, ...]
+    memory_overhead: int = 0
+    memory_unmanaged: int = 0
     unknown_domains: tuple[str, ...] = ()
     peer_address: str = ""
     boot_id: str = ""

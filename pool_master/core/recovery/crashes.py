@@ -19,7 +19,7 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.log.halt_causes import HaltCause
+from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.rules.domains import halt_events, translate_error
 from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.storage.disks import (
@@ -90,27 +90,29 @@ def decide_crash(
     impossible. A guest that crashes within CRASH_LOOP_WINDOW_S of its boot is restarted with
     backoff if `platform:crash-backoff` is set, and otherwise stays halted. All restarts are subject
     to the conditions of `halt_and_restart`.
+
+    An OOM kill has its own cause (I16), and leaves nothing to preserve or dump. It is restarted like
+    a crash, because the same limits keep it from exhausting the host repeatedly.
     """
     action = vm.config.actions_after_crash
-    if action is OnCrashBehaviour.PRESERVE:
+    if action is OnCrashBehaviour.PRESERVE and not observed.is_oom_killed:
         return (
             [] if vm.power_state is PowerState.PAUSED else [ev.VmPaused(vm=vm.ref, is_crash=True)]
         )
     stays_halted = _is_crash_loop(vm, context) and not is_set_in_platform(vm, CRASH_BACKOFF)
     is_restart = action in RESTART_ACTIONS and not stays_halted
-    reason = "the guest crashed"
+    cause = HaltCause.OOM_KILLED if observed.is_oom_killed else HaltCause.CRASHED
+    reason = describe_halt(cause)
     if action in RESTART_ACTIONS and stays_halted:
         reason += f" within {CRASH_LOOP_WINDOW_S:.0f} s of its boot, so it is not restarted"
     if action in DUMP_ACTIONS and observed.domid >= 0 and pool.may_run_guests(vm.resident_on):
         return _begin_dump(pool, vm, reason, context, is_restart=is_restart)
     failed: list[ev.Event] = []
-    if action in DUMP_ACTIONS:
+    if action in DUMP_ACTIONS and not observed.is_oom_killed:
         error = InternalError("the domain no longer exists, so its memory cannot be dumped")
         failed = [sev.CrashdumpFailed(vm=vm.ref, error_info=tuple(error.description))]
     incarnation = observed.incarnation
-    end = ev.VmHalted(
-        vm=vm.ref, reason=reason, cause=HaltCause.CRASHED, incarnation_left=incarnation
-    )
+    end = ev.VmHalted(vm=vm.ref, reason=reason, cause=cause, incarnation_left=incarnation)
     return [*failed, *halt_and_restart(pool, end, context, is_restart=is_restart)]
 
 

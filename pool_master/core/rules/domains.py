@@ -7,7 +7,7 @@ the event log.
 from typing import Final
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.halt_causes import HaltCause
+from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.rules.hardware.sizes import resize_events
 from pool_master.core.rules.storage.disks import missing_disk_refs
 from pool_master.core.rules.vm_traits import Trait, operations_with
@@ -113,14 +113,15 @@ def halt_events(
         return []
     if vm.resident_on != operation.host:
         return []
-    is_crash = isinstance(operation.arguments, args.Crash)
-    if not is_crash and ended is not None and _has_crashed(ended):
-        is_crash, reason = True, f"the guest crashed during {operation.kind.value}"
+    cause = HaltCause.CRASHED if isinstance(operation.arguments, args.Crash) else HaltCause.OTHER
+    if cause is HaltCause.OTHER and ended is not None and _has_crashed(ended):
+        cause = HaltCause.OOM_KILLED if ended.is_oom_killed else HaltCause.CRASHED
+        reason = f"{describe_halt(cause)} during {operation.kind.value}"
     return [
         ev.VmHalted(
             vm=vm.ref,
             reason=reason,
-            cause=HaltCause.CRASHED if is_crash else HaltCause.OTHER,
+            cause=cause,
             incarnation_left=0 if ended is None else ended.incarnation,
         )
     ]

@@ -150,6 +150,16 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             "`detail`, and their `confinement` (apparmor, selinux or none)"
         ),
     ] = NO_ENTRIES
+    memory_overhead: Annotated[
+        int, runtime("the memory that is not offered to VMs: host reserve and unmanaged memory")
+    ] = 0
+    memory_unmanaged: Annotated[
+        int,
+        runtime(
+            "vmpool extension: the part of `memory_overhead` that other programs and unmanaged "
+            "domains use (bytes)"
+        ),
+    ] = 0
     software_version: Annotated[StringMap, constructor("version strings")] = NO_ENTRIES
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     capabilities: Annotated[tuple[str, ...], constructor("the capabilities of the hypervisor")] = ()
@@ -215,7 +225,6 @@ LICENSE: Final = {
 }
 
 INERT_HOST_FIELDS: Final = (
-    inert("memory_overhead", int, 0),
     inert("API_version_vendor", str, "vmpool"),
     inert("API_version_vendor_implementation", StringMap, EMPTY_MAP),
     inert("API_version_major", int, 2),

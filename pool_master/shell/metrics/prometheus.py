@@ -15,6 +15,7 @@ from pool_master.core.hosts.metric_definitions import (
     find_metric_definition,
 )
 from pool_master.core.protection.status import copy_statuses
+from pool_master.core.rules.capacity.placement import allocatable_memory, committed_memory
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.hosts.queries import HostQueries
@@ -109,6 +110,26 @@ class ReplicaCollector(Collector):
         yield from (age, size, late, missing)
 
 
+class CapacityCollector(Collector):
+    """A Prometheus collector for the memory that placement counts on each host."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield the gauges, with one series for each host."""
+        for name, doc, amount in (
+            ("allocatable", "Memory of the host that the pool offers to VMs", allocatable_memory),
+            ("committed", "Memory that is reserved for VMs and their overhead", committed_memory),
+        ):
+            family = GaugeMetricFamily(
+                f"vmpool_host_memory_{name}_bytes", doc, labels=("host", "uuid")
+            )
+            for host in self._pool.hosts.values():
+                family.add_metric((host.name_label, host.uuid), amount(self._pool, host.ref))
+            yield family
+
+
 class AlertCollector(Collector):
     """A Prometheus collector for the pool's active alerts."""
 
@@ -135,6 +156,7 @@ def metrics_registry(pool: Pool, samples: MetricRows, now: datetime = EPOCH) -> 
     """
     registry = CollectorRegistry()
     registry.register(SampleCollector(pool, samples))
+    registry.register(CapacityCollector(pool))
     registry.register(ReplicaCollector(pool, now))
     registry.register(AlertCollector(pool))
     return registry

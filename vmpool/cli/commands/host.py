@@ -43,9 +43,9 @@ NO_WATCHDOG: Final = ", no watchdog"
 def read_hosts(client: PoolClient) -> tuple[view.HostRow, ...]:
     """Query the pool, and return a display row for each host.
 
-    A host's reserved memory is its total memory minus `host.compute_free_memory`. The row of an
-    unresponsive host has the leader's detailed status from `host.get_unresponsive_hosts`, if that
-    is available.
+    A host's reserved memory is its total memory minus `host.compute_free_memory`, so it includes
+    the host's own overhead. The row of an unresponsive host has the leader's detailed status from
+    `host.get_unresponsive_hosts`, if that is available.
     """
     hosts = client.call("host.get_all_records")
     metrics = client.call("host_metrics.get_all_records")
@@ -162,6 +162,11 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
         terminal.print_json({"ref": ref, "state": row.state, **record})
         return
     reserved = f"{format_size(row.reserved_memory)} reserved of {format_size(row.memory_total)}"
+    overhead, unmanaged = (int(record[f"memory_{x}"]) for x in ("overhead", "unmanaged"))
+    not_offered = (
+        f"{format_size(overhead - unmanaged)} host reserve, {format_size(unmanaged)} used by other "
+        "programs and unmanaged domains"
+    )
     versions = record["software_version"].items()
     version = ", ".join(f"{key} {value}" for key, value in versions if value)
     # The CPU features for guests are long, so only --json shows them.
@@ -180,6 +185,7 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
         ("enabled", "yes" if row.is_enabled else "no: accepts no new VMs"),
         ("address", row.address),
         ("memory", reserved),
+        ("memory overhead", not_offered if overhead else ""),
         ("CPUs", cpus),
         ("accelerator", _with_remedy(guests.summary, guests.remedy)),
         ("confinement", guests.confinement),

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from pool_master.core.ha.planner import ALIVE, guest_of, layout_of, max_failures
 from pool_master.core.log import events as ev
+from pool_master.core.rules.capacity.placement import allocatable_memory
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -59,7 +60,7 @@ def _host_facts(pool: Pool) -> Iterator[tuple[str, str]]:
         pifs = (x for x in pool.pifs.values() if x.host == host.ref and x.currently_attached)
         bridges = sorted(pool.networks[pif.network].config.bridge for pif in pifs)
         yield f"the bridges of {name}", ", ".join(bridges) or "none"
-        yield f"the memory of {name}", f"{pool.host_metrics[host.metrics].memory_total} bytes"
+        yield f"the memory of {name}", f"{allocatable_memory(pool, host.ref)} bytes"
         yield f"the state of {name}", "live" if pool.is_reachable(host.ref) else "unreachable"
         yield f"the watchdog of {name}", "present" if host.has_watchdog else "none"
         if pool.is_reachable(host.ref):

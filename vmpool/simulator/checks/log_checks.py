@@ -25,7 +25,7 @@ from pool_master.core.rules.allowed.vm_operations import (
     allowed_operations,
     operation_error,
 )
-from pool_master.core.rules.capacity.placement import memory_needed
+from pool_master.core.rules.capacity.placement import allocatable_memory, memory_needed
 from pool_master.core.rules.vm_traits import TRAITS
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, MethodKind
 from pool_master.core.state.ejection import Ejection
@@ -129,6 +129,8 @@ class LogChecks:
         self._ends: dict[TaskRef, ev.RecordedEvent] = {}
         # VMs that have changed since their allowed_operations were last checked.
         self._unchecked_vms: dict[VmRef, None] = {}
+        # The memory that was reserved on each host at its last check.
+        self._reserved: dict[HostRef, int] = {}
         # The power state and the host of each VM at the origin.
         self.initial_states: dict[str, State] = {}
         if origin is not None:
@@ -240,16 +242,21 @@ class LogChecks:
                 )
 
     def check_memory(self, vms: Collection[Vm]) -> None:
-        """Check that these VMs' hosts are not overcommitted, and no reservation leaks (I8)."""
+        """Check that these VMs' hosts are not overcommitted, and no reservation leaks (I8).
+
+        A host may keep what it has reserved when its allocatable memory shrinks.
+        """
         hosts = (host for vm in vms for host in (vm.resident_on, vm.scheduled_to_be_resident_on))
         for host in (self.pool.hosts[x] for x in dict.fromkeys(hosts) if x in self.pool.hosts):
-            total = self.pool.host_metrics[host.metrics].memory_total
+            before = self._reserved.get(host.ref, self.pool.host_metrics[host.metrics].memory_total)
+            total = allocatable_memory(self.pool, host.ref)
             # A guest can use its static maximum, whatever the pool reserves for it.
             reserved = sum(
                 max(memory_needed(vm), vm.config.memory_static_max - vm.memory_overcommit)
                 for vm in (self.pool.vms[x] for x in self.pool.residents_of(host.ref))
             )
-            if reserved > total:
+            self._reserved[host.ref] = reserved
+            if reserved > max(total, before):
                 text = f"{host.name_label} has reserved {reserved} of {total} bytes"
                 self.fail("8 Memory reservations fit the host", text)
         for vm in vms:

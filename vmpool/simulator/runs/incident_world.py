@@ -234,6 +234,8 @@ def _describe(pool: Pool, host: Host) -> HostDescription:
         migrate_uri=f"{SCHEME}{host.name_label}" if host.can_migrate else "",
         memory_total=metrics.memory_total or HOST_MEMORY,
         memory_free=metrics.memory_free,
+        memory_overhead=host.memory_overhead,
+        memory_unmanaged=host.memory_unmanaged,
         cpu_count=metrics.cpu_count or defaults.cpu_count,
         cpu_info=dict(host.cpu_info) or defaults.cpu_info,
         software_version=dict(host.software_version),

@@ -60,7 +60,7 @@ class VmSpec:
 
     name: str
     on: str = ""
-    memory_mib: int = 600
+    memory_mib: int = 550
     load: float | None = None
     fields: dict[str, Any] = field(default_factory=dict)
 

@@ -38,7 +38,8 @@ _SCOPED_METHODS: Final = {
         disable_totp""",
     "event": "from get_tables get_log inject register unregister next get_current_id",
     "pool": "ha_get_forecast get_masters has_extension get_license_state get_guest_secureboot_readiness",
-    "host": """compute_free_memory get_server_certificate get_data_sources query_data_source get_servertime
+    "host": """compute_free_memory compute_memory_overhead
+        get_server_certificate get_data_sources query_data_source get_servertime
         get_server_localtime has_extension get_rejected_hosts get_unresponsive_hosts""",
     "SR": "get_supported_types",
     "role": "get_permissions get_permissions_name_label get_by_permission get_by_permission_name_label",

@@ -9,6 +9,7 @@ that few starts change the targets of other guests.
 from typing import Final
 
 from pool_master.core.rules.capacity.placement import (
+    allocatable_memory,
     boot_memory,
     committed_memory,
     guaranteed_memory,
@@ -23,8 +24,7 @@ SHARES: Final = 8
 def balloon_share(pool: Pool, host: HostRef) -> int:
     """Return how many eighths (0 to 8) of their unreserved dynamic memory the host's VMs get."""
     wanted = sum(_unreserved_memory(pool.vms[ref]) for ref in pool.residents_of(host))
-    total = pool.host_metrics[pool.hosts[host].metrics].memory_total
-    free = max(0, total - committed_memory(pool, host))
+    free = max(0, allocatable_memory(pool, host) - committed_memory(pool, host))
     return SHARES if wanted <= free else SHARES * free // wanted
 
 

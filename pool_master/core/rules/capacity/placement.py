@@ -1,9 +1,12 @@
 """VM placement: which hosts can boot a VM, which host is chosen, and resource accounting.
 
 Placement never uses measured free memory (XenAPI reference 1.6), only the memory committed
-(promised) to VMs. A VM counts on every host on which it resides or holds a reservation. A migrating
-VM therefore counts twice, and a starting VM counts from the acceptance of its operation (I8).
-Memory that is reserved for the restart of a protected VM is not available to other VMs
+(promised) to VMs, out of the host's `allocatable_memory`. That amount can shrink below the
+committed memory, which only prevents further commitments (ADR 114).
+
+A VM counts on every host on which it resides or holds a reservation. A migrating VM therefore
+counts twice, and a starting VM counts from the acceptance of its operation (I8). Memory that is
+reserved for the restart of a protected VM is not available to other VMs
 (scheduling/reservations.py).
 
 A VM's CPU usage is its last measured load, or all its VCPUs if there is no measurement. CPU usage
@@ -77,11 +80,18 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VifRef, VmGroupRef
 
 MIB: Final = 1024 * 1024
-# QEMU's own memory: a fixed minimum, plus a fraction of the guest's maximum for page tables.
-OVERHEAD_FLOOR: Final = 16 * MIB
+# QEMU's own memory: a fixed minimum for its heap, threads, firmware and video memory, plus a
+# fraction of the guest's maximum for page tables and caches (ADR 114).
+OVERHEAD_FLOOR: Final = 64 * MIB
 OVERHEAD_SHARE: Final = 128
 # With less memory, QEMU's firmware cannot fit its tables, and no guest reaches its boot loader.
 GUEST_MEMORY_MIN: Final = 2 * MIB
+
+
+def allocatable_memory(pool: Pool, host: HostRef) -> int:
+    """Return the bytes of a host's memory that the pool may commit to VMs and their overhead."""
+    record = pool.hosts[host]
+    return max(0, pool.host_metrics[record.metrics].memory_total - max(0, record.memory_overhead))
 
 
 def memory_overhead(vm: Vm) -> int:
@@ -198,10 +208,7 @@ def memory_available(pool: Pool, host: HostRef, *, without: Vm | None = None) ->
 
     The VM `without` is not counted.
     """
-    available = (
-        pool.host_metrics[pool.hosts[host].metrics].memory_total
-        - committed_resources(pool, host).memory
-    )
+    available = allocatable_memory(pool, host) - committed_resources(pool, host).memory
     hosts = () if without is None else (without.resident_on, without.scheduled_to_be_resident_on)
     if without is not None and host in hosts and without.ref in pool.residents_of(host):
         available += memory_needed(pool.vms[without.ref])
@@ -452,7 +459,7 @@ def hosts_if_memory_freed(pool: Pool, vm: Vm) -> list[HostRef]:
     return [
         host.ref
         for host in pool.hosts.values()
-        if needs.memory <= pool.host_metrics[host.metrics].memory_total
+        if needs.memory <= allocatable_memory(pool, host.ref)
         and host_error(pool, needs, host.ref, is_memory_counted=False) is None
     ]
 
@@ -506,7 +513,8 @@ def capacity_of(
             pool.host_metrics[pool.hosts[host].metrics],
             committed_resources(pool, host),
         )
-        free = metrics.memory_total - taken.memory - memory_reserved(pool, host, without=placed)
+        reserved = memory_reserved(pool, host, without=placed)
+        free = allocatable_memory(pool, host) - taken.memory - reserved
         capacity.add(host, free, metrics.cpu_count, taken.cpu)
     return capacity
 

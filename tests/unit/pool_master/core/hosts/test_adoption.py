@@ -21,6 +21,7 @@ from tests.support.facts import (
     VM_UUID,
     a_pool,
     domain_observation,
+    host_described,
     task,
     vm_created,
     vm_started,
@@ -219,6 +220,14 @@ def test_a_guest_larger_than_what_is_left_of_its_host_is_refused() -> None:
     refusal = asked(a_host(), found(memory=9 * GIB, memory_max=9 * GIB)).refusal
     assert refusal is not None
     assert refusal.code == "HOST_NOT_ENOUGH_FREE_MEMORY"
+
+
+def test_a_running_guest_does_not_count_as_unmanaged_memory_against_itself() -> None:
+    sizes = {"memory_overhead": 7 * GIB, "memory_unmanaged": 6 * GIB}
+    example = a_host(msgspec.structs.replace(host_described(1), **sizes))
+    large = {"memory": 6 * GIB, "memory_max": 6 * GIB}
+    assert asked(example, found(**large)).refusal is None
+    assert asked(example, found(**large, state=DomainState.SHUTOFF)).refusal is not None
 
 
 def test_a_shared_disk_is_one_vdi_for_all_its_guests() -> None:

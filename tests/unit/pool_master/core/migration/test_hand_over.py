@@ -377,7 +377,7 @@ def test_migration_to_a_full_host_is_refused() -> None:
         *running(memory_static_max=size, memory_dynamic_max=size, memory_dynamic_min=size),
     )
     example.and_given(host_described(2, memory_total=4 * GIB))
-    needed = size + 16 * MIB + size // 128
+    needed = size + 64 * MIB + size // 128
     example.when(MIGRATE).then_refused("HOST_NOT_ENOUGH_FREE_MEMORY", str(needed), str(4 * GIB))
 
 

@@ -106,6 +106,21 @@ def test_a_panic_that_a_sysrq_key_causes_is_a_crash(
     assert example.vm().power_state is PowerState.RUNNING
 
 
+@pytest.mark.parametrize("action", ["restart", "coredump_and_restart", "preserve"])
+def test_an_oom_kill_is_not_reported_as_a_crash_of_the_guest(action: str) -> None:
+    example = a_guest(actions_after_crash=OnCrashBehaviour(action)).after(3_600)
+    killed = domain_observation(DomainState.CRASHED, is_oom_killed=True)
+    outcome = example.when_host_reports(
+        DomainChanged(change=DomainChange.CRASHED, observation=killed)
+    )
+    halted = outcome.events[0]
+    assert isinstance(halted, ev.VmHalted)
+    assert halted.cause is HaltCause.OOM_KILLED
+    outcome.then_apply()
+    assert (len(alerts(example, "VM_OOM_KILLED")), len(alerts(example, "VM_CRASHED"))) == (1, 0)
+    assert bool(example.vm().current_operations) == (action != "preserve")
+
+
 def test_a_waiting_restart_is_cancelled_with_the_setting() -> None:
     example = a_guest()
     crash(example)

@@ -86,7 +86,7 @@ def test_a_start_reserves_its_memory_immediately() -> None:
         ),
     )
     example.when(START_ON).then_apply()
-    overhead = 16 * MIB + big // 128
+    overhead = 64 * MIB + big // 128
     example.when(replace(START_ON, vm=VmRef("OpaqueRef:b"))).then_refused(
         "HOST_NOT_ENOUGH_FREE_MEMORY", str(big + overhead), str(3 * GIB - overhead)
     )

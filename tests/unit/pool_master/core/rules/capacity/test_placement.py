@@ -7,14 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.apply.transaction import Transaction
+from pool_master.core.ha.planner import layout_of
 from pool_master.core.log import events as ev
 from pool_master.core.rules.capacity.placement import (
     GUEST_MEMORY_MIN,
     boot_error,
     boot_memory,
+    capacity_of,
     choose_host,
     committed_memory,
     config_error,
+    hosts_if_memory_freed,
     memory_available,
     memory_needed,
     memory_overhead,
@@ -41,6 +44,7 @@ from tests.support.facts import (
     OTHER_VM_UUID,
     VM,
     a_pool,
+    domain_observation,
     host_described,
     inventory,
     live_host,
@@ -53,7 +57,7 @@ from tests.support.spec import Example, given
 from tests.support.storage import SR, an_sr, vbd_created, vdi_created
 
 EMPTY: Final = 8 * GIB
-OVERHEAD: Final = 16 * MIB + 4 * MIB  # Of a VM of 512 MiB: the floor, and 1/128.
+OVERHEAD: Final = 64 * MIB + 4 * MIB  # Of a VM of 512 MiB: the floor, and 1/128.
 NEEDED: Final = 512 * MIB + OVERHEAD
 
 
@@ -93,6 +97,28 @@ def test_a_dynamic_value_is_clamped_into_the_static_range(asked: int, given_: in
 def test_measured_free_memory_is_never_used() -> None:
     example = given(*a_pool(1), replace(host_described(1), memory_free=0))
     assert memory_available(example.pool, HOST) == EMPTY
+
+
+def test_the_overhead_that_a_host_reports_is_not_offered_to_vms() -> None:
+    example = given(*a_pool(1), vm_created(**sized(6)))
+    report = inventory(1, memory_overhead=2 * GIB, memory_unmanaged=GIB)
+    example.when_host_reports(report).then_apply()
+    example.when_host_reports(report).then_nothing_new()
+    assert example.answer("host.compute_free_memory", HOST) == 6 * GIB
+    assert example.answer("host.compute_memory_overhead", HOST) == 2 * GIB
+    assert code_at(example) == "HOST_NOT_ENOUGH_FREE_MEMORY"
+    assert hosts_if_memory_freed(example.pool, example.vm()) == []
+    assert layout_of(example.pool).capacity.memory == {HOST: 6 * GIB}
+    assert capacity_of(example.pool, [HOST], ()).memory == {HOST: 6 * GIB}
+
+
+@pytest.mark.parametrize("method", ["VM.hard_reboot", "VM.clean_reboot"])
+def test_a_guest_keeps_its_place_when_the_capacity_of_its_host_shrinks(method: str) -> None:
+    example = given(*a_pool(1), *running())
+    outcome = example.when_host_reports(inventory(1, domain_observation(), memory_overhead=8 * GIB))
+    outcome.then_apply()
+    assert (example.vm().resident_on, memory_available(example.pool, HOST)) == (HOST, 0)
+    assert example.when_called(method, VM).refusal is None
 
 
 def test_resident_and_scheduled_vms_both_count() -> None:
