@@ -80,6 +80,11 @@ class AgentConfig:
         "(seconds)",
     )
     accelerator: str = setting("", "kvm or tcg; empty: detected automatically")
+    memory_reserve_mib: int = setting(
+        0,
+        "memory for the kernel and the pool's services, which is not offered to VMs (MiB); 0: "
+        "derived from the machine's size and roles",
+    )
     console_directory: str = setting(
         "", "directory for the guests' serial console logs; empty: consoles in data_dir"
     )
@@ -251,6 +256,8 @@ def _validate_values(config: AgentConfig) -> None:
             relative, a float is not finite and positive, a `*_max` key is below 1, or a `*_port`
             key is not in the range 0 to 65535.
     """
+    if config.memory_reserve_mib < 0:
+        raise ConfigError("memory_reserve_mib: must be 0 or more")
     for entry in config.protected_addresses:
         if not is_guest_address(entry.partition("%")[0]):
             raise ConfigError(f"protected_addresses: {entry!r} is not an IP address")

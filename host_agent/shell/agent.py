@@ -53,6 +53,7 @@ from host_agent.shell.reports.guest_watch import GuestWatch
 from host_agent.shell.reports.inventory import ReportedVms, take_inventory
 from host_agent.shell.reports.lun_watch import LunWatch
 from host_agent.shell.reports.reporter import Reporter
+from host_agent.shell.reports.resource_probes import SrSpaceProbes
 from host_agent.shell.reports.rtc_watch import RtcWatch
 from host_agent.shell.reports.storage_probes import StorageProbes
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
@@ -350,6 +351,7 @@ class Agent:
 
     def _add_probes(self) -> None:
         self.conditions.add_source(self._hypervisor.probes)
+        self.conditions.add_source(SrSpaceProbes(self._storage))
         self.conditions.add_source(
             StorageProbes(self._storage, self._libraries, self._lun_watch, self._coordinator)
         )

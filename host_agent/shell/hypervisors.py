@@ -31,6 +31,7 @@ from host_agent.shell.power import Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
+from host_agent.shell.qemu.system_disk import state_directories
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.images import SimulatedImages
@@ -158,6 +159,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
             hypervisor.vtpms.run,
             hypervisor.quiescer.run,
             hypervisor.review_accelerator,
+            hypervisor.guard_system_disk,
             *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
         ),
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
@@ -180,6 +182,8 @@ def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:
         suspend_directory=config.suspend_directory,
         vtpm_directory=f"{config.storage_directory or config.data_dir}/vtpm",
         vtpm_location_file=f"{config.data_dir}/vtpm_directory",
+        memory_reserve=config.memory_reserve_mib << 20,
+        state_directories=state_directories(Path(config.data_dir)),
         shares_vtpms=config.storage_shared and bool(config.storage_directory),
     )
 

@@ -8,6 +8,7 @@ unchanged.
 
 import contextlib
 import os
+from pathlib import Path
 from typing import Final
 
 # About ten times the CPU weight of other processes, like CPUWeight in the systemd units.
@@ -25,3 +26,9 @@ def reset_priority_on_fork() -> None:
     with contextlib.suppress(OSError):
         policy = os.sched_getscheduler(0) | os.SCHED_RESET_ON_FORK
         os.sched_setscheduler(0, policy, os.sched_getparam(0))
+
+
+def prefer_as_oom_victim() -> None:
+    """Make the OOM killer choose this process and its future children before any guest."""
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")

@@ -97,7 +97,8 @@ def start_sandboxed(
         OSError: The sandbox cannot be set up, or the process cannot be started.
     """
     if setpriv := shutil.which("setpriv"):
-        argv = (setpriv, "--pdeathsig", "TERM", "--", *argv)
+        # With the master's CAP_SYS_RESOURCE, the process could lift its limits.
+        argv = (setpriv, "--pdeathsig", "TERM", "--ambient-caps=-sys_resource", "--", *argv)
     limits = _resource_limits({RLIMIT_CPU: cpu_s_max, RLIMIT_DATA: memory_bytes_max})
     if prlimit := shutil.which("prlimit"):
         flags = (f"{_PRLIMIT_FLAGS[kind]}={soft}:{hard}" for kind, (soft, hard) in limits.items())

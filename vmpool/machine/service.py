@@ -1,7 +1,7 @@
 """The machine service (`vmpool pool run`), which maintains this machine's membership.
 
 On every machine, it polls the masters for the plan, renews certificates, installs requested
-updates, and keeps the services' configuration up to date.
+updates, keeps the services' configuration up to date, and holds the system disk's ballast.
 
 On a master, it also serves the membership protocol, updates nats-server's configuration, repairs a
 damaged log store, adds new machines as hosts, and runs queued jobs. The first master replicates the
@@ -25,6 +25,7 @@ from starlette.applications import Starlette
 from host_agent.shell.incoming_migration.foreign import foreign_ca_additions
 from host_agent.shell.machine import CLONE_ADVICE, CLONE_ERROR, is_clone
 from host_agent.shell.power import is_system_stopping
+from host_agent.shell.qemu.system_disk import SystemDisks, state_directories
 from pool_master.shell.http.join_tokens import PORT
 from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.protocol import HttpLimits
@@ -83,8 +84,9 @@ from vmpool.machine.joining.key_renewal import KeyRenewal
 from vmpool.machine.joining.messages import MemberRequest
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.server import make_app
-from vmpool.machine.log_store.local_store import monitor_local_store
+from vmpool.machine.log_store.local_store import MachineAlerts, monitor_local_store
 from vmpool.machine.log_store.replication import replicate
+from vmpool.machine.log_store.system_disk import Ballast, MasterDiskAlert
 from vmpool.machine.system.addresses import AddressTracker
 from vmpool.machine.system.install import install_master, replace_files
 from vmpool.machine.system.services import (
@@ -147,6 +149,8 @@ async def _run() -> None:
             member.keys.files.recover()
         internal_errors, master_tasks = InternalErrorHandler(), list[asyncio.Task[None]]()
         group.create_task(jobs.runner(jobs.write_states, ROOT / LOCAL)(), name="job state file")
+        ballast = jobs.runner(Ballast(ROOT / LOCAL).maintain)
+        group.create_task(internal_errors.run_with_restarts("ballast", ballast), name="ballast")
         redirecting = partial(_redirect_clients, store, member.machine(plan).uuid)
         group.create_task(internal_errors.run_with_restarts("clients", redirecting), name="clients")
         while True:
@@ -194,13 +198,17 @@ def _master_tasks(
         local_api, worker_command(ROOT / ETC), secrets=ROOT / ETC / "backup.env"
     )
     leader = PoolClient(replace(local_api, is_fixed=True), response_timeout_s=RESPONSE_TIMEOUT_S)
+    machine, disks = member.machine(plan), SystemDisks(state_directories(ROOT / MASTER_DATA))
+    alerts = MachineAlerts(lambda: api_target(store.read()), machine.name)
+    disk_alert = jobs.runner(MasterDiskAlert(disks, alerts, machine.name).update)
     return {
+        **({} if machine.is_host else {"system disk alert": disk_alert}),
         "membership server": partial(_serve_membership, store),
         "event log replication": jobs.runner(member.replicate_log),
         "check for new versions": jobs.runner(check_for_new_versions, local_api),
         "removable machines": jobs.runner(report_machines_periodically, leader, store),
         "job dispatcher": partial(dispatcher.run, jobs),
-        "log store monitor": partial(monitor_local_store, store, member.machine(plan), services),
+        "log store monitor": partial(monitor_local_store, store, machine, services),
     }
 
 

@@ -42,7 +42,7 @@ _SECTOR_BYTES: Final = 512
 # the reserve. Otherwise deleting snapshots could not free space on an SR that is nearly full.
 _RELEASE_FACTOR_MIN: Final = 2
 _BORROWED_FRACTION_MAX: Final = 0.25
-# The event log is on the system disk, and nats-server rejects writes when that disk is full.
+# Twice the space at which guests on the system disk are paused (`Space.system_reserve`).
 SYSTEM_RESERVE_BYTES: Final = 4 << 30
 _SYSTEM_DIVISOR: Final = 8
 _SYSTEM_DIRECTORIES: Final = ("/", "/var/lib", "/var/lib/vmpool")

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import libvirt
+from msgspec import structs
 
 from host_agent.core.domains.addresses import read_addresses
 from host_agent.core.domains.capabilities import (
@@ -74,8 +75,9 @@ from host_agent.shell.libvirt.settings import (
 )
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, MigrationStatus
 from host_agent.shell.qemu.firmware import remove_nvram
+from host_agent.shell.qemu.host_memory import OomKills
 from host_agent.shell.qemu.memory_images import update_cookie
-from host_agent.shell.qemu.pid_files import AdoptedGuests
+from host_agent.shell.qemu.pid_files import AdoptedGuests, clear_space_pause_mark
 from shared.hardware.machine_types import parse_version
 from shared.protocol.messages import DomainChange, DomainObservation, DomainState, HostNetwork
 from shared.xenapi.errors import DomainExists, OperationNotAllowed, VmHasNoSuspendVdi
@@ -114,8 +116,8 @@ class LibvirtConnection:
             self._connections = ThreadConnections(uri)
         except libvirt.libvirtError as error:
             raise HypervisorUnavailable(f"{uri}: {error}") from error
-        self._is_embedded = is_shared_connection(uri)
-        self._adopted = AdoptedGuests(uri)
+        self._uri, self._is_embedded = uri, is_shared_connection(uri)
+        self._adopted, self._oom_kills = AdoptedGuests(uri), OomKills(uri)
         self._on_event = on_event
         self._on_lost = on_lost
         self._notify_lifecycle, self._notify_rtc_change = on_lifecycle, on_rtc_change
@@ -422,6 +424,7 @@ class LibvirtConnection:
             domain, status = self._active_domain(vm_uuid, incarnation)
             if status.observation.state is state:
                 return status
+            clear_space_pause_mark(self._uri, vm_uuid)
             if state is DomainState.PAUSED:
                 self._wake_if_asleep(domain, status)
                 domain.suspend()
@@ -465,7 +468,9 @@ class LibvirtConnection:
     def _resume(self, domain: Any) -> None:
         domain.resume()
         state, reason = domain.state()
-        is_ignored = state == libvirt.VIR_DOMAIN_PAUSED and not disk_error(domain, state, reason)
+        is_ignored = state == libvirt.VIR_DOMAIN_PAUSED and not disk_error(
+            self._uri, domain, state, reason
+        )
         if is_ignored and self.driver == "qemu":
             # The guest may have fallen asleep unnoticed by libvirt, or may be powering off.
             with contextlib.suppress(libvirt.libvirtError):
@@ -638,7 +643,7 @@ class LibvirtConnection:
         metadata = read_metadata(xml)
         if metadata is None:
             return None
-        domid = domain.ID()
+        vm_uuid, domid = metadata.vm_uuid, domain.ID()
         state, reason = domain.state()
         _, _, memory_kib, vcpus, _ = domain.info()
         # Derived from `state` instead of a second query. The domain may stop between two calls, and
@@ -646,6 +651,7 @@ class LibvirtConnection:
         is_active = state != libvirt.VIR_DOMAIN_SHUTOFF
         if is_active:
             self._adopted.ensure_link(metadata.vm_uuid, domain.name())
+            self._oom_kills.note_active(metadata.vm_uuid, domid)
         consoles = read_consoles(xml)
         job = current_job(domain) if is_active and not is_monitor_occupied(domain) else {}
         is_leaving = job.get(OPERATION) == MIGRATION_OUT
@@ -670,9 +676,11 @@ class LibvirtConnection:
             disks=read_disks(xml) if is_active else None,
             addresses=read_addresses(xml) if is_active and self.driver == "qemu" else {},
             ended=None if is_active else self._resets.stop_cause(metadata.vm_uuid, reason),
-            disk_error=disk_error(domain, state, reason),
+            disk_error=disk_error(self._uri, domain, state, reason),
             is_asleep=state == libvirt.VIR_DOMAIN_PMSUSPENDED,
         )
+        if observation.ended is DomainChange.CRASHED and self._oom_kills.was_killed(vm_uuid):
+            observation = structs.replace(observation, is_oom_killed=True)
         status = DomainStatus(
             observation=observation, state=state, reason=reason, is_leaving=is_leaving
         )
@@ -687,6 +695,8 @@ class LibvirtConnection:
     def _undefine(self, domain: Any) -> None:
         self._adopted.forget(domain.UUIDString())
         self._resets.forget(domain.UUIDString())
+        self._oom_kills.forget(domain.UUIDString())
+        clear_space_pause_mark(self._uri, domain.UUIDString())
         discard_job_rules(domain.UUIDString())
         with ignoring(libvirt.VIR_ERR_NO_DOMAIN):
             if self.driver == "qemu":

@@ -3,6 +3,8 @@
 reports/disk_error_watch.py decides when such a guest is resumed. A guest that a user has paused
 stays paused. A guest whose NFS locks were revoked can never continue. The agent kills it and
 reports it as fenced, so that the pool restarts it.
+
+A guest that the agent pauses to protect the system disk counts as paused by a disk error too.
 """
 
 import asyncio
@@ -10,6 +12,7 @@ import contextlib
 import os
 import signal
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 import libvirt
@@ -18,11 +21,13 @@ import structlog
 from host_agent.core.domains.migration_xml import pool_disks
 from host_agent.core.domains.xml import read_disks
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
-from host_agent.shell.ports.hypervisor import StalledGuest
+from host_agent.shell.ports.hypervisor import HypervisorUnavailable, StalledGuest
 from host_agent.shell.qemu.lost_locks import LostLockProbe
-from shared.protocol.messages import DomainObservation
+from host_agent.shell.qemu.pid_files import clear_space_pause_mark, space_pause_mark
+from host_agent.shell.qemu.system_disk import SystemDiskGuard, SystemDisks, writable_image_blocks
+from shared.protocol.messages import DomainObservation, DomainState
 from shared.protocol.storage import DiskConfig
-from shared.xenapi.errors import XenApiError
+from shared.xenapi.errors import OperationNotAllowed, XenApiError
 
 # If the disk still fails, QEMU pauses the guest again within this time. The guest is not reported
 # as running before that.
@@ -30,18 +35,22 @@ _RESUME_CHECK_DELAY_S: Final = 1.0
 # The recovery of other guests waits at most this long for a guest whose storage has stalled.
 _DESCRIBE_TIMEOUT_S: Final = 10.0
 _PAUSED_BY_IO_ERROR: Final = (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR)
+_PLAIN_PAUSE_REASONS: Final = (libvirt.VIR_DOMAIN_PAUSED_USER, libvirt.VIR_DOMAIN_PAUSED_UNKNOWN)
+_SYSTEM_DISK_FULL: Final = "the host's system disk is full"
 _ERROR_TEXTS: Final = {libvirt.VIR_DOMAIN_DISK_ERROR_NO_SPACE: "no space left"}
 
 log = structlog.get_logger(__name__)
 
 
-def disk_error(domain: Any, state: int, reason: int) -> str:
+def disk_error(uri: str, domain: Any, state: int, reason: int) -> str:
     """Describe the disk errors that have paused the domain, or return "" if there are none.
 
     `state` and `reason` are libvirt's codes. An example of a result is "vda: no space left".
     """
     if (state, reason) != _PAUSED_BY_IO_ERROR:
-        return ""
+        is_paused = state == libvirt.VIR_DOMAIN_PAUSED and reason in _PLAIN_PAUSE_REASONS
+        is_marked = is_paused and os.path.exists(space_pause_mark(uri, domain.UUIDString()))
+        return _SYSTEM_DISK_FULL if is_marked else ""
     errors: dict[str, int] = {}
     with contextlib.suppress(libvirt.libvirtError):
         errors = domain.diskErrors()
@@ -66,11 +75,37 @@ class DiskErrorRecovery:
         *,
         call: Callable[[str, Callable[[Any], Any]], Awaitable[Any]],
         lock_of: Callable[[str], asyncio.Lock],
+        system_disks: SystemDisks,
+        has_frozen_guests: Callable[[], bool],
     ) -> None:
+        self._uri, self._has_frozen_guests = uri, has_frozen_guests
         self._probe = LostLockProbe(uri)
         self._tracker = tracker
         self._call = call
         self._lock_of = lock_of
+        images = partial(writable_image_blocks, uri, tracker.disk_sources)
+        self.guard = SystemDiskGuard(system_disks, images=images, pause=self._pause_for_space)
+
+    async def _pause_for_space(self, vm_uuid: str) -> None:
+        """Pause a running guest. The resulting event reports that. The guard repeats a failure."""
+        seen = self._tracker.last_reported(vm_uuid)
+        if seen is None or seen.state is not DomainState.RUNNING or seen.is_asleep:
+            return
+        if self._has_frozen_guests():
+            return  # A call for a frozen QEMU would block its domain in libvirt.
+        pause = partial(_pause_and_mark, self._uri)
+        # A guest can write while another call holds the VM's lock, so the lock is not awaited.
+        with contextlib.suppress(XenApiError, HypervisorUnavailable, OSError):
+            await self._call(vm_uuid, lambda x: x.on_domain(vm_uuid, seen.incarnation, pause))
+
+    def assert_may_resume(self, vm_uuid: str) -> None:
+        """Raise OperationNotAllowed if a disk error has paused a guest on the full system disk."""
+        seen = self._tracker.last_reported(vm_uuid)
+        if seen is not None and seen.disk_error and vm_uuid in self.guard.blocked:
+            raise OperationNotAllowed(
+                f"{_SYSTEM_DISK_FULL}, and the VM has a disk there. Free some space, and the VM "
+                "resumes automatically"
+            )
 
     async def stalled_guests(self) -> tuple[StalledGuest, ...]:
         """Return the guests that were last reported as paused by a disk error."""
@@ -102,8 +137,10 @@ class DiskErrorRecovery:
                     os.kill(pid, signal.SIGKILL)
                 return
             with contextlib.suppress(XenApiError):
+                self.assert_may_resume(vm_uuid)
+                resume = partial(_resume, self._uri)
                 await self._call(
-                    vm_uuid, lambda link: link.on_domain(vm_uuid, seen.incarnation, _resume)
+                    vm_uuid, lambda link: link.on_domain(vm_uuid, seen.incarnation, resume)
                 )
                 await asyncio.sleep(_RESUME_CHECK_DELAY_S)
 
@@ -135,7 +172,14 @@ def _volume_size(path: str) -> int:
         return volume.seek(0, os.SEEK_END)
 
 
-def _resume(domain: Any) -> None:
+def _pause_and_mark(uri: str, domain: Any) -> None:
+    if domain.state()[0] == libvirt.VIR_DOMAIN_RUNNING:
+        space_pause_mark(uri, domain.UUIDString()).touch()
+        domain.suspend()
+
+
+def _resume(uri: str, domain: Any) -> None:
     # A user may have paused the guest in the meantime.
-    if disk_error(domain, *domain.state()):
+    if disk_error(uri, domain, *domain.state()):
         domain.resume()
+        clear_space_pause_mark(uri, domain.UUIDString())

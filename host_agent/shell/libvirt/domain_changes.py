@@ -76,6 +76,10 @@ class DomainChangeTracker:
         reported = self._reported.get(vm_uuid)
         return reported is not None and reported.domid >= 0
 
+    def last_reported(self, vm_uuid: str) -> DomainObservation | None:
+        """Return the state with which a domain was last reported, or None if it is unknown."""
+        return self._reported.get(vm_uuid)
+
     def disk_sources(self, vm_uuid: str) -> list[str]:
         """Return the sources of the disks with which a domain was last reported."""
         reported = self._reported.get(vm_uuid)

@@ -96,6 +96,7 @@ from host_agent.shell.qemu.accelerator import (
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
+from host_agent.shell.qemu.host_memory import HostMemory
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.processes import (
     find_guests,
@@ -103,6 +104,7 @@ from host_agent.shell.qemu.processes import (
     kill_guests,
     signal_frozen_guests,
 )
+from host_agent.shell.qemu.system_disk import SystemDisks
 from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
@@ -166,7 +168,12 @@ class LibvirtHypervisor:
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._tracker = DomainChangeTracker()
         self._disk_errors = DiskErrorRecovery(
-            settings.uri, self._tracker, call=self._call_vm, lock_of=self._lock
+            settings.uri,
+            self._tracker,
+            call=self._call_vm,
+            lock_of=self._lock,
+            system_disks=SystemDisks(settings.state_directories),
+            has_frozen_guests=lambda: self.has_frozen_guests,
         )
         # For each outgoing migration, whether the hand-over has been reported. The domain is then
         # hidden, because the pool would treat it as stale.
@@ -176,6 +183,11 @@ class LibvirtHypervisor:
         self._daemon = DaemonCheck(settings.uri)
         self._emulation = DomainEmulation(driver="")
         self.virtualization = Virtualization()
+        self._memory = HostMemory(
+            settings.uri,
+            reserve=settings.memory_reserve,
+            state_directories=settings.state_directories,
+        )
         self.console_logs = ConsoleLogs(settings.console_directory)
         self.vtpms = create_local_vtpms(settings, self.cleanups)
         # Self-fencing must not wait for a thread behind calls that hang on libvirt or on storage.
@@ -267,6 +279,9 @@ class LibvirtHypervisor:
             migrate_uri=migrate_uri if supports_migration else "",
             networks=merge_libvirt_networks(bridges, networks),
         )
+        if emulation.driver == "qemu":
+            overhead, unmanaged = await asyncio.to_thread(self._memory.measure, facts.memory_total)
+            description = replace(description, memory_overhead=overhead, memory_unmanaged=unmanaged)
         return replace(description, virtualization=virtualization.to_map())
 
     async def query_qemu(self) -> QemuHost:
@@ -412,11 +427,16 @@ class LibvirtHypervisor:
         )
 
     async def unpause(self, vm_uuid: str, incarnation: int) -> DomainObservation:
-        """Resume the VCPUs."""
+        """Resume the VCPUs, unless the guest must stay paused to protect the system disk."""
+        self._disk_errors.assert_may_resume(vm_uuid)
         state = DomainState.RUNNING
         return await self._change_domain(
             vm_uuid, lambda x: x.set_state(vm_uuid, incarnation, state)
         )
+
+    async def guard_system_disk(self) -> None:
+        """Pause the guests that would fill the system disk, until cancelled."""
+        await self._disk_errors.guard.run()
 
     async def stalled_guests(self) -> tuple[StalledGuest, ...]:
         """Return the guests that a disk error has paused; none while guests are frozen."""

@@ -87,6 +87,8 @@ class LibvirtSettings:
         vtpm_location_file: the file that records the last used `vtpm_directory`.
         shares_vtpms: all hosts share `vtpm_directory`.
         kernel_directory: the only directory from which kernels and ramdisks may be read.
+        memory_reserve: the host reserve in bytes; 0 selects the default.
+        state_directories: the directories in which the machine's services may keep their state.
     """
 
     uri: str
@@ -100,6 +102,8 @@ class LibvirtSettings:
     vtpm_location_file: str = ""
     shares_vtpms: bool = True
     kernel_directory: str = "/"
+    memory_reserve: int = 0
+    state_directories: tuple[Path, ...] = ()
     has_vnc: bool = True
     calls_max: int = 8
     migrations_max: int = 4

@@ -21,6 +21,7 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
+from shared.storage import space_reserve
 from shared.xenapi.errors import SrBackendFailure, SrFull, TaskCancelled, VdiMissing
 
 Progress = Callable[[float], None]
@@ -208,6 +209,10 @@ class Storage(Protocol):
         Raises:
             SrNotEmpty: `is_final` is set, but the SR still has disks.
         """
+        ...
+
+    async def measure(self, storage: StorageConfig) -> space_reserve.Space:
+        """Return the SR's size and free space, which are 0 if they are unknown."""
         ...
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:

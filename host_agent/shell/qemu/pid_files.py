@@ -38,6 +38,21 @@ def pid_link(directory: Path, vm_uuid: str) -> Path:
     return directory / f"{domain_name(vm_uuid)}.pid"
 
 
+def space_pause_mark(uri: str, vm_uuid: str) -> Path:
+    """Return the file that exists while a guest is paused because the system disk is full.
+
+    libvirt shows such a guest as paused by a user, and the next agent must still resume it. The
+    directory is in memory, and the file is empty.
+    """
+    return run_directory(uri) / f"{domain_name(vm_uuid)}.no-space"
+
+
+def clear_space_pause_mark(uri: str, vm_uuid: str) -> None:
+    """Remove the file of `space_pause_mark`, if there is one."""
+    with contextlib.suppress(OSError):
+        space_pause_mark(uri, vm_uuid).unlink()
+
+
 class AdoptedGuests:
     """Maintains the PID file links of adopted guests that still have their original names.
 

@@ -11,7 +11,7 @@ import re
 import signal
 from collections.abc import Collection
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.shell.lease.watchdog_guests import freeze_process, is_frozen
@@ -41,29 +41,48 @@ _LOCAL_FILE_SYSTEMS: Final = frozenset(
 )
 
 
+class QemuProcess(NamedTuple):
+    """The QEMU process of a libvirt domain on this machine.
+
+    Attributes:
+        is_managed: the guest is a VM of a pool.
+        is_local: the process is in this network namespace and, for an embedded driver, belongs to
+            that driver.
+    """
+
+    pid: int
+    vm_uuid: str
+    command_line: bytes
+    is_managed: bool
+    is_local: bool
+
+
 def find_guests(uri: str = "qemu:///system") -> dict[str, int]:
     """Return the PID of the QEMU process of each guest that vmpool manages, by VM UUID.
 
     Only processes in this network namespace are included, and for an embedded driver only that
     driver's guests.
     """
-    own_network, root = _network_namespace("self"), str(embedded_root(uri) or "")
-    guests = {}
+    return {x.vm_uuid: x.pid for x in find_qemu_processes(uri) if x.is_managed and x.is_local}
+
+
+def find_qemu_processes(uri: str) -> list[QemuProcess]:
+    """Return the QEMU processes of all libvirt domains on this machine."""
+    own_network, root = _network_namespace("self"), str(embedded_root(uri) or "").encode()
+    processes = []
     for process in Path("/proc").iterdir():
         if not process.name.isdigit():
             continue
         # The process may exit during the scan.
         with contextlib.suppress(OSError):
             command_line = (process / "cmdline").read_bytes()
-            found = _GUEST.search(command_line)
-            if (
-                found
-                and _is_managed(found[1].decode(), found[2].decode(), uri)
-                and root.encode() in command_line
-                and _network_namespace(process.name) == own_network
-            ):
-                guests[found[2].decode()] = int(process.name)
-    return guests
+            if found := _GUEST.search(command_line):
+                vm_uuid = found[2].decode()
+                is_managed = _is_managed(found[1].decode(errors="replace"), vm_uuid, uri)
+                is_local = root in command_line and _network_namespace(process.name) == own_network
+                pid = int(process.name)
+                processes.append(QemuProcess(pid, vm_uuid, command_line, is_managed, is_local))
+    return processes
 
 
 def _is_managed(name: str, vm_uuid: str, uri: str) -> bool:
@@ -104,10 +123,17 @@ def is_on_local_file_system(file: str) -> bool:
 
 def _file_system_types() -> dict[str, str]:
     """Return the type of each mounted file system, by mount point."""
+    return {mount: line.partition(" - ")[2].split()[0] for mount, line in _mounts().items()}
+
+
+def mount_devices() -> dict[str, str]:
+    """Return the device number of each mounted file system, by mount point."""
+    return {mount: line.split()[2] for mount, line in _mounts().items()}
+
+
+def _mounts() -> dict[str, str]:
     lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()
-    return {
-        line.split()[4].replace("\\040", " "): line.partition(" - ")[2].split()[0] for line in lines
-    }
+    return {line.split()[4].replace("\\040", " "): line for line in lines}
 
 
 def guest_images() -> list[Path]:

@@ -36,6 +36,7 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
+from shared.storage.space_reserve import Space
 from shared.xenapi.errors import (
     SrBackendFailure,
     SrNotEmpty,
@@ -269,6 +270,10 @@ class SimulatedStorage(AlwaysActive):
         """Raise SrBackendFailure if the SR's marker is missing, or belongs to another SR."""
         await self._simulate_call("check")
         self._verify_marker(storage)
+
+    async def measure(self, storage: StorageConfig) -> Space:
+        """Return an unknown size, because a simulated SR is full only if a fault says so."""
+        return Space(0, 0)
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and all its disks.

@@ -75,6 +75,7 @@ from shared.protocol.storage import (
 )
 from shared.storage.disk_images import RAW, Qcow2Header
 from shared.storage.disk_names import boot_image
+from shared.storage.space_reserve import Space, measure_space
 from shared.xenapi.errors import SrBackendFailure, SrFull, SrNotEmpty, SrUnknownDriver
 
 DISKS_MAX: Final = 10_000
@@ -149,6 +150,10 @@ class FileStorage(AlwaysActive):
         await in_sr_thread(
             storage.location, lambda: check_writable(_verified_directory(storage) / SR_MARKER)
         )
+
+    async def measure(self, storage: StorageConfig) -> Space:
+        """Return the space of the SR's file system."""
+        return await in_sr_thread(storage.location, measure_space, storage.location)
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and images.

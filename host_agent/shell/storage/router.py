@@ -39,6 +39,7 @@ class StorageRouter:
     detach = _route(Storage.detach)
     scan = _route(Storage.scan)
     check = _route(Storage.check)
+    measure = _route(Storage.measure)
     activate = _route(Storage.activate)
     extend = _route(Storage.extend)
     shrink = _route(Storage.shrink)

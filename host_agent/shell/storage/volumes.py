@@ -55,7 +55,7 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.storage.drivers.device_config import NetworkAccess
-from shared.storage.space_reserve import reserve_bytes
+from shared.storage.space_reserve import Space, reserve_bytes
 from shared.xenapi.errors import SrBackendFailure, SrNotEmpty, SrOperationNotSupported
 
 T = TypeVar("T")
@@ -163,6 +163,11 @@ class PoolStorage(AlwaysActive, WithoutFiles):
                 _verify_marker(pool, storage)
 
         await self._call(storage, check)
+
+    async def measure(self, storage: StorageConfig) -> Space:
+        """Refresh the pool, and return its space."""
+        sizes = await self._call(storage, _observe_sizes)
+        return Space(sizes.physical_size, max(0, sizes.physical_size - sizes.physical_utilisation))
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and complete volumes.

@@ -42,6 +42,10 @@ _ROUTE_PATTERN: Final = re.compile(r'"nats://[^@"]*@([^":]*):')
 _ADVERTISED: Final = """\
 client_advertise: "{address}:{client_port}"
 """
+_LIMITS: Final = """\
+  # The default depends on the free space at startup, so a full disk would limit the log for good.
+  max_file_store: 1024TB
+"""
 # NATS places streams on the servers with the most free space, so these limits keep them off the
 # arbiter.
 _ARBITER_LIMITS: Final = """\
@@ -186,7 +190,7 @@ def nats_config(
         else f"{settings.listen}:{settings.client_port}",
         advertised=advertised if settings.address and not settings.is_arbiter else "",
         store=f"{settings.store}-arbiter" if settings.is_arbiter else settings.store,
-        limits=_ARBITER_LIMITS if settings.is_arbiter else "",
+        limits=_ARBITER_LIMITS if settings.is_arbiter else _LIMITS,
         tls=encryption,
     )
     if len(servers) > 1 or arbiter:

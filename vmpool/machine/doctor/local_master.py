@@ -49,8 +49,7 @@ def check_log_space(*directories: str) -> Iterator[Finding]:
         free = usage.f_bavail * usage.f_frsize
         text = f"event log: {free / (1 << 30):.1f} GiB are free in {directory}"
         advice = (
-            f"free some space, then {restart_hint(NATS)}: nats-server does not recover "
-            "automatically"
+            f"free some space. If the pool has not recovered a minute later, {restart_hint(NATS)}"
         )
         yield Finding("error", text, advice) if free < LOG_FREE_BYTES_MIN else Finding("ok", text)
 

@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import assert_never
 
+from shared.process.priority import prefer_as_oom_victim
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE, MachineLogin
 from shared.xenapi.jobs import (
     AnyJob,
@@ -131,4 +132,5 @@ def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
 
 
 if __name__ == "__main__":
+    prefer_as_oom_victim()
     sys.exit(main())

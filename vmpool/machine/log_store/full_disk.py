@@ -5,19 +5,17 @@ the next start. Meanwhile the event log has one replica fewer, and the machine's
 """
 
 import asyncio
-import shutil
 from pathlib import Path
 from typing import Final
 
 import structlog
 
+from shared.storage.space_reserve import measure_space
 from vmpool.machine.config.nats_config import CLIENT_PORT
 from vmpool.machine.log_store.server_version import read_greeting
 from vmpool.machine.system.services import NATS, ServiceManager
 
 POLL_INTERVAL_S: Final = 5.0
-# With less free space, the disk would fill up again immediately.
-FREE_BYTES_MIN: Final = 256 << 20
 
 log = structlog.get_logger(__name__)
 
@@ -27,14 +25,14 @@ async def restart_after_full_disk(
 ) -> None:
     """Until cancelled, restart the local nats-server if JetStream is off and space is free.
 
-    JetStream must be off in two consecutive polls, and FREE_BYTES_MIN must be free in `store`, the
-    directory of the server's log store.
+    JetStream must be off in two consecutive polls, and there must be space in `store`, the directory
+    of the server's log store.
     """
     was_off = False
     while True:
         is_off = await _is_jetstream_disabled(address, port)
         # Require two observations, because JetStream is also off while a server starts.
-        if is_off and was_off and shutil.disk_usage(store).free >= FREE_BYTES_MIN:
+        if is_off and was_off and _has_space(store):
             log.warning(
                 "store.restarting_server", why="its disk was full, and has free space again"
             )
@@ -42,6 +40,12 @@ async def restart_after_full_disk(
             is_off = False
         was_off = is_off
         await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def _has_space(store: Path) -> bool:
+    """Return whether the server can work for a while. One file of the ballast is enough for that."""
+    space = measure_space(store)
+    return space.free >= space.system_minimum // 4
 
 
 async def _is_jetstream_disabled(address: str, port: int) -> bool:

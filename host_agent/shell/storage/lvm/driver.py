@@ -56,6 +56,7 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.storage.disk_images import Qcow2Header
+from shared.storage.space_reserve import Space
 from shared.storage.sr_types import QCOW2, RAW
 from shared.xenapi.errors import SrBackendFailure, SrOperationNotSupported, XenApiError
 
@@ -96,6 +97,15 @@ class LvmStorage(WithoutFiles):
             await self._groups.luns.reservation(storage)
         else:
             await self._lvm.check_devices(await self._groups.group(storage))
+
+    async def measure(self, storage: StorageConfig) -> Space:
+        """Return the space of the volume group, without taking its lock or connecting its LUN."""
+        if storage.kind.needs_fencing and all(
+            x.sr_uuid != storage.sr_uuid for x in self._groups.luns.connected()
+        ):
+            return Space(0, 0)
+        metadata = await self._lvm.read_group(await self._groups.group(storage))
+        return Space(metadata.size, metadata.free) if metadata else Space(0, 0)
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and disks, without activating any volume of a shared LUN.

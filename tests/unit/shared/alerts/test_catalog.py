@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
+from host_agent.shell.qemu.system_disk import SystemDisks
 from pool_master.core.alerts.resolution import HAS_ENDED, decide_resolved_alerts
 from pool_master.core.api.classes import method_table
 from pool_master.core.ha.bindings import decide_unbound
@@ -75,6 +76,7 @@ from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import DomainChange, DomainState, HostNetwork, StorageStalled
 from shared.storage.luns import LunPath
+from shared.storage.space_reserve import Space
 from shared.xenapi.enums import AlertStatus
 from shared.xenapi.jobs import ForecastJob
 from shared.xenapi.refs import VdiRef, VmRef, derive
@@ -133,6 +135,7 @@ from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress
 from vmpool.machine.log_store import monitor
 from vmpool.machine.log_store.resync import RepairError
+from vmpool.machine.log_store.system_disk import MasterDiskAlert
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
@@ -502,6 +505,24 @@ def monitor_store(example: Example, state: StoreState) -> Example:
         patch.setattr(monitor, "ALERT_INTERVAL_S", 0.001)
         asyncio.run(watch())
     return example
+
+
+@scenario(catalog.MASTER_DISK_LOW)
+def space_is_freed_on_a_master_while_its_machine_service_restarts() -> Steps:
+    example = given(*a_pool(1))
+
+    def check_disk(free: int) -> None:
+        alerts, disks = QueuedAlerts(), SystemDisks([Path("/")], lambda _: Space(100 * GIB, free))
+        asyncio.run(MasterDiskAlert(disks, alerts, "n1").update())
+        alert_type, text = alerts.queue.get_nowait()
+        if text:
+            create_alert(client_of(example), alert_type, text, about="n1")
+        else:
+            resolve_alert(client_of(example), alert_type, "n1")
+
+    check_disk(9 * GIB)
+    yield example
+    check_disk(20 * GIB)
 
 
 def a_bad_store() -> Example:

@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 
 from shared.process.background import in_background
+from shared.storage.space_reserve import Space
 from tests.support.http import LOOPBACK, eventually
 from vmpool.machine.log_store import full_disk
 from vmpool.machine.log_store.full_disk import restart_after_full_disk
+from vmpool.machine.log_store.system_disk import FILE_DIVISOR
 from vmpool.machine.system.services import NATS, SystemdServices
 
 
@@ -26,7 +28,8 @@ async def test_nats_server_is_restarted_once_there_is_free_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(full_disk, "POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr(full_disk, "FREE_BYTES_MIN", 1 << 80)
+    space = Space(size=64 << 30, free=1 << 20)
+    monkeypatch.setattr(full_disk, "measure_space", lambda _: space)
     programs, looks, says = Restarted(), 0, b'{"jetstream":true}'
 
     async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -46,6 +49,8 @@ async def test_nats_server_is_restarted_once_there_is_free_space(
             says, before = b'{"server_id":"x"}', looks
             await eventually(lambda: looks > before + 5)
             assert programs.names == []
-            monkeypatch.setattr(full_disk, "FREE_BYTES_MIN", 0)
+            space = space._replace(
+                free=space.system_reserve // FILE_DIVISOR
+            )  # One file of ballast.
             await eventually(lambda: programs.names)
     assert {*programs.names} == {NATS}

@@ -1,0 +1,54 @@
+"""Only the kernel's record about a guest's own process makes a crash an OOM kill (I16)."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from host_agent.shell.qemu.host_memory import HostMemory, OomKills
+from host_agent.shell.qemu.pid_files import pid_link, run_directory
+from tests.support.facts import GIB, MIB, VM_UUID
+
+KILLED = "Killed process 4711 (qemu-system-x86) total-vm:1kB"
+
+
+@pytest.mark.parametrize(
+    ("record", "is_oom_kill"),
+    [
+        (f"3,9,{{now}},-;Out of memory: {KILLED}", True),
+        (f"3,9,{{now}},-,caller=T1;Memory cgroup out of memory: {KILLED}", True),
+        ("3,9,{now},-;Out of memory: Killed process 47110 (qemu-system-x86)", False),
+        (f"3,9,1,-;Out of memory: {KILLED}", False),  # An earlier process had that PID.
+        (f"11,9,{{now}},-;Out of memory: {KILLED}", False),  # A program has written this.
+        (None, False),
+    ],
+)
+def test_an_oom_kill_is_recognized(
+    tmp_path: Path, record: str | None, *, is_oom_kill: bool
+) -> None:
+    uri, log = f"qemu:///embed?root={tmp_path}", tmp_path / "kmsg"
+    pid_file, kills = pid_link(run_directory(uri), VM_UUID), OomKills(uri, log)
+    pid_file.parent.mkdir(parents=True)
+    pid_file.write_text("4711")
+    kills.note_active(VM_UUID, 1)
+    pid_file.unlink()
+    if record is not None:
+        log.write_text(record.format(now=round(time.monotonic() * 1e6)) + "\n")
+    assert [kills.was_killed(VM_UUID), kills.was_killed(VM_UUID)] == [is_oom_kill] * 2
+    kills.note_active(VM_UUID, 2)
+    assert not kills.was_killed(VM_UUID)
+
+
+def test_the_reserve_is_configured_or_follows_the_roles_of_the_machine(tmp_path: Path) -> None:
+    def reserve(configured: int = 0) -> int:
+        memory = HostMemory(
+            f"qemu:///embed?root={tmp_path}",
+            reserve=configured,
+            state_directories=(tmp_path / "master",),
+        )
+        overhead, unmanaged = memory.measure(64 * GIB)
+        return overhead - unmanaged
+
+    assert (reserve(), reserve(300 * MIB), reserve(99 * GIB)) == (2 * GIB, 300 * MIB, 64 * GIB)
+    (tmp_path / "master").mkdir()
+    assert reserve() == 3 * GIB

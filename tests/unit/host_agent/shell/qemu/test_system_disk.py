@@ -1,0 +1,60 @@
+"""Guests are paused before they take the system reserve, and only if they could take it."""
+
+from pathlib import Path
+
+from host_agent.shell.qemu.system_disk import (
+    POLL_INTERVAL_S_MAX,
+    POLL_INTERVAL_S_MIN,
+    SystemDiskGuard,
+    SystemDisks,
+)
+from shared.hardware.host_conditions import Failure
+from shared.storage.space_reserve import Space
+from tests.support.facts import GIB, MIB
+
+
+class Machine:
+    """A system disk of 100 GiB, with the images of two guests."""
+
+    def __init__(self, directory: Path) -> None:
+        self.free, self.blocks = 0, {"idle": 1, "writer": 1}
+        directories = (directory / "missing", directory)
+        self.disks = SystemDisks(directories, lambda _: Space(100 * GIB, self.free))
+        self.guard = SystemDiskGuard(self.disks, images=lambda _: self.blocks, pause=self.pause)
+
+    async def pause(self, vm_uuid: str) -> None:
+        raise AssertionError(vm_uuid)
+
+    def poll(self, free_mib: int) -> set[str]:
+        self.free = free_mib * MIB
+        self.blocks["writer"] += 1
+        self.delay_s, to_pause = self.guard.poll()
+        return to_pause
+
+    @property
+    def failure(self) -> Failure | None:
+        worst = self.disks.worst_shortage()
+        return worst.failure if worst else None
+
+
+def test_a_warning_comes_long_before_a_guest_is_paused(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    assert (machine.poll(50_000), machine.failure) == (set(), None)
+    assert machine.delay_s == POLL_INTERVAL_S_MAX
+    for free_mib in (10_000, 2_100):
+        assert (machine.poll(free_mib), machine.failure) == (set(), Failure.LOW)
+    assert (machine.delay_s, machine.guard.blocked) == (POLL_INTERVAL_S_MIN, frozenset())
+
+
+def test_an_idle_guest_is_paused_only_when_most_of_the_reserve_is_gone(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    paused = [machine.poll(free_mib) for free_mib in (2_000, 1_900, 500)]
+    assert paused == [set(), {"writer"}, {"idle", "writer"}]
+
+
+def test_no_guest_resumes_until_clearly_more_than_the_reserve_is_free(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    for free_mib in (0, 2_100):
+        machine.poll(free_mib)
+        assert (machine.guard.blocked, machine.failure) == ({"idle", "writer"}, Failure.FULL)
+    assert (machine.poll(2_600), machine.guard.blocked) == (set(), frozenset())
