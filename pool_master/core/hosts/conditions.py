@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
-from pool_master.core.rules.host_conditions import conditions_of, sr_of
+from pool_master.core.rules.host_conditions import Effect, effect_of, sr_of
 from pool_master.core.rules.networks.vifs import vifs_of
 from pool_master.core.state.network import Pif
 from pool_master.core.state.pool import Pool
@@ -58,6 +58,7 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host))
     srs = (storage_config(pool, pbd.SR, host) for pbd in pbds if pbd.currently_attached)
     pifs = (pool.pifs[PifRef(ref)] for ref in pool.linked_refs("host.PIFs", host))
+    reported = pool.hosts[host].reported_conditions
     return HostDependencies(
         srs=tuple(filter(None, srs)),
         networks=tuple(
@@ -65,7 +66,7 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
             for pif in pifs
             if pif.currently_attached or _is_in_use(pool, pif)
         ),
-        conditions=tuple(struct_from(HostCondition, x) for x in conditions_of(pool, host)),
+        conditions=tuple(struct_from(HostCondition, x) for x in reported),
     )
 
 
@@ -80,7 +81,7 @@ def _valid_conditions(
     """Return the reported conditions by key, without duplicates and those beyond the limits.
 
     Conditions about an SR or a bridge that the pool does not know are dropped, because no VM of the
-    pool depends on them.
+    pool depends on them. So are the conditions that only the leader can observe.
     """
     conditions = [x for x, _ in zip(reported, range(CONDITIONS_MAX), strict=False)]
     has_networks = any(x.dependency is Dependency.NETWORK for x in conditions)
@@ -96,7 +97,7 @@ def _valid_conditions(
             is_valid = subject in bridges
         else:
             is_valid = counts[dependency] <= OTHER_SUBJECTS_MAX and subject == printable(subject)
-        if is_valid:
+        if is_valid and effect_of(condition) is not Effect.DELAYED:
             valid.setdefault(condition.key, condition)
     return valid
 
