@@ -1,6 +1,5 @@
 """Atomic file writes, fsync, and direct I/O on shared block devices."""
 
-import errno
 import mmap
 import os
 from pathlib import Path
@@ -61,34 +60,6 @@ def write_direct(path: Path, data: bytes, offset: int = 0) -> None:
             buffer.write(data)
             if os.pwrite(descriptor, buffer, offset) != len(data):
                 raise OSError(f"{path} is too small")
-    finally:
-        os.close(descriptor)
-
-
-def check_writable(path: Path) -> None:
-    """Read the start of a file or block device past the page cache, and change nothing.
-
-    Raises:
-        OSError: The read has failed, or the device, the file system or the NFS export is read-only.
-    """
-    if path.is_block_device():
-        # udev would scan a device again after each opening for writing.
-        number = path.stat().st_rdev
-        flag = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}/ro")
-        if flag.read_text().strip() == "1":
-            raise OSError(errno.EROFS, "Read-only device", str(path))
-        read_direct(path, mmap.PAGESIZE)
-        return
-    flags = os.O_NOFOLLOW | os.O_NONBLOCK
-    try:
-        descriptor = os.open(path, os.O_RDWR | flags)
-    except PermissionError:  # The file's mode says nothing about its file system.
-        descriptor = os.open(path, os.O_RDONLY | flags)
-    try:
-        # With a delegation, an NFS client opens the file without contacting the server.
-        os.fstatvfs(descriptor)
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-        os.read(descriptor, 1)
     finally:
         os.close(descriptor)
 

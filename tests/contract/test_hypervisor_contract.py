@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.qemu.accelerator import PROBE_TIMEOUT_S, boot_probe_guest
+from shared.hardware.host_conditions import Dependency
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.hotplug import ADDRESS_BITS
 from shared.protocol.messages import (
@@ -14,6 +15,7 @@ from shared.protocol.messages import (
     DetachNic,
     DomainChange,
     DomainState,
+    HostDependencies,
     MigrateDomain,
     NicConfig,
 )
@@ -55,6 +57,16 @@ async def test_a_started_domain_is_in_the_inventory_as_the_answer_said(kind: str
         assert answer.vcpus == 1
         assert await hypervisor.observe(guest.vm_uuid) == answer
         assert answer in await hypervisor.inventory()
+
+
+@on_every_hypervisor
+async def test_the_probes_of_a_healthy_hypervisor_find_nothing(kind: str) -> None:
+    async with running_hypervisor(kind) as hypervisor:
+        probes = hypervisor.probes(HostDependencies())
+
+        assert Dependency.HYPERVISOR in [probe.dependency for probe in probes]
+        assert len({probe.name for probe in probes}) == len(probes)
+        assert not any([await probe.check() for probe in probes])
 
 
 @on_every_hypervisor

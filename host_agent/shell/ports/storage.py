@@ -220,7 +220,7 @@ class Storage(Protocol):
         ...
 
     async def check(self, storage: StorageConfig) -> None:
-        """Return once the storage behind an SR has responded. The call is cheap and writes nothing.
+        """Return once the storage behind an SR has responded. The call is cheap, and changes no disk.
 
         The call waits for as long as the storage hangs. Lack of space is not an error.
 

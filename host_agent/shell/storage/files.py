@@ -12,6 +12,7 @@ names are UUIDs that are never reused. Image formats are always specified, becau
 them, a guest could choose which files its host opens.
 """
 
+import errno
 import json
 import os
 from collections.abc import AsyncIterator, Callable
@@ -63,7 +64,7 @@ from shared.limits.names import (
     is_image_name,
     validate,
 )
-from shared.process.files import check_writable, fsync_path
+from shared.process.files import fsync_path
 from shared.process.threads import directories_of, in_sr_thread, on_sr_file
 from shared.protocol.storage import (
     SKIPPED_MAX,
@@ -147,9 +148,7 @@ class FileStorage(AlwaysActive):
 
     async def check(self, storage: StorageConfig) -> None:
         """Verify the SR's marker, and that its file system responds and is writable."""
-        await in_sr_thread(
-            storage.location, lambda: check_writable(_verified_directory(storage) / SR_MARKER)
-        )
+        await in_sr_thread(storage.location, _check_directory, storage)
 
     async def measure(self, storage: StorageConfig) -> Space:
         """Return the space of the SR's file system."""
@@ -543,6 +542,24 @@ def _verified_directory(storage: StorageConfig) -> Path:
     if marker_uuid != storage.sr_uuid:
         raise SrBackendFailure("", "", f"{directory} belongs to another SR, {marker_uuid}")
     return directory
+
+
+def _check_directory(storage: StorageConfig) -> None:
+    """Read the marker from the device or server, and update the times of the SR's directory.
+
+    The marker is never opened for writing. On NFS, a dead host's delegation for that file would
+    then block the other hosts, just when they have to restart its VMs.
+    """
+    directory = _verified_directory(storage)
+    with open_image(directory / SR_MARKER) as marker:
+        os.posix_fadvise(marker.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        marker.read(_UUID_BYTES)
+    try:
+        os.utime(directory)
+    except OSError as error:
+        # Guests can still use their disks after these errors.
+        if error.errno not in {errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM}:
+            raise OSError(error.errno, error.strerror, str(directory)) from None
 
 
 def _read_marker(directory: Path) -> str:

@@ -9,8 +9,8 @@ from typing import Final
 import anyio
 
 from host_agent.shell.storage import iso_uploads
-from host_agent.shell.storage.isos import ensure_library_directory, open_library
-from host_agent.shell.storage.shares import unmount
+from host_agent.shell.storage.isos import open_library
+from host_agent.shell.storage.shares import is_mounted, unmount
 from shared.limits.names import is_share
 from shared.process.threads import PartitionedThreads, in_sr_thread
 from shared.protocol.storage import (
@@ -69,11 +69,19 @@ class IsoLibraries:
     async def check(self, storage: StorageConfig) -> None:
         """Return once a library's file system has responded. It may be read-only.
 
+        A missing share is left to `scan`, because the library may just have been unplugged.
+
         Raises:
-            SrBackendFailure, OSError: The directory is missing or unreadable, or its share cannot
-                be mounted again.
+            OSError: The directory is missing or unreadable, or its share is not mounted.
         """
-        await in_sr_thread(storage.location, lambda: os.statvfs(ensure_library_directory(storage)))
+        directory, location = Path(storage.location), storage.device_config.get(LOCATION, "")
+
+        def check() -> None:
+            if is_share(location) and not is_mounted(directory):
+                raise OSError(f"{location} is not mounted")
+            os.statvfs(directory)
+
+        await in_sr_thread(directory, check)
 
     async def create(self, spec: DiskSpec) -> StorageObservation:
         """Create the draft of an upload. See `iso_uploads.create`."""

@@ -105,6 +105,19 @@ async def test_every_operation_is_idempotent(host: GroupHost, image_format: str)
     await check_idempotence(host, image_format)
 
 
+@only_on(LOCAL)
+async def test_a_check_fails_while_a_device_of_the_group_is_read_only(host: GroupHost) -> None:
+    device = host.sr.device_config["device"]
+    await host.storage.check(host.sr)
+    run("blockdev", "--setro", device)
+    try:
+        with pytest.raises(SrBackendFailure, match="read-only"):
+            await host.storage.check(host.sr)
+    finally:
+        run("blockdev", "--setrw", device)
+    await host.storage.check(host.sr)
+
+
 @FORMATS
 async def test_no_disk_exposes_the_earlier_data_of_its_extents(
     host: GroupHost, image_format: str

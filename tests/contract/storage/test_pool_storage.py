@@ -169,6 +169,15 @@ async def test_every_operation_is_idempotent(place: Place, tmp_path: Path) -> No
         assert await names_in(host.storage, host.sr) == [orders[1].name]
 
 
+async def test_a_check_passes_only_while_the_sr_is_attached(place: Place, tmp_path: Path) -> None:
+    async with a_host(place, tmp_path) as host:
+        await host.storage.attach(host.sr, is_new=True)
+        await host.storage.check(host.sr)
+        await host.storage.detach(host.sr, is_final=False)
+        with pytest.raises(SrBackendFailure):
+            await host.storage.check(host.sr)
+
+
 async def test_copies_go_from_files_to_volumes_among_them_and_back(
     place: Place, tmp_path: Path
 ) -> None:

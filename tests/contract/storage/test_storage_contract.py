@@ -19,6 +19,7 @@ from shared.protocol.storage import (
     StorageConfig,
 )
 from shared.xenapi.errors import SrBackendFailure, SrFull, SrNotEmpty, VdiMissing
+from tests.contract.conftest import SMALL_FILESYSTEM_BYTES
 from tests.contract.storage.srs import (
     FILES,
     FOLDER,
@@ -55,6 +56,27 @@ async def test_a_created_disk_is_found_with_its_size(
             (name, MIB, image_format)
         ]
         assert found.physical_size > 0
+
+
+@on_every_storage
+async def test_a_check_passes_until_the_sr_is_gone(kind: str, tmp_path: Path) -> None:
+    async with an_sr(kind, tmp_path) as (storage, sr):
+        await storage.check(sr)
+        await storage.detach(sr, is_final=True)
+
+        with pytest.raises(SrBackendFailure):
+            await storage.check(sr)
+
+
+async def test_a_check_fails_on_a_read_only_file_system_but_not_on_a_full_one(small: Path) -> None:
+    async with an_sr(FILES, small) as (storage, sr):
+        with pytest.raises(OSError, match="No space"):
+            (small / "filler").write_bytes(bytes(SMALL_FILESYSTEM_BYTES))
+        await storage.check(sr)
+        await anyio.run_process(("mount", "-o", "remount,ro", str(small)))
+
+        with pytest.raises(OSError, match="Read-only"):
+            await storage.check(sr)
 
 
 @on_every_storage

@@ -16,6 +16,7 @@ from host_agent.core.images.blocks import Blocks
 from host_agent.core.images.stored import StoredData
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, sr_full_error
 from host_agent.shell.simulated.storage import (
+    SR_SIZE,
     Faults,
     SimulatedDisk,
     SimulatedStorage,
@@ -26,12 +27,13 @@ from shared.hardware.host_conditions import Failure
 from shared.protocol.codec import decode, encode
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.protocol.storage import DiskSpec, StorageConfig
+from shared.storage.space_reserve import Space
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.simulator.memory.impairments import Component, Impairments
 from vmpool.simulator.memory.san import Initiator
 from vmpool.simulator.memory.stall import StorageStall
 
-_ALLOCATING_CALLS = ("make", "resize", "merge", "reserve")
+_ALLOCATING_CALLS: Final = ("make", "resize", "merge", "reserve")
 
 CHUNKS: Final = 2
 DISK_BYTES: Final = CHUNKS * CHUNK_BYTES_MAX
@@ -217,6 +219,11 @@ class MemoryStorage(SimulatedStorage):
         if name in _ALLOCATING_CALLS and self._impairments.has(Component.STORAGE, Failure.FULL):
             raise sr_full_error(1, 0)
         await super()._simulate_call(name)
+
+    async def measure(self, storage: StorageConfig) -> Space:
+        """Return no free space while the storage is full, and otherwise an unknown size."""
+        is_full = self._impairments.has(Component.STORAGE, Failure.FULL)
+        return Space(SR_SIZE, 0) if is_full else await super().measure(storage)
 
     async def image_options(
         self,

@@ -31,7 +31,7 @@ from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volum
 from host_agent.shell.ports.storage import CommandControl
 from shared.process.background import start_process, wait_for_exit
 from shared.process.event_loop import loop_time
-from shared.process.files import check_writable
+from shared.process.files import read_direct
 from shared.process.launcher_client import spawn
 from shared.process.threads import PartitionedThreads, in_sr_thread, on_sr_file
 from shared.storage.disk_images import ImageError, Qcow2Header, read_qcow2_header
@@ -110,7 +110,7 @@ class LvmCommands:
             listed_at = loop_time()
         for device in devices:
             try:
-                await in_sr_thread(group.name, check_writable, Path(device))
+                await in_sr_thread(group.name, _check_device, Path(device))
             except OSError as error:
                 raise SrBackendFailure("", "", f"a device of {group.name}: {error}") from error
         self._devices[group.name] = listed_at, devices
@@ -365,6 +365,15 @@ def _parse_report(report: dict[str, list[dict[str, str]]], group: Group) -> Grou
         volumes=volumes,
         unused_device_bytes=0 if 0 <= unused < extent_size else unused,
     )
+
+
+def _check_device(device: Path) -> None:
+    """Read a block device's first block, and raise OSError if that fails or it is read-only."""
+    read_direct(device, mmap.PAGESIZE)
+    # udev would scan the device again after each opening for writing.
+    number = device.stat().st_rdev
+    if int(Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}/ro").read_text()):
+        raise OSError(f"{device} is read-only")
 
 
 def _read_headers(group: Group, volumes: Sequence[Volume]) -> dict[str, Qcow2Header]:
