@@ -32,10 +32,10 @@ DETECTION_S: Final = 45.0
 def world() -> Iterator[SteppedWorld]:
     """Two hosts that know their dependencies, and two halted VMs with a disk and a NIC."""
 
-    async def add_devices() -> None:
+    async def add_devices(world: SteppedWorld) -> None:
         session = world._client.session
-        arguments = ({"location": "/disks"}, "0", "disks", "", "nfs", "user", True, {})
-        sr = await session.call("SR.create", world.hosts[0], *arguments)
+        host, where = world.hosts[0], {"location": "/disks"}
+        sr = await session.call("SR.create", host, where, "0", "disks", "", "nfs", "user", True, {})
         (network,) = await session.call("network.get_all")
         for vm in world.vms:
             await add_disk(session, vm, sr)
@@ -44,7 +44,7 @@ def world() -> Iterator[SteppedWorld]:
             await session.call("VIF.create", {**vif, **qos})
 
     with SteppedWorld(hosts=2, masters=1) as world:
-        world._run(add_devices())
+        world._run(add_devices(world))
         world.wait(20.0)
         yield world
 

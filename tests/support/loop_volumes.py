@@ -61,6 +61,9 @@ class LoopLvm:
         self.devices: dict[str, str] = {}
         self._writable: dict[str, bool] = {}
 
+    async def check_devices(self, group: Group) -> None:
+        assert await self.read_group(group) is not None
+
     async def read_group(self, group: Group) -> GroupMetadata | None:
         if self.group is None:
             return None

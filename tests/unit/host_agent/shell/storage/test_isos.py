@@ -18,6 +18,17 @@ from shared.xenapi.errors import SrBackendFailure
 from tests.support.nfs import CAN_MOUNT, fake_nfs_mount
 
 
+async def test_a_check_finds_a_missing_library_and_mounts_nothing(tmp_path: Path) -> None:
+    def library(location: str) -> StorageConfig:
+        return StorageConfig(sr_uuid="sr", type="iso", device_config={"location": location})
+
+    await IsoLibraries().check(library(str(tmp_path)))
+    with pytest.raises(FileNotFoundError):
+        await IsoLibraries().check(library(str(tmp_path / "missing")))
+    with pytest.raises(OSError, match="is not mounted"):
+        await IsoLibraries().check(library("127.0.0.1:/isos"))
+
+
 def test_only_regular_files_directly_in_the_directory_are_listed(tmp_path: Path) -> None:
     folder = tmp_path / "iso"
     library = StorageConfig(sr_uuid="sr", type="iso", device_config={"location": str(folder)})
