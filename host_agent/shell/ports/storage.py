@@ -21,6 +21,7 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
+from shared.storage import space_reserve
 from shared.xenapi.errors import SrBackendFailure, SrFull, TaskCancelled, VdiMissing
 
 Progress = Callable[[float], None]
@@ -210,12 +211,16 @@ class Storage(Protocol):
         """
         ...
 
+    async def measure(self, storage: StorageConfig) -> space_reserve.Space:
+        """Return the SR's size and free space, which are 0 if they are unknown."""
+        ...
+
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return all disks of the SR."""
         ...
 
     async def check(self, storage: StorageConfig) -> None:
-        """Return once the storage behind an SR has responded. The call is cheap and writes nothing.
+        """Return once the storage behind an SR has responded. The call is cheap, and changes no disk.
 
         The call waits for as long as the storage hangs. Lack of space is not an error.
 
