@@ -234,8 +234,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             changes_max=config.journal_changes_max,
         )
         stack.push_async_callback(journal.close)
-        has_guests = await backends.hypervisor.has_guest_processes()
-        bus = await stack.enter_async_context(_connect_nats(config, has_guests=has_guests))
+        bus = await stack.enter_async_context(_connect_nats(config, backends))
         stack.push_async_callback(watchdog.close)
         peers, machine = _peers(config), await _identify_machine(config, bus)
         agent = Agent(
@@ -439,8 +438,8 @@ def _peers(config: AgentConfig) -> TcpPeers:
 
 
 @asynccontextmanager
-async def _connect_nats(config: AgentConfig, *, has_guests: bool) -> AsyncIterator[NatsBus]:
-    """Yield the connection to NATS, which is established in the background if the host `has_guests`.
+async def _connect_nats(config: AgentConfig, backends: Backends) -> AsyncIterator[NatsBus]:
+    """Yield the connection to NATS, which is established in the background if the host has guests.
 
     During a network outage, only a running agent keeps the watchdog from killing the guests.
 
@@ -448,7 +447,7 @@ async def _connect_nats(config: AgentConfig, *, has_guests: bool) -> AsyncIterat
         BusUnavailable: the host has no guests, and no server has accepted the connection in time.
     """
     urls, name, credentials = config.nats_urls, f"host-{config.host_uuid}", nats_credentials(config)
-    if has_guests:
+    if await backends.hypervisor.has_guest_processes():
         async with connect_in_background(urls, name=name, credentials=credentials) as bus:
             yield bus
         return
