@@ -217,8 +217,8 @@ def watchdog_of(
 async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list[Loop]]]:
     """Build an agent, yield it with the background loops to run beside it, and close it on exit.
 
-    The request handlers and the metrics endpoint are already serving when the agent is yielded. On
-    a clone of a host, this function reports the clone and never yields.
+    The metrics endpoint is already serving when the agent is yielded, and the request handlers as
+    soon as NATS is connected. On a clone of a host, this function reports it and never yields.
 
     Raises:
         OSError: an external resource is unavailable.

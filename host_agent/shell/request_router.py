@@ -35,6 +35,7 @@ async def serving_requests(bus: Bus, topic: str, *handlers: RequestHandler) -> A
         serve_until_cancelled(bus, topic, dispatch, failure_event="requests.subscription_failed")
     )
     try:
+        await asyncio.sleep(0)  # A connected bus subscribes before the block sends anything.
         yield
     finally:
         serving.cancel()

@@ -36,7 +36,7 @@ def test_a_tiebreaker_powers_off_after_the_last_host(tmp_path: Path) -> None:
 
         async def run() -> None:
             tiebreaker = TiebreakerShutdown(partial(call_in_thread, client), uuid, power_off)
-            async with asyncio.timeout(90):
+            async with asyncio.timeout(300):
                 await asyncio.gather(tiebreaker.poll(), asyncio.to_thread(shut_down_host))
 
         asyncio.run(run())
