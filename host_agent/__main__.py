@@ -5,7 +5,8 @@ Exit codes:
 - 0: stopped by a signal.
 - 1: an internal error, with its traceback.
 - 2: the configuration is invalid.
-- 3: an external resource is unavailable (NATS, the journal, a port or the watchdog).
+- 3: an external resource is unavailable (the journal, a port or the watchdog, or NATS on a host
+  without guests).
 - 4: another agent is using the same data directory.
 
 On SIGTERM or SIGINT the agent stops accepting commands and exits. The next agent resumes the
@@ -89,15 +90,19 @@ from host_agent.shell.metrics.archive import MetricsArchive
 from host_agent.shell.metrics.loop import MetricsCollector
 from host_agent.shell.ports.journal import open_journal, set_journal_aside
 from host_agent.shell.ports.metrics import Metrics
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
+from host_agent.shell.qemu.system_disk import state_directories
 from host_agent.shell.reports.host_facts import publish_facts
+from host_agent.shell.reports.resource_probes import memory_probe, system_disk_probe
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import serving_requests
 from host_agent.shell.transfers.nbd_exports import nbd_exports
+from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.messaging.login import nats_credentials
-from shared.messaging.nats_bus import NatsBus, connect
+from shared.messaging.nats_bus import NatsBus, connect, connect_in_background
 from shared.messaging.topics import Topics
 from shared.process import event_loop
 from shared.process.config import ConfigError
@@ -212,8 +217,8 @@ def watchdog_of(
 async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list[Loop]]]:
     """Build an agent, yield it with the background loops to run beside it, and close it on exit.
 
-    The request handlers and the metrics endpoint are already serving when the agent is yielded. On
-    a clone of a host, this function reports the clone and never yields.
+    The metrics endpoint is already serving when the agent is yielded, and the request handlers as
+    soon as NATS is connected. On a clone of a host, this function reports it and never yields.
 
     Raises:
         OSError: an external resource is unavailable.
@@ -229,8 +234,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             changes_max=config.journal_changes_max,
         )
         stack.push_async_callback(journal.close)
-        bus = await _connect_nats(config)
-        stack.push_async_callback(bus.close)
+        bus = await stack.enter_async_context(_connect_nats(config, backends))
         stack.push_async_callback(watchdog.close)
         peers, machine = _peers(config), await _identify_machine(config, bus)
         agent = Agent(
@@ -255,6 +259,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             else NO_FOREIGN_CAS,
         )
         peers.others = lambda: agent.lease.guard.others
+        agent.conditions.add(*backends.machine_probes, *_resource_probes(config))
         filter_loops = await _prepare_frame_filter(backends, agent)
         loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
         yield (
@@ -268,6 +273,12 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
         )
 
 
+def _resource_probes(config: AgentConfig) -> list[Probe]:
+    """Return the probes of the system disk and, if the guests are real, of the memory."""
+    memory = [memory_probe()] if config.hypervisor_uri.startswith(QEMU) else []
+    return [system_disk_probe(state_directories(Path(config.data_dir))), *memory]
+
+
 async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog:
     """Return the host's watchdog, and enforce a saved deadline again if its watchdog has died."""
     watchdog = watchdog_of(config, backends.watchdog_targets)
@@ -279,13 +290,15 @@ async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog
 async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:
     """Load the frame filter before any guest can start, and return its maintenance loops.
 
-    FRAME_FILTER is added to the agent's capabilities. If the host has no frame filter, nothing is
-    done and the list is empty.
+    The agent gets the capability FRAME_FILTER and the filter's probe. If the host has no frame
+    filter, nothing is done and the list is empty.
     """
     if backends.frame_filter is None:
         return []
     await backends.frame_filter.prepare()
     agent.capabilities.append(FRAME_FILTER)
+    check = backends.frame_filter.check
+    agent.conditions.add(Probe(name="nftables", dependency=Dependency.FRAME_FILTER, check=check))
     return [backends.frame_filter.enforce, backends.frame_filter.survey]
 
 
@@ -425,13 +438,25 @@ def _peers(config: AgentConfig) -> TcpPeers:
     )
 
 
-async def _connect_nats(config: AgentConfig) -> NatsBus:
-    return await connect(
-        config.nats_urls,
-        name=f"host-{config.host_uuid}",
-        credentials=nats_credentials(config),
-        timeout_s=CONNECT_TIMEOUT_S,
-    )
+@asynccontextmanager
+async def _connect_nats(config: AgentConfig, backends: Backends) -> AsyncIterator[NatsBus]:
+    """Yield the connection to NATS, which is established in the background if the host has guests.
+
+    During a network outage, only a running agent keeps the watchdog from killing the guests.
+
+    Raises:
+        BusUnavailable: the host has no guests, and no server has accepted the connection in time.
+    """
+    urls, name, credentials = config.nats_urls, f"host-{config.host_uuid}", nats_credentials(config)
+    if await backends.hypervisor.has_guest_processes():
+        async with connect_in_background(urls, name=name, credentials=credentials) as bus:
+            yield bus
+        return
+    bus = await connect(urls, name=name, credentials=credentials, timeout_s=CONNECT_TIMEOUT_S)
+    try:
+        yield bus
+    finally:
+        await bus.close()
 
 
 def _tls(config: AgentConfig) -> TlsSettings:

@@ -1,6 +1,6 @@
 """Creates the hypervisor, storage and console backends that the configuration selects."""
 
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
@@ -26,12 +26,15 @@ from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.meter import Meter
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
+from host_agent.shell.qemu.system_disk import state_directories
 from host_agent.shell.qemu.vtpm_store import VtpmStore
+from host_agent.shell.reports.machine_probes import machine_probes
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.images import SimulatedImages
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
@@ -101,6 +104,7 @@ class Backends:
     # None if the host is simulated.
     luns: Luns | None = None
     coordinator: PoolCoordinator | None = None
+    machine_probes: Sequence[Probe] = ()
 
 
 def choose_backends(config: AgentConfig) -> Backends:
@@ -145,6 +149,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         storage=machine_storage(hypervisor, groups),
         coordinator=coordinator,
         luns=luns,
+        machine_probes=machine_probes(Path(config.data_dir), uses_libvirtd=uri == SYSTEM_URI),
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),
@@ -159,6 +164,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
             hypervisor.vtpms.run,
             hypervisor.quiescer.run,
             hypervisor.review_accelerator,
+            hypervisor.guard_system_disk,
             *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
         ),
         frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
@@ -182,6 +188,8 @@ def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:
         suspend_directory=config.suspend_directory,
         vtpm_directory=f"{config.storage_directory or config.data_dir}/vtpm",
         vtpm_location_file=f"{config.data_dir}/vtpm_directory",
+        memory_reserve=config.memory_reserve_mib << 20,
+        state_directories=state_directories(Path(config.data_dir)),
         shares_vtpms=config.storage_shared and bool(config.storage_directory),
     )
 

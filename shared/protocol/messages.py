@@ -15,6 +15,7 @@ from typing import ClassVar, Final
 
 from msgspec import Struct, field
 
+from shared.hardware.host_conditions import HostCondition
 from shared.hardware.rtc import RtcOffsetSeen as RtcOffsetSeen
 from shared.limits.quotas import POOL
 from shared.protocol.action import Action
@@ -353,6 +354,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
             it is set if the domain was killed because its disk locks were revoked.
         is_asleep: The guest has suspended itself to RAM (ACPI S3). It can wake at any time, so its
             `state` is RUNNING.
+        is_oom_killed: The domain counts as crashed, because the host's OOM killer has killed QEMU.
     """
 
     vm_uuid: str
@@ -371,6 +373,7 @@ class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: DomainChange | None = None
     disk_error: str = ""
     is_asleep: bool = False
+    is_oom_killed: bool = False
 
 
 class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -439,6 +442,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
         hypervisor: The libvirt driver.
         cpu_info: A map with the keys of XenAPI's host.cpu_info.
         domains: The domains that have vmpool's metadata.
+        memory_overhead: The bytes that are not offered to VMs. `memory_unmanaged` is the part of
+            them that exceeds the host reserve.
         unknown_domains: The names of all other domains, which are displayed but never changed.
         is_first: This is the agent's first inventory since it started.
         boot_id: The kernel's boot ID.
@@ -467,6 +472,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     software_version: dict[str, str]
     capabilities: tuple[str, ...]
     domains: tuple[DomainObservation, ...]
+    memory_overhead: int = 0
+    memory_unmanaged: int = 0
     unknown_domains: tuple[str, ...] = ()
     peer_address: str = ""
     is_first: bool = False
@@ -576,6 +583,8 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_frozen_guests: The host may have frozen guests, which it wants to resume.
         time_us: The host's wall clock (UTC, microseconds), or 0. It does not affect the lease.
         protocol: The agent's PROTOCOL_VERSION.
+        conditions: All current conditions of the host, or None if the agent does not know them yet.
+        wants_dependencies: The grant should contain `dependencies`.
     """
 
     host: str
@@ -597,6 +606,16 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_frozen_guests: bool = False
     time_us: int = 0
     protocol: int = 0
+    conditions: tuple[HostCondition, ...] | None = None
+    wants_dependencies: bool = False
+
+
+class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The SRs and networks that a host must probe, and the conditions that the log has for it."""
+
+    srs: tuple[StorageConfig, ...] = ()
+    networks: tuple[HostNetwork, ...] = ()
+    conditions: tuple[HostCondition, ...] = ()
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -617,7 +636,10 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
         dead_hosts: The host epochs of the hosts that are declared dead, by UUID.
         may_thaw: False if the host's frozen guests may have been restarted elsewhere, even though
             `host_epoch` is unchanged.
+        is_failover_postponed: The leader has restarted the other hosts' timeouts. This lease must
+            therefore not make a peer conclude that its guests are being restarted.
         protocol: The leader's PROTOCOL_VERSION.
+        dependencies: The response to `wants_dependencies`.
     """
 
     term: int
@@ -632,7 +654,9 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     unbound: UnboundGuests | None = None
     dead_hosts: dict[str, int] = field(default_factory=dict)
     may_thaw: bool = False
+    is_failover_postponed: bool = False
     protocol: int = 0
+    dependencies: HostDependencies | None = None
 
 
 # The refusal reasons on which the agent or the machine service acts.

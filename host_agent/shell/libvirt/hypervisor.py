@@ -36,6 +36,7 @@ from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.shell.images.boot_sectors import bootable_disk_index
 from host_agent.shell.images.space_claims import SpaceRequest
 from host_agent.shell.images.space_guard import abort_when_cancelled, guard_space
+from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.libvirt.actions import send_signal, tune
 from host_agent.shell.libvirt.adoption import adopt_domain, find_domains
 from host_agent.shell.libvirt.clocks import LibvirtClocks
@@ -54,6 +55,7 @@ from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
 from host_agent.shell.libvirt.migration_relay import relay_if_needed
+from host_agent.shell.libvirt.process import DaemonCheck
 from host_agent.shell.libvirt.quiescing import Quiescer
 from host_agent.shell.libvirt.saved_domains import dump, image_path, xml_for_restore
 from host_agent.shell.libvirt.settings import (
@@ -69,6 +71,7 @@ from host_agent.shell.libvirt.settings import (
 from host_agent.shell.libvirt.usb import with_usb
 from host_agent.shell.networks.bridges import can_create_bridges, merge_libvirt_networks
 from host_agent.shell.networks.interfaces import MachineNetworks
+from host_agent.shell.networks.link_checks import LinkChecks
 from host_agent.shell.networks.mtu import limit_to_bridges
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.hypervisor import (
@@ -84,6 +87,7 @@ from host_agent.shell.ports.hypervisor import (
     StalledGuest,
     UseOverlays,
 )
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.qemu.accelerator import (
     FIRST_PROBE_TIMEOUT_S,
@@ -94,6 +98,8 @@ from host_agent.shell.qemu.accelerator import (
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
+from host_agent.shell.qemu.helper_probes import HelperDaemon, check_emulator, helper_daemons
+from host_agent.shell.qemu.host_memory import HostMemory
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.processes import (
     find_guests,
@@ -101,7 +107,9 @@ from host_agent.shell.qemu.processes import (
     kill_guests,
     signal_frozen_guests,
 )
-from shared.hardware.host_facts import AcceleratorReason, Virtualization
+from host_agent.shell.qemu.system_disk import SystemDisks
+from shared.hardware.host_conditions import Dependency
+from shared.hardware.host_facts import KVM, AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
@@ -116,6 +124,7 @@ from shared.protocol.messages import (
     DomainState,
     DomainTuning,
     GuestInfo,
+    HostDependencies,
     MigrateDomain,
     ResumeDomain,
 )
@@ -162,15 +171,28 @@ class LibvirtHypervisor:
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._tracker = DomainChangeTracker()
         self._disk_errors = DiskErrorRecovery(
-            settings.uri, self._tracker, call=self._call_vm, lock_of=self._lock
+            settings.uri,
+            self._tracker,
+            call=self._call_vm,
+            lock_of=self._lock,
+            system_disks=SystemDisks(settings.state_directories),
+            has_frozen_guests=lambda: self.has_frozen_guests,
         )
         # For each outgoing migration, whether the hand-over has been reported. The domain is then
         # hidden, because the pool would treat it as stale.
         self._is_handed_over: dict[str, bool] = {}
         self._connection: LibvirtConnection | None = None
         self._connect_lock = asyncio.Lock()
+        self._daemon, self._links = DaemonCheck(settings.uri), LinkChecks()
+        helpers = helper_daemons() if settings.uri == SYSTEM_URI else []
+        self._helpers = [HelperDaemon(name) for name in helpers]
         self._emulation = DomainEmulation(driver="")
         self.virtualization = Virtualization()
+        self._memory = HostMemory(
+            settings.uri,
+            reserve=settings.memory_reserve,
+            state_directories=settings.state_directories,
+        )
         self.console_logs = ConsoleLogs(settings.console_directory)
         self.vtpms = create_local_vtpms(settings, self.cleanups)
         # Self-fencing must not wait for a thread behind calls that hang on libvirt or on storage.
@@ -235,10 +257,29 @@ class LibvirtHypervisor:
 
     async def close(self) -> None:
         """Disconnect; guests keep running."""
+        for helper in self._helpers:
+            helper.close()
         connection, self._connection = self._connection, None
         if connection is not None:
             with contextlib.suppress(HypervisorUnavailable):
                 await self._in_thread(connection.close, timeout_s=_CLOSE_TIMEOUT_S)
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        """Return the probes of libvirtd, its helper daemons, QEMU, KVM and the networks."""
+        probe = partial(Probe, dependency=Dependency.HYPERVISOR)
+        # The test driver's networks do not exist on the machine.
+        has_links = not self._settings.uri.startswith("test")
+        return [
+            probe(name="libvirtd", check=self._daemon.check),
+            probe(name="the emulator", check=self._check_emulator),
+            *(probe(name=helper.name, check=helper.check) for helper in self._helpers),
+            *([self._links.probe(dependencies.networks)] if has_links else ()),
+        ]
+
+    async def _check_emulator(self) -> None:
+        if self._settings.uri.startswith("qemu"):
+            check = partial(check_emulator, needs_kvm=self.virtualization.accelerator == KVM)
+            await self._call_threads.run("emulator check", check)
 
     async def describe(self) -> HostDescription:
         """Return the host's hardware, software versions, capabilities and networks.
@@ -258,6 +299,9 @@ class LibvirtHypervisor:
             migrate_uri=migrate_uri if supports_migration else "",
             networks=merge_libvirt_networks(bridges, networks),
         )
+        if emulation.driver == "qemu":
+            overhead, unmanaged = await asyncio.to_thread(self._memory.measure, facts.memory_total)
+            description = replace(description, memory_overhead=overhead, memory_unmanaged=unmanaged)
         return replace(description, virtualization=virtualization.to_map())
 
     async def query_qemu(self) -> QemuHost:
@@ -403,11 +447,16 @@ class LibvirtHypervisor:
         )
 
     async def unpause(self, vm_uuid: str, incarnation: int) -> DomainObservation:
-        """Resume the VCPUs."""
+        """Resume the VCPUs, unless the guest must stay paused to protect the system disk."""
+        self._disk_errors.assert_may_resume(vm_uuid)
         state = DomainState.RUNNING
         return await self._change_domain(
             vm_uuid, lambda x: x.set_state(vm_uuid, incarnation, state)
         )
+
+    async def guard_system_disk(self) -> None:
+        """Pause the guests that would fill the system disk, until cancelled."""
+        await self._disk_errors.guard.run()
 
     async def stalled_guests(self) -> tuple[StalledGuest, ...]:
         """Return the guests that a disk error has paused; none while guests are frozen."""

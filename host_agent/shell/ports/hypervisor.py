@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.clocks import GuestClocks
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import CommandControl
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
@@ -31,6 +32,7 @@ from shared.protocol.messages import (
     DomainSignal,
     DomainTuning,
     GuestInfo,
+    HostDependencies,
     HostNetwork,
     MigrateDomain,
     ResumeDomain,
@@ -155,7 +157,9 @@ class HostDescription:
 
     Attributes:
         migrate_uri: the `destination_uri` for migrations to this host.
-        memory_total: in bytes, like `memory_free`.
+        memory_total: in bytes, like the other amounts of memory.
+        memory_overhead: the memory that is not offered to VMs. `memory_unmanaged` is the part of it
+            that exceeds the host reserve.
         cpu_info: has the keys of XenAPI's `host.cpu_info`.
         boot_id: an ID that changes with every boot of the machine.
         boot_time_s: the UNIX time of the last boot.
@@ -169,6 +173,8 @@ class HostDescription:
     memory_total: int
     memory_free: int
     cpu_count: int
+    memory_overhead: int = 0
+    memory_unmanaged: int = 0
     cpu_info: dict[str, str] = field(default_factory=dict)
     software_version: dict[str, str] = field(default_factory=dict)
     capabilities: tuple[str, ...] = ()
@@ -204,6 +210,10 @@ class Hypervisor(Protocol):
 
     async def close(self) -> None:
         """Disconnect from the hypervisor. Guests keep running."""
+        ...
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        """Return the probes of the hypervisor and of these networks. They work before `open`."""
         ...
 
     async def describe(self) -> HostDescription:

@@ -1,5 +1,6 @@
 """The ISO libraries of a host. The simulator replaces this class, so that it changes no files."""
 
+import os
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -9,7 +10,7 @@ import anyio
 
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.isos import open_library
-from host_agent.shell.storage.shares import unmount
+from host_agent.shell.storage.shares import is_mounted, unmount
 from shared.limits.names import is_share
 from shared.process.threads import PartitionedThreads, in_sr_thread
 from shared.protocol.storage import (
@@ -64,6 +65,23 @@ class IsoLibraries:
             directory = Path(storage.location)
             return await in_sr_thread(directory, unmount, directory)
         return ""
+
+    async def check(self, storage: StorageConfig) -> None:
+        """Return once a library's file system has responded. It may be read-only.
+
+        A missing share is left to `scan`, because the library may just have been unplugged.
+
+        Raises:
+            OSError: The directory is missing or unreadable, or its share is not mounted.
+        """
+        directory, location = Path(storage.location), storage.device_config.get(LOCATION, "")
+
+        def check() -> None:
+            if is_share(location) and not is_mounted(directory):
+                raise OSError(f"{location} is not mounted")
+            os.statvfs(directory)
+
+        await in_sr_thread(directory, check)
 
     async def create(self, spec: DiskSpec) -> StorageObservation:
         """Create the draft of an upload. See `iso_uploads.create`."""

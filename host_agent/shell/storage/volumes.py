@@ -55,7 +55,7 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.storage.drivers.device_config import NetworkAccess
-from shared.storage.space_reserve import reserve_bytes
+from shared.storage.space_reserve import Space, reserve_bytes
 from shared.xenapi.errors import SrBackendFailure, SrNotEmpty, SrOperationNotSupported
 
 T = TypeVar("T")
@@ -153,6 +153,21 @@ class PoolStorage(AlwaysActive, WithoutFiles):
             pool.undefine()
 
         await self._call(storage, detach)
+
+    async def check(self, storage: StorageConfig) -> None:
+        """Read the size of the SR's marker from the storage, without refreshing the whole pool."""
+
+        def check(pool: Pool) -> None:
+            if pool.find_volume(_marker_name(storage)) is None:
+                pool.refresh()
+                _verify_marker(pool, storage)
+
+        await self._call(storage, check)
+
+    async def measure(self, storage: StorageConfig) -> Space:
+        """Refresh the pool, and return its space."""
+        sizes = await self._call(storage, _observe_sizes)
+        return Space(sizes.physical_size, max(0, sizes.physical_size - sizes.physical_utilisation))
 
     async def scan(self, storage: StorageConfig) -> StorageObservation:
         """Return the SR's sizes and complete volumes.

@@ -1,5 +1,6 @@
 """Applies events about hosts, and the events that set a field of an object of any class."""
 
+from datetime import timedelta
 from typing import Any, Final
 
 from pool_master.core.apply.applies import applies, applies_placement_neutral
@@ -24,15 +25,17 @@ from pool_master.core.log.ha_events import (
     HostWatchdogChanged,
 )
 from pool_master.core.rules.capacity.placement import invalidate_committed
+from pool_master.core.rules.host_conditions import Effect, conditions_of, effect_of
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
-from pool_master.core.state.host import Host, HostCpu, HostMetrics
+from pool_master.core.state.host import Host, HostCpu, HostMetrics, RecordedCondition
 from pool_master.core.state.pool import UNKNOWN_USAGE, Pool, Touched
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.hardware.host_conditions import Failure
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.protocol.fields import matching_fields
+from shared.protocol.fields import matching_fields, struct_from
 from shared.settings.definitions import VM_BALANCE
 from shared.xenapi.enums import SnapshotState
 from shared.xenapi.refs import (
@@ -56,6 +59,8 @@ BOOT_TIME: Final = "boot_time"
 AGENT_START_TIME: Final = "agent_start_time"
 # For this long after a host is enabled again, its evacuated guests return as soon as they can.
 RETURN_WINDOW_US: Final = 3_600_000_000
+# Hosts report the beginning or the end of a common outage within this time of each other.
+CONDITIONS_SETTLE_DELAY: Final = timedelta(seconds=30)
 # The maximum number of host_cpu objects per host.
 CPUS_MAX = 4_096
 
@@ -251,6 +256,9 @@ def _(
         is_unreachable=bool(survivors)
         or (isinstance(event, HostBecameUnreachable) and (metrics.live or host.is_unreachable)),
         is_unresponsive=False,
+        reported_conditions=()
+        if isinstance(event, ev.HostDeclaredDead)
+        else host.reported_conditions,
         survivors=survivors,
         unbound=() if is_dead else host.unbound,
         lost_count=host.lost_count
@@ -274,6 +282,42 @@ def _(
     pool: Pool, event: HostUnresponsive | HostResponsive, _recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
     return pool.put(with_changes(host, is_unresponsive=isinstance(event, HostUnresponsive)))
+
+
+@applies
+def _(pool: Pool, event: ev.HostConditionBegan, recorded: ev.RecordedEvent, host: Host) -> Touched:
+    conditions, key = (
+        {x.key: x for x in host.reported_conditions},
+        (event.dependency, event.subject),
+    )
+    known = conditions.get(key)
+    continues = known and {known.failure, event.failure} <= {Failure.HANGS, Failure.FAILS}
+    since_us = known.since_us if known and continues else recorded.time_us
+    conditions[key] = struct_from(RecordedCondition, event, since_us=since_us)
+    return _put_conditions(pool, host, tuple(conditions.values()), recorded)
+
+
+@applies
+def _(pool: Pool, event: ev.HostConditionEnded, recorded: ev.RecordedEvent, host: Host) -> Touched:
+    others = (x for x in host.reported_conditions if x.key != (event.dependency, event.subject))
+    return _put_conditions(pool, host, tuple(others), recorded)
+
+
+def _put_conditions(
+    pool: Pool, host: Host, conditions: tuple[RecordedCondition, ...], recorded: ev.RecordedEvent
+) -> Touched:
+    """Replace a host's reported conditions, and let a change that affects the failover plan settle.
+
+    An equally long time follows each delay, so that a flapping host cannot hide a change of the plan.
+    """
+    before, after = (
+        [x.key for x in each if effect_of(x) is Effect.BLOCKED]
+        for each in (host.reported_conditions, conditions)
+    )
+    now = datetime_from_us(recorded.time_us)
+    if before != after and now >= pool.record.conditions_settle_at + CONDITIONS_SETTLE_DELAY:
+        pool.put(with_changes(pool.record, conditions_settle_at=now + CONDITIONS_SETTLE_DELAY))
+    return pool.put(with_changes(host, reported_conditions=conditions))
 
 
 def mark_host_confirmed(pool: Pool, host: HostRef) -> Touched:
@@ -357,6 +401,9 @@ def _(
     if isinstance(record, Vm) and _is_taken_over(record, record_now):
         record_now = with_changes(record_now, working_snapshot=None)
     touched = pool.put(record_now)
+    if event.object_class in {"SR", "network"} and event.field == "name_label":
+        # The texts of conditions contain these names.
+        touched += [("host", ref) for ref in pool.hosts if conditions_of(pool, ref)]
     if isinstance(record, Vm):
         invalidate_committed(pool, record)
         if event.field == "is_a_template" and not value:

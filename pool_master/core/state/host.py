@@ -15,6 +15,7 @@ from pool_master.core.schema.datamodel import (
     rw,
 )
 from pool_master.core.state.evacuation import EvacuatedGuest
+from shared.hardware.host_conditions import HostCondition
 from shared.protocol.codec import EPOCH
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.usb import UsbDevice
@@ -29,6 +30,17 @@ from shared.xenapi.refs import (
     SrRef,
     VmRef,
 )
+
+
+class RecordedCondition(HostCondition, frozen=True, kw_only=True, omit_defaults=True):
+    """A current condition of a host.
+
+    Attributes:
+        since_us: the pool's time at which the condition began (UTC, microseconds). A change between
+            hanging and failing does not reset it.
+    """
+
+    since_us: int = 0
 
 
 class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -63,12 +75,16 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         unbound: the UUIDs of the VMs that are exempt from self-fencing, or "*" for all
             (ha/bindings.py).
         survivors: the exempt VMs that may still run although the host was declared dead.
+        lost_guests: the incarnation of each guest that the host ran when its current boot was
+            accepted. These guests ended with the previous boot, whichever report later shows that.
         pending_power_action: the reboot or shutdown that the pool has ordered, if any.
         evacuated: the guests that were evacuated for maintenance, and return when the host is
             enabled.
         failback_until: the deadline for their failback.
         trusted_fence_device: the fingerprint of the verified fence device configuration. The next
             two fields have fingerprints too (ha/fence_devices.py).
+        reported_conditions: the conditions that the agent reports, oldest first. Read them through
+            rules/host_conditions.py.
     """
 
     ref: HostRef
@@ -98,12 +114,14 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     unremoved_domains: dict[str, tuple[int, int]] = field(default_factory=dict)
     unbound: tuple[str, ...] = ()
     survivors: tuple[VmRef, ...] = ()
+    lost_guests: dict[VmRef, int] = field(default_factory=dict)
     pending_power_action: HostOperation | None = None
     evacuated: dict[VmRef, EvacuatedGuest] = field(default_factory=dict)
     failback_until: datetime = EPOCH
     trusted_fence_device: str = ""
     failed_fence_device: str = ""
     miswired_fence_devices: tuple[str, ...] = ()
+    reported_conditions: tuple[RecordedCondition, ...] = ()
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, rw("a human-readable name")] = ""
     name_description: Annotated[str, rw("a notes field")] = ""
@@ -135,6 +153,16 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             "`detail`, and their `confinement` (apparmor, selinux or none)"
         ),
     ] = NO_ENTRIES
+    memory_overhead: Annotated[
+        int, runtime("the memory that is not offered to VMs: host reserve and unmanaged memory")
+    ] = 0
+    memory_unmanaged: Annotated[
+        int,
+        runtime(
+            "vmpool extension: the part of `memory_overhead` that other programs and unmanaged "
+            "domains use (bytes)"
+        ),
+    ] = 0
     software_version: Annotated[StringMap, constructor("version strings")] = NO_ENTRIES
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     capabilities: Annotated[tuple[str, ...], constructor("the capabilities of the hypervisor")] = ()
@@ -200,7 +228,6 @@ LICENSE: Final = {
 }
 
 INERT_HOST_FIELDS: Final = (
-    inert("memory_overhead", int, 0),
     inert("API_version_vendor", str, "vmpool"),
     inert("API_version_vendor_implementation", StringMap, EMPTY_MAP),
     inert("API_version_major", int, 2),

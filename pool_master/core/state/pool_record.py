@@ -44,6 +44,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
 
     Attributes:
         ha_restarts_held_until: no automatic restart begins before this time.
+        conditions_settle_at: the recorded failover plan is not updated before this time, because
+            more hosts may be about to report the same change of a condition.
         is_pause_ending: the end of the HA pause has been announced.
         forgotten_hosts: the host epoch of each removed host that had been live, by UUID. If such a
             host requests a lease, it must stop its guests.
@@ -56,6 +58,7 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
 
     ref: PoolRef
     ha_restarts_held_until: datetime = EPOCH
+    conditions_settle_at: datetime = EPOCH
     is_pause_ending: bool = False
     # The longest HA timeout that the pool has ever had; 0 if HA was never enabled.
     ha_longest_timeout_s: int = 0
@@ -153,6 +156,13 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
             "vmpool extension: the machines that joined with a token, which pool.eject can remove, "
             "by host UUID; each entry has the name, the number of nats-servers and, if applicable, "
             "the reason why the pool depends on the machine"
+        ),
+    ] = field(default_factory=dict)
+    machine_shutdowns: Annotated[
+        dict[str, int],
+        runtime(
+            "vmpool extension: the machines that have not yet confirmed pool.shutdown_machines, by "
+            "UUID, each with the time at which the request expires (Unix time in seconds)"
         ),
     ] = field(default_factory=dict)
     time_zone: Annotated[str, runtime("vmpool extension: the IANA time zone of new schedules")] = (

@@ -1,7 +1,7 @@
 """`vmpool host`: lists and manages the pool's hosts."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, Final
@@ -37,15 +37,16 @@ LIVE_TIMEOUT_S: Final = 5.0
 # The time allowed for a machine to boot and for its VMs to return.
 REBOOT_TIMEOUT_S: Final = 3_600.0
 POLL_INTERVAL_S: Final = 0.2
+CONDITIONS_SHOWN_MAX: Final = 10
 NO_WATCHDOG: Final = ", no watchdog"
 
 
 def read_hosts(client: PoolClient) -> tuple[view.HostRow, ...]:
     """Query the pool, and return a display row for each host.
 
-    A host's reserved memory is its total memory minus `host.compute_free_memory`. The row of an
-    unresponsive host has the leader's detailed status from `host.get_unresponsive_hosts`, if that
-    is available.
+    A host's reserved memory is its total memory minus `host.compute_free_memory`, so it includes
+    the host's own overhead. The row of an unresponsive host has the leader's detailed status from
+    `host.get_unresponsive_hosts`, if that is available.
     """
     hosts = client.call("host.get_all_records")
     metrics = client.call("host_metrics.get_all_records")
@@ -102,6 +103,23 @@ def rejected_host_lines(rejected_hosts: Mapping[str, Mapping[str, str]]) -> list
     return lines
 
 
+def condition_lines(rows: Sequence[view.HostRow]) -> list[Text]:
+    """Return a line for each condition of these hosts, faults first. Equal conditions share a line."""
+    hosts: dict[tuple[str, str], list[str]] = {}
+    for row in rows:
+        for style, texts in (("bold red", row.faults), ("yellow", row.warnings)):
+            for text in texts:
+                hosts.setdefault((style, text), []).append(row.name)
+    lines = [
+        Text(f"On {', '.join(hosts[style, text])}, {text}.", style=style)
+        for style, text in sorted(hosts)
+    ]
+    if len(lines) > CONDITIONS_SHOWN_MAX:
+        more = f"{len(lines) - CONDITIONS_SHOWN_MAX} more conditions: see `vmpool host show HOST`."
+        lines[CONDITIONS_SHOWN_MAX:] = [Text(more, style="yellow")]
+    return lines
+
+
 @app.command("list")
 def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """List the hosts."""
@@ -133,6 +151,8 @@ def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
             Text(format_uuid(row.uuid, terminal.out), style="dim"),
         )
     terminal.out.print(listing)
+    for line in condition_lines(rows):
+        terminal.err.print(line)
 
 
 @app.command()
@@ -162,6 +182,11 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
         terminal.print_json({"ref": ref, "state": row.state, **record})
         return
     reserved = f"{format_size(row.reserved_memory)} reserved of {format_size(row.memory_total)}"
+    overhead, unmanaged = (int(record[f"memory_{x}"]) for x in ("overhead", "unmanaged"))
+    not_offered = (
+        f"{format_size(overhead - unmanaged)} host reserve, {format_size(unmanaged)} used by other "
+        "programs and unmanaged domains"
+    )
     versions = record["software_version"].items()
     version = ", ".join(f"{key} {value}" for key, value in versions if value)
     # The CPU features for guests are long, so only --json shows them.
@@ -175,11 +200,13 @@ def show(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -
         ("description", record["name_description"]),
         ("uuid", row.uuid),
         ("state", state_text(row.state, row.status)),
+        ("conditions", Text("\n".join((*row.faults, *row.warnings)), "yellow")),
         ("fencing", "" if row.has_watchdog else no_watchdog),
         ("kernel watchdog", _with_remedy(watchdog.summary, watchdog.remedy)),
         ("enabled", "yes" if row.is_enabled else "no: accepts no new VMs"),
         ("address", row.address),
         ("memory", reserved),
+        ("memory overhead", not_offered if overhead else ""),
         ("CPUs", cpus),
         ("accelerator", _with_remedy(guests.summary, guests.remedy)),
         ("confinement", guests.confinement),

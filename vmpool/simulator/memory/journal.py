@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 import anyio
 
@@ -12,8 +13,10 @@ from host_agent.core.control.journal_state import (
     JournalState,
     ValueStored,
 )
+from host_agent.shell.ports.journal import FULL_DISK_RETRY_DELAY_S
 from shared.protocol.codec import decode, encode
 from vmpool.simulator.memory.full_disk import DISK_FULL_MESSAGE, JournalFull
+from vmpool.simulator.memory.stall import StorageStall
 
 
 class MemoryJournalDisk:
@@ -23,6 +26,7 @@ class MemoryJournalDisk:
         flush_s: The duration of a flush that starts now.
         current_flush_s: The duration of the flush that is in progress, or 0.
         full_faults: The number of active faults that make the disk full.
+        stall: Blocks all flushes.
         synced_values: The named values at the last sync, which a power failure cannot lose.
     """
 
@@ -33,6 +37,7 @@ class MemoryJournalDisk:
         self.commands_max = commands_max
         self.changes: list[bytes] = []
         self.full_faults = 0
+        self.stall = StorageStall()
         # Only the latest change of each named value, to save memory in large pools.
         self.named_values: dict[str, bytes] = {}
         self.synced_values: dict[str, bytes] = {}
@@ -50,7 +55,8 @@ async def open_memory_journal(disk: MemoryJournalDisk) -> "MemoryJournal":
     for data in (*disk.changes, *disk.named_values.values()):
         state.apply(decode(data, JOURNAL_CHANGE))
     journal = MemoryJournal(disk, state)
-    await journal.write(AgentStarted(journal=state.journal or disk.name, epoch=state.epoch + 1))
+    journal.write_behind(AgentStarted(journal=state.journal or disk.name, epoch=state.epoch + 1))
+    await journal.flush()
     return journal
 
 
@@ -79,12 +85,20 @@ class MemoryJournal:
 
     async def write(self, *changes: JournalChange) -> None:
         self.write_behind(*changes)
+        while True:
+            with suppress(JournalFull):
+                return await self.flush()
+            await anyio.sleep(FULL_DISK_RETRY_DELAY_S)
+
+    async def flush(self) -> None:
+        """Make all changes durable, or raise JournalFull."""
         ticket = self._written
         async with self._flushing:
             if self._flushed < ticket:
                 await self._flush()
 
     async def _flush(self) -> None:
+        await self._disk.stall.wait()
         batch, written, sequence = list(self._waiting), self._written, self._state.last_sequence
         self._disk.current_flush_s = self._disk.flush_s
         try:
@@ -113,4 +127,4 @@ class MemoryJournal:
 
     async def close(self) -> None:
         with anyio.CancelScope(shield=True):
-            await self.write()
+            await self.flush()

@@ -8,6 +8,7 @@ approximated:
 - Guests run where the event log says, except on hosts that have been declared dead.
 - Unfinished operations have not done any work, except that a migration past its commit point has
   moved its guest.
+- A host's conditions last, although its simulated hypervisor, storage and networks work.
 - A stalled replication stays stalled, although the simulated storage could complete it instantly.
 """
 
@@ -44,8 +45,10 @@ from pool_master.core.vm.boot import domain_config
 from pool_master.shell.archive.records import replica_record
 from pool_master.shell.audit.entries import audit_entry
 from pool_master.shell.log.replica import Savepoint
+from shared.hardware.host_conditions import HostCondition
 from shared.protocol.codec import datetime_from_us, encode
 from shared.protocol.devices import HostNetwork
+from shared.protocol.fields import struct_from
 from shared.protocol.messages import DomainState
 from shared.settings.definitions import READY_PORT
 from shared.xenapi.enums import PowerState, VmOperation
@@ -157,6 +160,9 @@ def restore_state(cluster: Cluster, pool: Pool) -> None:
             vendor=described.cpu_info.get("vendor", ""),
             features=described.cpu_info.get("features", ""),
         )
+        simulated.lasting_conditions = tuple(
+            struct_from(HostCondition, x) for x in host.reported_conditions
+        )
         simulated.watchdog.is_enabled = host.has_watchdog
         # The new journal needs a new name, because the old one's reports are already in the state.
         simulated.disk.name = f"{host.journal or host.uuid} continued"
@@ -234,6 +240,8 @@ def _describe(pool: Pool, host: Host) -> HostDescription:
         migrate_uri=f"{SCHEME}{host.name_label}" if host.can_migrate else "",
         memory_total=metrics.memory_total or HOST_MEMORY,
         memory_free=metrics.memory_free,
+        memory_overhead=host.memory_overhead,
+        memory_unmanaged=host.memory_unmanaged,
         cpu_count=metrics.cpu_count or defaults.cpu_count,
         cpu_info=dict(host.cpu_info) or defaults.cpu_info,
         software_version=dict(host.software_version),
