@@ -19,14 +19,13 @@ from host_agent.shell.qemu.processes import find_qemu_processes
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN
 from shared.storage.space_reserve import measure_space
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
-from tests.e2e.sdk.transfers import new_disk
+from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support import pool as pools
 from tests.support.cli import vmpool
 from tests.support.http import short_directory
 from tests.support.lab.guests import Guest, LabPool
 from tests.support.lab.networks import own_network
 from tests.support.pool import RunningPool, polling_in_background, processes_naming, refusal, until
-from tests.support.storage import vbd_record
 from vmpool.machine.config.machine_files import AGENT_DATA
 
 pytestmark = NIGHTLY_WITH_REAL_GUESTS
@@ -78,7 +77,7 @@ def qemus_of(guest: Guest) -> list[int]:
 
 
 def add_disk(stage: LabPool, guest: Guest, size: int) -> None:
-    stage.api.VBD.create(vbd_record(guest.vm, new_disk(stage.api, size, stage.sr)))
+    attach(stage.api, guest.vm, new_disk(stage.api, size, stage.sr))
 
 
 def wait_for_ticks(guest: Guest, count: int) -> None:
@@ -143,7 +142,7 @@ def test_an_oom_kill_is_told_from_another_kill(stage: LabPool) -> None:
         return sorted(x for x in names if x in {"VM_CRASHED", "VM_OOM_KILLED"})
 
     api.VM.start(guest.vm, True, False)
-    with memory_limit(*qemus_of(guest), limit=16 * MIB):
+    with memory_limit(qemus_of(guest)[0], 16 * MIB):
         with contextlib.suppress(*pools.MASTER_UNAVAILABLE_ERRORS):  # The kill may come first.
             api.VM.unpause(guest.vm)
         assert causes() == ["VM_OOM_KILLED"]

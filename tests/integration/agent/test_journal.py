@@ -262,7 +262,7 @@ async def test_a_write_on_a_full_disk_waits_until_there_is_space(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(journal.close)
         tasks = await stack.enter_async_context(anyio.create_task_group())
-        tasks.start_soon(journal.write, *stored, report(journal))
+        tasks.start_soon(partial(journal.write, *stored, report(journal)))
         await eventually(lambda: journal._is_disk_full)
         assert journal.durable_sequence < journal.state.last_sequence
         await journal._connection.execute("PRAGMA max_page_count = 1000")

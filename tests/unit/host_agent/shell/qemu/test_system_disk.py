@@ -56,5 +56,5 @@ def test_no_guest_resumes_until_clearly_more_than_the_reserve_is_free(tmp_path: 
     machine = Machine(tmp_path)
     for free_mib in (0, 2_100):
         machine.poll(free_mib)
-        assert (machine.guard.blocked, machine.failure) == ({"idle", "writer"}, Failure.FULL)
+        assert (set(machine.guard.blocked), machine.failure) == ({"idle", "writer"}, Failure.FULL)
     assert (machine.poll(2_600), machine.guard.blocked) == (set(), frozenset())

@@ -25,7 +25,7 @@ class MeasuredStorage:
 
 
 def one_sr(sr_type: str) -> HostDependencies:
-    return HostDependencies(srs=(StorageConfig(sr_uuid="sr", type=sr_type, location="/sr"),))
+    return HostDependencies(srs=(StorageConfig(sr_uuid="sr", type=sr_type, device_config={}),))
 
 
 async def test_an_sr_is_low_and_full_until_it_clearly_has_space() -> None:

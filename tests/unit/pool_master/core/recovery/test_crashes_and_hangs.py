@@ -113,9 +113,7 @@ def test_an_oom_kill_is_not_reported_as_a_crash_of_the_guest(action: str) -> Non
     outcome = example.when_host_reports(
         DomainChanged(change=DomainChange.CRASHED, observation=killed)
     )
-    halted = outcome.events[0]
-    assert isinstance(halted, ev.VmHalted)
-    assert halted.cause is HaltCause.OOM_KILLED
+    assert [x.cause for x in outcome.events if isinstance(x, ev.VmHalted)] == [HaltCause.OOM_KILLED]
     outcome.then_apply()
     assert (len(alerts(example, "VM_OOM_KILLED")), len(alerts(example, "VM_CRASHED"))) == (1, 0)
     assert bool(example.vm().current_operations) == (action != "preserve")
