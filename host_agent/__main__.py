@@ -92,9 +92,7 @@ from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
-from host_agent.shell.qemu.system_disk import state_directories
 from host_agent.shell.reports.host_facts import publish_facts
-from host_agent.shell.reports.resource_probes import memory_probe, system_disk_probe
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import serving_requests
 from host_agent.shell.transfers.nbd_exports import nbd_exports
@@ -259,7 +257,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             else NO_FOREIGN_CAS,
         )
         peers.others = lambda: agent.lease.guard.others
-        agent.conditions.add(*backends.machine_probes, *_resource_probes(config))
+        agent.conditions.add(*backends.machine_probes)
         filter_loops = await _prepare_frame_filter(backends, agent)
         loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
         yield (
@@ -271,12 +269,6 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
                 *_incoming_migration_loops(config, agent, backends),
             ],
         )
-
-
-def _resource_probes(config: AgentConfig) -> list[Probe]:
-    """Return the probes of the system disk and, if the guests are real, of the memory."""
-    memory = [memory_probe()] if config.hypervisor_uri.startswith(QEMU) else []
-    return [system_disk_probe(state_directories(Path(config.data_dir))), *memory]
 
 
 async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog:

@@ -35,6 +35,7 @@ from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directo
 from host_agent.shell.qemu.system_disk import state_directories
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.reports.machine_probes import machine_probes
+from host_agent.shell.reports.resource_probes import memory_probe, system_disk_probe
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.images import SimulatedImages
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
@@ -148,7 +149,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         storage=machine_storage(hypervisor, groups),
         coordinator=coordinator,
         luns=luns,
-        machine_probes=machine_probes(Path(config.data_dir), uses_libvirtd=uri == SYSTEM_URI),
+        machine_probes=_machine_probes(config),
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),
@@ -172,6 +173,12 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         query_qemu=hypervisor.query_qemu,
         virtualization=lambda: hypervisor.virtualization,
     )
+
+
+def _machine_probes(config: AgentConfig) -> list[Probe]:
+    directory, uses_libvirtd = Path(config.data_dir), config.hypervisor_uri == SYSTEM_URI
+    resources = (memory_probe(), system_disk_probe(state_directories(directory)))
+    return [*machine_probes(directory, uses_libvirtd=uses_libvirtd), *resources]
 
 
 def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:

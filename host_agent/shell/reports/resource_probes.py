@@ -18,16 +18,15 @@ from shared.process.event_loop import loop_time
 from shared.protocol.messages import HostDependencies
 from shared.protocol.storage import StorageConfig
 from shared.storage.space_reserve import sr_shortage
-from shared.storage.sr_types import SrDriver, type_or_default
 from shared.xenapi.errors import XenApiError
 
-# LVM reads the group's metadata, and libvirt opens every image of a Ceph pool. Other SRs are
-# measured in every round.
-MEASURE_INTERVALS_S: Final = {SrDriver.LVM: 120.0, SrDriver.CEPH: 300.0}
-# A large Ceph pool is measured less often: each host spends at most this share of its time on it.
-CEPH_TIME_SHARE_MAX: Final = 0.005
-# Too short for a slow measurement to count as hanging storage.
-CEPH_TIMEOUT_S: Final = 20.0
+# A file system is measured in every round. Measuring any other SR lists all its volumes.
+LISTING_INTERVAL_S_MIN: Final = 120.0
+LISTING_INTERVAL_S_MAX: Final = 1800.0
+# Between these limits, each host spends this share of its time on listing an SR.
+LISTING_TIME_SHARE: Final = 0.005
+# Too short for a slow listing to count as hanging storage.
+LISTING_TIMEOUT_S: Final = 20.0
 
 
 def system_disk_probe(directories: Iterable[Path]) -> Probe:
@@ -63,7 +62,7 @@ class SrSpace:
     """Measures the free space of one SR."""
 
     def __init__(self, storage: Storage, sr: StorageConfig) -> None:
-        self._storage, self._sr, self._driver = storage, sr, type_or_default(sr.type).driver
+        self._storage, self._sr = storage, sr
         self._failure: Failure | None = None
         self._detail, self._due_at = "", -math.inf
         self.probe = Probe(
@@ -76,16 +75,19 @@ class SrSpace:
     async def _check(self) -> list[HostCondition]:
         """Return the last result, after a new measurement if one is due."""
         if (started_at := loop_time()) >= self._due_at:
-            is_ceph = self._driver is SrDriver.CEPH
+            is_listing = not self._sr.kind.has_files
             # The SR's other probe reports its errors.
             with (
                 suppress(OSError, XenApiError),
-                anyio.move_on_after(CEPH_TIMEOUT_S if is_ceph else None),
+                anyio.move_on_after(LISTING_TIMEOUT_S if is_listing else None),
             ):
                 space = await self._storage.measure(self._sr)
                 self._failure, self._detail = sr_shortage(space, self._failure), space.describe()
-            pause_s = (loop_time() - started_at) / CEPH_TIME_SHARE_MAX if is_ceph else 0.0
-            self._due_at = started_at + max(MEASURE_INTERVALS_S.get(self._driver, 0.0), pause_s)
+            if is_listing:
+                pause_s = max(
+                    LISTING_INTERVAL_S_MIN, (loop_time() - started_at) / LISTING_TIME_SHARE
+                )
+                self._due_at = started_at + min(pause_s, LISTING_INTERVAL_S_MAX)
         return self.probe.findings(self._failure, self._detail) if self._failure else []
 
 

@@ -34,7 +34,6 @@ from pool_master.core.rules.capacity.load import (
     is_balancing,
     is_overloaded,
 )
-from pool_master.core.rules.capacity.placement import memory_needed
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.schema.datamodel import STRING, map_of, operation, set_of, shell_call
 from pool_master.core.state.alert import new_alert_event
@@ -182,7 +181,7 @@ def _alert(context: Context, host: Host, alert_type: AlertType, text: str) -> ev
 
 def migration_timeout_s(vm: Vm) -> int:
     """Return the time after which a migration of the VM for load is cancelled."""
-    for_memory_s = MIGRATION_TIMEOUT_PER_GIB_S * memory_needed(vm) // 2**30
+    for_memory_s = MIGRATION_TIMEOUT_PER_GIB_S * vm.config.memory_static_max // 2**30
     return min(MIGRATION_TIMEOUT_BASE_S + for_memory_s, MIGRATION_TIMEOUT_S_MAX)
 
 

@@ -179,7 +179,7 @@ def test_a_migration_is_checked_against_its_final_placement(failures: int) -> No
 def test_disabling_a_host_and_protecting_a_vm_are_guarded() -> None:
     example = tolerating(
         1,
-        *guests(4, 1),
+        *guests(4, 1, 1700),
         *guests(1, 2, 6000, is_protected=False),
         *guests(1, 2, 1700),
         *guests(1, 3, 800, is_protected=False),

@@ -17,7 +17,7 @@ def vm_ref(name: str) -> VmRef:
 
 def guest(name: str, gib: int = 1, host: HostRef = HOST, **config: Any) -> list[ev.Event]:
     """A running VM with so much memory, its overhead included."""
-    size = gib * GIB * 100 // 102 - 20 * 2**20
+    size = gib * GIB * 100 // 102 - 68 * 2**20
     memory = dict.fromkeys(("memory_static_max", "memory_dynamic_max", "memory_dynamic_min"), size)
     created = vm_created(vm_ref(name), derive(name, "VM"), **{**memory, **config})
     return [created, vm_started(vm_ref(name), host)]
