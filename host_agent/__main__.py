@@ -252,9 +252,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             shares=backends.shares,
             heartbeat_store=heartbeat_store_of(config),
             machine=machine,
-            foreign=ForeignAuthorities(_tls(config), directory)
-            if uses_migration_proxy(config)
-            else NO_FOREIGN_CAS,
+            foreign=_foreign_authorities(config),
         )
         peers.others = lambda: agent.lease.guard.others
         agent.conditions.add(*backends.machine_probes)
@@ -418,6 +416,12 @@ def _incoming_migration_loops(config: AgentConfig, agent: Agent, backends: Backe
         partial(proxy.run, config.peer_listen, uri.port or LIBVIRT_TLS_PORT),
         partial(agent.foreign.run_cleanup, agent.lease.query_arrivals),
     ]
+
+
+def _foreign_authorities(config: AgentConfig) -> ForeignAuthorities:
+    if not uses_migration_proxy(config):
+        return NO_FOREIGN_CAS
+    return ForeignAuthorities(_tls(config), Path(config.data_dir))
 
 
 def _peers(config: AgentConfig) -> TcpPeers:

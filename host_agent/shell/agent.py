@@ -163,15 +163,12 @@ class Agent:
         self._stopping, self._progress_changed = anyio.Event(), Notifier()
         self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
         self._progress, self._guest_files = dict[str, tuple[HostCommand, float]](), guest_files
-        self.internal_errors = InternalErrorHandler(
-            self._queue_internal_error, fatal=FATAL_ERRORS, expected=EXPECTED_ERRORS
-        )
+        self.internal_errors = self._create_error_handler()
         self._unreported_errors, self._error_queued = list[CommandFailed](), Notifier()
         self._reporter, self._connecting = self._create_reporter(wall_clock), anyio.CancelScope()
         self.filesystems = FilesystemUsage(hypervisor, period_s=config.guest_period_s)
         self._guests, self._rtc_watch = self._create_guest_watch(), self._create_rtc_watch()
-        mounts = guest_files.mounts if guest_files else dict
-        self._storage_watch = StorageWatch(mounts, self._reporter.report)
+        self._storage_watch = self._create_storage_watch()
         self._disk_errors = DiskErrorWatch(hypervisor, storage)
         self.conditions = ConditionWatch(self.internal_errors)
         self.lease = self._create_lease_keeper(watchdog, heartbeat_store, wall_clock)
@@ -356,6 +353,10 @@ class Agent:
             StorageProbes(self._storage, self._libraries, self._lun_watch, self._coordinator)
         )
 
+    def _create_storage_watch(self) -> StorageWatch:
+        mounts = self._guest_files.mounts if self._guest_files else dict
+        return StorageWatch(mounts, self._reporter.report)
+
     def _create_rtc_watch(self) -> RtcWatch:
         clocks, report = self._hypervisor.clocks, self._reporter.report
         return RtcWatch(clocks, report)
@@ -501,6 +502,10 @@ class Agent:
             await anyio.sleep(PROGRESS_INTERVAL_S)
 
     # --- internal errors ------------------------------------------------------------------------
+
+    def _create_error_handler(self) -> InternalErrorHandler:
+        notify = self._queue_internal_error
+        return InternalErrorHandler(notify, fatal=FATAL_ERRORS, expected=EXPECTED_ERRORS)
 
     def _queue_internal_error(self, activity: str, error: Exception) -> None:
         self._unreported_errors.append(

@@ -111,6 +111,11 @@ class SrType:
         return self.driver is SrDriver.CEPH
 
     @property
+    def has_costly_checks(self) -> bool:
+        """Return whether each check of the SR opens a new session with the storage cluster."""
+        return self.driver is SrDriver.CEPH
+
+    @property
     def has_live_snapshots(self) -> bool:
         """Return whether a running VM with a disk in the SR can be snapshotted or backed up."""
         return self.driver in {SrDriver.DIRECTORY, SrDriver.LVM}

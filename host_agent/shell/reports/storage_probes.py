@@ -12,10 +12,9 @@ from host_agent.shell.storage.pool_coordinator import PoolCoordinator
 from shared.hardware.host_conditions import Dependency
 from shared.protocol.messages import HostDependencies
 from shared.protocol.storage import StorageConfig
-from shared.storage.sr_types import SrDriver, type_or_default
+from shared.storage.sr_types import type_or_default
 
-# libvirt opens a new session with Ceph's monitors for each check.
-CEPH_INTERVAL_ROUNDS: Final = 3
+COSTLY_INTERVAL_ROUNDS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,17 +31,17 @@ class StorageProbes:
         return [self._probe(sr) for sr in dependencies.srs]
 
     def _probe(self, sr: StorageConfig) -> Probe:
-        is_ceph = type_or_default(sr.type).driver is SrDriver.CEPH
+        is_costly = type_or_default(sr.type).has_costly_checks
         return Probe(
             name=f"the SR {sr.sr_uuid}",
             dependency=Dependency.STORAGE,
             subjects=(sr.sr_uuid,),
             check=partial(self._check, sr),
-            interval_rounds=CEPH_INTERVAL_ROUNDS if is_ceph else 1,
+            interval_rounds=COSTLY_INTERVAL_ROUNDS if is_costly else 1,
         )
 
     async def _check(self, sr: StorageConfig) -> None:
-        """Check an SR. A shared LUN gets no further request while its other watches are content."""
+        """Check an SR. A shared LUN gets a request only if the reading of its keys is overdue."""
         if self.lun_watch is not None and self.lun_watch.has_lost_all_paths(sr.sr_uuid):
             raise OSError("all paths to the LUN are down")
         if sr.kind.has_isos:

@@ -278,8 +278,7 @@ class Cluster:
         self.beginning, self.hosts_skew = START_TIME, timedelta()
         self.internal_errors: list[str] = []
         self.disruptions: list[Disruption] = []
-        self.password = ""
-        self.history = History()
+        self.password, self.history = "", History()
         self.fault_points, self.client_drops = FaultPoints(), 0.0
         self.on_fault_point: Callable[[str, str], None] = lambda _point, _host: None
         self.on_death: OnDeath = _ignore_death
