@@ -16,17 +16,25 @@ from vmpool.client.alerts import create_alert, resolve_alert
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
-from vmpool.machine.config.machine_files import CA_FILE, MASTER, MASTER_SEED, NATS_STORE, nats_urls
+from vmpool.machine.config.machine_files import (
+    ARBITER_UNIT,
+    CA_FILE,
+    MASTER,
+    MASTER_SEED,
+    NATS_STORE,
+    nats_urls,
+)
+from vmpool.machine.config.nats_config import CLIENT_PORT, SERVER
 from vmpool.machine.config.plan import MASTERS, Machine, Plan
 from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.log_store.files import StoreScanner
-from vmpool.machine.log_store.full_disk import restart_after_full_disk
+from vmpool.machine.log_store.full_disk import query_failed_write, restart_after_full_disk
 from vmpool.machine.log_store.monitor import RepairMethod, StoreMonitor
 from vmpool.machine.log_store.restore import ReplicaRestore
 from vmpool.machine.log_store.resync import PeerResync
 from vmpool.machine.log_store.server_version import ServerVersion
-from vmpool.machine.system.services import ServiceManager
+from vmpool.machine.system.services import NATS, ServiceManager
 
 PLAN_POLL_INTERVAL_S: Final = 10.0
 # Other machines repeat a status request that gets no response.
@@ -98,12 +106,21 @@ async def _run_monitor(plan: Plan, machine: Machine, services: ServiceManager) -
                 masters=[each.name for each in plan.master_machines],
                 scan=lambda: scanner.scan(is_urgent=True),
             )
-        async with in_background(
-            partial(restart_after_full_disk, machine.address, directory, services)
-        ):
+        async with in_background(partial(_restart_servers, plan, machine, services)):
             await StoreMonitor(
                 machine.name, scanner, bus, topics, repair_method=method, pool_alerts=alerts
             ).run()
+
+
+async def _restart_servers(plan: Plan, machine: Machine, services: ServiceManager) -> None:
+    """Restart this machine's nats-server and arbiter after a full disk, until cancelled."""
+    tls = TlsSettings(authority=f"/{CA_FILE}").client_context()
+    system = Credentials(user=SERVER, password=plan.nats_passwords[SERVER], tls=tls)
+    servers = {NATS: (machine.address, CLIENT_PORT)}
+    if plan.arbiter == machine.name:
+        servers[ARBITER_UNIT] = ("127.0.0.1", CLIENT_PORT + 1)
+    query = partial(query_failed_write, f"tls://{machine.address}:{CLIENT_PORT}", system)
+    await restart_after_full_disk(servers, Path("/") / NATS_STORE, services, has_failed_write=query)
 
 
 class MachineAlerts:

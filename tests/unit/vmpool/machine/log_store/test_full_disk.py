@@ -24,13 +24,17 @@ class Restarted(SystemdServices):
         self.names.append(unit)
 
 
+@pytest.mark.parametrize("broken", [b'{"server_id":"x"}', b'{"server_id":"y","jetstream":true}'])
 async def test_nats_server_is_restarted_once_there_is_free_space(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, broken: bytes
 ) -> None:
     monkeypatch.setattr(full_disk, "POLL_INTERVAL_S", 0.0)
     space = Space(size=64 << 30, free=1 << 20)
     monkeypatch.setattr(full_disk, "measure_space", lambda _: space)
     programs, looks, says = Restarted(), 0, b'{"jetstream":true}'
+
+    async def has_failed_write(server_id: str) -> bool:
+        return server_id == "y"
 
     async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         nonlocal looks
@@ -42,11 +46,14 @@ async def test_nats_server_is_restarted_once_there_is_free_space(
         port = server.sockets[0].getsockname()[1]
 
         async def look() -> None:
-            await restart_after_full_disk(LOOPBACK, tmp_path, programs, port=port)
+            servers = {NATS: (LOOPBACK, port)}
+            await restart_after_full_disk(
+                servers, tmp_path, programs, has_failed_write=has_failed_write
+            )
 
         async with in_background(look):
             await eventually(lambda: looks > 5)
-            says, before = b'{"server_id":"x"}', looks
+            says, before = broken, looks
             await eventually(lambda: looks > before + 5)
             assert programs.names == []
             space = space._replace(
