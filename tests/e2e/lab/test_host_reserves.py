@@ -97,6 +97,7 @@ def test_a_host_offers_no_memory_that_it_or_an_unmanaged_domain_needs(stage: Lab
     assert refusal(api.VM.start, too_large.vm, False, False)[0] == "HOST_NOT_ENOUGH_FREE_MEMORY"
     assert int(api.host.get_memory_overhead(host)) < total
 
+    (stage.lab.shared / "consoles").mkdir(exist_ok=True)
     stage.foreign_guest("unmanaged").wait_for_output("tick 2 ")
     stage.pool.kill("host1")  # A new agent takes an inventory immediately.
     # Other programs count in steps of 256 MiB, and the domain has 96 MiB.

@@ -1,85 +1,120 @@
 """Restarts nats-server after a full disk has free space again.
 
-nats-server never recovers from a write that has failed for lack of space. It either disables
-JetStream, which its greeting shows, or silently drops all further messages of the affected stream,
-which only its health check shows. Until its next start, the event log has one replica fewer. If
-that was the only replica, the pool is down.
+nats-server 2.15 never recovers from a write that has failed for lack of space. Until its next
+start, the event log has one replica fewer. If that was the only replica, the pool is down.
+
+The server shows the failure in one of three ways:
+
+- It disables JetStream, which its greeting shows.
+- Its health check reports the error of a replicated stream or of the Raft meta group.
+- It silently drops the messages of a stream with one replica. A server with such streams is
+  therefore restarted whenever its disk has been full.
 """
 
 import asyncio
 import errno
 import math
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.nats_bus import Credentials, connect
 from shared.process.event_loop import loop_time
-from shared.storage.space_reserve import Space, measure_space
+from shared.storage.space_reserve import Space
 from vmpool.machine.log_store.server_version import read_greeting
+from vmpool.machine.log_store.system_disk import BALLAST
 from vmpool.machine.system.services import ServiceManager
 
 POLL_INTERVAL_S: Final = 5.0
-# The health check needs a connection. It runs in every poll only around a shortage of space.
+# The health check needs a connection, so it normally runs at this interval. It runs in every poll
+# for as long after a sign of a full disk, because it shows no stream during an election.
 HEALTH_INTERVAL_S: Final = 60.0
 RESPONSE_TIMEOUT_S: Final = 5.0
+# ext4 shows this much as free, but keeps it for its own metadata.
+_UNUSABLE_BYTES: Final = 16 << 20
 # The health check has no code for the cause. It quotes the system's error in lower case.
-_NO_SPACE_TEXTS: Final = tuple(
-    os.strerror(x).lower().encode() for x in (errno.ENOSPC, errno.EDQUOT)
-)
+_NO_SPACE_TEXTS: Final = [os.strerror(x).lower().encode() for x in (errno.ENOSPC, errno.EDQUOT)]
 
 log = structlog.get_logger(__name__)
 
 
+class LocalServer(NamedTuple):
+    """A nats-server of this machine. `has_only_replica` means that its streams have no other."""
+
+    service: str
+    address: str
+    port: int
+    has_only_replica: bool = False
+
+
+class DiskState(NamedTuple):
+    """Whether a server could write to its disk for a while, and how many ballast files it has."""
+
+    has_space: bool
+    ballast_files: int
+
+
 async def restart_after_full_disk(
-    servers: Mapping[str, tuple[str, int]],
-    store: Path,
+    servers: Sequence[LocalServer],
     services: ServiceManager,
     *,
+    read_disk: Callable[[], DiskState],
     has_failed_write: Callable[[str], Awaitable[bool]],
 ) -> None:
-    """Until cancelled, restart each local server that a full disk has stopped, once there is space.
+    """Until cancelled, restart each server that a full disk may have stopped, once there is space.
 
-    Args:
-        servers: the address and client port of each server that may exist, by its service's name.
-        store: the directory of the log store.
-        has_failed_write: returns whether the server with this ID has failed to write.
+    `has_failed_write` runs the health check of the server with this ID.
     """
-    stopped: set[str] = set()
-    health_due_at = -math.inf
+    stopped: set[LocalServer] = set()
+    health_due_at = suspect_until = -math.inf
+    disk, was_full = await asyncio.to_thread(read_disk), False
     while True:
-        space = await asyncio.to_thread(_measure_store, store)
-        is_short, is_due = space.free < space.system_reserve, loop_time() >= health_due_at
-        before, stopped = stopped, set()
-        for name, endpoint in servers.items():
-            greeting = await asyncio.to_thread(read_greeting, *endpoint)
-            if greeting is not None and (
-                not greeting.get("jetstream")
-                or (is_due and await has_failed_write(str(greeting.get("server_id"))))
-            ):
-                stopped.add(name)
-        if is_short or stopped:
-            health_due_at = -math.inf
-        elif is_due:
-            health_due_at = loop_time() + HEALTH_INTERVAL_S
-        # Require two observations, because JetStream is also off while a server starts. One file of
-        # the ballast is enough space.
-        for name in sorted(stopped & before) if space.free >= space.system_minimum // 4 else ():
-            log.warning("store.restarting_server", server=name, why="its disk was full")
-            await asyncio.to_thread(services.restart, name)
-            stopped.remove(name)
+        previous, disk, now = disk, await asyncio.to_thread(read_disk), loop_time()
+        # The ballast may have ended the shortage between two polls.
+        was_full |= not disk.has_space or disk.ballast_files < previous.ballast_files
+        if stopped or was_full:
+            suspect_until = now + HEALTH_INTERVAL_S
+        if is_due := now < suspect_until or now >= health_due_at:
+            health_due_at = now + HEALTH_INTERVAL_S
+        check = has_failed_write if is_due else None
+        before, stopped = stopped, {x for x in servers if await _is_stopped(x, check)}
+        for server in servers if disk.has_space else ():
+            # Require two observations, because JetStream is also off while a server starts.
+            if server in stopped & before or (was_full and server.has_only_replica):
+                log.warning("store.restarting_server", name=server.service, why="its disk was full")
+                await asyncio.to_thread(services.restart, server.service)
+                stopped.discard(server)
+        was_full &= not disk.has_space
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _measure_store(store: Path) -> Space:
+async def _is_stopped(
+    server: LocalServer, has_failed_write: Callable[[str], Awaitable[bool]] | None
+) -> bool:
+    """Return whether a server responds, and shows that it has stopped storing messages."""
+    greeting = await asyncio.to_thread(read_greeting, server.address, server.port)
+    if greeting is None or not greeting.get("jetstream"):
+        return greeting is not None
+    return has_failed_write is not None and await has_failed_write(str(greeting.get("server_id")))
+
+
+def read_disk_state(store: Path) -> DiskState:
+    """Return the state of the log store's disk. The server may use the blocks reserved for root."""
+    files = 0
+    with suppress(FileNotFoundError):
+        files = sum(x.name.isdecimal() for x in (store.parent / BALLAST).iterdir())
     try:
-        return measure_space(store)
+        status = os.statvfs(store)
     except FileNotFoundError:  # The server has not started yet, or its store is being replaced.
-        return measure_space(store.parent)
+        status = os.statvfs(store.parent)
+    space = Space(status.f_blocks * status.f_frsize, status.f_bfree * status.f_frsize)
+    # One file of the ballast is enough.
+    return DiskState(space.free >= _UNUSABLE_BYTES + space.system_minimum // 4, files)
 
 
 async def query_failed_write(url: str, system: Credentials, server_id: str) -> bool:

@@ -29,7 +29,12 @@ from vmpool.machine.config.plan import MASTERS, Machine, Plan
 from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.log_store.files import StoreScanner
-from vmpool.machine.log_store.full_disk import query_failed_write, restart_after_full_disk
+from vmpool.machine.log_store.full_disk import (
+    LocalServer,
+    query_failed_write,
+    read_disk_state,
+    restart_after_full_disk,
+)
 from vmpool.machine.log_store.monitor import RepairMethod, StoreMonitor
 from vmpool.machine.log_store.restore import ReplicaRestore
 from vmpool.machine.log_store.resync import PeerResync
@@ -116,11 +121,17 @@ async def _restart_servers(plan: Plan, machine: Machine, services: ServiceManage
     """Restart this machine's nats-server and arbiter after a full disk, until cancelled."""
     tls = TlsSettings(authority=f"/{CA_FILE}").client_context()
     system = Credentials(user=SERVER, password=plan.nats_passwords[SERVER], tls=tls)
-    servers = {NATS: (machine.address, CLIENT_PORT)}
+    servers = [LocalServer(NATS, machine.address, CLIENT_PORT, plan.replicas < MASTERS)]
     if plan.arbiter == machine.name:
-        servers[ARBITER_UNIT] = ("127.0.0.1", CLIENT_PORT + 1)
-    query = partial(query_failed_write, f"tls://{machine.address}:{CLIENT_PORT}", system)
-    await restart_after_full_disk(servers, Path("/") / NATS_STORE, services, has_failed_write=query)
+        servers.append(LocalServer(ARBITER_UNIT, "127.0.0.1", CLIENT_PORT + 1))
+    await restart_after_full_disk(
+        servers,
+        services,
+        read_disk=partial(read_disk_state, Path("/") / NATS_STORE),
+        has_failed_write=partial(
+            query_failed_write, f"tls://{machine.address}:{CLIENT_PORT}", system
+        ),
+    )
 
 
 class MachineAlerts:
