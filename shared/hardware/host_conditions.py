@@ -63,14 +63,3 @@ class HostCondition(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def key(self) -> tuple[Dependency, str]:
         """The dependency that this condition is about."""
         return self.dependency, self.subject
-
-
-def shortage(free: int, previous: Failure | None, *, low: int, full: int) -> Failure | None:
-    """Return FULL or LOW if `free` is below that threshold, or None.
-
-    The `previous` result ends only when a quarter more than its threshold is free.
-    """
-    if free < full + (full // 4 if previous is Failure.FULL else 0):
-        return Failure.FULL
-    is_low = free < low + (low // 4 if previous in {Failure.FULL, Failure.LOW} else 0)
-    return Failure.LOW if is_low else None

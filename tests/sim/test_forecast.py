@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+from msgspec import structs
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HaEnabled
@@ -109,6 +110,17 @@ def test_a_host_with_a_hung_hypervisor_gets_no_vm() -> None:
     incident = incident_of([*events, *map(condition_began, others)])
     case = forecast_case(incident, find_case(incident, "a"))
     assert [(vm.stays_down, "is degraded" in vm.reason) for vm in case.vms] == [(True, True)]
+
+
+def test_memory_that_hosts_need_for_themselves_takes_no_vm_and_stops_none() -> None:
+    events = events_of(vms=(VMS[0], VMS[-1]))
+    described = (x for x in events if isinstance(x, ev.HostPropertiesChanged))
+    incident = incident_of(
+        [*events, *(structs.replace(x, memory_overhead=4 * GIB) for x in described)]
+    )
+    (db,) = forecast_case(incident, find_case(incident, "a")).vms
+    assert (db.name, db.stays_down) == ("db", True)
+    assert "too little free memory" in db.reason
 
 
 def test_a_test_vm_is_left_out() -> None:

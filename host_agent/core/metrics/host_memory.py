@@ -13,7 +13,8 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
-from shared.hardware.host_conditions import Failure, shortage
+from host_agent.core.metrics.shortages import shortage
+from shared.hardware.host_conditions import Failure
 
 MIB: Final = 1 << 20
 # For the kernel, libvirt, the agent and QEMU's tools.

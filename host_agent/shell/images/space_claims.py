@@ -26,7 +26,7 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
-from shared.storage.space_reserve import reserve_bytes
+from shared.storage.space_reserve import Space, reserve_bytes
 from shared.xenapi.errors import SrFull
 
 CLAIM_PREFIX: Final = ".vmpool-claim-"
@@ -294,3 +294,16 @@ def allocated_bytes(*paths: Path) -> int:
                 with suppress(FileNotFoundError):
                     total += file.stat().st_blocks * _SECTOR_BYTES
     return total
+
+
+def measure_space(directory: str | os.PathLike[str]) -> Space:
+    """Return the space of the directory's file system, without the blocks reserved for root.
+
+    Raises:
+        OSError: the directory cannot be accessed.
+    """
+    status = os.statvfs(directory)
+    blocks = status.f_blocks - status.f_bfree + status.f_bavail
+    # Without inodes, no file can be created. Some file systems have no fixed number of them.
+    has_inodes = status.f_favail > 0 or status.f_files == 0
+    return Space(blocks * status.f_frsize, status.f_bavail * status.f_frsize if has_inodes else 0)

@@ -22,9 +22,11 @@ from typing import Final
 
 import anyio.to_thread
 
+from host_agent.core.metrics.shortages import system_disk_shortage
+from host_agent.shell.images.space_claims import measure_space
 from host_agent.shell.qemu.processes import find_guests, mount_devices, mount_of
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
-from shared.storage.space_reserve import Space, measure_space, system_disk_shortage
+from shared.storage.space_reserve import Space
 
 POLL_INTERVAL_S_MIN: Final = 0.25
 POLL_INTERVAL_S_MAX: Final = 5.0

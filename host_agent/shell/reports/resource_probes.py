@@ -9,6 +9,7 @@ from typing import Final
 import anyio
 
 from host_agent.core.metrics.host_memory import memory_shortage
+from host_agent.core.metrics.shortages import sr_shortage
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.qemu.host_memory import read_available_memory
@@ -17,7 +18,6 @@ from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.process.event_loop import loop_time
 from shared.protocol.messages import HostDependencies
 from shared.protocol.storage import StorageConfig
-from shared.storage.space_reserve import sr_shortage
 from shared.xenapi.errors import XenApiError
 
 # A file system is measured in every round. Measuring any other SR lists all its volumes.

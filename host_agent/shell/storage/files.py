@@ -41,7 +41,12 @@ from host_agent.shell.images.offline_merges import (
     merge_offline,
 )
 from host_agent.shell.images.qemu_img import ImageResolver, chain_options, run, source_options
-from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, allocated_bytes
+from host_agent.shell.images.space_claims import (
+    CLAIM_PREFIX,
+    SpaceRequest,
+    allocated_bytes,
+    measure_space,
+)
 from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
@@ -76,7 +81,7 @@ from shared.protocol.storage import (
 )
 from shared.storage.disk_images import RAW, Qcow2Header
 from shared.storage.disk_names import boot_image
-from shared.storage.space_reserve import Space, measure_space
+from shared.storage.space_reserve import Space
 from shared.xenapi.errors import SrBackendFailure, SrFull, SrNotEmpty, SrUnknownDriver
 
 DISKS_MAX: Final = 10_000

@@ -105,6 +105,13 @@ async def test_every_operation_is_idempotent(host: GroupHost, image_format: str)
     await check_idempotence(host, image_format)
 
 
+async def test_the_measured_space_is_that_of_a_scan(host: GroupHost) -> None:
+    await host.create("raw", 8 * MIB)
+    scanned = await host.storage.scan(host.sr)
+    size, free = await host.storage.measure(host.sr)
+    assert (size, size - free) == (scanned.physical_size, scanned.physical_utilisation)
+
+
 @only_on(LOCAL)
 async def test_a_check_fails_while_a_device_of_the_group_is_read_only(host: GroupHost) -> None:
     device = host.sr.device_config["device"]

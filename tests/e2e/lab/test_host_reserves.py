@@ -14,10 +14,10 @@ import pytest
 
 from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
+from host_agent.shell.images.space_claims import measure_space
 from host_agent.shell.qemu.host_memory import read_available_memory
 from host_agent.shell.qemu.processes import find_qemu_processes
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN
-from shared.storage.space_reserve import measure_space
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
 from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support import pool as pools
