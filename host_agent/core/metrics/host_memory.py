@@ -42,6 +42,11 @@ def default_reserve(total: int, *, has_master: bool, has_nats_server: bool) -> i
     return reserve // MIB * MIB
 
 
+def step_of(total: int) -> int:
+    """Return the bytes to which usage is rounded up on a machine with `total` bytes of memory."""
+    return max(STEP_BYTES_MIN, total // STEP_DIVISOR // MIB * MIB)
+
+
 def memory_shortage(total: int, available: int, *, previous: Failure | None) -> Failure | None:
     """Return whether a machine's memory is FULL or LOW, given the previous result."""
     reserve = default_reserve(total, has_master=False, has_nats_server=False)
@@ -84,7 +89,7 @@ class SustainedUsage:
         The amount rises after GROWTH_DELAY_S. It falls after RELEASE_DELAY_S, and only if the usage
         is at least half a step below the lower value.
         """
-        step = max(STEP_BYTES_MIN, reading.total // STEP_DIVISOR // MIB * MIB)
+        step = step_of(reading.total)
         excess = reading.total - reading.available - reading.guests - reserve // 2
         needed, with_margin = (max(0, -(-x // step)) * step for x in (excess, excess + step // 2))
         if self.amount is None:

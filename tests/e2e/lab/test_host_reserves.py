@@ -14,8 +14,9 @@ import pytest
 
 from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
+from host_agent.core.metrics.host_memory import step_of
 from host_agent.shell.images.space_claims import measure_space
-from host_agent.shell.qemu.host_memory import read_available_memory
+from host_agent.shell.qemu.host_memory import read_memory
 from host_agent.shell.qemu.processes import find_qemu_processes
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
@@ -90,7 +91,9 @@ def wait_for_ticks(guest: Guest, count: int) -> None:
 
 def test_a_host_offers_no_memory_that_it_or_an_unmanaged_domain_needs(stage: LabPool) -> None:
     api, host = stage.api, stage.hosts["host1"]
-    total, available = read_available_memory()
+    reading = read_memory("qemu:///system")
+    # The guests of other tests' pools count as this pool's own.
+    total, available = reading.total, reading.available + reading.guests
     assert 0 < int(api.host.compute_free_memory(host)) < available
     size = dict.fromkeys(("memory_static_max", "memory_dynamic_max"), str(available // MIB * MIB))
     too_large = stage.guest("too-large", **size)
@@ -100,9 +103,9 @@ def test_a_host_offers_no_memory_that_it_or_an_unmanaged_domain_needs(stage: Lab
     (stage.lab.shared / "consoles").mkdir(exist_ok=True)
     stage.foreign_guest("unmanaged").wait_for_output("tick 2 ")
     stage.pool.kill("host1")  # A new agent takes an inventory immediately.
-    # Other programs count in steps of 256 MiB, and the domain has 96 MiB.
+    # Other programs count in steps of at least 256 MiB, and the domain has 96 MiB.
     until(
-        lambda: int(api.host.get_memory_unmanaged(host)) % (256 * MIB) == 96 * MIB,
+        lambda: int(api.host.get_memory_unmanaged(host)) % step_of(total) == 96 * MIB,
         what="the domain counts with its full size",
         timeout_s=90,
     )
