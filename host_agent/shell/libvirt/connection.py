@@ -86,6 +86,8 @@ T = TypeVar("T")
 KVM: Final = "kvm"
 
 OnEvent = Callable[[str, DomainChange | None], None]
+# Takes a VM's UUID and incarnation. See `StartRequests.announce`.
+AnnounceStart = Callable[[str, int], Callable[[], None]]
 
 
 class LibvirtConnection:
@@ -95,6 +97,7 @@ class LibvirtConnection:
     `on_lost()` when the connection is lost. It also passes on the raw events that concern clocks,
     as `on_lifecycle(vm_uuid, event, detail)` and `on_rtc_change(vm_uuid, offset_s)`.
     It calls `on_watchdog(vm_uuid)` before a guest's watchdog resets the guest.
+    `announce_start` is called immediately before each request that creates a guest.
 
     The constructor connects to `uri` and defines vmpool's network filters. It raises
     HypervisorUnavailable if it cannot connect.
@@ -109,6 +112,7 @@ class LibvirtConnection:
         on_lifecycle: Callable[[str, int, int], None],
         on_rtc_change: Callable[[str, int], None],
         on_watchdog: Callable[[str], None] = lambda _: None,
+        announce_start: AnnounceStart = lambda *_: lambda: None,
     ) -> None:
         try:
             self._connections = ThreadConnections(uri)
@@ -119,7 +123,7 @@ class LibvirtConnection:
         self._on_event = on_event
         self._on_lost = on_lost
         self._notify_lifecycle, self._notify_rtc_change = on_lifecycle, on_rtc_change
-        self._on_watchdog = on_watchdog
+        self._on_watchdog, self._announce_start = on_watchdog, announce_start
         self._callbacks: list[int] = []
         self._machine_types: dict[str, str] = {}
         self._resets = GuestResets(self._connections.first)
@@ -317,27 +321,37 @@ class LibvirtConnection:
                 return status
             flags = libvirt.VIR_DOMAIN_START_PAUSED if paused else 0
             return self._define_and_create(
-                vm_uuid, xml, lambda domain, _: domain.createWithFlags(flags), is_boot=True
+                (vm_uuid, incarnation), xml, lambda x, _: x.createWithFlags(flags), is_boot=True
             )
 
     def _define_and_create(
-        self, vm_uuid: str, xml: str, create: Callable[[Any, str], None], *, is_boot: bool = False
+        self,
+        guest: tuple[str, int],
+        xml: str,
+        create: Callable[[Any, str], None],
+        *,
+        is_boot: bool = False,
     ) -> DomainStatus:
         """Prepare the host, define the domain, call `create(domain, xml)`; return the status.
 
         For a boot, the devices get their recorded addresses. A saved guest keeps those in `xml`.
-        The domain is undefined again if `create` fails with a libvirt error.
+        The domain is undefined again if `create` fails with a libvirt error. `guest` is the VM's
+        UUID and the incarnation.
         """
+        vm_uuid, incarnation = guest
         discard_job_rules(vm_uuid)
         xml = prepare_host(self._connections.uri, xml, is_resume=not is_boot)
         connection = self._connection
         domain = define_with_addresses(connection, xml) if is_boot else connection.defineXML(xml)
+        record_response = self._announce_start(vm_uuid, incarnation)
         try:
             create(domain, xml)
         except libvirt.libvirtError:
             if self.is_alive():
+                record_response()
                 self._undefine(domain)
             raise
+        record_response()
         status = self._status(self._connection.lookupByUUIDString(vm_uuid))
         assert status is not None
         return status
@@ -409,7 +423,7 @@ class LibvirtConnection:
             xml = definition(self._connection, path)
             update_cookie(path, lambda cookie: adapt_cookie(cookie, xml, self.qemu_host()))
             return self._define_and_create(
-                vm_uuid, xml, lambda _, xml: restore(self._connection, path, xml)
+                (vm_uuid, incarnation), xml, lambda _, xml: restore(self._connection, path, xml)
             )
 
     def set_state(self, vm_uuid: str, incarnation: int, state: DomainState) -> DomainStatus:

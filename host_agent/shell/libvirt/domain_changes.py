@@ -76,6 +76,14 @@ class DomainChangeTracker:
         reported = self._reported.get(vm_uuid)
         return reported is not None and reported.domid >= 0
 
+    def last_reported(self, vm_uuid: str) -> DomainObservation | None:
+        """Return the last reported state of a VM's domain, or None if it has none."""
+        return self._reported.get(vm_uuid)
+
+    def active(self) -> dict[str, DomainObservation]:
+        """Return the domains that were last reported as having a process, by VM UUID."""
+        return {vm_uuid: seen for vm_uuid, seen in self._reported.items() if seen.domid >= 0}
+
     def disk_sources(self, vm_uuid: str) -> list[str]:
         """Return the sources of the disks with which a domain was last reported."""
         reported = self._reported.get(vm_uuid)
@@ -98,10 +106,11 @@ class DomainChangeTracker:
     def mark_reported(self, vm_uuid: str, seen: DomainObservation | None) -> None:
         """Record the last reported state of a domain. None means that the domain is gone.
 
-        None also clears the domain's marks for fencing, lost locks and reboots.
+        None also clears the domain's marks for kills, fencing, lost locks and reboots.
         """
         if seen is None:
             self._reported.pop(vm_uuid, None)
+            self._killed.pop(vm_uuid, None)
             self._fenced.pop(vm_uuid, None)
             self._lost_locks.pop(vm_uuid, None)
             self._rebooted_at.pop(vm_uuid, None)
@@ -155,6 +164,28 @@ class DomainChangeTracker:
         if seen := self._reported.get(vm_uuid):
             self._killed[vm_uuid] = seen.incarnation
             self._reported[vm_uuid] = self.with_fencing(seen)
+
+    def record_proven_stop(
+        self, vm_uuid: str, incarnation: int, *, was_killed: bool
+    ) -> DomainObservation:
+        """Record that a guest has stopped without libvirt's knowledge, and return its domain.
+
+        QEMU waits for libvirt after its guest has powered off, so a process that is gone has
+        crashed. `incarnation` applies if no domain has been reported.
+        """
+        seen = self._reported.get(vm_uuid)
+        if seen is not None and seen.domid < 0 and not was_killed:
+            return seen
+        is_crash = seen is not None and not was_killed
+        stopped = DomainObservation(
+            vm_uuid=vm_uuid,
+            incarnation=incarnation if seen is None else seen.incarnation,
+            state=DomainState.CRASHED if is_crash else DomainState.SHUTOFF,
+            ended=DomainChange.CRASHED if is_crash else DomainChange.DESTROYED,
+        )
+        stopped = self.with_fencing(stopped) if is_crash else stopped
+        self.mark_killed(vm_uuid)
+        return stopped
 
     def clear_killed(self, vm_uuid: str) -> bool:
         """Remove the mark that `mark_killed` has set, and return whether there was one."""

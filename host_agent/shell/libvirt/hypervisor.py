@@ -82,6 +82,7 @@ from host_agent.shell.ports.hypervisor import (
     MigrationStatus,
     Progress,
     StalledGuest,
+    StopProof,
     UseOverlays,
 )
 from host_agent.shell.ports.storage import CommandControl
@@ -101,6 +102,7 @@ from host_agent.shell.qemu.processes import (
     kill_guests,
     signal_frozen_guests,
 )
+from host_agent.shell.qemu.stop_proofs import GuestFate, GuestProcesses
 from shared.hardware.host_facts import AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
 from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
@@ -143,6 +145,8 @@ _SLOW_CHECK_S: Final = 1.0
 _LATE_EVENT_DELAY_S: Final = 0.3
 # Guests that libvirt has not stopped in this time are killed by signal.
 _KILL_GRACE_PERIOD_S: Final = 1.0
+# The partition of the threads that inspect processes, and therefore never wait for libvirt.
+_PROCESSES: Final = "processes"
 
 
 async def _probe_accelerator(timeout_s: float) -> Virtualization:
@@ -161,6 +165,8 @@ class LibvirtHypervisor:
         self._migration_threads = PartitionedThreads(settings.migrations_max, "libvirt-migration")
         self._locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._tracker = DomainChangeTracker()
+        self._processes = GuestProcesses(settings.uri)
+        self.starts = self._processes.starts
         self._disk_errors = DiskErrorRecovery(
             settings.uri, self._tracker, call=self._call_vm, lock_of=self._lock
         )
@@ -193,6 +199,7 @@ class LibvirtHypervisor:
             socket_directory = str(root / SOCKET_DIRECTORY)
         driver = await self._call(lambda libvirt: libvirt.driver)
         if driver == "qemu":
+            await self._call_threads.run(_PROCESSES, self._processes.identify_daemon)
             await self._select_virtualization()
         self._emulation = DomainEmulation(
             driver=driver,
@@ -798,6 +805,35 @@ class LibvirtHypervisor:
             )
             return self._mark_reported(status)
 
+    async def prove_stopped(
+        self, vm_uuid: str, incarnation: int, *, kill: bool
+    ) -> StopProof | None:
+        """Return the proof that the VM has no guest, from the process table, or None."""
+        reported = self._tracker.last_reported(vm_uuid)
+        if reported is not None and reported.incarnation > incarnation:
+            return None
+        # Any other process of the VM is an incoming migration, whose incarnation is unknown.
+        kill &= reported is not None or bool(self.starts.receivers(vm_uuid))
+        determine = partial(self._processes.determine_fate, vm_uuid, incarnation, kill=kill)
+        fate = await self._call_threads.run(_PROCESSES, determine)
+        if fate is GuestFate.MAY_RUN:
+            return None
+        if fate is not GuestFate.DYING:
+            await self.vtpms.on_guest_stopped(vm_uuid)
+        seen = self._tracker.record_proven_stop(
+            vm_uuid, incarnation, was_killed=fate is not GuestFate.GONE
+        )
+        return StopProof(observation=seen, has_exited=fate is not GuestFate.DYING)
+
+    async def vanished_guests(self) -> tuple[DomainObservation, ...]:
+        """Return the domains that were last reported as active, but whose PID files are stale."""
+        active = self._tracker.active()
+        vanished = await self._call_threads.run(_PROCESSES, self._processes.without_process, active)
+        return tuple(active[vm_uuid] for vm_uuid in vanished)
+
+    def _announce_start(self, vm_uuid: str, incarnation: int) -> Callable[[], None]:
+        return self.starts.announce(vm_uuid, incarnation, self._processes.identify_daemon())
+
     async def has_guest_processes(self) -> bool:
         """Return whether any of vmpool's guests has a QEMU process, without asking libvirt."""
         return bool(await self._on_processes(lambda uri: tuple(find_guests(uri))))
@@ -1083,6 +1119,7 @@ class LibvirtHypervisor:
                     on_lifecycle=partial(in_loop, self._on_lifecycle),
                     on_rtc_change=partial(in_loop, self.clocks.on_rtc_change),
                     on_watchdog=partial(in_loop, self._tracker.mark_watchdog_expired),
+                    announce_start=self._announce_start,
                 )
                 self._connection = await self._in_thread(connect)
                 self._tracker.needs_full_scan = True

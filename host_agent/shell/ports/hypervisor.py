@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.clocks import GuestClocks
+from host_agent.shell.ports.start_requests import StartRequests
 from host_agent.shell.ports.storage import CommandControl
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
@@ -136,6 +137,20 @@ class StalledGuest:
     full_disks: tuple[DiskConfig, ...] = ()
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopProof:
+    """The proof that a guest executes nothing on this host, now or later (I1).
+
+    Attributes:
+        observation: the stopped domain. It has ended as DESTROYED if the agent has killed it.
+        has_exited: the process is gone, with its locks and open volumes. Otherwise the kernel may
+            still complete writes that the guest issued earlier.
+    """
+
+    observation: DomainObservation
+    has_exited: bool
+
+
 class HypervisorUnavailable(OSError):
     """The hypervisor does not respond, even after a reconnect. Its guests may still be running."""
 
@@ -184,9 +199,15 @@ class HostDescription:
 class Hypervisor(Protocol):
     """The hypervisor of one host.
 
-    Every method may raise HypervisorUnavailable, except `close` and the methods for self-fencing:
-    `destroy_all_fast`, `freeze_guests`, `frozen_guests`, `thaw_guests` and `destroy_frozen`.
+    Every method may raise HypervisorUnavailable, except `close`, `prove_stopped`, `vanished_guests`
+    and the methods for self-fencing: `destroy_all_fast`, `freeze_guests`, `frozen_guests`,
+    `thaw_guests` and `destroy_frozen`.
     """
+
+    @property
+    def starts(self) -> StartRequests:
+        """The requests of `start` and `resume` that the hypervisor may still execute."""
+        ...
 
     @property
     def clocks(self) -> GuestClocks:
@@ -528,6 +549,27 @@ class Hypervisor(Protocol):
 
         Returns:
             The domain, or None if the incarnation has not arrived completely.
+        """
+        ...
+
+    async def prove_stopped(
+        self, vm_uuid: str, incarnation: int, *, kill: bool
+    ) -> StopProof | None:
+        """Return the proof that the VM has no guest here, or None. Works while the hypervisor hangs.
+
+        With `kill`, a guest of this or an older incarnation gets SIGKILL first. There is no proof
+        while the hypervisor may still execute a start of the VM. The call does not wait for an exit,
+        so repeat it as needed.
+
+        After a proof, the incarnation's start is revoked, and `events` does not report the stop.
+        Once the process has exited, its TPM state is saved. The domain's definition remains.
+        """
+        ...
+
+    async def vanished_guests(self) -> tuple[DomainObservation, ...]:
+        """Return the domains that were last reported as active, but seem to have no process.
+
+        The call is cheap, and works while the hypervisor hangs. Only `prove_stopped` is certain.
         """
         ...
 

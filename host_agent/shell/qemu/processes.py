@@ -47,7 +47,7 @@ def find_guests(uri: str = "qemu:///system") -> dict[str, int]:
     Only processes in this network namespace are included, and for an embedded driver only that
     driver's guests.
     """
-    own_network, root = _network_namespace("self"), str(embedded_root(uri) or "")
+    own_network, root = network_namespace("self"), str(embedded_root(uri) or "")
     guests = {}
     for process in Path("/proc").iterdir():
         if not process.name.isdigit():
@@ -60,7 +60,7 @@ def find_guests(uri: str = "qemu:///system") -> dict[str, int]:
                 found
                 and _is_managed(found[1].decode(), found[2].decode(), uri)
                 and root.encode() in command_line
-                and _network_namespace(process.name) == own_network
+                and network_namespace(process.name) == own_network
             ):
                 guests[found[2].decode()] = int(process.name)
     return guests
@@ -173,5 +173,6 @@ def signal_frozen_guests(
     return tuple(sorted(signalled))
 
 
-def _network_namespace(process: str) -> str:
+def network_namespace(process: str) -> str:
+    """Return the identity of the network namespace of a PID, or of "self"."""
     return os.readlink(f"/proc/{process}/ns/net")

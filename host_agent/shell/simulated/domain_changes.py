@@ -74,6 +74,10 @@ class FabricChangeTracker:
         elif not domain.comes_from:
             self._reported[vm_uuid] = domain
 
+    def last_reported(self, vm_uuid: str) -> SimulatedDomain | None:
+        """Return the last reported state of a VM's domain, or None if it has none."""
+        return self._reported.get(vm_uuid)
+
     def compare(self, vm_uuid: str, domain: SimulatedDomain | None) -> UnreportedChange | None:
         """Return a domain's change since its last report, or None, and record it as reported.
 

@@ -7,7 +7,7 @@ waits for its duration, and then changes the domain in one step.
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Hashable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -31,8 +31,10 @@ from host_agent.shell.ports.hypervisor import (
     MirrorDisk,
     Progress,
     StalledGuest,
+    StopProof,
     UseOverlays,
 )
+from host_agent.shell.ports.start_requests import StartRequests
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.actions import (
     after_wake,
@@ -142,7 +144,7 @@ class SimulatedHypervisor:
         self._timings = timings
         self._machine = machine
         self._faults = faults
-        self.cleanups = Cleanups()
+        self.cleanups, self.starts = Cleanups(), StartRequests()
         self._departures: dict[str, asyncio.Event] = {}
         self._connected: dict[str, HostNetwork] = {}
         self._bonds: dict[str, tuple[str, ...]] = {}
@@ -253,10 +255,18 @@ class SimulatedHypervisor:
             DomainExists: Another domain of the VM has a process, is incoming, or is newer.
             DiskLocked: Locks are enforced, and another domain has locked a disk.
         """
-        await self._simulate_call("start", duration_s=self._timings.start_s)
         state = DomainState.PAUSED if paused else DomainState.RUNNING
+        create = partial(self._start_domain, config, state)
+        return await self._request_start("start", (config.vm_uuid, config.incarnation), create)
 
-        return self._respond("start", self._start_domain(config, state))
+    async def _request_start(
+        self, name: str, guest: tuple[str, int], create: Callable[[], SimulatedDomain | None]
+    ) -> DomainObservation:
+        """Simulate the call `name`, which creates the guest with this VM UUID and incarnation."""
+        await self._simulate_call(name, duration_s=self._timings.start_s)
+        # The request takes no time, so it is never open.
+        self.starts.announce(*guest, None)()
+        return self._respond(name, create())
 
     def _start_domain(self, config: DomainConfig, state: DomainState) -> SimulatedDomain | None:
         def start(domain: SimulatedDomain | None) -> SimulatedDomain:
@@ -470,13 +480,16 @@ class SimulatedHypervisor:
         Raises:
             VmHasNoSuspendVdi: The image does not exist, or belongs to another VM.
         """
-        await self._simulate_call("resume", duration_s=self._timings.start_s)
-        saved = self._fabric.store.read_image(str(image))
-        if saved is None or saved.config.vm_uuid != vm_uuid:
-            raise VmHasNoSuspendVdi(vm_uuid)
-        new_disks = with_disks(saved.config.disks, wanted.disks)
-        config = replace(saved.config, incarnation=incarnation, disks=new_disks)
-        return self._respond("resume", self._start_domain(config, DomainState.PAUSED))
+
+        def restore() -> SimulatedDomain | None:
+            saved = self._fabric.store.read_image(str(image))
+            if saved is None or saved.config.vm_uuid != vm_uuid:
+                raise VmHasNoSuspendVdi(vm_uuid)
+            new_disks = with_disks(saved.config.disks, wanted.disks)
+            config = replace(saved.config, incarnation=incarnation, disks=new_disks)
+            return self._start_domain(config, DomainState.PAUSED)
+
+        return await self._request_start("resume", (vm_uuid, incarnation), restore)
 
     async def discard_image(self, image: Image) -> None:
         """Remove a suspend image."""
@@ -670,6 +683,33 @@ class SimulatedHypervisor:
         if domain is None or domain.config.incarnation != incarnation or domain.domid < 0:
             return None
         return self._observation(domain)
+
+    async def prove_stopped(
+        self, vm_uuid: str, incarnation: int, *, kill: bool
+    ) -> StopProof | None:
+        """Return the proof that the VM has no guest, or None. The call takes no time."""
+        domain = self._fabric.get(self._host, vm_uuid)
+        if domain is not None and (domain.comes_from or domain.config.incarnation > incarnation):
+            return None
+        if domain is not None and domain.domid >= 0 and not kill:
+            return None
+        if not self.starts.revoke(vm_uuid, incarnation, exited=self._exited_daemons()):
+            return None
+        domain = self._change(vm_uuid, lambda x: x and after_stop(x, DomainChange.DESTROYED))
+        gone = DomainObservation(
+            vm_uuid=vm_uuid, incarnation=incarnation, state=DomainState.SHUTOFF
+        )
+        return StopProof(observation=self._observation(domain) if domain else gone, has_exited=True)
+
+    def _exited_daemons(self) -> Collection[Hashable]:
+        """Return the daemons that can execute no request any more. None stands for an earlier agent's."""
+        return (None,)
+
+    async def vanished_guests(self) -> tuple[DomainObservation, ...]:
+        """Return the domains that have stopped since they were last reported."""
+        stopped = (x.config.vm_uuid for x in self._fabric.domains(self._host) if x.domid < 0)
+        reported = map(self._tracker.last_reported, stopped)
+        return tuple(self._observation(x) for x in reported if x is not None and x.domid >= 0)
 
     async def has_guest_processes(self) -> bool:
         """Return whether any domain has a process."""
