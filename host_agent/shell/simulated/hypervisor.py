@@ -34,6 +34,7 @@ from host_agent.shell.ports.hypervisor import (
     StopProof,
     UseOverlays,
 )
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.start_requests import StartRequests
 from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.actions import (
@@ -71,6 +72,7 @@ from host_agent.shell.simulated.machine import (
     SimulatedMachine,
     SimulatedTimings,
 )
+from shared.hardware.host_conditions import Dependency
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import (
@@ -83,6 +85,7 @@ from shared.protocol.messages import (
     DomainState,
     DomainTuning,
     GuestInfo,
+    HostDependencies,
     HostNetwork,
     MigrateDomain,
     ResumeDomain,
@@ -159,6 +162,11 @@ class SimulatedHypervisor:
     async def close(self) -> None:
         """Stop tracking domain changes. The guests keep running."""
         self._tracker.close()
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        """Return a probe that makes a call at the injection point "check"."""
+        check = partial(self._simulate_call, "check")
+        return [Probe(name="the hypervisor", dependency=Dependency.HYPERVISOR, check=check)]
 
     async def describe(self) -> HostDescription:
         """Return the simulated machine's hardware, capabilities and networks.
