@@ -50,6 +50,7 @@ from host_agent.shell.hypervisors import (
     QEMU,
     Backends,
     choose_backends,
+    daemon_of,
     uses_migration_proxy,
 )
 from host_agent.shell.images.nbd import remove_stale_socket_directories
@@ -240,6 +241,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             hypervisor=backends.hypervisor,
             storage=backends.storage,
             luns=backends.luns,
+            daemon=daemon_of(config, is_installed=directory == INSTALLED_DATA_DIR),
             coordinator=backends.coordinator,
             peers=peers,
             watchdog=watchdog,
@@ -358,7 +360,7 @@ async def _serve_requests(
                 *(backends.hypervisor.find_domains, agent.transfers.handle),
                 *(collector.query, exports.handle, backends.vtpms.handle_request),
                 *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
-                *(machine_requests.restart, machine_requests.forward_log),
+                *(machine_requests.restart, agent.supervisor.restart, machine_requests.forward_log),
                 *([store.inspect] if (store := heartbeat_store_of(config)) else ()),
                 *([backends.luns.probe] if backends.luns else ()),
                 *([backends.migration_checks] if backends.migration_checks else ()),

@@ -69,6 +69,11 @@ class AgentConfig:
         "command with which the pool reboots or shuts down this machine, with reboot or poweroff "
         "appended; empty: disabled",
     )
+    libvirtd_start_command: str = setting(
+        "auto",
+        "command that starts libvirtd after the agent has killed a hung one, or has found none; "
+        "auto: systemctl, if the agent is an installed one; empty: the agent never restarts it",
+    )
     console_command: str = setting(
         "login",
         "login program for this host's own console, which a pool-admin can open; empty: the "

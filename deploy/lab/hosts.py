@@ -172,6 +172,11 @@ class Lab:
         """A directory that has the same path on every host and on the machine itself."""
         return self.config.data / "shared"
 
+    @property
+    def libvirtd_argv(self) -> list[str]:
+        """The command line that starts libvirtd when it runs on a host."""
+        return [sys.executable, "-I", "-S", str(_REAPER), "libvirtd", "--daemon", "--listen"]
+
     def argv_in(self, host: LabHost, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs `argv` on a host.
 
@@ -203,8 +208,7 @@ class Lab:
         """Start the host's libvirtd and wait until it responds, unless it already does."""
         if self.is_responding(host):
             return
-        reaper = [sys.executable, "-I", "-S", str(_REAPER)]
-        argv = self.argv_in(host, [*reaper, "libvirtd", "--daemon", "--listen"])
+        argv = self.argv_in(host, self.libvirtd_argv)
         try:
             started = _run(argv, timeout_s=_LIBVIRTD_TIMEOUT_S)
         except subprocess.TimeoutExpired as error:

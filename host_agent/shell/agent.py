@@ -27,7 +27,9 @@ from host_agent.shell.commands.handlers import DepartureCleanups, Host
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.commands.start_slots import StartSlots
+from host_agent.shell.commands.stuck_commands import COMMANDS, StuckCommands
 from host_agent.shell.commands.vm_queues import VmQueues
+from host_agent.shell.daemon_supervisor import DaemonSupervisor
 from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignAuthorities
 from host_agent.shell.lease.loop import LeaseKeeper
@@ -36,12 +38,14 @@ from host_agent.shell.lease.self_fencing import SelfFencing
 from host_agent.shell.lease.storage_heartbeat import HeartbeatStore
 from host_agent.shell.networks.mtu import watch_mtus
 from host_agent.shell.ports.cleanups import Cleanups
+from host_agent.shell.ports.daemon import HypervisorDaemon
 from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.power import Power
@@ -63,6 +67,7 @@ from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator, SrRequestSender
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.hardware.host_conditions import Dependency
 from shared.messaging.bus import Bus, serve_until_cancelled
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
@@ -117,6 +122,7 @@ class Agent:
         foreign: the CAs of other pools that are trusted during cross-pool migrations.
         coordinator: the coordinator of the driver for shared LUNs, or None if there is no driver.
         luns: the host's shared LUNs, or None if it cannot have any.
+        daemon: the hypervisor's daemon, or None if the agent may not restart one.
 
     Attributes:
         has_old_journal: the leader has rejected the command journal as outdated, so the next agent
@@ -151,6 +157,7 @@ class Agent:
         foreign: ForeignAuthorities = NO_FOREIGN_CAS,
         coordinator: PoolCoordinator | None = None,
         luns: Luns | None = None,
+        daemon: HypervisorDaemon | None = None,
     ) -> None:
         self._config, self._bus, self._journal, self._machine = config, bus, journal, machine
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
@@ -173,6 +180,7 @@ class Agent:
         self._storage_watch = StorageWatch(mounts, self._reporter.report)
         self._disk_errors = DiskErrorWatch(hypervisor, storage)
         self.conditions = ConditionWatch(self.internal_errors)
+        self.supervisor, self._stuck_commands = self._create_supervisors(daemon)
         self.lease = self._create_lease_keeper(watchdog, heartbeat_store, wall_clock)
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
@@ -218,13 +226,14 @@ class Agent:
                 tasks.start_soon(self.internal_errors.run_with_restarts, function_name(loop), loop)
 
         start(self._reporter.run, self._report_fencing, self._report_internal_errors)
-        start(self.conditions.run)
+        start(self.conditions.run, self.supervisor.run)
         if self._guest_files is not None:
             start(self._storage_watch.run)
         if not self._has_opened_hypervisor:
             await self._open_hypervisor()
         start(
             self._report_changes,
+            self._stuck_commands.run,
             self._report_inventories,
             self._report_progress,
             self._guests.run,
@@ -354,6 +363,26 @@ class Agent:
             StorageProbes(self._storage, self._libraries, self._lun_watch, self._coordinator)
         )
 
+    def _create_supervisors(
+        self, daemon: HypervisorDaemon | None
+    ) -> tuple[DaemonSupervisor, StuckCommands]:
+        hypervisor, is_impaired = self._hypervisor, self.conditions.is_impaired
+        stuck = StuckCommands(
+            hypervisor,
+            is_impaired=is_impaired,
+            on_stopped=self._on_proven_stop,
+            report=self._reporter.report,
+        )
+        self.conditions.add(
+            Probe(
+                name="the running commands",
+                dependency=Dependency.HYPERVISOR,
+                subjects=(COMMANDS,),
+                check=stuck.find_condition,
+            )
+        )
+        return DaemonSupervisor(daemon, hypervisor, is_impaired=is_impaired), stuck
+
     def _create_rtc_watch(self) -> RtcWatch:
         clocks, report = self._hypervisor.clocks, self._reporter.report
         return RtcWatch(clocks, report)
@@ -438,7 +467,7 @@ class Agent:
             departure_cleanups=self._departure_cleanups,
             incoming_disks=self._incoming_disks,
         )
-        return CommandRunner(host)
+        return CommandRunner(host, self._stuck_commands)
 
     def _create_vm_queues(self, tasks: anyio.abc.TaskGroup) -> VmQueues:
         return VmQueues(
@@ -578,6 +607,17 @@ class Agent:
         host, with the values that are in the event log.
         """
         await self._rtc_watch.report_now(vm_uuid, incarnation)
+        await self._report_efi_variables(vm_uuid, incarnation)
+
+    async def _on_proven_stop(self, changed: DomainChanged) -> None:
+        """Do what must precede the report of a stop, as far as that needs no hypervisor."""
+        self._volumes.request_sweep()
+        self._guests.note_change(changed)
+        seen = changed.observation
+        with self.internal_errors.isolate(f"the firmware state of VM {seen.vm_uuid}"):
+            await self._report_efi_variables(seen.vm_uuid, seen.incarnation)
+
+    async def _report_efi_variables(self, vm_uuid: str, incarnation: int) -> None:
         if variables := await self._hypervisor.efi_variables(vm_uuid):
             await self._reporter.report(
                 EfiVariablesChanged(vm_uuid=vm_uuid, incarnation=incarnation, variables=variables)

@@ -23,13 +23,15 @@ from host_agent.shell.networks.frame_filter import FrameFilter, ReadTaps
 from host_agent.shell.networks.interfaces import MachineNetworks
 from host_agent.shell.networks.open_ports import probe_port
 from host_agent.shell.ports.consoles import Consoles
+from host_agent.shell.ports.daemon import HypervisorDaemon
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.meter import Meter
 from host_agent.shell.ports.storage import Storage
-from host_agent.shell.power import Power, machine_power
+from host_agent.shell.power import SYSTEMD, Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
+from host_agent.shell.qemu.daemon import Libvirtd
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.simulated.consoles import SimulatedConsoles
@@ -166,6 +168,24 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         query_qemu=hypervisor.query_qemu,
         virtualization=lambda: hypervisor.virtualization,
     )
+
+
+def daemon_of(config: AgentConfig, *, is_installed: bool) -> HypervisorDaemon | None:
+    """Return the host's libvirtd, or None if this agent may not restart it.
+
+    By default only an installed agent may, because any other shares the machine's libvirtd.
+    """
+    command, uri = config.libvirtd_start_command, config.hypervisor_uri
+    is_automatic = command == "auto"
+    if (
+        uri != SYSTEM_URI
+        or not command
+        or (is_automatic and not (is_installed and SYSTEMD.exists()))
+    ):
+        return None
+    from host_agent.shell.libvirt.process import DaemonCheck  # noqa: PLC0415
+
+    return Libvirtd(uri, "" if is_automatic else command, DaemonCheck(uri).check)
 
 
 def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:

@@ -258,7 +258,7 @@ class HostStillBooting(XenApiError):
 class HostIsLive(XenApiError):
     """HOST_IS_LIVE [host]: the host may still be running guests.
 
-    For an unresponsive host, vmpool adds a parameter with advice.
+    For an unresponsive or impaired host, vmpool adds a parameter with advice.
     """
 
 

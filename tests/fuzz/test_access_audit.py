@@ -55,6 +55,7 @@ METHOD_EVENTS: Final[dict[str, tuple[type, str]]] = {
     "VTPM.set_contents": (aev.ActionRequested, "VTPM"),
     "host.power_on": (aev.ActionRequested, "host"),
     "host.restart_agent": (aev.ActionRequested, "host"),
+    "host.restart_hypervisor": (aev.ActionRequested, "host"),
     "host.syslog_reconfigure": (aev.ActionRequested, "host"),
     "pool.designate_new_master": (aev.ActionRequested, "host"),
     "pool.step_down_master": (aev.ActionRequested, ""),

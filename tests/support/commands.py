@@ -8,6 +8,7 @@ from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.commands.start_slots import StartSlots
+from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import Storage
@@ -51,7 +52,14 @@ def runner_on(
         request_inventory=lambda: None,
         stop_machine=Power().stop,
     )
-    return CommandRunner(host)
+    stuck_commands = StuckCommands(
+        hypervisor, is_impaired=lambda _: False, on_stopped=_ignore, report=_ignore
+    )
+    return CommandRunner(host, stuck_commands)
+
+
+async def _ignore(_changed: object) -> None:
+    pass
 
 
 def pending_for(action: StorageAction) -> PendingCommand:

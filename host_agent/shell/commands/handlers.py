@@ -92,7 +92,8 @@ class Host:
         for is_open in (True, False):
             group = [disk for disk in disks if (disk.source in opened) is is_open]
             activation = activate_disks(self.storage, group, is_exclusive=not is_open)
-            await pending.holds.enter_async_context(activation)
+            with pending.uninterruptible():
+                await pending.holds.enter_async_context(activation)
         pending.has_active_disks = True
 
     def control_for(self, pending: PendingCommand) -> CommandControl:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.notifier import Notifier
+from host_agent.shell.ports.storage import Cancelled
 from shared.hardware.rtc import TIME_OFFSET
 from shared.protocol.messages import (
     CancelCommand,
@@ -75,6 +76,7 @@ async def _(host: Host, pending: PendingCommand, shutdown: ShutdownDomain) -> Re
     if await _is_active(host, *pending.domain):
         await _shut_down_cleanly(host, pending, pending.command.incarnation, shutdown.timeout_s)
     ended = await _unclean_end(host, *pending.domain)
+    pending.may_have_removed_domain = True
     await remove_domain(host, *pending.domain)
     return ended
 
@@ -104,9 +106,9 @@ async def _(host: Host, pending: PendingCommand, discard: DiscardVtpm) -> Result
 
 
 @command_handler
-async def _(host: Host, pending: PendingCommand, _cancel: CancelCommand) -> Result:
+async def _(_host: Host, _pending: PendingCommand, _cancel: CancelCommand) -> Result:
     # The target command was already cancelled when this command arrived.
-    return await host.hypervisor.observe(pending.command.vm_uuid)
+    return None
 
 
 @command_handler
@@ -127,7 +129,9 @@ async def _(host: Host, pending: PendingCommand, restart: RestartDomain) -> Resu
             config = replace(config, uefi=replace(config.uefi, variables=variables))
         if rtc := await host.hypervisor.clocks.rtc_offset(vm_uuid):
             config = replace(config, platform={**config.platform, TIME_OFFSET: str(rtc.offset_s)})
+        pending.may_have_removed_domain = True
         await remove_domain(host, vm_uuid, seen.incarnation)
+    pending.may_have_removed_domain = True
     if pending.must_stop:
         raise TaskCancelled(pending.command.task)
     if host.has_lost_lease(pending):
@@ -198,8 +202,12 @@ async def _create_boot_images(host: Host, pending: PendingCommand, config: Domai
     """
     seen = await host.hypervisor.observe(config.vm_uuid) if config.boot_images else None
     if config.boot_images and (seen is None or seen.incarnation != config.incarnation):
-        await host.storage.roll_back_disks(config.boot_images)
-        await host.storage.create_disks(config.boot_images, host.control_for(pending))
+        with pending.uninterruptible():
+            await host.storage.roll_back_disks(config.boot_images)
+            try:
+                await host.storage.create_disks(config.boot_images, host.control_for(pending))
+            except Cancelled as error:
+                raise TaskCancelled(pending.command.task) from error
 
 
 async def _finish_start(
@@ -267,8 +275,9 @@ async def _shut_down_cleanly(
             await _press_power_button(host, vm_uuid, incarnation)
             press_at = anyio.current_time() + POWER_BUTTON_INTERVAL_S
             continue
-        if await pending.run_overtaking():
-            continue
+        with pending.uninterruptible():
+            if await pending.run_overtaking():
+                continue
         if pending.is_cancelled:
             raise TaskCancelled(pending.command.task)
         if anyio.current_time() >= deadline:

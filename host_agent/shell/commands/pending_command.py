@@ -1,12 +1,15 @@
 """The state of an unfinished command, including its cancellation and preemption."""
 
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
+
+import anyio
 
 from host_agent.core.control.admission import CommandOutcome
 from host_agent.shell.ports.notifier import Notifier
-from shared.protocol.messages import HostCommand
+from shared.protocol.messages import HostCommand, ResumeDomain, StartDomain
+from shared.xenapi.errors import TaskCancelled
 
 
 async def skip_overtaking() -> bool:
@@ -41,6 +44,12 @@ class PendingCommand:
         holds: the activations of volumes that last until the command has ended. They outlive an
             attempt, because a hypervisor that did not respond may still open the volumes.
         has_active_disks: `holds` includes the disks that the command opens.
+        has_destroy_queued: a later command will destroy the guest.
+        may_have_removed_domain: a shutdown or reboot may have done more than to ask its guest to
+            power off.
+        proven_outcome: the outcome that was established without the handler (stuck_commands.py).
+        scope: cancels the handler.
+        is_interruptible: the handler may be cancelled now.
     """
 
     command: HostCommand
@@ -57,6 +66,11 @@ class PendingCommand:
     outcome: CommandOutcome | None = None
     holds: AsyncExitStack = field(default_factory=AsyncExitStack)
     has_active_disks: bool = False
+    has_destroy_queued: bool = False
+    may_have_removed_domain: bool = False
+    proven_outcome: CommandOutcome | None = None
+    scope: anyio.CancelScope | None = None
+    is_interruptible: bool = True
 
     @property
     def domain(self) -> tuple[str, int]:
@@ -67,6 +81,40 @@ class PendingCommand:
     def must_stop(self) -> bool:
         """Whether the command was cancelled or overtaken, and must not start its guest."""
         return self.is_cancelled or self.is_overtaken
+
+    @property
+    def creates_guest(self) -> bool:
+        """Whether the command starts or resumes a VM that has no guest. An adoption does not."""
+        action = self.command.action
+        is_boot = isinstance(action, StartDomain) and not action.config.adopts
+        return is_boot or isinstance(action, ResumeDomain)
+
+    async def abort(self, outcome: CommandOutcome) -> None:
+        """End the command with a proven outcome, and cancel its handler as soon as possible."""
+        self.proven_outcome = outcome
+        if not self.is_interruptible:
+            await self.end(outcome)
+        elif self.scope is not None:
+            self.scope.cancel()
+
+    @contextmanager
+    def uninterruptible(self) -> Iterator[None]:
+        """Defer the cancellation by `abort` until a block has ended.
+
+        Storage drivers need this, because they take a cancellation for the agent's exit (I39).
+
+        Raises:
+            TaskCancelled: the command has already been aborted, so the block must not begin.
+        """
+        if self.proven_outcome is not None:
+            raise TaskCancelled(self.command.task)
+        self.is_interruptible = False
+        try:
+            yield
+        finally:
+            self.is_interruptible = True
+            if self.proven_outcome is not None and self.scope is not None:
+                self.scope.cancel()
 
     def cancel(self) -> None:
         """Mark the command as cancelled, and wake it if it is waiting."""

@@ -4,10 +4,12 @@ Stopping a guest is always allowed. A guest is started only under a lease, and i
 the lease was lost during the start.
 
 While the hypervisor is unavailable, a command on a domain is retried with backoff and has no
-outcome. A guessed outcome could make the pool start the guest on another host while it runs here.
-Storage commands fail instead, because the pool retries them.
+outcome, unless stuck_commands.py proves one. A guessed outcome could make the pool start the guest
+on another host while it runs here. Storage commands fail instead, because the pool retries them.
 """
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import anyio
@@ -19,6 +21,7 @@ from host_agent.core.control.outcomes import failure_report, success_report
 from host_agent.shell.commands import changes, lifecycle, merges, migration, storage, suspend
 from host_agent.shell.commands.handlers import HANDLERS, Host, Result
 from host_agent.shell.commands.pending_command import PendingCommand
+from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.ports.storage import Cancelled
 from host_agent.shell.transfers.disks import DiskUntouched
@@ -43,8 +46,8 @@ log = structlog.get_logger(__name__)
 class CommandRunner:
     """Executes commands on this host through their registered handlers."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, host: Host, stuck_commands: StuckCommands) -> None:
+        self._host, self._stuck_commands = host, stuck_commands
 
     async def run(self, pending: PendingCommand) -> CommandOutcome:
         """Execute a command, and return its outcome. A XenAPI error becomes a failure.
@@ -58,7 +61,7 @@ class CommandRunner:
             async with pending.holds:
                 if isinstance(pending.command.action, StorageAction):
                     return await self._run_storage_command(pending)
-                return await self._run_domain_command(pending)
+                return await self._run_watched(pending, self._run_domain_command)
         finally:
             self._host.volumes.request_sweep()
 
@@ -67,6 +70,20 @@ class CommandRunner:
 
         The domain is queried with backoff until the hypervisor responds.
         """
+        return await self._run_watched(pending, partial(self._refuse, error=error))
+
+    async def _run_watched(
+        self, pending: PendingCommand, run: Callable[[PendingCommand], Awaitable[CommandOutcome]]
+    ) -> CommandOutcome:
+        """Return the result of `run`, or the outcome that is proven before it returns."""
+        outcome = None
+        with self._stuck_commands.watch(pending):
+            outcome = await run(pending)
+        outcome = pending.proven_outcome or outcome
+        assert outcome is not None
+        return outcome
+
+    async def _refuse(self, pending: PendingCommand, error: XenApiError) -> CommandOutcome:
         backoff = Backoff(initial_s=RETRY_DELAY_S, max_s=RETRY_DELAY_S_MAX)
         while True:
             try:
@@ -90,13 +107,26 @@ class CommandRunner:
     async def _attempt(self, pending: PendingCommand) -> CommandOutcome:
         command = pending.command
         if pending.is_cancelled and not pending.is_resumed:
-            return await self.refuse(pending, TaskCancelled(command.task))
+            return await self._cancel_unstarted(pending)
         try:
             return await self._call_handler(pending)
         except XenApiError as error:
             return failure_report(
                 command, error, await self._host.hypervisor.observe(command.vm_uuid)
             )
+
+    async def _cancel_unstarted(self, pending: PendingCommand) -> CommandOutcome:
+        """Fail a command that was cancelled before its first attempt.
+
+        A start does not wait for the hypervisor. It needs the proof nevertheless, because the
+        command journal may have been lost.
+        """
+        error = TaskCancelled(pending.command.task)
+        if pending.creates_guest:
+            proof = await self._host.hypervisor.prove_stopped(*pending.domain, kill=False)
+            if proof is not None and proof.has_exited:
+                return replace(failure_report(pending.command, error), was_started=False)
+        return await self._refuse(pending, error)
 
     async def _run_storage_command(self, pending: PendingCommand) -> CommandOutcome:
         """Execute a storage command once, and convert its errors into a failure.

@@ -120,7 +120,8 @@ async def _write_image(
 
 @command_handler
 async def _(host: Host, pending: PendingCommand, resume: ResumeDomain) -> Result:
-    image = await _find_image(host, pending.command.vm_uuid, resume)
+    with pending.uninterruptible():
+        image = await _find_image(host, pending.command.vm_uuid, resume)
     await host.activate(pending, resume.disks)
     files = (image, *(disk.source for disk in resume.disks))
     async with host.start_slots.slot(pending.command.owner, files):

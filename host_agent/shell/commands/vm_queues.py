@@ -56,7 +56,7 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.reports.reporter import Reporter
 from shared.limits.quotas import HOST_COMMANDS, POOL, SlotPool
-from shared.protocol.messages import CancelCommand, CommandFailed, HostCommand
+from shared.protocol.messages import CancelCommand, CommandFailed, DestroyDomain, HostCommand
 from shared.xenapi.errors import InternalError, ReportedError, TaskCancelled
 
 log = structlog.get_logger(__name__)
@@ -174,6 +174,8 @@ class VmQueues:
         if queue is None:
             queue = self._vm_queues[vm_uuid] = VmQueue()
             self._tasks.start_soon(self._run_queue, vm_uuid, queue)
+        if isinstance(pending.command.action, DestroyDomain):
+            self._announce_destroy(pending, queue)
         if not overtakes(pending.command.action, (ahead.command.action for ahead in queue.waiting)):
             queue.waiting.append(pending)
             return
@@ -181,6 +183,13 @@ class VmQueues:
         for overtaken in (queue.running, *queue.waiting):
             if overtaken is not None and overtaken.command.action.waits_for_guest:
                 overtaken.overtake()
+
+    def _announce_destroy(self, destroy: PendingCommand, queue: VmQueue) -> None:
+        """Mark the commands ahead of a forced shutdown, which would otherwise block it if stuck."""
+        if isinstance(self._admit(destroy), Run | Resume):
+            for ahead in (queue.running, *queue.waiting):
+                if ahead is not None and ahead.domain == destroy.domain:
+                    ahead.has_destroy_queued = True
 
     async def _run_queue(self, vm_uuid: str, queue: VmQueue) -> None:
         async def run_overtaking() -> bool:
@@ -200,13 +209,22 @@ class VmQueues:
     async def _cancel(self, pending: PendingCommand, action: CancelCommand) -> None:
         """Cancel the target command, and then process the `CancelCommand` like any other.
 
-        Nothing is cancelled if the cancellation is stale or the target is not pending.
+        Nothing is cancelled if the cancellation is stale or the target is not pending. A start that
+        has not begun leaves its queue, in which it may be waiting behind a stuck command.
         """
         if not isinstance(self._admit(pending), Stale):
             target = self._pending.get(action.cancelled_command_id)
             if target is not None:
                 target.cancel()
+                self._dequeue_if_unstarted(target)
         await self._process(pending)
+
+    def _dequeue_if_unstarted(self, target: PendingCommand) -> None:
+        queue = self._vm_queues.get(target.command.vm_uuid)
+        has_begun = self._journal.state.entry(target.command.command_id) is not None
+        if queue and target.creates_guest and not has_begun and target in queue.waiting:
+            queue.waiting.remove(target)
+            self._tasks.start_soon(self._process, target)
 
     async def _process(self, pending: PendingCommand) -> None:
         """Admit and execute a command, and report an internal error as its failure.
@@ -283,6 +301,8 @@ class VmQueues:
                 log.info("command.stale", command=pending.command.command_id, reason=reason)
                 return
             case Refuse(code=code):
+                has_begun = self._journal.state.entry(pending.command.command_id) is not None
+                pending.is_resumed = pending.may_have_removed_domain = has_begun
                 parameters = (pending.command.task,) if code == TaskCancelled.code else ()
                 outcome = await self._runner.refuse(pending, ReportedError(code, *parameters))
             case Run():
@@ -290,7 +310,7 @@ class VmQueues:
                 outcome = await self._runner.run(pending)
             case Resume():
                 self._attach_journal(pending)
-                pending.is_resumed = True
+                pending.is_resumed = pending.may_have_removed_domain = True
                 outcome = await self._runner.run(pending)
             case _:
                 raise AssertionError("a command that waits for a lease cannot be executed")

@@ -87,13 +87,13 @@ def has_exited(process: ProcessId) -> bool:
     return stat is None or stat.identity != process
 
 
-def kill_process(process: ProcessId) -> None:
-    """Send SIGKILL to a process, and never to a later user of its PID."""
+def signal_process(process: ProcessId, number: signal.Signals) -> None:
+    """Send a signal to a process, and never to a later user of its PID."""
     with contextlib.suppress(ProcessLookupError):
         pidfd = os.pidfd_open(process.pid)
         try:
             if not has_exited(process):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                signal.pidfd_send_signal(pidfd, number)
         finally:
             os.close(pidfd)
 
@@ -165,7 +165,8 @@ class GuestProcesses:
         if daemon is None:
             return None
         self._are_visible = True
-        self.starts.first_daemon = self.starts.first_daemon or daemon.identity
+        if self.starts.first_daemon is None:
+            self.starts.first_daemon = daemon.identity
         return daemon.identity
 
     def without_process(self, vm_uuids: Iterable[str]) -> list[str]:
@@ -186,7 +187,7 @@ class GuestProcesses:
         is_revoked = self.starts.revoke(vm_uuid, incarnation, exited=exited)
         if kill and (pid := find_guests(self._uri).get(vm_uuid)) and (guest := read_stat(pid)):
             # libvirt then responds to an open request with an error, unless it hangs itself.
-            kill_process(killed := guest.identity)
+            signal_process(killed := guest.identity, signal.SIGKILL)
             store_newest(self._killed, (vm_uuid, incarnation), killed, size_max=KILLED_GUESTS_MAX)
         if not is_revoked or any(self._may_have_process(vm_uuid, killed) for _ in range(_SCANS)):
             self.starts.permit(vm_uuid, incarnation)

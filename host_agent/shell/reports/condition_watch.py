@@ -29,7 +29,7 @@ from host_agent.core.control.conditions import (
     inherit,
 )
 from host_agent.shell.ports.probes import Probe
-from shared.hardware.host_conditions import Failure, HostCondition
+from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.process.event_loop import loop_time
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.messages import HostDependencies
@@ -75,6 +75,15 @@ class ConditionWatch:
         """Add a function that returns the probes for the host's current SRs or networks."""
         self._sources.append(source)
         self._probes += source(self._dependencies)
+
+    def is_impaired(self, dependency: Dependency) -> bool:
+        """Return whether a dependency hangs or fails. Of the hypervisor, only the daemon counts."""
+        return any(
+            x.dependency is dependency
+            and x.failure in {Failure.HANGS, Failure.FAILS}
+            and not (x.subject and dependency is Dependency.HYPERVISOR)
+            for x in current_conditions(self._histories)
+        )
 
     def wants_dependencies(self) -> bool:
         """Return whether the next lease request should ask for the host's dependencies."""

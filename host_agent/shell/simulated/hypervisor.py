@@ -779,9 +779,12 @@ class SimulatedHypervisor:
     async def events(self) -> AsyncIterator[DomainChanged]:
         """Yield the domain changes that have not been reported yet, as they happen."""
         while True:
-            for vm_uuid in await self._tracker.wait_for_changed():
+            for vm_uuid in await self._wait_for_changes():
                 if changed := self._unreported_change(vm_uuid):
                     yield changed
+
+    async def _wait_for_changes(self) -> list[str]:
+        return await self._tracker.wait_for_changed()
 
     def _unreported_change(self, vm_uuid: str) -> DomainChanged | None:
         domain = self._fabric.get(self._host, vm_uuid)

@@ -6,11 +6,12 @@ from typing import Annotated, Any, Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.roles import assert_role
+from pool_master.core.rules.allowed.host_operations import recovery_advice
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import task_of
 from pool_master.core.schema.datamodel import ApiMethod, ClassModel, command
 from pool_master.core.state.ejection import Ejection
-from pool_master.core.state.pool import Pool
+from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.task import Task
 from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, is_needed_for_cleanup
@@ -77,9 +78,16 @@ def cancel(pool: Pool, task: Task) -> list[ev.Event]:
 
     The task can still succeed or fail if it is too late to cancel it. XenAPI reference 4.5.
     """
-    if task.is_finished or task.status is TaskStatus.CANCELLING:
+    if task.is_finished:
         return []
     if not task.is_cancellable:
+        running = pool.operations.get(task.ref)
+        if isinstance(running, HostOperationRecord) and (
+            advice := recovery_advice(pool, running.host)
+        ):
+            raise OperationNotAllowed(f"this task waits for its host: {advice}")
+        if task.status is TaskStatus.CANCELLING:
+            return []
         raise OperationNotAllowed("this task cannot be cancelled in its current phase")
     if task.ref in pool.operations:
         return [ev.CancelRequested(task=task.ref)]

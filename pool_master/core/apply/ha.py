@@ -148,7 +148,11 @@ def _update_pool_record(pool: Pool, ref: PoolRef, **values: object) -> Touched:
 
 @applies
 def _(pool: Pool, event: HostBootAccepted, _recorded: ev.RecordedEvent, host: Host) -> Touched:
-    return pool.put(with_changes(host, machine=event.machine, reported_conditions=()))
+    return pool.put(
+        with_changes(
+            host, machine=event.machine, is_fencing_requested=False, reported_conditions=()
+        )
+    )
 
 
 @applies_placement_neutral

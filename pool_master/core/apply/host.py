@@ -256,6 +256,8 @@ def _(
         if isinstance(event, ev.HostDeclaredDead)
         else host.reported_conditions,
         survivors=survivors,
+        is_fencing_requested=host.is_fencing_requested
+        and not isinstance(event, ev.HostDeclaredDead),
         unbound=() if is_dead else host.unbound,
         lost_count=host.lost_count
         + (1 + event.epochs_skipped if isinstance(event, ev.HostDeclaredDead) else 0),
@@ -320,6 +322,14 @@ def touched_by_liveness(pool: Pool, host: HostRef) -> Touched:
         touched += [("VIF", vif) for vif in pool.linked_refs("VM.VIFs", vm)]
         touched += [("VBD", vbd) for vbd in pool.linked_refs("VM.VBDs", vm)]
     return touched
+
+
+@applies_placement_neutral
+def _(
+    pool: Pool, _event: ev.HostFencingRequested, _recorded: ev.RecordedEvent, host: Host
+) -> Touched:
+    pool.put(with_changes(host, is_fencing_requested=True))
+    return []
 
 
 @applies_placement_neutral

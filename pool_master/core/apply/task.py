@@ -83,7 +83,9 @@ _NEW_OPERATION = Operation(
 
 @applies_placement_neutral
 def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> Touched:
-    is_cancellable = event.operation in CANCELLABLE
+    is_cancellable = event.operation in CANCELLABLE and not isinstance(
+        event.arguments, args.Adoption
+    )
     subtask_of = event.subtask_of
     touched = begin_task(
         pool, event, recorded, is_cancellable=is_cancellable, subtask_of=subtask_of

@@ -24,6 +24,23 @@ class HostRestartAgent:
 
 @call(
     shell_call,
+    name="restart_hypervisor",
+    audit=Audit.ACTION,
+    role=Role.POOL_OPERATOR,
+    errors=_ERRORS,
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostRestartHypervisor:
+    """vmpool extension: kill libvirtd on the host, and start it again. Its VMs keep running.
+
+    The host then completes its stuck operations. Migrations and suspends in progress may fail.
+    """
+
+    host: HostRef
+
+
+@call(
+    shell_call,
     name="syslog_reconfigure",
     audit=Audit.ACTION,
     role=Role.POOL_OPERATOR,
@@ -53,4 +70,4 @@ class HostPowerOn:
     host: HostRef
 
 
-MachineActionRequest = HostRestartAgent | HostSyslogReconfigure
+MachineActionRequest = HostRestartAgent | HostRestartHypervisor | HostSyslogReconfigure

@@ -87,6 +87,12 @@ class HostDeclaredDead(Event, frozen=True, kw_only=True):
     epochs_skipped: int = 0
 
 
+class HostFencingRequested(Event, frozen=True, kw_only=True):
+    """An operator asked for the host's fencing. It gets no lease until it is dead or has booted."""
+
+    host: HostRef
+
+
 class HostConfirmedAfterRestore(Event, frozen=True, kw_only=True):
     """The host has reported all its guests since the pool was restored from a backup.
 

@@ -41,8 +41,9 @@ from pool_master.core.rules.internal_errors import (
     operation_label,
 )
 from pool_master.core.rules.lookup import host_of
-from pool_master.core.schema.datamodel import shell_call
+from pool_master.core.schema.datamodel import command, shell_call
 from pool_master.core.schema.restart_causes import RestartCause
+from pool_master.core.state.host import Host
 from pool_master.core.state.pool import AnyOperation, HostOperationRecord, Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
@@ -50,7 +51,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.storage.sr_access import decide_fenced_without_key
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import Role
-from shared.xenapi.errors import HostIsLive
+from shared.xenapi.errors import HostIsLive, HostOffline, OperationNotAllowed
 from shared.xenapi.refs import HostRef, TaskRef, VbdRef, VmRef
 
 _ENDING_OR_ADVANCING_EVENTS: Final = (ev.TaskSucceeded, ev.TaskFailed, ev.OperationAdvanced)
@@ -73,6 +74,27 @@ class DeclareDead:
 
     host: HostRef
     reason: str = ""
+
+
+@call(command, role=Role.POOL_OPERATOR, errors=("HOST_OFFLINE", "OPERATION_NOT_ALLOWED"))
+def fence(pool: Pool, host: Host) -> list[ev.Event]:
+    """vmpool extension: fence a host, to end the operations that are stuck on it.
+
+    The host gets no more leases, and the call returns immediately. A fence device switches the host
+    off. Otherwise the host stops its protected guests after the HA timeout, and keeps the others.
+    The pool declares the host dead on the same evidence as after a failure.
+    """
+    if not pool.may_run_guests(host.ref):
+        raise HostOffline(host.ref)
+    has_peer = any(pool.is_reachable(other) for other in pool.hosts if other != host.ref)
+    can_self_fence = pool.is_reachable(host.ref) and host.has_watchdog and has_peer
+    if not (host.trusted_fence_device or can_self_fence):
+        raise OperationNotAllowed(
+            f"{host.name_label} has no verified fence device, and self-fencing needs a live host "
+            "with a watchdog and a second live host; power it off, then run `vmpool host "
+            "declare-dead`"
+        )
+    return [] if host.is_fencing_requested else [ev.HostFencingRequested(host=host.ref)]
 
 
 # After a pool restore, a host may have a higher epoch than the backup. Skipping this many epochs

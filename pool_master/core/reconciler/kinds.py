@@ -29,8 +29,10 @@ from pool_master.core.reconciler.storage.sagas import (
     storage_action,
     storage_target,
 )
+from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.task import DeviceOperation, Operation
+from pool_master.core.vm.suspend import STEP_RESTORE
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.xenapi.errors import HostOffline
 
@@ -67,6 +69,12 @@ def _vm_target(pool: Pool, operation: Operation | DeviceOperation) -> tuple[str,
     return None if vm is None else (vm.uuid, operation.incarnation)
 
 
+def _is_committed(operation: Operation) -> bool:
+    """Return whether a migration has passed its commit point, or a resume has restored its guest."""
+    is_restored = isinstance(operation.arguments, args.Resume) and operation.step > STEP_RESTORE
+    return is_restored or is_migration_committed(operation)
+
+
 # Keyed by the operation's `object_class`: the class of the object that it changes.
 KINDS: Final[Mapping[str, OperationKind]] = {
     "VM": OperationKind(
@@ -74,8 +82,7 @@ KINDS: Final[Mapping[str, OperationKind]] = {
         action=vm_action,
         on_result=decide_vm_result,
         on_host_lost=decide_vm_host_lost,
-        # After the commit point of a migration, the guest may be at the destination.
-        is_past_cancel=is_migration_committed,
+        is_past_cancel=_is_committed,
     ),
     "VBD": OperationKind(target=_vm_target, action=disk_action, on_result=handle_disk_result),
     "VIF": OperationKind(target=_vm_target, action=vif_action, on_result=handle_vif_result),

@@ -63,7 +63,7 @@ _Op, _T = VmOperation, Trait
 # No traits: the operation is complete once its events are logged, or changes only disks that no
 # guest uses.
 _PLAIN: Final = Trait(0)
-_START: Final = _T.BOOTS | _T.RESERVES | _T.STARTS
+_START: Final = _T.BOOTS | _T.RESERVES | _T.STARTS | _T.CANCELLABLE
 _RESUME: Final = _T.RESTORES | _T.STATE_UNCERTAIN | _T.RESERVES | _T.STARTS
 _SHUTDOWN: Final = _T.NEEDS_HOST | _T.ENDS_DOMAIN | _T.STOPS
 _REBOOT: Final = _T.NEEDS_HOST | _T.ENDS_DOMAIN | _T.BOOTS | _T.REBOOTS

@@ -14,6 +14,8 @@ from pool_master.core.ha.desired_state import decide_always_run_for_operation
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.halt_causes import describe_halt
+from pool_master.core.rules.allowed.host_operations import recovery_advice
+from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.domains import (
     HALT_CAUSES,
@@ -48,7 +50,7 @@ from shared.protocol.messages import (
     ShutdownDomain,
 )
 from shared.xenapi.enums import PowerState, Role, VmOperation
-from shared.xenapi.errors import NoHostsAvailable, TaskCancelled
+from shared.xenapi.errors import NoHostsAvailable, OperationNotAllowed, TaskCancelled
 from shared.xenapi.refs import HostRef
 
 IMAGE_DISCARDING_OPERATIONS: Final = operations_with(Trait.DISCARDS_IMAGE)
@@ -76,6 +78,7 @@ def hard_shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     XenAPI reference 1.3: conflicting operations are cancelled first.
     """
     kind = VmOperation.HARD_SHUTDOWN
+    _assert_not_stuck(pool, vm)
     host = _host_for_shutdown(pool, vm, kind)
     if _is_suspended_to_sr(vm):
         return _halt_and_delete_image(pool, vm, kind, context)
@@ -96,6 +99,16 @@ def shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     arguments = args.Shutdown(tries_clean_shutdown=vm.power_state is PowerState.RUNNING)
     accepted = accept(vm, kind, context, host=host, arguments=arguments)
     return [accepted, *decide_always_run_for_operation(vm, kind)]
+
+
+def _assert_not_stuck(pool: Pool, vm: Vm) -> None:
+    """Raise OperationNotAllowed if an operation on an impaired host prevents a hard shutdown."""
+    for running in pool.operations_of(vm):
+        advice = recovery_advice(pool, running.host)
+        if advice and operation_error(vm, VmOperation.HARD_SHUTDOWN):
+            raise OperationNotAllowed(
+                f"{vm.config.name_label} waits for the operation {running.kind.value}: {advice}"
+            )
 
 
 def _is_suspended_to_sr(vm: Vm) -> bool:

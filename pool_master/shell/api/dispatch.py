@@ -82,6 +82,7 @@ ASYNC_PREFIX: Final = "Async."
 # The methods of kind SHELL that would fail, or take effect twice, if a retry were executed.
 NON_IDEMPOTENT_SHELL_METHODS: Final = (
     "host.restart_agent",
+    "host.restart_hypervisor",
     "pool.create_join_token",
     "pool.enable_external_auth",
     "pool.send_test_alert",

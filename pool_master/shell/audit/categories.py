@@ -56,6 +56,7 @@ _TYPES_BY_CATEGORY: Final = {
         HostPropertiesChanged HostBecameLive HostConfirmedAfterRestore HostDeclaredDead
         HostUnresponsive HostResponsive HostBecameUnreachable HostDeathConfirmed
         RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
+        HostFencingRequested
         FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
         EvacuationForced HostConditionBegan HostConditionEnded
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed

@@ -35,6 +35,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_lease_lost
 from pool_master.core.reconciler.inventory import decide_host_unreachable
+from pool_master.core.rules.allowed.host_operations import recovery_advice
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
@@ -315,7 +316,8 @@ class FailureDetector:
 
         def decide(pool: Pool) -> list[Event]:
             if self._leases.may_have_lease(host.uuid, asyncio.get_running_loop().time()):
-                raise HostIsLive(ref)
+                advice = recovery_advice(pool, ref)
+                raise HostIsLive(ref, advice) if advice else HostIsLive(ref)
             return decide_declare_dead(pool, ref, reason, context)
 
         with self._refuse_leases(host.uuid):

@@ -528,7 +528,8 @@ class HostLink:
         is_refused = self.failure_detector.refuses_lease(request.host) or has_revoked_keys(
             self._pool, host
         )
-        if is_refused or not self._may_grant():
+        is_fenced = host.is_fencing_requested and host.machine.is_same_boot(request.machine.boot_id)
+        if is_refused or is_fenced or not self._may_grant():
             return "no_authority"
         self._peers.record_address(request.host, request.peer_address)
         self._record_peer_digest(request)

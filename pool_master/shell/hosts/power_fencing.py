@@ -8,7 +8,8 @@ Mechanism: a fence device can supply proof in two ways.
 - The leader polls the power status from the third missed heartbeat on. Polling has no effect on the
   host or on its lease.
 - The leader cuts the power when the HA timeout has expired. It does so only while another host
-  holds a lease, because otherwise the fault may be on the leader's side.
+  holds a lease, because otherwise the fault may be on the leader's side. It also cuts the power
+  on an operator's request (host.fence).
 
 Neither step delays failure_detector.py, so a failing or hanging fence agent does not delay the
 restart after the timeout.
@@ -216,7 +217,10 @@ class PowerFencing:
 
         Its lease and HA timeout must have expired, its device must be trusted, and a VM must be
         waiting to restart elsewhere. A host that is responding again gets REJOIN_TIMEOUT_S longer.
+        After an operator's host.fence, only the lease must have expired.
         """
+        if host.is_fencing_requested:
+            return self._is_leaseless(host) and self._checks.is_trusted(host)
         leases, now = self._leases, loop_time()
         return (
             self._is_leaseless(host)

@@ -89,6 +89,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "HostConditionEnded": "a condition of {host} has ended: {dependency} {subject}",
     "HostResponsive": "{host} is responsive again",
     "HostBecameUnreachable": "{host} is unreachable: {evidence}",
+    "HostFencingRequested": "{host} is being fenced: it gets no lease",
     "HostDeathConfirmed": "{host} is confirmed to be off: {evidence}",
     "RestartStormProtectionChanged": "restarts are on hold because too many hosts failed together; waiting for: {hosts}",
     "HostAdmitted": "{host} was admitted and can get leases (provisional: {is_provisional})",

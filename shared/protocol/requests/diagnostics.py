@@ -45,6 +45,10 @@ class RestartAgent(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     """Request that the agent exit, so that it is restarted. Guests keep running."""
 
 
+class RestartHypervisor(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Request that the agent kill libvirtd and start it again. Guests keep running."""
+
+
 class ForwardLog(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request that the machine forward its service log to a syslog server; "" stops forwarding."""
 
@@ -52,7 +56,7 @@ class ForwardLog(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True
 
 
 class RequestOutcome(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Response to RestartAgent or ForwardLog. `error` is the error, or "" on success."""
+    """Response to a restart or to ForwardLog. `error` is the error, or "" on success."""
 
     error: str = ""
 

@@ -36,6 +36,7 @@ app = typer.Typer(no_args_is_help=True, help="Manage hosts: list, add, evacuate,
 LIVE_TIMEOUT_S: Final = 5.0
 # The time allowed for a machine to boot and for its VMs to return.
 REBOOT_TIMEOUT_S: Final = 3_600.0
+FENCE_TIMEOUT_S: Final = 600.0
 POLL_INTERVAL_S: Final = 0.2
 NO_WATCHDOG: Final = ", no watchdog"
 
@@ -387,6 +388,69 @@ def forget(context: typer.Context, host: HostName, *, as_json: JsonFlag = False)
         client.call("host.destroy", ref)
     terminal.print_json({"ref": ref, "uuid": uuid, "name_label": name, "forgotten": True})
     terminal.print_text(f"{name} was removed from the pool.")
+
+
+@app.command()
+def recover(
+    context: typer.Context,
+    host: HostName,
+    *,
+    fence: Annotated[
+        bool,
+        typer.Option("--fence", help="Fence the host, which stops its guests. The last resort."),
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """End the operations that are stuck on a host, by restarting its libvirtd.
+
+    Its guests keep running. If that does not help, use --fence.
+    """
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "host", host)
+        name = client.call("host.get_name_label", ref)
+        if fence:
+            confirm(
+                f"A fence device switches {name} off with all its guests. Without one, {name} stops "
+                "its protected guests after the HA timeout.",
+                is_confirmed=yes,
+            )
+            text = _fence(client, ref, name)
+        else:
+            text = _restart_hypervisor(client, ref, name)
+        _print_host_state(client, ref, as_json=as_json)
+    terminal.print_text(text)
+
+
+def _restart_hypervisor(client: PoolClient, ref: str, name: str) -> str:
+    """Restart a host's libvirtd, and return the text to print."""
+    next_step = f"run `vmpool host recover {name} --fence`"
+    try:
+        client.call("host.restart_hypervisor", ref)
+    except ApiError as error:
+        if error.code not in {"OPERATION_NOT_ALLOWED", "CANNOT_CONTACT_HOST"}:
+            raise
+        why = error.description[1] if error.code == "OPERATION_NOT_ALLOWED" else "no response"
+        text = f"libvirtd of {name} was not restarted: {why}. To fence the host, {next_step}"
+        raise ApiError(["OPERATION_NOT_ALLOWED", text]) from error
+    return f"libvirtd was restarted. If an operation is still stuck in a minute, {next_step}."
+
+
+def _fence(client: PoolClient, ref: str, name: str) -> str:
+    """Fence a host, wait for at most FENCE_TIMEOUT_S, and return the text to print."""
+    client.call("host.fence", ref)
+    metrics, deadline = client.call("host.get_metrics", ref), time.monotonic() + FENCE_TIMEOUT_S
+    while client.call("host_metrics.get_live", metrics):
+        if time.monotonic() >= deadline:
+            return "The fencing continues until the HA timeout has expired. See `vmpool status`."
+        time.sleep(POLL_INTERVAL_S)
+    if not client.call("host.get_is_unreachable", ref):
+        return "The host is fenced. Its VMs can be started elsewhere."
+    return (
+        "The host may still run guests, whose operations keep waiting. To end those, power it off, "
+        f"then run `vmpool host declare-dead {name} --reason WHY`."
+    )
 
 
 @app.command("declare-dead")

@@ -14,6 +14,7 @@ import json
 import os
 import secrets
 import select
+import shlex
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import replace
@@ -230,6 +231,7 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
             settings["hypervisor_uri"] = f"qemu:///embed?root={data / machine.name / 'embed'}"
         case _:
             settings["console_directory"] = str(lab.shared / "consoles")
+            settings["libvirtd_start_command"] = shlex.join(lab.libvirtd_argv)
     return settings
 
 

@@ -69,7 +69,7 @@ ADVICE: Final[dict[str, str]] = {
     "HOST_IS_LIVE": (
         "{1} may still run guests: stop them with `vmpool vm stop --force`. If `vmpool host list` "
         "shows the host as unreachable, make sure that it is powered off, then run `vmpool host "
-        "declare-dead {1} --reason WHY`."
+        "declare-dead {1} --reason WHY`. If its operations are stuck, run `vmpool host recover {1}`."
     ),
     "HOST_IS_SLAVE": "this server is a standby master, and the leader is at {1}: use --server.",
     "HOST_NOT_ENOUGH_FREE_MEMORY": (

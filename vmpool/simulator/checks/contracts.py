@@ -28,6 +28,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.rules.domains import HALT_CAUSES
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.shell.election.leadership import decode_leader_key
 from shared.messaging.topics import host_of
@@ -43,6 +44,7 @@ from shared.protocol.messages import (
     ShutdownDomain,
     SuspendDomain,
 )
+from vmpool.simulator.checks.log_checks import NO_SPLIT_BRAIN
 from vmpool.simulator.memory.streams import Stream, matches
 from vmpool.simulator.world.cluster import Cluster, Host
 
@@ -117,6 +119,8 @@ class Contracts:
         # The host's epoch when it froze a guest, by host and VM.
         self._frozen_guests: dict[tuple[str, str], int] = {}
         self._stop_reasons: dict[tuple[str, int], DomainChange] = {}
+        # The host, VM and incarnation of each operation that its host has reported as failed.
+        self._failed: set[tuple[str, str, int]] = set()
         # Receives the host and the VM's uuid when a host that was not declared dead stops a guest.
         self.on_self_fenced: Callable[[str, str], None] = lambda _host, _vm_uuid: None
         cluster.broker.on_key = self._on_leader_key
@@ -212,8 +216,16 @@ class Contracts:
                 self._check_host_loss(lost)
             case ev.VmHalted(vm=vm, cause=cause) if vm in self._pool.vms:
                 self._check_stop_reason(self._pool.vms[vm], cause)
+            case ev.TaskFailed(task=task) if recorded.actor.kind is ev.ActorKind.HOST:
+                self._record_failure(self._pool.operations.get(task))
             case _:
                 pass
+
+    def _record_failure(self, operation: object) -> None:
+        if isinstance(operation, Operation) and (vm := self._pool.vms.get(operation.vm)):
+            host = self._pool.hosts.get(operation.host)
+            if host is not None and vm.incarnation < operation.incarnation:
+                self._failed.add((self._names.get(host.uuid, ""), vm.uuid, operation.incarnation))
 
     def _check_stop_reason(self, vm: Vm, cause: HaltCause) -> None:
         """Check that the logged `cause` of a VM's stop matches how its guest stopped (I16).
@@ -420,8 +432,14 @@ class Contracts:
             self._fail(JOURNALED_FIRST, text)
 
     def _on_domain_built(self, name: str, domain: SimulatedDomain) -> None:
-        """Check that the command journal of the host `name` already has this domain's start."""
+        """Check that the command journal of the host `name` already has this domain's start.
+
+        The host must not have reported that start as failed (I1). Even a paused guest opens its
+        disks for writing, while the pool may have started the VM elsewhere.
+        """
         vm_uuid, incarnation = domain.config.vm_uuid, domain.config.incarnation
+        if (name, vm_uuid, incarnation) in self._failed:
+            self._fail(NO_SPLIT_BRAIN, f"{name} creates {vm_uuid} after its start has failed")
         journal = self._journals[name]
         begun = self._start_commands.get((name, vm_uuid, incarnation), {}).keys() & journal.begun
         if not begun or journal.incarnations.get(vm_uuid, 0) < incarnation:

@@ -3,7 +3,6 @@
 Each function injects a fault, and returns a function that ends it.
 """
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -79,18 +78,6 @@ def machine_with(cluster: Cluster, host: Host) -> Machine:
     master = cluster.masters[index] if index < len(cluster.masters) else None
     servers = tuple(cluster.broker.nats[index : index + 1])
     return cluster.machine_of(host) or Machine(host.name, host.uuid, host, master, servers)
-
-
-def hang(cluster: Cluster, host: Host) -> Undo:
-    """Block all calls to a host's hypervisor, and return the function that lets them proceed."""
-    ended = asyncio.Event()
-    cluster.hanging.setdefault(host.name, []).append(ended)
-
-    def unblock() -> None:
-        cluster.hanging[host.name].remove(ended)
-        ended.set()
-
-    return unblock
 
 
 def drift(cluster: Cluster, host: Host, rate: float) -> Undo:

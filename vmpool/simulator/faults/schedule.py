@@ -272,9 +272,13 @@ class HostPause(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HypervisorHang(Fault):
-    """Calls to a host's hypervisor do not return before the end."""
+    """Calls to a host's hypervisor do not return before the end.
+
+    With `is_killable`, a restart of the daemon ends the hang too.
+    """
 
     host: int
+    is_killable: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -645,7 +649,7 @@ def _inject_machine_fault(
         case ClockDrift():
             return machine_faults.drift(cluster, cluster.hosts[fault.host - 1], fault.rate)
         case HypervisorHang():
-            return machine_faults.hang(cluster, cluster.hosts[fault.host - 1])
+            return cluster.hosts[fault.host - 1].daemon.hang(is_killable=fault.is_killable)
         case CableCut():
             machine = machine_faults.machine_with(cluster, cluster.hosts[fault.host - 1])
             return machine_faults.unplug_cable(cluster, machine, loses_storage=fault.loses_storage)

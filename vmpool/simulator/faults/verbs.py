@@ -154,6 +154,9 @@ FAULTS: Final[dict[str, Verb]] = {
     "flaky": Verb(("who", "number", "number", "number"), _flaky),
     "freeze": Verb(("host",), lambda host: HostPause(at=0.0, host=number_of(host))),
     "hang": Verb(("host",), lambda host: HypervisorHang(at=0.0, host=number_of(host))),
+    "deadlock": Verb(
+        ("host",), lambda host: HypervisorHang(at=0.0, host=number_of(host), is_killable=True)
+    ),
     "fill-disk": Verb(("who",), lambda who: DiskFull(at=0.0, who=who)),
     "peers-cut": Verb(("host",), lambda host: PeersCut(at=0.0, host=number_of(host))),
     "split": Verb(

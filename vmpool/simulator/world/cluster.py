@@ -70,6 +70,7 @@ from vmpool.simulator.memory.san import Initiator, MemoryLun, MemorySan
 from vmpool.simulator.memory.servers import NatsServer
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, create_candidacy
+from vmpool.simulator.world.daemon import SimulatedDaemon
 from vmpool.simulator.world.direct_links import DirectLinks, MemoryStreamServer
 from vmpool.simulator.world.disruptions import Disruption
 from vmpool.simulator.world.guest_boots import GuestBoots
@@ -130,6 +131,7 @@ class Host:
         default_factory=lambda: SimulatedMachine(memory_total=HOST_MEMORY)
     )
     description: HostDescription | None = None
+    daemon: SimulatedDaemon = field(default_factory=SimulatedDaemon)
     process: Process | None = None
     agent: Agent | None = None
     boots: int = 1
@@ -259,8 +261,6 @@ class Cluster:
         self.isolated_peers: list[str] = []
         # The (source, destination) pairs of hosts between which direct messages are lost.
         self.cut_paths: list[tuple[str, str]] = []
-        # The events that calls to hanging hypervisors wait for, by host.
-        self.hanging: dict[str, list[asyncio.Event]] = {}
         # By host UUID. Empty unless `add_fence_devices` is called.
         self.fence_devices: dict[str, MemoryFenceDevice] = {}
         self.exited_on_full_disk: list[Process | None] = []
@@ -485,6 +485,7 @@ class Cluster:
             hypervisor=hypervisor,
             storage=parts.storage,
             luns=parts.luns,
+            daemon=host.daemon,
             coordinator=parts.coordinator,
             peers=ProcessPeers(self.network, host.name, process),
             watchdog=host.watchdog,
@@ -523,7 +524,7 @@ class Cluster:
         async def probe_port(request: ProbePort) -> PortProbeResult:
             return self.boots.probe_port(host.name, request)
 
-        return RequestRouter(agent.transfers.handle, probe_port)
+        return RequestRouter(agent.transfers.handle, agent.supervisor.restart, probe_port)
 
     def _poll_guest_agents(self, name: str) -> None:
         """Make a host query its guest agents now.
@@ -552,7 +553,7 @@ class Cluster:
         return create(
             self.fabric,
             host.name,
-            hanging=self.hanging,
+            daemon=host.daemon,
             stall=host.storage_stall,
             timings=self.timings,
             machine=replace(host.machine, boot_id=str(host.boots)),
@@ -734,6 +735,7 @@ class Cluster:
 
     def _boot_host(self, host: Host) -> None:
         host.boots += 1
+        host.daemon.forget_requests()
         host.booted_at = self.loop.time()
         host.is_shutting_down = False
         self.fabric.revive_host(host.name)

@@ -5,7 +5,7 @@ A message in transit survives the process that sent it. Its delivery runs in the
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,13 +16,14 @@ from msgspec import structs
 from host_agent.core.control.lease import PeerRequest, PeerResponse
 from host_agent.shell.lease.loop import LEASE_REPLY
 from host_agent.shell.lease.peers import PeerRequestHandler
-from host_agent.shell.ports.hypervisor import HostDescription
+from host_agent.shell.ports.hypervisor import HostDescription, HypervisorUnavailable
 from host_agent.shell.simulated.actions import guest_info
 from host_agent.shell.simulated.fabric import ACTIVE_STATES, SimulatedFabric
 from host_agent.shell.simulated.fabric_store import MemoryStore, SimulatedDomain
 from host_agent.shell.simulated.hypervisor import Faults, SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from shared.messaging.bus import Handler
+from shared.process.event_loop import loop_time
 from shared.protocol.codec import decode, encode
 from shared.protocol.messages import (
     DomainConfig,
@@ -39,8 +40,10 @@ from vmpool.simulator.memory.servers import CUT, ReplicatedBroker
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.memory.streams import Client, matches
 from vmpool.simulator.memory.watchdog import MemoryWatchdog
+from vmpool.simulator.world.daemon import ReceivedStart, SimulatedDaemon
 from vmpool.simulator.world.guest_boots import GuestBoots
 from vmpool.simulator.world.processes import WORLD, Process
+from vmpool.simulator.world.virtual_time import OWNER
 
 FENCE_REPEAT_INTERVAL_S: Final = 0.2
 # The subject suffixes of requests between clients, which need no stream.
@@ -367,8 +370,8 @@ class ProcessPeers(MemoryPeers):
 class WorldHypervisor(SimulatedHypervisor):
     """A simulated hypervisor whose calls can hang, or block on stalled storage.
 
-    `hanging` holds, for each host, the events that its calls must wait for. `description` is that of
-    a real host, which this one then reports, or None.
+    Its calls wait while `daemon` hangs. `description` is that of a real host, which this one then
+    reports, or None.
     """
 
     def __init__(
@@ -376,7 +379,7 @@ class WorldHypervisor(SimulatedHypervisor):
         fabric: SimulatedFabric,
         host_name: str,
         *,
-        hanging: dict[str, list[asyncio.Event]],
+        daemon: SimulatedDaemon,
         stall: StorageStall,
         timings: SimulatedTimings,
         machine: SimulatedMachine,
@@ -385,7 +388,7 @@ class WorldHypervisor(SimulatedHypervisor):
         boots: GuestBoots,
     ) -> None:
         super().__init__(fabric, host_name, timings=timings, machine=machine, faults=faults)
-        self._hanging = hanging
+        self._daemon, self.starts.first_daemon = daemon, daemon.generation
         self._stall = stall
         self._description = description
         self._boots = boots
@@ -416,9 +419,48 @@ class WorldHypervisor(SimulatedHypervisor):
             return None
         return guest_info(self._fabric.get(self._host, vm_uuid), incarnation, has_agent=True)
 
+    async def _request_start(
+        self, name: str, guest: tuple[str, int], create: Callable[[], SimulatedDomain | None]
+    ) -> DomainObservation:
+        """Send a start to the daemon, which executes it even if it hangs and the caller gives up."""
+        daemon, caller, is_cancelled = self._daemon, OWNER.get(), False
+
+        def run_if_abandoned() -> None:
+            is_abandoned = is_cancelled or (isinstance(caller, Process) and caller.is_dead)
+            if is_abandoned and not self._fabric.is_dead(self._host):
+                create()
+
+        await daemon.wait_until_responsive()
+        await self._stall.wait()
+        await daemon.wait_until_responsive()
+        generation, due_at = daemon.generation, loop_time() + self._timings.start_s
+        record_response = self.starts.announce(*guest, generation)
+        daemon.receive(ReceivedStart(due_at=due_at, run_if_abandoned=run_if_abandoned))
+        try:
+            await self._simulate_call(name, duration_s=self._timings.start_s)
+            await daemon.wait_until_responsive()
+        except asyncio.CancelledError:
+            is_cancelled = True
+            raise
+        except Exception:
+            record_response()
+            raise
+        self._assert_alive()
+        if daemon.generation != generation:
+            raise HypervisorUnavailable("the daemon was restarted")
+        record_response()
+        return self._respond(name, create())
+
+    async def _wait_for_changes(self) -> list[str]:
+        changed = await super()._wait_for_changes()
+        await self._daemon.wait_until_responsive()
+        return changed
+
+    def _exited_daemons(self) -> Collection[Hashable]:
+        return range(self._daemon.generation)
+
     async def _simulate_call(self, name: str, *, duration_s: float = 0.0) -> None:
-        while waits := self._hanging.get(self._host):
-            await waits[0].wait()
+        await self._daemon.wait_until_responsive()
         if name in STORAGE_CALLS:
             await self._stall.wait()
         await super()._simulate_call(name, duration_s=duration_s)

@@ -5,8 +5,10 @@ As in vm_operations.py, one predicate both refuses calls and fills `allowed_oper
 
 from typing import Final
 
+from pool_master.core.rules.host_conditions import conditions_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.xenapi.enums import HostOperation
 from shared.xenapi.errors import (
     HostDisabled,
@@ -77,9 +79,27 @@ def _stop_error(pool: Pool, host: Host) -> XenApiError | None:
 def live_error(pool: Pool, host: HostRef) -> HostIsLive:
     """Return the HOST_IS_LIVE error for a host that may still run guests.
 
-    For an unreachable host, the error explains how to declare it dead.
+    The error explains how to declare an unreachable host dead, and how to recover an impaired one.
     """
-    return HostIsLive(host) if pool.is_reachable(host) else HostIsLive(host, UNREACHABLE)
+    advice = recovery_advice(pool, host) if pool.is_reachable(host) else UNREACHABLE
+    return HostIsLive(host, advice) if advice else HostIsLive(host)
+
+
+def is_blocking(condition: HostCondition) -> bool:
+    """Return whether a condition can keep a host's commands from ending."""
+    is_broken = condition.failure in {Failure.HANGS, Failure.FAILS}
+    return is_broken and condition.dependency in {Dependency.HYPERVISOR, Dependency.STORAGE}
+
+
+def recovery_advice(pool: Pool, host: HostRef) -> str:
+    """Return the advice for errors about a host whose commands may be stuck, or "" if it works."""
+    if not any(map(is_blocking, conditions_of(pool, host))):
+        return ""
+    name = pool.hosts[host].name_label
+    return (
+        f"the hypervisor or the storage of {name} does not work; to end its operations, run "
+        f"`vmpool host recover {name}`"
+    )
 
 
 def evacuation_error(pool: Pool, host: Host) -> XenApiError | None:
