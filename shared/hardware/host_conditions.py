@@ -26,8 +26,12 @@ class Dependency(StrEnum):
     MEMORY = "memory"
     # The file systems that hold the state of the agent, of libvirt and of a master.
     SYSTEM_DISK = "system_disk"
+    # The agent's lease requests. Only the leader observes this dependency.
+    HEARTBEAT = "heartbeat"
     # The ability to start processes and threads, and to open files.
     PROCESSES = "processes"
+    # The rules that keep guests from claiming the addresses of hosts and servers.
+    FRAME_FILTER = "frame_filter"
 
 
 class Failure(StrEnum):
@@ -38,6 +42,8 @@ class Failure(StrEnum):
     FULL = "full"
     # A warning: the dependency still works, but will soon be full.
     LOW = "low"
+    # The pool has revoked the host's key for a shared LUN. Only the leader observes this.
+    FENCED = "fenced"
 
 
 class HostCondition(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -5,7 +5,15 @@ A message in transit survives the process that sent it. Its delivery runs in the
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterator
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Hashable,
+    Iterator,
+    Mapping,
+)
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,11 +25,13 @@ from host_agent.core.control.lease import PeerRequest, PeerResponse
 from host_agent.shell.lease.loop import LEASE_REPLY
 from host_agent.shell.lease.peers import PeerRequestHandler
 from host_agent.shell.ports.hypervisor import HostDescription, HypervisorUnavailable
+from host_agent.shell.ports.probes import Probe
 from host_agent.shell.simulated.actions import guest_info
 from host_agent.shell.simulated.fabric import ACTIVE_STATES, SimulatedFabric
 from host_agent.shell.simulated.fabric_store import MemoryStore, SimulatedDomain
 from host_agent.shell.simulated.hypervisor import Faults, SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
+from shared.hardware.host_conditions import Failure
 from shared.messaging.bus import Handler
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import decode, encode
@@ -30,11 +40,15 @@ from shared.protocol.messages import (
     DomainObservation,
     DomainState,
     GuestInfo,
+    HostDependencies,
     LeaseGranted,
+    MigrateDomain,
 )
+from shared.xenapi.errors import FailedToStartEmulator, VmMigrateFailed
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryService
 from vmpool.simulator.memory.full_disk import JournalFull
+from vmpool.simulator.memory.impairments import Component, Impairments
 from vmpool.simulator.memory.peers import MemoryPeers, PeerNetwork
 from vmpool.simulator.memory.servers import CUT, ReplicatedBroker
 from vmpool.simulator.memory.stall import StorageStall
@@ -42,6 +56,7 @@ from vmpool.simulator.memory.streams import Client, matches
 from vmpool.simulator.memory.watchdog import MemoryWatchdog
 from vmpool.simulator.world.daemon import ReceivedStart, SimulatedDaemon
 from vmpool.simulator.world.guest_boots import GuestBoots
+from vmpool.simulator.world.host_probes import host_probe
 from vmpool.simulator.world.processes import WORLD, Process
 from vmpool.simulator.world.virtual_time import OWNER
 
@@ -51,6 +66,16 @@ REQUEST_SUBJECTS: Final = (".lease", ".command", ".report", ".witness", ".reques
 LEADER_KEY: Final = "leader"
 # The hypervisor calls that read or write disks.
 STORAGE_CALLS: Final = ("start", "suspend", "resume", "discard_image", "disk_job", "dump")
+# The components without which no process of a guest can start.
+START_COMPONENTS: Final = (
+    Component.EMULATOR,
+    Component.BRIDGE,
+    Component.MEMORY,
+    Component.PROCESSES,
+    Component.SYSTEM_DISK,
+)
+# How long a call tries to reach a hypervisor that is down.
+RECONNECT_TIMEOUT_S: Final = 1.0
 
 
 class WorldBroker(ReplicatedBroker):
@@ -370,8 +395,8 @@ class ProcessPeers(MemoryPeers):
 class WorldHypervisor(SimulatedHypervisor):
     """A simulated hypervisor whose calls can hang, or block on stalled storage.
 
-    Its calls wait while `daemon` hangs. `description` is that of a real host, which this one then
-    reports, or None.
+    Its calls wait while `daemon` hangs. `impairments` holds the broken components of each host.
+    `description` is that of a real host, which this one then reports, or None.
     """
 
     def __init__(
@@ -380,6 +405,7 @@ class WorldHypervisor(SimulatedHypervisor):
         host_name: str,
         *,
         daemon: SimulatedDaemon,
+        impairments: Mapping[str, Impairments],
         stall: StorageStall,
         timings: SimulatedTimings,
         machine: SimulatedMachine,
@@ -389,11 +415,31 @@ class WorldHypervisor(SimulatedHypervisor):
     ) -> None:
         super().__init__(fabric, host_name, timings=timings, machine=machine, faults=faults)
         self._daemon, self.starts.first_daemon = daemon, daemon.generation
+        self._impairments, self._own = impairments, impairments[host_name]
         self._stall = stall
         self._description = description
         self._boots = boots
         if description is not None:
             self._connected |= {network.bridge: network for network in description.networks}
+
+    def probes(self, dependencies: HostDependencies) -> list[Probe]:
+        return [*super().probes(dependencies), host_probe(self._own, dependencies)]
+
+    def _start_domain(self, config: DomainConfig, state: DomainState) -> SimulatedDomain | None:
+        known = self._fabric.get(self._host, config.vm_uuid)
+        is_repeated = known is not None and known.domid >= 0
+        if not is_repeated and (broken := _obstacle(self._own, config, Failure.FAILS)):
+            raise FailedToStartEmulator(config.vm_uuid, "qemu", f"the simulated {broken} is broken")
+        return super()._start_domain(config, state)
+
+    def _assert_destination_ready(
+        self, domain: SimulatedDomain, target: str, destination: MigrateDomain
+    ) -> None:
+        """Refuse a destination that cannot start the guest. A hang counts as a timeout."""
+        impairments = self._impairments[target]
+        if broken := _obstacle(impairments, domain.config, Failure.FAILS, Failure.HANGS):
+            reason = f"the destination's simulated {broken} is broken"
+            raise VmMigrateFailed(domain.config.vm_uuid, self._host, target, reason)
 
     async def describe(self) -> HostDescription:
         simulated = await super().describe()
@@ -430,14 +476,13 @@ class WorldHypervisor(SimulatedHypervisor):
             if is_abandoned and not self._fabric.is_dead(self._host):
                 create()
 
-        await daemon.wait_until_responsive()
-        await self._stall.wait()
+        await self._wait_for_dependencies(name)
         await daemon.wait_until_responsive()
         generation, due_at = daemon.generation, loop_time() + self._timings.start_s
         record_response = self.starts.announce(*guest, generation)
         daemon.receive(ReceivedStart(due_at=due_at, run_if_abandoned=run_if_abandoned))
         try:
-            await self._simulate_call(name, duration_s=self._timings.start_s)
+            await super()._simulate_call(name, duration_s=self._timings.start_s)
             await daemon.wait_until_responsive()
         except asyncio.CancelledError:
             is_cancelled = True
@@ -460,10 +505,31 @@ class WorldHypervisor(SimulatedHypervisor):
         return range(self._daemon.generation)
 
     async def _simulate_call(self, name: str, *, duration_s: float = 0.0) -> None:
+        await self._wait_for_dependencies(name)
+        await super()._simulate_call(name, duration_s=duration_s)
+
+    async def _wait_for_dependencies(self, name: str) -> None:
         await self._daemon.wait_until_responsive()
+        if self._own.active:
+            if self._own.has(Component.HYPERVISOR, Failure.FAILS):
+                await asyncio.sleep(RECONNECT_TIMEOUT_S)
+                raise HypervisorUnavailable(f"the simulated hypervisor of {self._host} is down")
+            await self._own.wait(START_COMPONENTS if name in {"start", "resume"} else ())
         if name in STORAGE_CALLS:
             await self._stall.wait()
-        await super()._simulate_call(name, duration_s=duration_s)
+
+
+def _obstacle(impairments: Impairments, config: DomainConfig, *failures: Failure) -> str:
+    """Return a component that the domain needs and that has one of the failures, or ""."""
+    for component, failure, _ in impairments.active:
+        is_needed = {
+            Component.HYPERVISOR: True,
+            Component.STORAGE: bool(config.disks) and failure is not Failure.FULL,
+            Component.BRIDGE: bool(config.nics),
+        }.get(component, component in START_COMPONENTS)
+        if is_needed and (failure in failures or failure is Failure.FULL):
+            return component
+    return ""
 
 
 class WorldWatchdog(MemoryWatchdog):
