@@ -15,6 +15,7 @@ from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.lease.watchdog_pipe import Targets
 from host_agent.shell.libvirt.settings import LibvirtSettings
+from host_agent.shell.libvirtd import Libvirtd
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.machine import boot_time_s
 from host_agent.shell.networks.bridges import can_create_bridges
@@ -32,7 +33,6 @@ from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import SYSTEMD, Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
-from host_agent.shell.qemu.daemon import Libvirtd
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.reports.machine_probes import machine_probes

@@ -8,6 +8,7 @@ import pytest
 from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard
+from host_agent.shell.ports.start_requests import StartRequests
 from pool_master.core.ha import desired_state
 from pool_master.core.leases import authority
 from pool_master.core.leases.authority import PredecessorLimits
@@ -143,6 +144,12 @@ def drops_what_is_left_now_and_then(patch: Patch) -> None:
 
 def restarts_crash_loops(patch: Patch) -> None:
     patch.setattr(crashes, "CRASH_LOOP_WINDOW_S", -1.0)
+
+
+def test_a_timeout_that_is_taken_for_proof_violates_i1(monkeypatch: Patch) -> None:
+    monkeypatch.setattr(StartRequests, "revoke", lambda *_, **__: True)
+    played = play(load_scenario("stuck-start-runs-late"))
+    assert any("after its start has failed" in text for text in played.differences), str(played)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from typing import Final
 
 from shared.hardware.host_conditions import Failure
 from vmpool.simulator.faults.fault import Fault
-from vmpool.simulator.faults.machine import Undo, fill_disk, hang, undo_all
+from vmpool.simulator.faults.machine import Undo, fill_disk, undo_all
 from vmpool.simulator.memory.impairments import Component
 from vmpool.simulator.world.cluster import Cluster, Host
 from vmpool.simulator.world.disruptions import Disruption
@@ -61,7 +61,7 @@ def _impair(cluster: Cluster, host: Host, fault: Impairment) -> list[Undo]:
     undos = [cluster.impairments[host.name].begin(fault.component, fault.failure)]
     match fault.component, fault.failure:
         case Component.HYPERVISOR, Failure.HANGS:
-            undos.append(hang(cluster, host))
+            undos.append(host.daemon.hang(is_killable=False))
         case Component.STORAGE, Failure.HANGS:
             undos.append(host.storage_stall.begin())
         case Component.STORAGE, Failure.FAILS:
