@@ -27,7 +27,6 @@ from host_agent.core.networks.change import Change
 from host_agent.shell.commands.handlers import Host
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.post_install import PostInstallScripts
-from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.networks.bridges import create_internal_bridges
 from host_agent.shell.networks.interfaces import parse_connection
@@ -53,6 +52,7 @@ from shared.protocol.storage import DiskConfig, StorageAction, StorageConfig
 from shared.storage.sr_types import SrDriver
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 from tests.fuzz.hosts import EMULATION, OPTION
+from tests.support.commands import runner_for
 
 # In a text, what its author would like to be more than a part of that.
 MARK: Final = "evil"
@@ -168,7 +168,7 @@ async def _carry_out(action: StorageAction, folder: Path) -> None:
     pending = PendingCommand(command=command, arrived_at=0.0)
     with suppress(TimeoutError):
         async with asyncio.timeout(WAIT_S_MAX):
-            await CommandRunner(_host(folder)).run(pending)
+            await runner_for(_host(folder)).run(pending)
 
 
 def _is_one_value(word: str) -> bool:

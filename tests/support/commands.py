@@ -52,8 +52,13 @@ def runner_on(
         request_inventory=lambda: None,
         stop_machine=Power().stop,
     )
+    return runner_for(host)
+
+
+def runner_for(host: Host) -> CommandRunner:
+    """Return a runner that executes commands on this host, and never ends a stuck one."""
     stuck_commands = StuckCommands(
-        hypervisor, is_impaired=lambda _: False, on_stopped=_ignore, report=_ignore
+        host.hypervisor, is_impaired=lambda _: False, on_stopped=_ignore, report=_ignore
     )
     return CommandRunner(host, stuck_commands)
 

@@ -124,18 +124,16 @@ def _is_on_this_host(process: ProcessStat) -> bool:
     return network_namespace(str(process.identity.pid)) == network_namespace("self")
 
 
-def _is_launching_guests() -> bool:
-    """Return whether libvirtd has a child that has not called `exec` yet.
+def _is_or_may_become_guest(process: ProcessStat, vm_uuid: str) -> bool:
+    """Return whether a process runs the VM under any name, or is libvirtd's child before `exec`.
 
     Such a child has the daemon's command line, but only one thread.
     """
-    for process in all_processes():
-        if process.thread_count == 1:
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-                command = Path(f"/proc/{process.identity.pid}/cmdline").read_bytes()
-                program = os.fsdecode(command.partition(b"\0")[0]).rpartition("/")[2]
-                if program in DAEMON_NAMES and _is_on_this_host(process):
-                    return True
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+        command = os.fsdecode(Path(f"/proc/{process.identity.pid}/cmdline").read_bytes())
+        program = command.partition("\0")[0].rpartition("/")[2]
+        is_launching = program in DAEMON_NAMES and process.thread_count == 1
+        return (is_launching or f"\0-uuid\0{vm_uuid}\0" in command) and _is_on_this_host(process)
     return False
 
 
@@ -198,12 +196,10 @@ class GuestProcesses:
 
     def _may_have_process(self, vm_uuid: str, killed: ProcessId | None) -> bool:
         """Return whether the VM has a process other than `killed`, or is about to get one."""
-        # In the order in which a process passes through these states.
-        return (
-            _is_launching_guests()
-            or find_guests(self._uri).get(vm_uuid) not in {None, killed and killed.pid}
-            or self._has_pid_file_process(vm_uuid, other_than=killed)
-        )
+        others = (process for process in all_processes() if process.identity != killed)
+        if any(_is_or_may_become_guest(process, vm_uuid) for process in others):
+            return True
+        return self._has_pid_file_process(vm_uuid, other_than=killed)
 
     def _has_pid_file_process(self, vm_uuid: str, *, other_than: ProcessId | None = None) -> bool:
         stat = _process_of(pid_link(run_directory(self._uri), vm_uuid))

@@ -86,7 +86,8 @@ def test_protected_vms_recover_beside_a_broken_libvirtd(stage: LabPool, fault: s
         lab.signal_libvirtd(broken, signal.SIGSTOP)
     else:
         lab.kill_libvirtd(broken)
-    os.kill(*processes_of(stage, dying, 2), signal.SIGKILL)
+    (pid,) = processes_of(stage, dying, 2)
+    os.kill(pid, signal.SIGKILL)
     lab.partition_host(failing)
 
     api.VM.hard_shutdown(doomed.vm)
@@ -121,14 +122,14 @@ def test_a_start_that_libvirtd_has_received_ends_only_with_that_libvirtd(stage: 
     clock = started(stage, "clock", "host2")
     clock.wait_for_output("tick 60 ")  # Longer than two of the agent's rounds.
     assert api.task.get_status(task) == "cancelling"
-    for refused in (
-        lambda: api.task.cancel(task),
-        lambda: api.VM.hard_shutdown(guest.vm),
-        lambda: api.VM.power_state_reset(guest.vm),
-        lambda: api.host.declare_dead(stage.hosts["host1"]),
+    for method, argument in (
+        (api.task.cancel, task),
+        (api.VM.hard_shutdown, guest.vm),
+        (api.VM.power_state_reset, guest.vm),
+        (api.host.declare_dead, stage.hosts["host1"]),
     ):
         with pytest.raises(XenAPI.Failure, match="vmpool host recover host1"):
-            refused()
+            method(argument)
 
     vmpool(stage.pool, "host", "recover", "host1")
     wait_until_running(stage, guest, "host1", "host2", "host3")

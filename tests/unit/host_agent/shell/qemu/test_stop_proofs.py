@@ -116,6 +116,12 @@ def test_a_process_without_a_command_line_is_found_by_its_pid_file(host: FakeHos
     assert host.fate(kill=True) is GuestFate.MAY_RUN
 
 
+def test_an_adopted_guest_is_found_without_its_pid_file_link(host: FakeHost) -> None:
+    host.daemon()
+    host.spawn("qemu-system-x86", "-name", "guest=legacy", "-uuid", host.vm)
+    assert host.fate() is GuestFate.MAY_RUN
+
+
 def test_a_guest_is_killed_only_on_request(host: FakeHost) -> None:
     host.daemon()
     guest = host.guest()
