@@ -163,8 +163,8 @@ HOST_OVERLOADED: Final = _HOSTS.condition(
 HOST_DEGRADED: Final = _HOSTS.condition(
     "HOST_DEGRADED",
     CRITICAL,
-    "A live host has a [condition](../explanation/host-conditions.md) that affects all its VMs: "
-    "its hypervisor hangs or has failed, or one of its resources is exhausted. `about` is the "
+    "A live host has a [condition](../explanation/host-conditions.md) that is not about one SR or "
+    "network, such as a hung hypervisor or an exhausted resource. `about` is the "
     "dependency.",
     remedy="See the [runbook](../how-to/runbook/host-degraded.md).",
     until="the host no longer reports the condition, or is declared dead",
@@ -222,6 +222,13 @@ MASTER_DEGRADED: Final = _MASTERS.condition(
     remedy="Run `vmpool doctor` on that machine. If it is permanently lost, join another one.",
     resolved_by=(MASTER_RECOVERED,),
     link=Link.HOST_SYSTEM,
+)
+MASTER_DISK_LOW: Final = _MASTERS.condition(
+    "MASTER_DISK_LOW",
+    WARNING,
+    "The system disk of a master that is not a host is nearly full. `about` is the machine's name.",
+    remedy="See the [runbook](../how-to/runbook/disk-full.md).",
+    until="the disk has enough free space, or the machine has left the pool",
 )
 POOL_RESTORED: Final = _MASTERS.condition(
     "POOL_RESTORED",
@@ -513,6 +520,12 @@ VM_CRASHED: Final = _VMS.notice(
     "A guest has crashed.",
     remedy="See [crashes and hangs](../how-to/crashes-and-hangs.md).",
     link=Link.VM_OUTPUT,
+)
+VM_OOM_KILLED: Final = _VMS.notice(
+    "VM_OOM_KILLED",
+    CRITICAL,
+    "A host has run out of memory, and the kernel's OOM killer has killed a guest.",
+    remedy="See the [runbook](../how-to/runbook/out-of-memory.md).",
 )
 VM_WATCHDOG_RESET: Final = _VMS.notice(
     "VM_WATCHDOG_RESET",

@@ -24,6 +24,7 @@ from typing import Final
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import (
+    allocatable_memory,
     eligible_hosts,
     guest_to_place,
     memory_needed,
@@ -164,7 +165,7 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     if not (is_same and isinstance(guest, Guest) and guest.need == needed):
         guest = _restart_candidate(pool, vm, needed)
         ties = (*guest.ties, *_internal_network_rules(pool, vm))
-        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties, impaired=())
+        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
         pool.planner_cache[vm.ref] = (vm.config, hosts, pool.placement_version, guest)
     assert isinstance(guest, Guest)
     return guest
@@ -177,14 +178,14 @@ def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:
     none if the VM's start is not allowed. `needed` is the memory that the VM needs, in bytes.
     """
     if restart_error(vm):
-        return guest_to_place(pool, vm, needed, ())
+        return guest_to_place(pool, vm, needed, (), ignores_conditions=True)
     srs = srs_needed_for_failover(pool, vm)
     with_disks, with_replica = eligible_hosts(pool, vm, srs=srs), failover_hosts(pool, vm)
     hosts = [host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled]
     for replica in protecting_replicas(pool, vm) if with_replica else ():
         srs += srs_of_vm(pool, replica.ref)
     hosts = without_blocked_hosts(pool, hosts, usage_of(pool, vm, srs))
-    guest = guest_to_place(pool, vm, needed, hosts)
+    guest = guest_to_place(pool, vm, needed, hosts, ignores_conditions=True)
     if with_replica and vm.resident_on == NULL_HOST:
         # A halted VM restarts with its own disks as long as their host is live.
         return replace(guest, preferred=(*with_disks, *guest.preferred))
@@ -233,7 +234,7 @@ def layout_of(pool: Pool) -> Layout:
         residents = [pool.vms[ref] for ref in pool.residents_of(host.ref)]
         if host.enabled and pool.is_reachable(host.ref):
             metrics = pool.host_metrics[host.metrics]
-            free = metrics.memory_total - sum(memory_needed(vm) for vm in residents)
+            free = allocatable_memory(pool, host.ref) - sum(map(memory_needed, residents))
             cpu_used = 100 * sum(vm.config.VCPUs_max for vm in residents)
             capacity.add(host.ref, free, metrics.cpu_count, cpu_used)
         guests[host.ref] = tuple(

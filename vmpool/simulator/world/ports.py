@@ -47,7 +47,6 @@ from shared.protocol.messages import (
 from shared.xenapi.errors import FailedToStartEmulator, VmMigrateFailed
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryService
-from vmpool.simulator.memory.full_disk import JournalFull
 from vmpool.simulator.memory.impairments import Component, Impairments
 from vmpool.simulator.memory.peers import MemoryPeers, PeerNetwork
 from vmpool.simulator.memory.servers import CUT, ReplicatedBroker
@@ -377,11 +376,7 @@ class ProcessPeers(MemoryPeers):
             answered: asyncio.Future[PeerResponse] = asyncio.get_running_loop().create_future()
 
             async def work() -> None:
-                try:
-                    found = await answer(question)
-                except JournalFull:
-                    # Only this request fails, without a response. The agent keeps running.
-                    return
+                found = await answer(question)
                 if not answered.done():
                     answered.set_result(found)
 
