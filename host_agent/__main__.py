@@ -256,9 +256,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             shares=backends.shares,
             heartbeat_store=heartbeat_store_of(config),
             machine=machine,
-            foreign=ForeignAuthorities(_tls(config), directory)
-            if uses_migration_proxy(config)
-            else NO_FOREIGN_CAS,
+            foreign=_foreign_authorities(config),
         )
         peers.others = lambda: agent.lease.guard.others
         agent.conditions.add(*backends.machine_probes, *_resource_probes(config))
@@ -273,6 +271,12 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
                 *_incoming_migration_loops(config, agent, backends),
             ],
         )
+
+
+def _foreign_authorities(config: AgentConfig) -> ForeignAuthorities:
+    if not uses_migration_proxy(config):
+        return NO_FOREIGN_CAS
+    return ForeignAuthorities(_tls(config), Path(config.data_dir))
 
 
 def _resource_probes(config: AgentConfig) -> list[Probe]:

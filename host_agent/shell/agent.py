@@ -166,14 +166,8 @@ class Agent:
         self.capabilities = ["post-install"] if config.postinstall_directory else []
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
-        self._domains_changed, self._inventory_requested = Notifier(), Notifier()
-        self._stopping, self._progress_changed = anyio.Event(), Notifier()
-        self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
-        self._progress, self._guest_files = dict[str, tuple[HostCommand, float]](), guest_files
-        self.internal_errors = InternalErrorHandler(
-            self._queue_internal_error, fatal=FATAL_ERRORS, expected=EXPECTED_ERRORS
-        )
-        self._unreported_errors, self._error_queued = list[CommandFailed](), Notifier()
+        self._guest_files = guest_files
+        self._create_loop_state()
         self._reporter, self._connecting = self._create_reporter(wall_clock), anyio.CancelScope()
         self.filesystems = FilesystemUsage(hypervisor, period_s=config.guest_period_s)
         self._guests, self._rtc_watch = self._create_guest_watch(), self._create_rtc_watch()
@@ -189,6 +183,17 @@ class Agent:
         self._runner, self._coordinator = self._create_command_runner(storage), coordinator
         self._lun_watch = LunWatch(luns, self.request_inventory) if luns else None
         self._add_probes()
+
+    def _create_loop_state(self) -> None:
+        """Create the queues and notifiers through which the agent's loops communicate."""
+        self._domains_changed, self._inventory_requested = Notifier(), Notifier()
+        self._stopping, self._progress_changed = anyio.Event(), Notifier()
+        self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
+        self._progress = dict[str, tuple[HostCommand, float]]()
+        self.internal_errors = InternalErrorHandler(
+            self._queue_internal_error, fatal=FATAL_ERRORS, expected=EXPECTED_ERRORS
+        )
+        self._unreported_errors, self._error_queued = list[CommandFailed](), Notifier()
 
     async def run(self, *extra_loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the agent until `stop` is called or a fatal error occurs.
