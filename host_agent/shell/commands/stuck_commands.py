@@ -90,6 +90,10 @@ class StuckCommands:
         # By VM, the deaths that were reported during the hypervisor's current outage.
         self._deaths: dict[str, DomainChanged] = {}
         self._outage_rounds = 0
+        # By VM, the guests without a process, and those of them that had one in the previous round.
+        # A libvirtd that works, for example while only KVM is missing, reports the latter itself.
+        self._vanished: dict[str, DomainObservation] = {}
+        self._just_vanished: set[str] = set()
 
     @contextmanager
     def watch(self, pending: PendingCommand) -> Iterator[None]:
@@ -128,6 +132,9 @@ class StuckCommands:
         while True:
             await anyio.sleep(ROUND_INTERVAL_S)
             is_down = self._is_impaired(Dependency.HYPERVISOR)
+            found = await self._hypervisor.vanished_guests() if is_down else ()
+            self._just_vanished = {x.vm_uuid for x in found} - self._vanished.keys()
+            self._vanished = {x.vm_uuid: x for x in found}
             if self._watches:
                 async with anyio.create_task_group() as tasks:
                     for watch in self._watches:
@@ -152,6 +159,7 @@ class StuckCommands:
             is_due = is_down or watch.forced_rounds > GRACE_ROUNDS
         else:
             is_due = is_down and isinstance(command.action, _NEEDS_GUEST)
+            is_due &= command.vm_uuid not in self._just_vanished
         if not is_due:
             return
         kill = is_forced or pending.has_destroy_queued
@@ -173,8 +181,9 @@ class StuckCommands:
         if self._outage_rounds % REPEAT_ROUNDS == 0:
             for changed in self._deaths.values():
                 await self._report(changed)
-        for seen in await self._hypervisor.vanished_guests():
-            if any(x.pending.command.vm_uuid == seen.vm_uuid for x in self._watches):
+        for seen in self._vanished.values():
+            has_command = any(x.pending.command.vm_uuid == seen.vm_uuid for x in self._watches)
+            if has_command or seen.vm_uuid in self._just_vanished:
                 continue
             proof = await self._hypervisor.prove_stopped(seen.vm_uuid, seen.incarnation, kill=False)
             if proof is not None and proof.has_exited:
