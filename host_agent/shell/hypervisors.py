@@ -15,6 +15,7 @@ from host_agent.core.networks.filter_state import Tap
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.lease.watchdog_pipe import Targets
 from host_agent.shell.libvirt.settings import LibvirtSettings
+from host_agent.shell.libvirtd import Libvirtd
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.machine import boot_time_s
 from host_agent.shell.networks.bridges import can_create_bridges
@@ -23,12 +24,13 @@ from host_agent.shell.networks.frame_filter import FrameFilter, ReadTaps
 from host_agent.shell.networks.interfaces import MachineNetworks
 from host_agent.shell.networks.open_ports import probe_port
 from host_agent.shell.ports.consoles import Consoles
+from host_agent.shell.ports.daemon import HypervisorDaemon
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.meter import Meter
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import Storage
-from host_agent.shell.power import Power, machine_power
+from host_agent.shell.power import SYSTEMD, Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
@@ -181,6 +183,24 @@ def _machine_probes(config: AgentConfig) -> list[Probe]:
     directory, uses_libvirtd = Path(config.data_dir), config.hypervisor_uri == SYSTEM_URI
     resources = (memory_probe(), system_disk_probe(state_directories(directory)))
     return [*machine_probes(directory, uses_libvirtd=uses_libvirtd), *resources]
+
+
+def daemon_of(config: AgentConfig, *, is_installed: bool) -> HypervisorDaemon | None:
+    """Return the host's libvirtd, or None if this agent may not restart it.
+
+    By default only an installed agent may, because any other shares the machine's libvirtd.
+    """
+    command, uri = config.libvirtd_start_command, config.hypervisor_uri
+    is_automatic = command == "auto"
+    if (
+        uri != SYSTEM_URI
+        or not command
+        or (is_automatic and not (is_installed and SYSTEMD.exists()))
+    ):
+        return None
+    from host_agent.shell.libvirt.process import DaemonCheck  # noqa: PLC0415
+
+    return Libvirtd(uri, "" if is_automatic else command, DaemonCheck(uri).check)
 
 
 def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:

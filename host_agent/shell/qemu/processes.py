@@ -68,7 +68,7 @@ def find_guests(uri: str = "qemu:///system") -> dict[str, int]:
 
 def find_qemu_processes(uri: str) -> list[QemuProcess]:
     """Return the QEMU processes of all libvirt domains on this machine."""
-    own_network, root = _network_namespace("self"), str(embedded_root(uri) or "").encode()
+    own_network, root = network_namespace("self"), str(embedded_root(uri) or "").encode()
     processes = []
     for process in Path("/proc").iterdir():
         if not process.name.isdigit():
@@ -79,7 +79,7 @@ def find_qemu_processes(uri: str) -> list[QemuProcess]:
             if found := _GUEST.search(command_line):
                 vm_uuid = found[2].decode()
                 is_managed = _is_managed(found[1].decode(errors="replace"), vm_uuid, uri)
-                is_local = root in command_line and _network_namespace(process.name) == own_network
+                is_local = root in command_line and network_namespace(process.name) == own_network
                 pid = int(process.name)
                 processes.append(QemuProcess(pid, vm_uuid, command_line, is_managed, is_local))
     return processes
@@ -199,5 +199,6 @@ def signal_frozen_guests(
     return tuple(sorted(signalled))
 
 
-def _network_namespace(process: str) -> str:
+def network_namespace(process: str) -> str:
+    """Return the identity of the network namespace of a PID, or of "self"."""
     return os.readlink(f"/proc/{process}/ns/net")

@@ -150,7 +150,7 @@ def _update_pool_record(pool: Pool, ref: PoolRef, **values: object) -> Touched:
 def _(pool: Pool, event: HostBootAccepted, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     residents = (pool.vms[ref] for ref in pool.residents_of(host.ref))
     lost = {vm.ref: vm.incarnation for vm in residents if vm.resident_on == host.ref}
-    host = with_changes(host, lost_guests=lost)
+    host = with_changes(host, lost_guests=lost, is_fencing_requested=False)
     return pool.put(with_changes(host, machine=event.machine, reported_conditions=()))
 
 
