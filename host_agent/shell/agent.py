@@ -177,7 +177,7 @@ class Agent:
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage, hypervisor.cleanups)
-        self._runner, self._coordinator = self._create_command_runner(storage), coordinator
+        self._runner, self._coordinator = self._create_command_runner(storage, luns), coordinator
         self._lun_watch = LunWatch(luns, self.request_inventory) if luns else None
         self._add_probes()
 
@@ -414,7 +414,7 @@ class Agent:
             for vm_uuid, mounts in found.items()
         }
 
-    def _create_command_runner(self, storage: Storage) -> CommandRunner:
+    def _create_command_runner(self, storage: Storage, luns: Luns | None) -> CommandRunner:
         config = self._config
         host = Host(
             hypervisor=self._hypervisor,
@@ -434,6 +434,7 @@ class Agent:
             request_inventory=self.request_inventory,
             stop_machine=self._stop_machine,
             volumes=self._volumes,
+            luns=luns,
             foreign_cas=self.foreign,
             departure_cleanups=self._departure_cleanups,
             incoming_disks=self._incoming_disks,

@@ -57,8 +57,8 @@ HA_PROTECTED_VM_DOWNTIME_ENDED: Final = _HOSTS.information(
 HA_PROTECTED_VM_DOWN: Final = _HOSTS.condition(
     "HA_PROTECTED_VM_DOWN",
     CRITICAL,
-    "A protected VM [stays down](../how-to/high-availability.md#a-protected-vm-does-not-restart). "
-    "The text gives the reason.",
+    "A protected VM [stays down](../how-to/high-availability.md#a-protected-vm-does-not-restart), "
+    "or its host cannot access its disks. The text gives the reason.",
     remedy="Run `vmpool why VM`.",
     resolved_by=(HA_PROTECTED_VM_DOWNTIME_ENDED,),
     until="a VM that stayed down after host maintenance runs again or loses its protection",
@@ -423,7 +423,8 @@ SR_OVERCOMMITTED: Final = _STORAGE.condition(
 SR_HOST_FENCED: Final = _STORAGE.condition(
     "SR_HOST_FENCED",
     WARNING,
-    "A host that was declared dead is being fenced from a shared LUN. The priority is 2 if the "
+    "A host is being fenced from a shared LUN, because it was declared dead, or has lost all paths "
+    "and still has pending writes of a VM that is restarted elsewhere. The priority is 2 if the "
     "host must be confirmed to be off, because the LUN has no persistent reservations.",
     remedy="See the [runbook](../how-to/runbook/storage-fencing.md).",
     until="the host has a new key or has rebooted, or after the confirmation",

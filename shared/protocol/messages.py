@@ -204,6 +204,18 @@ class DestroyDomain(Action, frozen=True, kw_only=True):
     ends_guest: ClassVar[bool] = True
 
 
+class KillDomainWithoutPaths(Action, frozen=True, kw_only=True):
+    """Kill the guest, unless the host has a path to the LUN of one of these SRs (ADR 113).
+
+    A success confirms that the guest can never execute again, even if its process cannot exit yet.
+    The result has an observation if the domain could not be removed.
+    """
+
+    ends_guest: ClassVar[bool] = True
+
+    sr_uuids: tuple[str, ...]
+
+
 class ForgetDomain(Action, frozen=True, kw_only=True):
     """Destroy and undefine the domain of a stale incarnation.
 
@@ -296,6 +308,7 @@ HostAction = (
     | UnpauseDomain
     | ShutdownDomain
     | DestroyDomain
+    | KillDomainWithoutPaths
     | RestartDomain
     | MigrateDomain
     | MoveDisk

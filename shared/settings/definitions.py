@@ -20,6 +20,7 @@ from shared.limits.ranges import (
     REPLICATION_INTERVAL_RANGE,
     RETENTION_DAYS_RANGE,
     RTO_RANGE,
+    STORAGE_LOSS_DELAY_RANGE,
     Range,
 )
 from shared.settings.values import (
@@ -125,6 +126,20 @@ HA_STORM_FRACTION: Final = Setting(
     default=0.5,
     doc="if more than this share of the hosts become unreachable together, HA restarts "
     "wait for them to return; 1 disables the wait",
+)
+STORAGE_LOSS: Final = Setting(
+    key="ha-storage-loss",
+    values=one_of("alert", "restart"),
+    default="restart",
+    doc="the response when a live host loses access to the storage of protected VMs: only an "
+    "alert, or also a restart on another host if their pending writes can be fenced",
+)
+STORAGE_LOSS_DELAY: Final = Setting(
+    key="ha-storage-loss-delay-s",
+    values=integer_within(STORAGE_LOSS_DELAY_RANGE),
+    default=300,
+    doc="how long a host must be without its storage, while another host has working access, "
+    "before its protected VMs are restarted",
 )
 PREFERRED_HOSTS: Final = Setting(
     key="preferred-hosts",
@@ -417,6 +432,8 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     BALANCE_ABOVE,
     GUESTS_AT_HOST_STOP,
     HA_STORM_FRACTION,
+    STORAGE_LOSS,
+    STORAGE_LOSS_DELAY,
     REPLICATION_INTERVAL,
     REPLICATION_RATE,
     REPLICA_RETENTION,

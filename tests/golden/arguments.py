@@ -45,6 +45,7 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Resume(start_paused=True, image="vm.1", vdi=_VDI),
     args.Shutdown(tries_clean_shutdown=False),
     args.Crash(reason="the guest crashed", then=OnCrashBehaviour.RESTART, dump=_VDI),
+    args.StorageLoss(destination=HOST, srs=(SrRef("OpaqueRef:sr"),), since_us=1),
     args.Migration(
         options={"live": "true"},
         activates_disks=True,

@@ -31,8 +31,9 @@ def test_there_are_enough_scenarios() -> None:
 
 
 def marks_of(name: str) -> list[pytest.MarkDecorator]:
-    """Scenarios about load take up to 40 simulated minutes, so only the shortest always runs."""
-    is_slow = name.startswith("load-") and name != "load-leader-changes"
+    """Scenarios about load or a storage loss simulate many minutes, so only a few always run."""
+    always = ("load-leader-changes", "storage-loss-fences-pending-writes")
+    is_slow = name.startswith(("load-", "storage-loss-")) and name not in always
     return [pytest.mark.nightly] if is_slow else []
 
 

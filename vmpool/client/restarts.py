@@ -4,6 +4,7 @@ from typing import Final
 
 from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
 
 # The errors that mean that the list is not available: the user has a scoped role, or the session
 # shows a past state.
@@ -16,8 +17,22 @@ def pending_restarts(client: PoolClient) -> dict[str, str]:
 
     The result is empty if this session cannot read the pending restarts.
     """
+    return _reasons_by_vm(client, "pool.ha_get_pending_restarts")
+
+
+def storage_loss_exceptions(client: PoolClient) -> dict[str, list[str]]:
+    """Return, by reason, the names of the protected VMs that a storage loss would not restart."""
+    reasons = _reasons_by_vm(client, "pool.ha_compute_storage_loss_exceptions")
+    vms = read_tables(client, {"VM": ("name_label",)})["VM"] if reasons else {}
+    names: dict[str, list[str]] = {}
+    for vm in sorted(reasons.keys() & vms.keys(), key=lambda ref: vms[ref]["name_label"]):
+        names.setdefault(reasons[vm], []).append(vms[vm]["name_label"])
+    return names
+
+
+def _reasons_by_vm(client: PoolClient, method: str) -> dict[str, str]:
     try:
-        return dict(client.call("pool.ha_get_pending_restarts"))
+        return dict(client.call(method))
     except ApiError as refusal:
         if refusal.code not in _UNAVAILABLE:
             raise

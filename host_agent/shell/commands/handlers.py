@@ -20,6 +20,7 @@ from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignAuthorities
 from host_agent.shell.ports.hypervisor import Hypervisor
+from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import CommandControl, Storage
 from host_agent.shell.storage.guest_volumes import GuestVolumes, activate_disks
@@ -48,6 +49,7 @@ class Host:
         lease_left_s: returns for how many more seconds this host may write to images that no guest
             uses.
         volumes: deactivates idle volumes, and holds those of incoming guests.
+        luns: the host's shared LUNs, or None if it cannot have any.
         foreign_cas: the CAs of other pools that are trusted during cross-pool migrations.
         creating_disks: the commands that are currently creating disks.
         departure_cleanups: by VM, for each guest whose hand-over was reported early, an event that
@@ -69,6 +71,7 @@ class Host:
     stop_machine: Callable[[StopMachine], Awaitable[None]]
     lease_left_s: Callable[[], float]
     volumes: GuestVolumes
+    luns: Luns | None = None
     foreign_cas: ForeignAuthorities = NO_FOREIGN_CAS
     creating_disks: list[HostCommand] = field(default_factory=list)
     departure_cleanups: DepartureCleanups = field(default_factory=dict)

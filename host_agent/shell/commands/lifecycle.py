@@ -6,6 +6,7 @@ that check, its watchdog stops the guest.
 """
 
 import math
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.pending_command import PendingCommand
+from host_agent.shell.ports.hypervisor import HypervisorUnavailable, StopProof
 from host_agent.shell.ports.notifier import Notifier
 from shared.hardware.rtc import TIME_OFFSET
 from shared.protocol.messages import (
@@ -26,6 +28,7 @@ from shared.protocol.messages import (
     DomainState,
     FailCommand,
     ForgetDomain,
+    KillDomainWithoutPaths,
     PauseDomain,
     RestartDomain,
     ShutdownDomain,
@@ -38,9 +41,11 @@ from shared.xenapi.errors import (
     DomainExists,
     HostNotLive,
     InternalError,
+    OperationNotAllowed,
     TaskCancelled,
     VmBadPowerState,
     VmShutdownTimeout,
+    XenApiError,
 )
 
 POLL_INTERVAL_S: Final = 1.0
@@ -50,6 +55,9 @@ AGENT_TIMEOUT_S: Final = 4.0
 AGENT_RETRY_DELAY_S: Final = 30.0
 # The time between a request that the guest agent has accepted and the power button.
 AGENT_GRACE_PERIOD_S: Final = 10.0
+# The waits for the proof that a killed guest has stopped, and for the removal of its domain.
+PROOF_TIMEOUT_S: Final = 30.0
+REMOVAL_TIMEOUT_S: Final = 10.0
 ALIVE: Final = (DomainState.RUNNING, DomainState.PAUSED)
 
 log = structlog.get_logger(__name__)
@@ -84,6 +92,25 @@ async def _(host: Host, pending: PendingCommand, _destroy: DestroyDomain) -> Res
     await host.report_firmware_state(*pending.domain)
     await host.hypervisor.destroy(*pending.domain)
     return None
+
+
+@command_handler
+async def _(host: Host, pending: PendingCommand, kill: KillDomainWithoutPaths) -> Result:
+    # A guest that an earlier attempt has killed is confirmed even if the paths are back.
+    proof = await host.hypervisor.prove_stopped(*pending.domain, kill=False)
+    if proof is None:
+        await _require_no_paths(host, kill.sr_uuids)
+        if pending.is_cancelled:
+            raise TaskCancelled(pending.command.task)
+        proof = await _kill(host, *pending.domain)
+    # libvirt cannot remove the domain while its process is in uninterruptible I/O.
+    with anyio.move_on_after(REMOVAL_TIMEOUT_S), suppress(XenApiError, HypervisorUnavailable):
+        await remove_domain(host, *pending.domain)
+        return None
+    incarnation = pending.command.incarnation
+    return replace(
+        proof.observation, incarnation=incarnation, state=DomainState.SHUTOFF, ended=None
+    )
 
 
 @command_handler
@@ -235,6 +262,30 @@ async def remove_domain(host: Host, vm_uuid: str, incarnation: int) -> None:
         await host.hypervisor.destroy(vm_uuid, incarnation)
     except DomainExists:
         log.info("forget.already_gone", vm=vm_uuid, incarnation=incarnation)
+
+
+async def _require_no_paths(host: Host, sr_uuids: tuple[str, ...]) -> None:
+    """Raise OperationNotAllowed unless the kernel has no working path to any of these SRs now."""
+    connected = {x.sr_uuid: x for x in host.luns.connected()} if host.luns else {}
+    for sr_uuid in sr_uuids:
+        if host.luns is None or sr_uuid not in connected:
+            raise OperationNotAllowed(f"the host is not connected to the LUN of the SR {sr_uuid}")
+        if any(path.is_up for path in await host.luns.paths(connected[sr_uuid])):
+            raise OperationNotAllowed(f"a path to the SR {sr_uuid} is back, so the guest continues")
+
+
+async def _kill(host: Host, vm_uuid: str, incarnation: int) -> StopProof:
+    """Kill a guest without libvirt, and return the proof that it can never execute again.
+
+    Raises:
+        OperationNotAllowed: the process table gives no proof within PROOF_TIMEOUT_S.
+    """
+    deadline = anyio.current_time() + PROOF_TIMEOUT_S
+    while (proof := await host.hypervisor.prove_stopped(vm_uuid, incarnation, kill=True)) is None:
+        if anyio.current_time() >= deadline:
+            raise OperationNotAllowed("the host cannot prove that the guest's process has stopped")
+        await anyio.sleep(POLL_INTERVAL_S)
+    return proof
 
 
 async def _shut_down_cleanly(

@@ -184,7 +184,7 @@ class GuestProcesses:
             x for x in self.starts.receivers(vm_uuid) if isinstance(x, ProcessId) and has_exited(x)
         ]
         is_revoked = self.starts.revoke(vm_uuid, incarnation, exited=exited)
-        if kill and (pid := find_guests(self._uri).get(vm_uuid)) and (guest := read_stat(pid)):
+        if kill and (guest := self._find_process(vm_uuid)):
             # libvirt then responds to an open request with an error, unless it hangs itself.
             kill_process(killed := guest.identity)
             store_newest(self._killed, (vm_uuid, incarnation), killed, size_max=KILLED_GUESTS_MAX)
@@ -194,6 +194,16 @@ class GuestProcesses:
         if killed is None:
             return GuestFate.GONE
         return GuestFate.KILLED if has_exited(killed) else GuestFate.DYING
+
+    def _find_process(self, vm_uuid: str) -> ProcessStat | None:
+        """Return the guest's process, also if it is exiting, for example after an earlier agent's kill."""
+        if pid := find_guests(self._uri).get(vm_uuid):
+            return read_stat(pid)
+        stat = _process_of(pid_link(run_directory(self._uri), vm_uuid))
+        if stat is not None and stat.name.startswith("qemu"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                return None if Path(f"/proc/{stat.identity.pid}/cmdline").read_bytes() else stat
+        return None
 
     def _may_have_process(self, vm_uuid: str, killed: ProcessId | None) -> bool:
         """Return whether the VM has a process other than `killed`, or is about to get one."""

@@ -61,7 +61,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
         "load_outdated_until_us",
     ),
     MergeRetry: ("ended_at",),
-    Pbd: ("scan_due", "plug_due"),
+    Pbd: ("scan_due", "plug_due", "access_since"),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
     **dict.fromkeys(get_args(Replication), ("not_before",)),
     Restart: ("due_at", "not_before", "tried_at", "waits_until", "locked_since"),

@@ -7,6 +7,7 @@ from typing import Final
 
 from pool_master.core.apply.applies import applies, applies_placement_neutral
 from pool_master.core.apply.host import mark_host_confirmed, touched_by_liveness
+from pool_master.core.apply.sr_access import reset_access_since
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
     FailoverForecastCompleted,
@@ -21,7 +22,10 @@ from pool_master.core.log.ha_events import (
     RestartStormProtectionChanged,
     VmDowntimeChanged,
     VmRestartWaitLimited,
+    VmStopForStorageLossFailed,
+    VmStoppedForStorageLoss,
 )
+from pool_master.core.rules.storage.sr_access import storage_losses
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
 from pool_master.core.state.ha.forecast import NO_FORECAST, ForecastState
 from pool_master.core.state.ha.restart import Restart
@@ -176,6 +180,18 @@ def _(pool: Pool, event: FenceDeviceFailed, _recorded: ev.RecordedEvent, host: H
 @applies_placement_neutral
 def _(pool: Pool, event: VmDowntimeChanged, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     pool.put(with_changes(vm, downtime=event.downtime))
+    return []
+
+
+@applies_placement_neutral
+def _(_pool: Pool, _event: VmStoppedForStorageLoss, _recorded: ev.RecordedEvent) -> Touched:
+    return []
+
+
+@applies_placement_neutral
+def _(pool: Pool, event: VmStopForStorageLossFailed, recorded: ev.RecordedEvent) -> Touched:
+    lost = [condition.subject for condition in storage_losses(pool, event.host)]
+    reset_access_since(pool, event.host, recorded, sr_uuids=lost)
     return []
 
 

@@ -11,7 +11,11 @@ from pool_master.core.apply.control_domain import (
 )
 from pool_master.core.apply.operation_task import move_task
 from pool_master.core.apply.pool import update_master_host
-from pool_master.core.apply.sr_access import forget_host_access
+from pool_master.core.apply.sr_access import (
+    forget_host_access,
+    reset_access_since,
+    reset_working_access,
+)
 from pool_master.core.apply.storage_operation import schedule_scans_for_dead_host
 from pool_master.core.apply.usb import forget_usb_devices, sync_usb_devices
 from pool_master.core.log import events as ev
@@ -27,6 +31,7 @@ from pool_master.core.log.ha_events import (
 from pool_master.core.rules.capacity.placement import invalidate_committed
 from pool_master.core.rules.host_conditions import Effect, conditions_of, effect_of
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
+from pool_master.core.rules.storage.sr_access import storage_losses
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
 from pool_master.core.state.host import Host, HostCpu, HostMetrics, RecordedCondition
@@ -271,6 +276,7 @@ def _(
         pending_power_action=None if is_live else host.pending_power_action,
     )
     touched = pool.put(seen) + pool.put(with_changes(metrics, live=is_live, last_updated=now))
+    reset_working_access(pool, host.ref, recorded)
     if isinstance(event, ev.HostDeclaredDead):
         schedule_scans_for_dead_host(pool, host.ref, now)
         touched += mark_host_confirmed(pool, host.ref)
@@ -279,8 +285,9 @@ def _(
 
 @applies_placement_neutral
 def _(
-    pool: Pool, event: HostUnresponsive | HostResponsive, _recorded: ev.RecordedEvent, host: Host
+    pool: Pool, event: HostUnresponsive | HostResponsive, recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
+    reset_working_access(pool, host.ref, recorded)
     return pool.put(with_changes(host, is_unresponsive=isinstance(event, HostUnresponsive)))
 
 
@@ -317,7 +324,11 @@ def _put_conditions(
     now = datetime_from_us(recorded.time_us)
     if before != after and now >= pool.record.conditions_settle_at + CONDITIONS_SETTLE_DELAY:
         pool.put(with_changes(pool.record, conditions_settle_at=now + CONDITIONS_SETTLE_DELAY))
-    return pool.put(with_changes(host, reported_conditions=conditions))
+    lost = {x.subject for x in storage_losses(pool, host.ref)}
+    touched = pool.put(with_changes(host, reported_conditions=conditions))
+    changed = lost ^ {x.subject for x in storage_losses(pool, host.ref)}
+    reset_access_since(pool, host.ref, recorded, sr_uuids=changed)
+    return touched
 
 
 def mark_host_confirmed(pool: Pool, host: HostRef) -> Touched:

@@ -2,6 +2,7 @@
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.load import await_reports_to_new_leader
+from pool_master.core.apply.sr_access import reset_working_access
 from pool_master.core.log import events as ev
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.pool_record import Certificate, PoolRecord, TlsCertificate, host_part_of
@@ -24,6 +25,8 @@ def _(pool: Pool, event: ev.MasterElected, recorded: ev.RecordedEvent) -> Touche
     pool.master_address = event.address
     pool.master_url = event.url
     await_reports_to_new_leader(pool, recorded)
+    for host in pool.hosts:  # Without a leader, an outage of the array may have gone unrecorded.
+        reset_working_access(pool, host, recorded)
     if event.is_takeover:
         _mark_tasks_taken_over(pool)
     touched = (

@@ -1,15 +1,17 @@
 """Applies events about the hosts' access to SRs on shared LUNs."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 from pool_master.core.apply.applies import applies, applies_placement_neutral
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.events import RecordedEvent
+from pool_master.core.rules.storage.sr_access import storage_losses
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.sr_access import KeyState, SrAccess
 from pool_master.core.state.with_changes import with_changes
-from shared.xenapi.refs import HostRef, SrRef
+from shared.protocol.codec import datetime_from_us
+from shared.xenapi.refs import HostRef, PbdRef, SrRef
 
 
 @applies
@@ -69,6 +71,27 @@ def _(pool: Pool, event: aev.SrMetadataLocked, _recorded: RecordedEvent) -> Touc
 @applies_placement_neutral
 def _(pool: Pool, event: aev.SrMetadataUnlocked, _recorded: RecordedEvent) -> Touched:
     return _update(pool, event, lambda _: {"holds_lock": False, "frees": ()})
+
+
+def reset_access_since(
+    pool: Pool, host: HostRef, recorded: RecordedEvent, *, sr_uuids: Container[str]
+) -> None:
+    """Record that the host has lost or regained these SRs now, or may have."""
+    now = datetime_from_us(recorded.time_us)
+    for pbd in (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host)):
+        if pbd.SR in pool.srs and pool.srs[pbd.SR].uuid in sr_uuids:
+            pool.put(with_changes(pbd, access_since=now))
+
+
+def reset_working_access(pool: Pool, host: HostRef, recorded: RecordedEvent) -> None:
+    """Record that the pool may have missed an outage of the SRs that the host can access.
+
+    The SRs that it has lost keep their time, because the host itself checks them before it acts.
+    """
+    lost = [condition.subject for condition in storage_losses(pool, host)]
+    srs = (pool.srs.get(pool.pbds[PbdRef(x)].SR) for x in pool.linked_refs("host.PBDs", host))
+    working = {sr.uuid for sr in srs if sr is not None and sr.uuid not in lost}
+    reset_access_since(pool, host, recorded, sr_uuids=working)
 
 
 def forget_sr_access(pool: Pool, sr_uuid: str) -> None:

@@ -22,7 +22,13 @@ def _fencing_alert(pool: Pool, event: aev.SrKeyRevoked) -> MaybeAlert:
     name, sr = host.name_label, _sr_name(pool, event.sr_uuid)
     access = access_of(pool, event.sr_uuid, event.host)
     is_preempted = access is not None and access.is_preemptible
-    if is_preempted:
+    if is_preempted and not pool.is_lost(event.host):
+        text = (
+            f"{name} is fenced from the SR {sr}, because it has no path to the LUN, and still has "
+            "pending writes of a VM that is restarted on another host. Its other guests on this SR "
+            "are paused, and resume when a path is back."
+        )
+    elif is_preempted:
         text = (
             f"{name} is fenced from the SR {sr}, because it was declared dead and {event.reason}. "
             "Any guests that it still runs on this SR are paused, and resume when it is back."

@@ -93,10 +93,11 @@ def _(pool: Pool, event: ev.PbdDestroyed, _recorded: RecordedEvent) -> Touched:
 
 @applies
 def _(
-    pool: Pool, event: ev.PbdAttached | ev.PbdDetached, _recorded: RecordedEvent, pbd: Pbd
+    pool: Pool, event: ev.PbdAttached | ev.PbdDetached, recorded: RecordedEvent, pbd: Pbd
 ) -> Touched:
     is_attached = isinstance(event, ev.PbdAttached)
     pbd = with_changes(pbd, plug_due=EPOCH, plug_failures=0, plug_obstacle="")
+    pbd = with_changes(pbd, access_since=datetime_from_us(recorded.time_us))
     pbd = pbd if is_attached or not pbd.paths else _with_paths(pbd, {})
     touched = pool.put(with_changes(pbd, currently_attached=is_attached))
     for vm in pool.residents_of(pbd.host):
@@ -118,7 +119,9 @@ def _(pool: Pool, event: ev.PbdPlugScheduled, recorded: RecordedEvent, pbd: Pbd)
 
 
 @applies
-def _(pool: Pool, event: ev.PbdPathsChanged, _recorded: RecordedEvent, pbd: Pbd) -> Touched:
+def _(pool: Pool, event: ev.PbdPathsChanged, recorded: RecordedEvent, pbd: Pbd) -> Touched:
+    if any(event.paths.values()) != any(pbd.paths.values()):
+        pbd = with_changes(pbd, access_since=datetime_from_us(recorded.time_us))
     return pool.put(_with_paths(pbd, event.paths))
 
 

@@ -28,6 +28,7 @@ from pool_master.core.explain.reason_types import (
     last_transitions,
 )
 from pool_master.core.ha.planner import is_protected
+from pool_master.core.ha.storage_loss import lost_srs
 from pool_master.core.protection.backup.schedules import HOURS_PER_DAY, latest_backup_name
 from pool_master.core.protection.status import (
     active_replications,
@@ -268,8 +269,11 @@ def _vm_advice(pool: Pool, vm: Vm) -> str:
 
     For a halted VM, it gives the status of a pending restart, identifies a replica, or states
     whether the VM can start and which hosts cannot run it. For any other VM, it explains why other
-    hosts could not run the VM, and is "" if all could.
+    hosts could not run the VM, and is "" if all could. For a protected VM whose host has lost its
+    storage, it states when the VM is restarted, or why it is not.
     """
+    if is_protected(vm) and lost_srs(pool, vm):
+        return cause_of(pool, vm, datetime_from_us(pool.time_us)).text
     if vm.power_state is not PowerState.HALTED:
         return _other_host_obstacles(pool, vm)
     if (restart := pool.restarts.get(vm.ref)) is not None:

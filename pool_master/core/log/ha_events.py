@@ -216,6 +216,24 @@ class VmDowntimeChanged(Event, frozen=True, kw_only=True):
     downtime: Downtime | None = None
 
 
+class VmStoppedForStorageLoss(Event, frozen=True, kw_only=True):
+    """The live `host` has no path to the VM's storage, and confirms that the guest cannot execute.
+
+    `VmHalted` follows. `since_us` is when the host first reported the loss (UTC, microseconds).
+    """
+
+    vm: VmRef
+    host: HostRef
+    since_us: int = 0
+
+
+class VmStopForStorageLossFailed(Event, frozen=True, kw_only=True):
+    """`host` has not stopped the guest, usually because a path is back. Its delay begins again."""
+
+    vm: VmRef
+    host: HostRef
+
+
 class VmRestartScheduled(Event, frozen=True, kw_only=True):
     """A restart of the VM was scheduled.
 

@@ -14,6 +14,7 @@ class HaltCause(StrEnum):
     DESTROYED = "destroyed"
     LOCKS_REVOKED = "locks_revoked"
     NOT_FOUND = "not_found"
+    STORAGE_LOST = "storage_lost"
     HOST_REBOOTED = "host_rebooted"
     HOST_SELF_FENCED = "host_self_fenced"
     HOST_WAS_UNREACHABLE = "host_was_unreachable"
@@ -33,6 +34,7 @@ _TEXTS: Final = {
     HaltCause.REBOOTED: "the guest rebooted, which ends its domain",
     HaltCause.DESTROYED: "stopped outside the pool",
     HaltCause.LOCKS_REVOKED: "the storage server revoked its disk locks, so its host had to stop it",
+    HaltCause.STORAGE_LOST: "its host lost all paths to its storage, and stopped it for a restart",
     HaltCause.NOT_FOUND: "its host no longer runs it",
     HaltCause.HOST_REBOOTED: "{host} lost power or was restarted",
     HaltCause.HOST_SELF_FENCED: "its host could not reach the pool, and stopped it by self-fencing",

@@ -19,6 +19,7 @@ from pool_master.core.reconciler.inventory import (
 from pool_master.core.recovery.crashes import CRASH, decide_crash_follow_up
 from pool_master.core.recovery.locked_disks import postpone_if_locked
 from pool_master.core.recovery.restarts import decide_restart_after_stop
+from pool_master.core.recovery.storage_loss import STORAGE_LOSS_STOP
 from pool_master.core.rules.domains import (
     events_after_failure,
     is_domain_active,
@@ -54,6 +55,7 @@ SPECIAL_SAGAS: Final[Mapping[type[object], Saga]] = {
     args.Growth: GROWTH,
     args.Incoming: INCOMING_MIGRATION,
     args.Outgoing: OUTGOING_MIGRATION,
+    args.StorageLoss: STORAGE_LOSS_STOP,
 }
 
 

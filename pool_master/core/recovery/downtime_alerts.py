@@ -16,6 +16,7 @@ from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
+from pool_master.core.ha.storage_loss import lost_srs
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import VmDowntimeChanged
@@ -95,10 +96,10 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
 def is_down(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM is protected by high availability but not known to be running.
 
-    A paused VM counts as running, and a VM on an offline host does not. The result is false while
-    HA is disabled.
+    A paused VM counts as running. A VM does not if its host is offline, or cannot access its disks.
+    The result is false while HA is disabled.
     """
-    is_running = vm.power_state in ALIVE and not pool.is_host_offline(vm)
+    is_running = vm.power_state in ALIVE and not (pool.is_host_offline(vm) or lost_srs(pool, vm))
     return not is_running and pool.record.ha_enabled and is_protected(vm)
 
 

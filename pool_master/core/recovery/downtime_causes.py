@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from pool_master.core.ha.pause import is_paused
 from pool_master.core.ha.planner import is_protected
+from pool_master.core.ha.storage_loss import Obstacle, StorageLosses, lost_srs
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.capacity.placement import boot_error
@@ -39,7 +40,7 @@ LOCK_RETRY_MAX: Final = timedelta(minutes=1)
 
 # Key of stored data: do not reword.
 class CauseKey(StrEnum):
-    """The values of `Cause.key`, besides XenAPI error codes. `Downtime.cause` stores them."""
+    """The values of `Cause.key`, besides error codes and `Obstacle`. `Downtime.cause` stores them."""
 
     BLOCKED = "blocked"
     DELAYED = "delayed"
@@ -101,6 +102,11 @@ class RestartQueue:
         queue = sorted((start_order(pool, x), x.config.name_label) for x in vms if is_protected(x))
         return [order for order, _ in queue], [name for _, name in queue]
 
+    @cached_property
+    def storage_losses(self) -> StorageLosses:
+        """The assessment of the VMs that wait for a restart because they have lost their storage."""
+        return StorageLosses(self._pool)
+
     def names_before(self, vm: Vm) -> list[str]:
         """Return the names of the queued VMs that come before this VM in the start order."""
         orders, names = self._sorted
@@ -119,6 +125,7 @@ def cause_of(pool: Pool, vm: Vm, now: datetime, queue: RestartQueue | None = Non
 def _causes(pool: Pool, vm: Vm, now: datetime, queue: RestartQueue) -> Iterator[Cause]:
     restart = pool.restarts.get(vm.ref)
     yield from _host_causes(pool, vm)
+    yield from _storage_causes(pool, vm, now, queue)
     # If no retry has followed, something else blocks the restart by now.
     if restart is not None and restart.is_locked and now < restart.not_before + LOCK_RETRY_MAX:
         text = f"Its restart is {restart.lock_wait}."
@@ -156,6 +163,20 @@ def _host_causes(pool: Pool, vm: Vm) -> Iterator[Cause]:
             yield Cause(CauseKey.HOST_UNREACHABLE, f"{text} {advice}")
         elif not any(map(pool.is_reachable, pool.hosts)):
             yield Cause(CauseKey.NO_LIVE_HOST, "No host responds. Check their power and network.")
+
+
+def _storage_causes(pool: Pool, vm: Vm, now: datetime, queue: RestartQueue) -> Iterator[Cause]:
+    """Yield the cause if the VM's live host cannot access its disks."""
+    if lost := lost_srs(pool, vm):
+        names = join_truncated([pool.srs[sr].name_label for sr in lost], VMS_NAMED_MAX)
+        loss = f"Its host {pool.hosts[vm.resident_on].name_label} cannot access the SR {names}."
+        obstacle, text, _ = queue.storage_losses.assess(vm, now)
+        if obstacle is None:
+            text = "It is about to be restarted on another host."
+        # The stop for the restart is an operation too, and must not cause another alert.
+        is_brief = obstacle is Obstacle.BUSY and has_recent_operation(pool, vm, now)
+        key = CauseKey.IN_PROGRESS if obstacle is None or is_brief else obstacle
+        yield Cause(key, f"{loss} {text}")
 
 
 def _operation_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:

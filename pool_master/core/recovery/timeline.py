@@ -11,6 +11,9 @@ so measured and predicted times have the same definition.
 The event log does not record the failure itself. Its time is the host's last lease renewal if
 `HostDeclaredDead.silence_us` states it, and otherwise the time of the detection.
 
+A live host that loses its storage has a failure of its own. It is detected when the host reports the
+loss, and "fenced" when the host confirms that it has stopped a guest (storage_loss.py).
+
 Times are UTC microseconds on the clock that the pool had at the first event, so a clock step does
 not change a duration. None means that the step has not happened.
 """
@@ -24,7 +27,13 @@ from pool_master.core.apply.record import apply
 from pool_master.core.ha.planner import ALIVE, BEST_EFFORT, RESTART, is_protected
 from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.log.ha_events import HostBecameUnreachable, HostResponsive, HostUnresponsive
+from pool_master.core.log.ha_events import (
+    HostBecameUnreachable,
+    HostResponsive,
+    HostUnresponsive,
+    VmStoppedForStorageLoss,
+)
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.recovery.downtime_causes import Cause, CauseKey, RestartQueue, cause_of
 from pool_master.core.schema.restart_causes import HELD_BACK_TEXT
@@ -46,6 +55,7 @@ INVENTORY_DELAY_MAX_US: Final = 10 * SECOND_US
 # The values of `Wait.cause`, besides those of `Cause.key`.
 DETECTION: Final = "detection"
 FENCING: Final = "fencing"
+STORAGE_LOSS_DELAY: Final = "storage loss delay"
 OTHER_STARTS: Final = "other starts"
 RESERVED_MEMORY: Final = "reserved memory"
 BOOT: Final = "boot"
@@ -76,6 +86,7 @@ class HostFailure:
     Attributes:
         is_time_known: if false, `failed_us` is only the latest possible time of the failure.
         fenced_us: when the host was declared dead, on the proof in `evidence`.
+        is_storage_loss: the host stayed live. `fenced_us` is when it stopped its first guest.
     """
 
     host: HostRef
@@ -86,6 +97,7 @@ class HostFailure:
     fenced_us: int | None = None
     evidence: str = ""
     returned_us: int | None = None
+    is_storage_loss: bool = False
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
@@ -284,6 +296,24 @@ class TimelineBuilder:
             )
         )
 
+    def _storage_loss(self, host: HostRef, since_us: int) -> int:
+        """Return the index of the failure for a host's storage loss, and add it if it is new."""
+        since_us = min(self.now_us, since_us - self._clock_steps_us)
+        for index, known in enumerate(self._failures):
+            if known.is_storage_loss and (known.host, known.failed_us) == (host, since_us):
+                return index
+        self._failures.append(
+            HostFailure(
+                host=host,
+                name=self.pool.hosts[host].name_label,
+                failed_us=since_us,
+                detected_us=since_us,
+                fenced_us=self.now_us,
+                is_storage_loss=True,
+            )
+        )
+        return len(self._failures) - 1
+
     def _update_failure(self, host: HostRef, **values: Any) -> None:
         index = self._last_failure[host]
         self._failures[index] = replace(self._failures[index], **values)
@@ -294,7 +324,9 @@ class TimelineBuilder:
         match event:
             case ev.VmPowerStateReset(vm=ref):
                 self._record_halt(ref, is_host_failure=True)
-            case ev.VmHalted(vm=ref, cause=cause):
+            case VmStoppedForStorageLoss(vm=ref, host=host) if ref in self.pool.vms:
+                self._begin_outage(ref, self._storage_loss(host, event.since_us))
+            case ev.VmHalted(vm=ref, cause=cause) if cause is not HaltCause.STORAGE_LOST:
                 self._record_halt(ref, is_host_failure=cause.is_host_failure)
             case ev.VmStarted(vm=ref, host=host) if ref in self._down:
                 self._sample_wait(self._down[ref], RestartQueue(self.pool))
@@ -325,7 +357,11 @@ class TimelineBuilder:
             self._begin_failure(host, detected_us=self.now_us)
             if self.pool.is_reachable(host):
                 self._update_failure(host, returned_us=self.now_us)
-        self._down[ref] = _Outage(vm, self._last_failure[host], halted_us=self.now_us)
+        self._begin_outage(ref, self._last_failure[host])
+
+    def _begin_outage(self, ref: VmRef, failure: int) -> None:
+        self._booting.pop(ref, None)
+        self._down[ref] = _Outage(self.pool.vms[ref], failure, halted_us=self.now_us)
         self._last_halt_us = self.now_us
         self._outages.append(self._down[ref])
 
@@ -407,6 +443,8 @@ class TimelineBuilder:
         is_delayed = halted_us - fenced_us > RESET_DELAY_MAX_US
         cause: str = CauseKey.MANY_HOSTS_FAILED.value if is_delayed else FENCING
         waits_us[cause] = waits_us.get(cause, 0) + halted_us - fenced_us
+        if failure.is_storage_loss:
+            waits_us = {STORAGE_LOSS_DELAY: halted_us - failure.failed_us}
         for cause, elapsed_us in outage.waits_us.items():
             waits_us[str(cause)] = waits_us.get(cause, 0) + elapsed_us
         if outage.restarted_us and outage.responded_us:

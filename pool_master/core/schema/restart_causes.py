@@ -14,6 +14,7 @@ class RestartCause(StrEnum):
     HOST_POWER_FENCED = "host_power_fenced"
     HOST_SELF_FENCED = "host_self_fenced"
     HOST_WAS_DOWN = "host_was_down"
+    STORAGE_LOST = "storage_lost"
     STOPPED = "stopped"
     CRASH = "crash"
     CRASH_LOOP = "crash_loop"
@@ -29,6 +30,7 @@ _CAUSE_TEXTS: Final = {
     RestartCause.HOST_POWER_FENCED: "the pool has cut the power of {host}",
     RestartCause.HOST_SELF_FENCED: "its host self-fenced",
     RestartCause.HOST_WAS_DOWN: "its host was down",
+    RestartCause.STORAGE_LOST: "{host} lost all paths to its storage",
     RestartCause.STOPPED: "it stopped unexpectedly",
     RestartCause.CRASH: "it crashed",
     RestartCause.CRASH_LOOP: "it crashed soon after its boot, so its restarts are delayed",

@@ -78,6 +78,17 @@ class Crash(Arguments, frozen=True):
     dump: VdiRef = NULL_VDI
 
 
+class StorageLoss(Arguments, frozen=True):
+    """Arguments of the hard shutdown of a guest whose host has lost all paths to the SRs `srs`.
+
+    `destination` is reserved for the restart. `since_us` is when the host first reported the loss.
+    """
+
+    destination: HostRef
+    srs: tuple[SrRef, ...]
+    since_us: int
+
+
 class Overload(Struct, frozen=True, kw_only=True, gc=False):
     """The reason for a migration for load. Loads are in percent of each host's CPUs."""
 
@@ -245,6 +256,7 @@ VmArguments = (
     | Resume
     | Shutdown
     | Crash
+    | StorageLoss
     | Migration
     | DiskMigration
     | Outgoing

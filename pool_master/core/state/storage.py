@@ -107,12 +107,15 @@ class Pbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         plug_due: when the pool next plugs the PBD of a shared LUN; EPOCH if no plug is due.
         plug_failures: the number of failed attempts of that plug.
         plug_obstacle: the reason why that plug is not attempted, or "".
+        access_since: the time since which the pool knows that the host has neither lost nor
+            regained its access to the SR. The delay after a storage loss counts from it.
     """
 
     ref: PbdRef
     plug_due: datetime = EPOCH
     plug_failures: int = 0
     plug_obstacle: str = ""
+    access_since: datetime = EPOCH
     scan_due: datetime = EPOCH
     maybe_built_on: tuple[VdiRef, ...] = ()
     uuid: Annotated[str, runtime("unique identifier/object reference")]

@@ -7,7 +7,8 @@ Mechanism: a host sends its complete state for the SR, and waits for the respons
 four steps. It records what the host has released. It records the fencing of hosts whose keys the
 requester has found to be gone. It issues a key if the requester has none. Finally it grants the
 claims and the lock that have no conflict (rules/storage/sr_access.py). If a dead host is in the
-way, the decision revokes that host's key, and the response orders the requester to preempt it.
+way, the decision revokes that host's key, and the response orders the requester to preempt it. So
+it does for a live host that has no path to the LUN, and has stopped the volume's guest (ADR 113).
 
 Safety:
 - The response is sent only after the events are in the log (I21), so every leader knows every
@@ -284,7 +285,7 @@ class _Decision:
                 self._draft.add(_event(aev.SrHostLeft, access))
 
     def _revoke(self, access: SrAccess, reason: str) -> None:
-        """Order the fencing of a dead host. Without keys, a new boot is proof enough."""
+        """Order the fencing of a host. Without keys, a new boot is proof enough."""
         is_current = rules.is_current_boot(self._pool, access)
         if access.is_registering and not is_current:
             self._draft.add(_event(aev.SrRegistrationEnded, access))
@@ -294,7 +295,7 @@ class _Decision:
             self._draft.add(_event(aev.SrKeyRevoked, access, key=access.key, reason=reason))
 
     def _resolve(self, conflicts: Sequence[rules.Conflict]) -> rules.Conflict | None:
-        """Return the first conflict that remains, and revoke the keys of the dead hosts in the way.
+        """Return the first conflict that remains, and revoke the keys that `may_fence` allows.
 
         If all holders are fenced, their volumes and locks are taken from them, and the result is
         None. No key is revoked for a request that fencing cannot satisfy (I42).
@@ -303,7 +304,7 @@ class _Decision:
             return needed
         holders = {(x.holder.host, x.holder.boot_id): x.holder for x in conflicts}.values()
         for holder in holders:
-            if rules.is_dead(self._pool, holder):
+            if any(x.holder is holder and rules.may_fence(self._pool, x) for x in conflicts):
                 self._revoke(holder, f"{self._name(self._host)} waits for its volumes or its lock")
         if unfenced := next((x for x in conflicts if x.holder.state is not KeyState.FENCED), None):
             return unfenced
@@ -359,10 +360,10 @@ class _Decision:
         own, frees = self._own, self._request.frees
         assert own is not None
         conflicts = rules.lock_conflicts(self._pool, own, frees)
-        holders = (x.holder for x in conflicts if x.holder.state is not KeyState.FENCED)
-        dead = next((x for x in holders if rules.is_dead(self._pool, x)), None)
-        if dead is not None and not self._request.may_fence:
-            return _refusal(SrBusy(f"{self._name(dead.host)} is not fenced"), is_final=True)
+        unfenced = (x for x in conflicts if x.holder.state is not KeyState.FENCED)
+        victim = next((x.holder for x in unfenced if rules.may_fence(self._pool, x)), None)
+        if victim is not None and not self._request.may_fence:
+            return _refusal(SrBusy(f"{self._name(victim.host)} is not fenced"), is_final=True)
         # A conflict about a volume is reported first, because it takes the host out of the queue.
         if conflict := self._resolve(sorted(conflicts, key=lambda x: not x.volume)):
             why = self._explain(conflict)

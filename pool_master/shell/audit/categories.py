@@ -57,6 +57,7 @@ _TYPES_BY_CATEGORY: Final = {
         HostUnresponsive HostResponsive HostBecameUnreachable HostDeathConfirmed
         RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
         FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
+        VmStoppedForStorageLoss VmStopForStorageLossFailed
         EvacuationForced HostConditionBegan HostConditionEnded
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
@@ -75,7 +76,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.FAILURE: """
         LoginFailed TaskFailed HostDeclaredDead HostBecameUnreachable HostUnresponsive FenceDeviceFailed
         StaleDomainRemovalFailed CrashdumpFailed VmWatchdogExpired VmGuestAgentUnresponsive VmRestartAbandoned
-        FailoverForecastFailed HostConditionBegan
+        FailoverForecastFailed VmStopForStorageLossFailed HostConditionBegan
     """,
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted

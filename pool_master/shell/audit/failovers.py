@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostBecameUnreachable
+from pool_master.core.log.ha_events import HostBecameUnreachable, VmStoppedForStorageLoss
 from pool_master.core.recovery.timeline import (
     SECOND_US,
     FailoverTimeline,
@@ -49,6 +49,7 @@ _SEARCHED: Final = {
     _ALIVE: "",
     ev.HostDeclaredDead.__name__: "",
     ev.VmPowerStateReset.__name__: "",
+    VmStoppedForStorageLoss.__name__: "",
     ev.VmHalted.__name__: tag_of(HostInventory),
 }
 
@@ -123,7 +124,7 @@ def _group(matches: list[RecordMatch]) -> list[list[RecordMatch]]:
 
 
 def _stops_vm(event: ev.Event) -> bool:
-    return isinstance(event, ev.VmPowerStateReset) or (
+    return isinstance(event, ev.VmPowerStateReset | VmStoppedForStorageLoss) or (
         isinstance(event, ev.VmHalted) and event.cause.is_host_failure
     )
 

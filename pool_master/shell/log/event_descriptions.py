@@ -148,6 +148,8 @@ _SENTENCES: Final[dict[str, str]] = {
     "FailoverForecastRequested": "a failover forecast was requested",
     "FailoverForecastCompleted": "the failover forecast found {at_risk} at risk",
     "FailoverForecastFailed": "the failover forecast failed: {error}",
+    "VmStoppedForStorageLoss": "{host} has no path to the storage of {vm}, and has killed its guest",
+    "VmStopForStorageLossFailed": "{host} has not stopped {vm} for a restart after its storage loss",
     "VmDowntimeChanged": "the downtime of the protected VM {vm} was updated",
     "VmGuestAlertsChanged": "the active alerts about the guest of {vm} were updated",
     "VmRestartScheduled": "a restart of {vm} was scheduled: {cause}",

@@ -75,7 +75,9 @@ def build_report(
     host concerned, or None if the step did not happen.
     """
     began_us = min((host.failed_us for host in timeline.hosts), default=failover.first.time_us)
-    predictions = outcomes_by_vm(forecast.summary.machines)
+    # The forecast simulates only the death of hosts.
+    is_predicted = not any(host.is_storage_loss for host in timeline.hosts)
+    predictions = outcomes_by_vm(forecast.summary.machines if is_predicted else ())
     outages = sorted(
         timeline.outages, key=lambda x: (x.restarted_us is None, x.restarted_us, x.name)
     )
@@ -97,7 +99,8 @@ def build_report(
 
 
 def _host_row(host: HostFailure, began_us: int, forecast: ForecastState) -> Report:
-    case = next((x for x in forecast.summary.machines if x.name == case_label(host.name)), None)
+    cases = () if host.is_storage_loss else forecast.summary.machines
+    case = next((x for x in cases if x.name == case_label(host.name)), None)
     return {
         "name": host.name,
         "at_s": _since(began_us, host.failed_us),
@@ -106,6 +109,7 @@ def _host_row(host: HostFailure, began_us: int, forecast: ForecastState) -> Repo
         "fencing_s": _since(host.failed_us, host.fenced_us),
         "return_s": _since(host.failed_us, host.returned_us),
         "evidence": host.evidence,
+        "is_storage_loss": host.is_storage_loss,
         "forecast": case and {"detection_s": case.detection_s, "fencing_s": case.fencing_s},
     }
 

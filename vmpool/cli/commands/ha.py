@@ -9,6 +9,7 @@ from rich.text import Text
 
 from shared.hardware.host_facts import KernelWatchdog
 from shared.limits.ranges import DELAY_RANGE
+from shared.settings.definitions import STORAGE_LOSS, STORAGE_LOSS_DELAY
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.cli.commands.host import query_leader_state
 from vmpool.client.batch import Batch
@@ -19,7 +20,7 @@ from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text, table
 from vmpool.client.output.sizes import parse_time
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.restarts import restart_lines
+from vmpool.client.restarts import restart_lines, storage_loss_exceptions
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -42,6 +43,7 @@ UNRESPONSIVE_WARNING: Final = (
     "off until now, its VMs are not restarted elsewhere until it responds again, or until you "
     "confirm that it is off with `vmpool host declare-dead {host} --reason WHY`."
 )
+VMS_NAMED_MAX: Final = 5
 QUORUM_LOSS_METHOD: Final = "pool.ha_compute_quorum_loss"
 PLAN_HINT: Final = (
     "Run `vmpool ha plan --kill HOST` to see which of a host's VMs could not restart, and why."
@@ -97,6 +99,7 @@ def plan(
         awaited = view.awaited_hosts(record, records)
         quorum = _quorum_loss(client, record, tolerated, hosts)
         pending, unfenced = restart_lines(client), _srs_without_reservations(client)
+        storage_loss = _storage_loss(client, record)
     if terminal.is_json:
         result = {
             "ha_enabled": bool(record["ha_enabled"]),
@@ -105,6 +108,7 @@ def plan(
             "pending_restarts": pending,
             "quorum": quorum,
             "srs_without_reservations": unfenced,
+            "storage_loss": storage_loss,
             "kernel_watchdogs": {x["name_label"]: x["kernel_watchdog"] for x in records.values()},
         }
         terminal.print_json({**result, "awaited": awaited, "moves": rows, "others": others})
@@ -122,12 +126,36 @@ def plan(
         terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
     for line in (*pending, *(NO_RESERVATIONS_WARNING.format(name=name) for name in unfenced)):
         terminal.print_text(line, "yellow")
-    _print_kernel_watchdogs(terminal, records if record["ha_enabled"] else {})
+    if record["ha_enabled"]:
+        _print_storage_loss(terminal, storage_loss)
+        _print_kernel_watchdogs(terminal, records)
     if hosts and not rows:
         terminal.print_text("No protected VM runs on these hosts.")
     _print_moves(terminal, rows)
     _print_delay_warnings(terminal, moves)
     _print_unplanned_vms(terminal, others)
+
+
+def _storage_loss(client: PoolClient, record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the response to a storage loss, and by reason the VMs that would only get an alert."""
+    return {
+        "response": STORAGE_LOSS.value_in(record["other_config"]),
+        "delay_s": STORAGE_LOSS_DELAY.value_in(record["other_config"]),
+        "alert_only": storage_loss_exceptions(client),
+    }
+
+
+def _print_storage_loss(terminal: Terminal, found: Mapping[str, Any]) -> None:
+    text = "If a live host loses its storage, its protected VMs"
+    if found["response"] == "alert":
+        terminal.print_text(f"{text} get only an alert ({STORAGE_LOSS.key}=alert).")
+        return
+    terminal.print_text(f"{text} on a SAN restart elsewhere after {found['delay_s']} s.")
+    for reason, names in found["alert_only"].items():
+        more = f" and {len(names) - VMS_NAMED_MAX} more" if len(names) > VMS_NAMED_MAX else ""
+        terminal.print_text(
+            f"Only an alert for {', '.join(names[:VMS_NAMED_MAX])}{more}: {reason}."
+        )
 
 
 def _print_kernel_watchdogs(terminal: Terminal, hosts: Mapping[str, Mapping[str, Any]]) -> None:

@@ -120,9 +120,14 @@ def _steps(found: Report) -> Iterator[tuple[float, str]]:
         name, forecast = host["name"], host["forecast"] or {}
         if host["is_time_known"]:
             yield host["at_s"], f"{name} failed"
+        detected = f"the failure of {name} was detected"
+        fenced = f"{name} was declared dead: {host['evidence']}"
+        if host["is_storage_loss"]:
+            detected = f"{name} reported that it cannot access its storage"
+            fenced = f"{name} still had no path, and began to stop its protected guests"
         for key, text in (
-            ("detection_s", f"the failure of {name} was detected"),
-            ("fencing_s", f"{name} was declared dead: {host['evidence']}"),
+            ("detection_s", detected),
+            ("fencing_s", fenced),
             ("return_s", f"{name} was live again"),
         ):
             if host[key] is not None:

@@ -38,6 +38,7 @@ from shared.protocol.messages import (
     DomainChange,
     ForgetDomain,
     HostCommand,
+    KillDomainWithoutPaths,
     LeaseGranted,
     RestartDomain,
     ShutdownDomain,
@@ -52,7 +53,10 @@ JOURNALED_FIRST: Final = "14 Commands are journaled before execution"
 PUBLISHED_ONCE: Final = "15 Events are published exactly once"
 ACCURATE_STOP_REASON: Final = "16 The reason for a stop is accurate"
 
-STOP_ACTIONS: Final = (DestroyDomain, ShutdownDomain, ForgetDomain, SuspendDomain, RestartDomain)
+STOP_ACTIONS: Final = (
+    *(DestroyDomain, KillDomainWithoutPaths, ShutdownDomain),
+    *(ForgetDomain, SuspendDomain, RestartDomain),
+)
 # With a slower disk flush, a peer's response arrives too late.
 FLUSH_S_MAX: Final = 0.1
 # Hosts query their peers every half second. A host must have received the responses of peers that

@@ -28,6 +28,7 @@ from pool_master.core.rules.allowed.vm_operations import (
 from pool_master.core.rules.capacity.placement import memory_needed
 from pool_master.core.rules.vm_traits import TRAITS
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, MethodKind
+from pool_master.core.state.arguments import StorageLoss
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
@@ -260,7 +261,10 @@ class LogChecks:
                 )
 
     def _is_reserving(self, vm: Vm) -> bool:
-        return any(x.kind in RESERVING_OPERATIONS for x in self.pool.operations_of(vm))
+        return any(
+            x.kind in RESERVING_OPERATIONS or isinstance(x.arguments, StorageLoss)
+            for x in self.pool.operations_of(vm)
+        )
 
     def check_replica_record(self, name: str, position: int, data: bytes) -> bool:
         """Return whether a record in master `name`'s log replica matches the event log.

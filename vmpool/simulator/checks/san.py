@@ -1,8 +1,9 @@
 """Checks storage fencing against the simulated SAN (I38 to I43).
 
 The checks read the LUNs, the hosts' mappings and their LVM processes. They use none of the pool's
-rules, and take from the event log only which hosts were declared dead and which keys were issued. A
-host counts as fenced only if the LUN would refuse its write.
+rules, and take from the event log only which keys were issued, which hosts were declared dead, and
+what hosts have reported about their paths and stopped guests. A host counts as fenced only if the
+LUN would refuse its write.
 
 A violation is reported when damage becomes possible, which is long before a stale write arrives.
 In addition, every guest compares what it reads with what it has written.
@@ -12,11 +13,13 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.sr_access_events import SrHostFenced, SrKeyIssued
+from pool_master.core.log.ha_events import VmStoppedForStorageLoss
+from pool_master.core.log.sr_access_events import SrHostFenced, SrKeyIssued, SrKeyRevoked
 from pool_master.core.state.sr_access import SrAccess
 from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.storage.luns import SHARED_GROUP_PREFIX
-from shared.xenapi.refs import HostRef
+from shared.xenapi.refs import HostRef, PbdRef, VmRef
+from vmpool.simulator.checks.contracts import is_executing
 from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.memory.san import DeviceMapping, Initiator, MemoryLun, SanObserver
@@ -27,7 +30,7 @@ ONE_WRITING_HOST: Final = "38 A volume has one writing host"
 ONE_METADATA_CHANGE: Final = "39 LVM metadata changes are serialized"
 NO_STALE_MAPPING: Final = "40 No stale mapping outlives its extents"
 FENCING_PREEMPTS: Final = "41 Storage fencing is proven"
-ONLY_DEAD_ARE_FENCED: Final = "42 Only dead hosts are fenced from storage"
+ONLY_DEAD_ARE_FENCED: Final = "42 Hosts are not fenced from storage without cause"
 REJOINS_CLEAN: Final = "43 A fenced host rejoins without stale mappings"
 SAN_INVARIANTS: Final = (
     *(ONE_WRITING_HOST, ONE_METADATA_CHANGE, NO_STALE_MAPPING),
@@ -54,6 +57,10 @@ class SanChecks(SanObserver):
         for access in (x for records in checks.pool.sr_access.values() for x in records):
             self._record_key(access)
         self._preempted: set[tuple[MemoryLun, str]] = set()
+        # The VMs that were stopped after a storage loss, and have not started since.
+        self._stopped: set[VmRef] = set()
+        # The keys of live hosts whose revocation I42 allows.
+        self._revocable: set[int] = set()
         if not self._san.luns:
             return
         self._next_on_changed, cluster.store.on_changed = cluster.store.on_changed, self._on_changed
@@ -133,6 +140,26 @@ class SanChecks(SanObserver):
             self._record_key(event)
         elif isinstance(event, SrHostFenced):
             self._check_fenced(event)
+        elif isinstance(event, VmStoppedForStorageLoss):
+            self._check_stopped(event)
+        elif isinstance(event, ev.VmStarted):
+            self._stopped.discard(event.vm)
+        elif isinstance(event, SrKeyRevoked) and self._stopped and self._reports_no_path(event):
+            self._revocable.add(event.key)
+
+    def _check_stopped(self, event: VmStoppedForStorageLoss) -> None:
+        """Check that a guest whose host has confirmed its stop does not execute (I42)."""
+        self._stopped.add(event.vm)
+        host, vm = self._host_of(event.host), self._checks.pool.vms[event.vm]
+        domains = self._cluster.store.domains(host.name) if host else ()
+        if any(x.config.vm_uuid == vm.uuid and is_executing(x) for x in domains):
+            text = f"the log records that the guest of {vm.uuid} was stopped, but it can execute"
+            self._checks.fail(ONLY_DEAD_ARE_FENCED, text)
+
+    def _reports_no_path(self, event: SrKeyRevoked) -> bool:
+        pool = self._checks.pool
+        pbds = (pool.pbds[PbdRef(x)] for x in pool.linked_refs("host.PBDs", event.host))
+        return any(pool.srs[x.SR].uuid == event.sr_uuid and not any(x.paths.values()) for x in pbds)
 
     def _record_key(self, record: SrKeyIssued | SrAccess) -> None:
         if host := self._host_of(record.host):
@@ -156,7 +183,10 @@ class SanChecks(SanObserver):
         return lun not in host.initiator.changes and not any(x.lun is lun for x in mappings)
 
     def on_preempt(self, host: Initiator, lun: MemoryLun, victim: str) -> None:
-        """Check that the victim was declared dead or has rebooted since it got its key (I42)."""
+        """Check that the victim was declared dead or has rebooted since it got its key (I42).
+
+        The exception is a host without paths, while a VM waits that was stopped for that reason.
+        """
         self._checks.log(f"san: {host.name} preempts the key of {victim}")
         self._count(Situation.KEY_PREEMPTED)
         self._preempted.add((lun, victim))
@@ -165,7 +195,11 @@ class SanChecks(SanObserver):
         if owner is None or known is None or issued is None or issued.key != lun.keys[victim]:
             return
         is_same_boot = issued.boot_id == owner.identity.boot_id
-        if is_same_boot and known.lost_count == issued.lost_count:
+        if (
+            is_same_boot
+            and known.lost_count == issued.lost_count
+            and issued.key not in self._revocable
+        ):
             text = f"{host.name} preempts the key of {victim}, which was not declared dead"
             self._checks.fail(ONLY_DEAD_ARE_FENCED, text)
 

@@ -14,18 +14,24 @@ function here reads a clock.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from pool_master.core.rules.storage.disks import held_vdis_of, layers_of, vbds_of_vm
+from pool_master.core.rules.storage.disks import held_vdis_of, layers_of, pbd_of, vbds_of_vm
+from pool_master.core.rules.storage.sr_types import type_of
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state import arguments as args
+from pool_master.core.state.host import RecordedCondition
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
-from pool_master.core.state.storage import StorageOperationRecord, Vdi
+from pool_master.core.state.storage import Pbd, StorageOperationRecord, Vdi
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.storage.disk_names import boot_image
-from shared.xenapi.refs import NULL_HOST, HostRef, VdiRef
+from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VdiRef
+
+_NO_ACCESS: Final = (Failure.HANGS, Failure.FAILS)
 
 
 class Conflict(NamedTuple):
@@ -77,6 +83,42 @@ def lock_conflicts(pool: Pool, own: SrAccess, frees: Collection[str]) -> list[Co
 def is_dead(pool: Pool, access: SrAccess) -> bool:
     """Return whether the record's host was declared dead or removed, or has booted again (I42)."""
     return pool.is_lost(access.host) or not is_current_boot(pool, access)
+
+
+def may_fence(pool: Pool, conflict: Conflict) -> bool:
+    """Return whether the holder's key may be revoked to end this conflict (I42).
+
+    The holder must be dead, with one exception (ADR 113): it reports that it has no path to the LUN,
+    and the volume belongs to a VM whose guest was confirmed as stopped after a storage loss.
+    """
+    holder = conflict.holder
+    if is_dead(pool, holder):
+        return True
+    if not (conflict.volume and holder.is_preemptible) or conflict.is_needed:
+        return False
+    pbd = pbd_of(pool, SrRef(pool.uuids.get(("SR", holder.sr_uuid), "")), holder.host)
+    if pbd is None or not has_no_path(pool, pbd):
+        return False
+    stopped = (x.vm for x in pool.restarts.values() if x.cause is RestartCause.STORAGE_LOST)
+    return any(_has_volume(pool, pool.vms[x], conflict.volume) for x in stopped if x in pool.vms)
+
+
+def storage_losses(pool: Pool, host: HostRef) -> list[RecordedCondition]:
+    """Return the host's conditions about SRs that it cannot access. A full SR is not lost."""
+    record = pool.hosts.get(host)
+    reported = () if record is None else record.reported_conditions
+    return [x for x in reported if x.dependency is Dependency.STORAGE and x.failure in _NO_ACCESS]
+
+
+def has_no_path(pool: Pool, pbd: Pbd) -> bool:
+    """Return whether the host reports that it cannot access a LUN, and that none of its paths works.
+
+    Neither report is enough alone: requests can hang on paths that are up, and a new agent lists no
+    paths until it has read them.
+    """
+    sr = pool.srs[pbd.SR]
+    is_lost = any(x.subject == sr.uuid for x in storage_losses(pool, pbd.host))
+    return is_lost and type_of(sr).needs_fencing and not any(pbd.paths.values())
 
 
 def is_mapped_by_dead_host(pool: Pool, vdi: Vdi) -> bool:
