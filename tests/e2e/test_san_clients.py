@@ -162,6 +162,7 @@ def test_the_commands_warn_of_a_lun_without_reservations(pool: PoolWithSan) -> N
     plan = " ".join(vmpool(pool, "ha", "plan").stdout.split())
     assert "The LUN of the SR san has no persistent reservations" in plan
     assert json_output(pool, "ha", "plan")["srs_without_reservations"] == ["san"]
+    assert json_output(pool, "ha", "plan")["storage_loss"]["delay_s"] == 300
 
 
 @pytest.mark.nightly

@@ -1,7 +1,8 @@
 """Random histories of the real sessions, leader and core on one LUN (I38 to I43).
 
 Messages are lost, delayed and duplicated. A host is declared dead at any moment after it has lost
-its network, so no timeout protects the LUN. The model of the LUN checks every write that it accepts.
+its network, so no timeout protects the LUN. A live host may also be fenced after it has reported the
+loss of its paths, which may long be back. The model of the LUN checks every write that it accepts.
 """
 
 import asyncio
@@ -22,6 +23,8 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostBootAccepted
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.reconciler.host_death import decide_host_dead
+from pool_master.core.schema.restart_causes import RestartCause
+from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.hosts.sr_requests import SrRequests
 from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
 from shared.messaging.bus import BusUnavailable
@@ -32,8 +35,18 @@ from shared.protocol.storage import StorageConfig
 from shared.storage.luns import SHARED_GROUP_PREFIX, Reservation
 from shared.xenapi.errors import SrBackendFailure, XenApiError
 from tests.support import spec
-from tests.support.facts import MASTER, POOL, a_pool, host_ref, host_uuid, master_elected
-from tests.support.storage import SR_UUID, an_sr
+from tests.support.facts import (
+    MASTER,
+    POOL,
+    VM,
+    a_pool,
+    host_ref,
+    host_uuid,
+    master_elected,
+    vm_created,
+)
+from tests.support.storage import SR_UUID, an_sr, vbd_created, vdi_created
+from tests.unit.pool_master.core.recovery.storage_losses import loses, regains
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.world.virtual_time import run_virtual, virtual
 
@@ -55,7 +68,8 @@ class World:
 
     def __init__(self, tasks: asyncio.TaskGroup, *, seed: int = 0, loss: float = 0.0) -> None:
         self.tasks, self.chance, self.loss = tasks, random.Random(seed), loss
-        self.pool = spec.given(*a_pool(3), *an_sr(*NUMBERS, type="lvmoiscsi")).pool
+        vm = with_changes(vdi_created(), location="a"), vm_created(), vbd_created()
+        self.pool = spec.given(*a_pool(3), *an_sr(*NUMBERS, type="lvmoiscsi"), *vm).pool
         self.keys: dict[int, int] = {}
         self.users: dict[str, Machine | None] = {}
         self.damage: list[str] = []
@@ -147,6 +161,14 @@ class Machine:
     async def isolate(self) -> None:
         self.has_network = False
         await self.world.record(ev.HostDeclaredDead(host=self.ref, evidence="no lease"))
+
+    async def confirm_stop(self) -> None:
+        """Report that all paths are down, and that the guest of the volume "a" was killed."""
+        stopped = ev.VmRestartScheduled(vm=VM, cause=RestartCause.STORAGE_LOST)
+        await self.world.record(*loses(self.number), stopped)
+
+    async def report_paths(self) -> None:
+        await self.world.record(*regains(self.number))
 
     async def reconnect(self) -> None:
         self.has_network = True
@@ -294,6 +316,7 @@ async def play(steps: list[tuple[str, int, str, float]], seed: int, loss: float)
         world.loss, world.is_healed = 0.0, True
         for machine in world.machines.values():
             machine.has_paths = True
+            await machine.report_paths()
             await machine.reconnect()
         await asyncio.sleep(25.0)
         for machine in world.machines.values():
@@ -310,6 +333,7 @@ STEPS: Final = st.tuples(
         [
             *("write", "write", "write and hang", "remove", "remove and hang", "restore paths"),
             *("isolate", "isolate", "reconnect", "restart_agent", "boot", "elect", "restore"),
+            *("confirm_stop", "confirm_stop", "report_paths"),
         ]
     ),
     st.sampled_from(NUMBERS),
@@ -331,6 +355,8 @@ def late(first: str, *faults: str, second: str) -> list[tuple[str, int, str, flo
 @example(late("write and hang", "isolate", "restore", second="write"), 0, 0.0)
 @example(late("remove and hang", "restart_agent", "elect", second="remove"), 0, 0.0)
 @example(late("remove and hang", "isolate", second="remove"), 0, 0.0)
+@example(late("write and hang", "confirm_stop", second="write"), 0, 0.0)
+@example(late("write and hang", "confirm_stop", "restart_agent", "elect", second="remove"), 0, 0.0)
 @settings(deadline=None)
 def test_the_lun_accepts_no_stale_write_and_all_hosts_recover(
     steps: list[tuple[str, int, str, float]], seed: int, loss: float
@@ -360,6 +386,17 @@ async def test_a_claim_that_is_not_granted_in_time_names_the_obstacle(world: Wor
     await world.machines[1].write("a", hangs=True)
     with pytest.raises(XenApiError, match="DISK_LOCKED a host-1 has not deactivated"):
         await world.machines[2].write("a")
+
+
+@in_world
+async def test_a_live_host_without_paths_is_fenced_and_rejoins_later(world: World) -> None:
+    await world.machines[1].write("a", hangs=True)
+    await world.machines[1].confirm_stop()
+    await world.machines[2].write("a")
+    assert sorted(world.keys) == [2, 3]
+    world.machines[1].has_paths = True
+    await asyncio.sleep(15.0)
+    assert (sorted(world.keys), world.damage) == ([1, 2, 3], [])
 
 
 @in_world

@@ -107,22 +107,37 @@ class StorageLosses:
         self._delay = timedelta(seconds=STORAGE_LOSS_DELAY.value_in(pool.record.other_config))
         self._working: dict[SrRef, dict[HostRef, datetime]] = {}
 
-    def working_since(self, srs: Sequence[SrRef]) -> dict[HostRef, datetime]:
+    def _working_since(self, srs: Sequence[SrRef]) -> dict[HostRef, datetime]:
         """Return the hosts with working access to all these SRs, and since when they have had it."""
-        for sr in srs:
-            if sr not in self._working:
-                pbds = (self._pool.pbds[PbdRef(x)] for x in self._pool.linked_refs("SR.PBDs", sr))
-                self._working[sr] = {x.host: x.access_since for x in pbds if _works(self._pool, x)}
-        each = [self._working[sr] for sr in srs]
+        each = [self._working_hosts(sr) for sr in srs]
         hosts = (host for host in each[0] if all(host in x for x in each))
         return {host: max(x[host] for x in each) for host in hosts}
+
+    def _working_hosts(self, sr: SrRef) -> dict[HostRef, datetime]:
+        if sr not in self._working:
+            pbds = (self._pool.pbds[PbdRef(x)] for x in self._pool.linked_refs("SR.PBDs", sr))
+            self._working[sr] = {x.host: x.access_since for x in pbds if _works(self._pool, x)}
+        return self._working[sr]
+
+    def is_usable(self, vm: Vm, host: HostRef, srs: Sequence[SrRef]) -> bool:
+        """Return whether the host is enabled, can access these SRs, and is healthy for the VM.
+
+        A condition that all hosts share does not count, because no host would do better.
+        """
+        pool = self._pool
+        if not (all(host in self._working_hosts(sr) for sr in srs) and pool.hosts[host].enabled):
+            return False
+        conditions = (
+            x for x in conditions_affecting(pool, vm, host) if x.failure is not Failure.LOW
+        )
+        return all(is_shared_by_all(pool, condition) for condition in conditions)
 
     def may_be_due(self, host: HostRef, now: datetime) -> bool:
         """Return whether a LUN has been lost on this host, and usable on another, for the delay."""
         return any(
             has_no_path(self._pool, pbd)
             and pbd.access_since + self._delay <= now
-            and any(x + self._delay <= now for x in self.working_since([pbd.SR]).values())
+            and any(x + self._delay <= now for x in self._working_hosts(pbd.SR).values())
             for pbd in _pbds_of(self._pool, host).values()
         )
 
@@ -130,7 +145,7 @@ class StorageLosses:
         """Return whether a protected VM for which `lost_srs` is not empty may be stopped now."""
         pool, lost = self._pool, lost_srs(self._pool, vm)
         srs = list(dict.fromkeys((*lost, *written_srs(pool, vm))))
-        if all(pool.srs[sr].shared for sr in lost) and not self.working_since(lost):
+        if all(pool.srs[sr].shared for sr in lost) and not self._working_since(lost):
             why = "no other host has working access either. Check the storage system"
             return _not_restarted(Obstacle.EVERYWHERE, why)
         if why := disabled_reason(pool, now):
@@ -145,11 +160,10 @@ class StorageLosses:
 
     def _place(self, vm: Vm, srs: list[SrRef], lost_at: datetime, now: datetime) -> Assessment:
         pool = _after_halt(self._pool, vm)
-        halted, working = pool.vms[vm.ref], self.working_since(srs)
+        halted, working = pool.vms[vm.ref], self._working_since(srs)
         if error := restart_error(halted):
             return _not_restarted(Obstacle.NO_HOST, f"its start would fail with {error.code}")
-        fitting = (x for x in fitting_hosts(pool, halted) if x in working)
-        hosts = [x for x in fitting if not _is_impaired(pool, halted, x)]
+        hosts = [x for x in fitting_hosts(pool, halted) if self.is_usable(vm, x, srs)]
         if not hosts:
             obstacles = boot_obstacles(pool, halted, [pool.hosts[x] for x in working])
             detail = f": {join_truncated(obstacles, LISTED_HOSTS_MAX)}" if obstacles else ""
@@ -221,11 +235,6 @@ def _is_busy(pool: Pool, vm: Vm) -> bool:
         or any(pool.operations_on(vbd.ref) for vbd in vbds_of_vm(pool, vm.ref))
         or any(vdi_in(pool, vbd).current_operations for vbd in disks_of(pool, vm))
     )
-
-
-def _is_impaired(pool: Pool, vm: Vm, host: HostRef) -> bool:
-    conditions = (x for x in conditions_affecting(pool, vm, host) if x.failure is not Failure.LOW)
-    return not all(is_shared_by_all(pool, condition) for condition in conditions)
 
 
 def _after_halt(pool: Pool, vm: Vm) -> Pool:

@@ -23,7 +23,6 @@ from functools import partial
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.desired_state import STOPPING
 from pool_master.core.ha.planner import is_protected
 from pool_master.core.ha.storage_loss import StorageLosses, disabled_reason, lost_srs, written_srs
 from pool_master.core.log import events as ev
@@ -31,7 +30,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import VmStopForStorageLossFailed, VmStoppedForStorageLoss
 from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.rules.capacity.placement import memory_needed
-from pool_master.core.rules.domains import halt_events, is_halted
+from pool_master.core.rules.domains import halt_events
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
 from pool_master.core.rules.scheduling.dependencies import start_order
 from pool_master.core.rules.storage.sr_access import storage_losses
@@ -63,10 +62,10 @@ def decide_storage_losses(pool: Pool, context: Context) -> list[ev.Event]:
     is_disabled = bool(disabled_reason(pool, context.now))
     for operation in pool.in_flight(Operation).values():
         stop = operation.arguments
-        if isinstance(stop, args.StorageLoss) and not operation.is_cancelling:
-            is_possible = stop.destination in losses.working_since(stop.srs)
-            if is_disabled or not (is_possible and pool.hosts[stop.destination].enabled):
-                draft.add(ev.CancelRequested(task=operation.task))
+        if not isinstance(stop, args.StorageLoss) or operation.is_cancelling:
+            continue
+        if is_disabled or not losses.is_usable(pool.vms[operation.vm], stop.destination, stop.srs):
+            draft.add(ev.CancelRequested(task=operation.task))
     due = [] if is_disabled else [x for x in hosts if losses.may_be_due(x, context.now)]
     residents = (pool.vms[ref] for host in due for ref in pool.residents_of(host))
     vms = [vm for vm in residents if is_protected(vm) and lost_srs(pool, vm)]
@@ -120,12 +119,9 @@ def _on_confirmation(
 def _restart_or_wait(
     pool: Pool, operation: Operation, vm: Vm, result: CommandResult, effect: list[ev.Event]
 ) -> list[ev.Event]:
-    """Return the VM's restart, unless the guest was not stopped, or a user is stopping it too."""
+    """Return the VM's restart, or begin the delay again if the guest was not stopped."""
     if isinstance(result, CommandFailed):
         return [VmStopForStorageLossFailed(vm=vm.ref, host=operation.host)]
-    others = (x for x in pool.operations_of(vm) if x.task != operation.task)
-    if not (effect and is_halted(vm, effect)) or any(x.kind in STOPPING for x in others):
-        return []
     restart = ev.VmRestartScheduled(
         vm=vm.ref,
         cause=RestartCause.STORAGE_LOST,
@@ -133,7 +129,7 @@ def _restart_or_wait(
         host=_arguments_of(operation).destination,
         is_unconditional=True,
     )
-    return [restart]
+    return [restart] if effect else []
 
 
 STORAGE_LOSS_STOP: Final = Saga(

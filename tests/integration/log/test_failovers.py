@@ -24,6 +24,7 @@ from tests.unit.pool_master.core.ha.forecasts import (
     outcome,
 )
 from tests.unit.pool_master.core.ha.restarts import look, started_there, vm_ref
+from tests.unit.pool_master.core.recovery.storage_losses import a_san_pool, answer, loses, stops
 from vmpool.cli.app import app_for
 from vmpool.cli.commands import ha_report
 from vmpool.client.errors import NotFound, OperationError
@@ -161,3 +162,17 @@ def test_the_daily_forecast_fails_on_a_replica_that_is_missing_or_behind(
     forecast_job.wait_for_replica(log, example.pool.sequence)
     with pytest.raises(OperationError, match="unreadable or behind"):
         forecast_job.wait_for_replica(log, example.pool.sequence + 1)
+
+
+def test_a_restart_after_a_storage_loss_is_a_failover_that_began_with_the_loss(log: Path) -> None:
+    example = a_san_pool().and_given(*loses(1))
+    (stop,) = stops(example.after(300))
+    answer(example.after(2), stop)
+    look(example)
+    started_there(example.after(5), DB)
+    store(example, log)
+    (host,), (db,) = report()["hosts"], report()["vms"]
+    assert (host["is_storage_loss"], host["fencing_s"], db["restart_s"]) == (True, 302, 307)
+    assert db["waits"] == {"storage loss delay": 302, "in progress": 5}
+    assert "host-1 reported that it cannot access its storage" in run().stdout
+    assert "declared dead" not in run().stdout

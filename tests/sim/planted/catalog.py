@@ -204,6 +204,11 @@ BUGS: Final = (
     Bug(name="records_fencing_without_preemption", seen_by="41 ", scenario="san-late-write"),
     Bug(name="fences_living_hosts", seen_by="42 ", scenario="san-late-write-after-forced-shutdown"),
     Bug(
+        name="confirms_the_stop_of_a_living_guest",
+        seen_by="42 ",
+        scenario="storage-loss-fences-pending-writes",
+    ),
+    Bug(
         name="issues_a_key_despite_stale_mappings",
         seen_by="43 ",
         scenario="san-agent-returns-with-stale-mappings",

@@ -1,14 +1,17 @@
-"""Planted bugs in storage fencing, one for each of the invariants I38 to I43."""
+"""Planted bugs in storage fencing, at least one for each of the invariants I38 to I43."""
 
 from collections.abc import Collection
 
 import pytest
 
+from host_agent.shell.ports.hypervisor import StopProof
+from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from pool_master.core.log.sr_access_events import SrHostFenced
 from pool_master.core.rules.storage import sr_access as rules
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import SrAccess
 from pool_master.core.storage import sr_access as decisions
+from shared.protocol.messages import DomainObservation, DomainState
 from vmpool.simulator.memory.lvm import MemoryLvm
 
 Patch = pytest.MonkeyPatch
@@ -43,6 +46,16 @@ def records_fencing_without_preemption(patch: Patch) -> None:
 
 def fences_living_hosts(patch: Patch) -> None:
     patch.setattr(rules, "is_dead", lambda *_: True)
+
+
+def confirms_the_stop_of_a_living_guest(patch: Patch) -> None:
+    async def prove_stopped(_self: object, vm_uuid: str, incarnation: int, **_: bool) -> StopProof:
+        seen = DomainObservation(
+            vm_uuid=vm_uuid, incarnation=incarnation, state=DomainState.SHUTOFF
+        )
+        return StopProof(observation=seen, has_exited=False)
+
+    patch.setattr(SimulatedHypervisor, "prove_stopped", prove_stopped)
 
 
 def issues_a_key_despite_stale_mappings(patch: Patch) -> None:

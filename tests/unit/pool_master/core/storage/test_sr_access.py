@@ -12,6 +12,7 @@ from pool_master.core.log.ha_events import HostBecameUnreachable, HostBootAccept
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.rules.host_conditions import Usage, prefer_healthy
 from pool_master.core.rules.storage.sr_access import access_of
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
@@ -46,6 +47,7 @@ from tests.support.storage import (
     vbd_created,
     vdi_created,
 )
+from tests.unit.pool_master.core.recovery.storage_losses import inaccessible, loses, path
 
 DISK: Final = vdi_created().location
 OTHER_DISK: Final = vdi_created(OTHER_VDI).location
@@ -633,3 +635,42 @@ def test_a_scan_does_not_fence_a_dead_host_to_delete_an_abandoned_volume(is_mapp
     (scan,) = san.pool.in_flight(StorageOperationRecord).values()
     deletions = collect_unused_images(san.pool, scan, storage_observation())
     assert len(deletions) == (0 if is_mapped else 1)
+
+
+STOPPED_FOR_LOSS: Final = ev.VmRestartScheduled(vm=VM, cause=RestartCause.STORAGE_LOST)
+
+
+def test_a_live_host_without_paths_is_fenced_for_the_volume_of_its_stopped_guest() -> None:
+    san = San()
+    assert (san.claim(1), san.claim(1, OTHER_DISK)) == (GRANTED, GRANTED)
+    san.given(vm_started(OTHER_VM), *loses(1), STOPPED_FOR_LOSS)
+    assert san.claim(2).error
+    assert san.state(1) is KeyState.REVOKED
+    assert "SR_HOST_FENCED" in san.alerts()
+    san.obey(2)
+    assert san.claim(2) == GRANTED
+    assert san.claim(2, OTHER_DISK).error
+
+    assert (san.ask(1).stale, san.state(1)) == ((DISK,), KeyState.FENCED)
+    san.release(1)
+    assert (san.state(1), san.active[1]) == (KeyState.VALID, {OTHER_DISK: True})
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        [path(1, is_up=False), STOPPED_FOR_LOSS],
+        [path(1, is_up=True), inaccessible(1), STOPPED_FOR_LOSS],
+        loses(1),
+        [*loses(1), with_changes(STOPPED_FOR_LOSS, cause=RestartCause.STOPPED)],
+        [*loses(1), with_changes(STOPPED_FOR_LOSS, vm=OTHER_VM)],
+        [*loses(1), STOPPED_FOR_LOSS, vm_started()],
+    ],
+)
+def test_a_live_host_is_fenced_in_no_other_case(facts: list[ev.Event]) -> None:
+    san = San()
+    assert san.claim(1) == GRANTED
+    san.given(*facts)
+    assert san.claim(2).error
+    assert san.lock(2, DISK).error
+    assert san.state(1) is KeyState.VALID
