@@ -30,6 +30,8 @@ FROZEN: Final = {
         *("many hosts failed", "needs", "no host", "no live host", "operation hangs", "paused"),
         *("restarts held", "start failed", "start order", "suspended", "unknown"),
         *("return", "return no host", "return failed", "return waits"),
+        *("storage lost, busy", "storage lost, delay", "storage lost, restarts disabled"),
+        *("storage lost everywhere", "storage lost, no host", "storage lost, not fenceable"),
         # Keys in the agent's command journal.
         *("leased_boot_id", "no_watchdog"),
         # The mark in a LUN's multipath configuration.

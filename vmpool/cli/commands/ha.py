@@ -95,11 +95,10 @@ def plan(
         moves = client.call("pool.ha_compute_vm_failover_plan", hosts, []) if hosts else {}
         rows = [_failover_row(client, vm, move) for vm, move in moves.items()]
         others = _unplanned_vms(client, hosts, moves)
-        records = client.call("host.get_all_records")
+        records, storage_loss = client.call("host.get_all_records"), _storage_loss(client, record)
         awaited = view.awaited_hosts(record, records)
         quorum = _quorum_loss(client, record, tolerated, hosts)
         pending, unfenced = restart_lines(client), _srs_without_reservations(client)
-        storage_loss = _storage_loss(client, record)
     if terminal.is_json:
         result = {
             "ha_enabled": bool(record["ha_enabled"]),
@@ -115,9 +114,8 @@ def plan(
         return
     configured = int(record["ha_host_failures_to_tolerate"])
     terminal.out.print(_summary(record))
-    terminal.print_text(
-        f"The pool tolerates {_host_failures(tolerated)} (configured: {configured})."
-    )
+    failures = _host_failures(tolerated)
+    terminal.print_text(f"The pool tolerates {failures} (configured: {configured}).")
     if warning := quorum.get("warning"):
         terminal.print_text(warning, "bold red" if hosts else "yellow")
     if tolerated < configured and not hosts:
@@ -129,11 +127,9 @@ def plan(
     if record["ha_enabled"]:
         _print_storage_loss(terminal, storage_loss)
         _print_kernel_watchdogs(terminal, records)
-    if hosts and not rows:
-        terminal.print_text("No protected VM runs on these hosts.")
-    _print_moves(terminal, rows)
-    _print_delay_warnings(terminal, moves)
-    _print_unplanned_vms(terminal, others)
+    if hosts:
+        _print_moves(terminal, rows, moves)
+        _print_unplanned_vms(terminal, others)
 
 
 def _storage_loss(client: PoolClient, record: Mapping[str, Any]) -> dict[str, Any]:
@@ -190,8 +186,12 @@ def _print_delay_warnings(terminal: Terminal, moves: Mapping[str, Mapping[str, s
             terminal.print_text(warning, "yellow")
 
 
-def _print_moves(terminal: Terminal, rows: list[dict[str, str]]) -> None:
-    if rows:
+def _print_moves(
+    terminal: Terminal, rows: list[dict[str, str]], moves: Mapping[str, Mapping[str, str]]
+) -> None:
+    if not rows:
+        terminal.print_text("No protected VM runs on these hosts.")
+    else:
         listing = table("VM", "WOULD RESTART ON", "REASON")
         for row in rows:
             destination = row["host"] or Text(f"nowhere: {row['error']}", style="red")
@@ -199,6 +199,7 @@ def _print_moves(terminal: Terminal, rows: list[dict[str, str]]) -> None:
         terminal.out.print(listing)
     for advice in dict.fromkeys(ADVICE.get(x["error"], NO_HOST_ADVICE) for x in rows if x["error"]):
         terminal.print_text(advice, "yellow")
+    _print_delay_warnings(terminal, moves)
 
 
 @app.command()

@@ -49,6 +49,7 @@ DATES: Final = {
     "ClockSteps.net_us",
     "PendingDeletion.retained_until",
     "PifMetrics.last_updated",
+    "StorageLoss.since_us",
     "Subject.valid_until_us",
     "TlsCertificate.not_after",
     "TlsCertificate.not_before",
