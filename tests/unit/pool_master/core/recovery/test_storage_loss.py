@@ -97,7 +97,7 @@ def test_the_guest_is_stopped_after_the_delay_and_its_destination_stays_reserved
 
 def test_a_domain_that_libvirt_could_not_remove_is_removed_later() -> None:
     example = after_the_delay(a_san_pool())
-    answer(example, *stops(example), observation=observed(example, DomainState.SHUTOFF))
+    answer(example, stops(example)[0], observation=observed(example, DomainState.SHUTOFF))
     assert example.pool.has_stale_domain(HOST, example.vm(DB))
     assert begun(look(example)) == {DB: HOST_2}
 
@@ -106,7 +106,7 @@ def test_a_refusal_of_the_host_releases_the_destination_and_begins_the_delay_aga
     example = after_the_delay(a_san_pool())
     free = memory_available(example.pool, HOST_2)
     paused = observed(example, DomainState.PAUSED)
-    answer(example, *stops(example), error="OPERATION_NOT_ALLOWED", observation=paused)
+    answer(example, stops(example)[0], error="OPERATION_NOT_ALLOWED", observation=paused)
     assert (memory_available(example.pool, HOST_2), dict(example.pool.restarts)) == (free, {})
     assert stops(example.after(DELAY_S - 1)) == []
     assert stops(example.after(1))
