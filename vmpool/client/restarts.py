@@ -23,7 +23,7 @@ def pending_restarts(client: PoolClient) -> dict[str, str]:
 def storage_loss_exceptions(client: PoolClient) -> dict[str, list[str]]:
     """Return, by reason, the names of the protected VMs that a storage loss would not restart."""
     reasons = _reasons_by_vm(client, "pool.ha_compute_storage_loss_exceptions")
-    vms = read_tables(client, {"VM": ("name_label",)})["VM"] if reasons else {}
+    vms = read_tables(client, {"vm": ("name_label",)})["vm"] if reasons else {}
     names: dict[str, list[str]] = {}
     for vm in sorted(reasons.keys() & vms.keys(), key=lambda ref: vms[ref]["name_label"]):
         names.setdefault(reasons[vm], []).append(vms[vm]["name_label"])
