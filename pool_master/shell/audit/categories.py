@@ -58,6 +58,7 @@ _TYPES_BY_CATEGORY: Final = {
         RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
         HostFencingRequested
         FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
+        VmStoppedForStorageLoss VmStopForStorageLossFailed
         EvacuationForced HostConditionBegan HostConditionEnded
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
@@ -76,7 +77,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.FAILURE: """
         LoginFailed TaskFailed HostDeclaredDead HostBecameUnreachable HostUnresponsive FenceDeviceFailed
         StaleDomainRemovalFailed CrashdumpFailed VmWatchdogExpired VmGuestAgentUnresponsive VmRestartAbandoned
-        FailoverForecastFailed HostConditionBegan
+        FailoverForecastFailed VmStopForStorageLossFailed HostConditionBegan
     """,
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted

@@ -9,6 +9,7 @@ from rich.text import Text
 
 from shared.hardware.host_facts import KernelWatchdog
 from shared.limits.ranges import DELAY_RANGE
+from shared.settings.definitions import STORAGE_LOSS, STORAGE_LOSS_DELAY
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.cli.commands.host import query_leader_state
 from vmpool.client.batch import Batch
@@ -19,7 +20,7 @@ from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text, table
 from vmpool.client.output.sizes import parse_time
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.restarts import restart_lines
+from vmpool.client.restarts import restart_lines, storage_loss_exceptions
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -42,6 +43,7 @@ UNRESPONSIVE_WARNING: Final = (
     "off until now, its VMs are not restarted elsewhere until it responds again, or until you "
     "confirm that it is off with `vmpool host declare-dead {host} --reason WHY`."
 )
+VMS_NAMED_MAX: Final = 5
 QUORUM_LOSS_METHOD: Final = "pool.ha_compute_quorum_loss"
 PLAN_HINT: Final = (
     "Run `vmpool ha plan --kill HOST` to see which of a host's VMs could not restart, and why."
@@ -109,7 +111,7 @@ def plan(
         moves = client.call("pool.ha_compute_vm_failover_plan", hosts, []) if hosts else {}
         rows = [_failover_row(client, vm, move) for vm, move in moves.items()]
         others = _unplanned_vms(client, hosts, moves)
-        records = client.call("host.get_all_records")
+        records, storage_loss = client.call("host.get_all_records"), _storage_loss(client, record)
         awaited = view.awaited_hosts(record, records)
         quorum = _quorum_loss(client, record, tolerated, hosts)
         pending, unfenced = restart_lines(client), _srs_without_reservations(client)
@@ -123,6 +125,7 @@ def plan(
             "quorum": quorum,
             "srs_without_reservations": unfenced,
             "frozen_guests_killed": losses,
+            "storage_loss": storage_loss,
             "kernel_watchdogs": {x["name_label"]: x["kernel_watchdog"] for x in records.values()},
         }
         terminal.print_json({**result, "awaited": awaited, "moves": rows, "others": others})
@@ -132,14 +135,14 @@ def plan(
         terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
     for line in (*pending, *(NO_RESERVATIONS_WARNING.format(name=name) for name in unfenced)):
         terminal.print_text(line, "yellow")
-    _print_kernel_watchdogs(terminal, records if record["ha_enabled"] else {})
-    if losses and not hosts:
+    if record["ha_enabled"]:
+        _print_storage_loss(terminal, storage_loss)
+        _print_kernel_watchdogs(terminal, records)
+    if hosts:
+        _print_moves(terminal, rows, moves)
+        _print_unplanned_vms(terminal, others)
+    elif losses:
         terminal.print_text("\n- ".join((FROZEN_GUESTS_HEADING, *losses)))
-    if hosts and not rows:
-        terminal.print_text("No protected VM runs on these hosts.")
-    _print_moves(terminal, rows)
-    _print_delay_warnings(terminal, moves)
-    _print_unplanned_vms(terminal, others)
 
 
 def _print_tolerance(
@@ -153,13 +156,34 @@ def _print_tolerance(
     """Print the HA settings, the number of tolerated failures, and any warning about the quorum."""
     configured = int(record["ha_host_failures_to_tolerate"])
     terminal.out.print(_summary(record))
-    terminal.print_text(
-        f"The pool tolerates {_host_failures(tolerated)} (configured: {configured})."
-    )
+    failures = _host_failures(tolerated)
+    terminal.print_text(f"The pool tolerates {failures} (configured: {configured}).")
     if warning := quorum.get("warning"):
         terminal.print_text(warning, "bold red" if is_what_if else "yellow")
     if tolerated < configured and not is_what_if:
         terminal.print_text(PLAN_HINT, "yellow")
+
+
+def _storage_loss(client: PoolClient, record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the response to a storage loss, and by reason the VMs that would only get an alert."""
+    return {
+        "response": STORAGE_LOSS.value_in(record["other_config"]),
+        "delay_s": STORAGE_LOSS_DELAY.value_in(record["other_config"]),
+        "alert_only": storage_loss_exceptions(client),
+    }
+
+
+def _print_storage_loss(terminal: Terminal, found: Mapping[str, Any]) -> None:
+    text = "If a live host loses its storage, its protected VMs"
+    if found["response"] == "alert":
+        terminal.print_text(f"{text} get only an alert ({STORAGE_LOSS.key}=alert).")
+        return
+    terminal.print_text(f"{text} on a SAN restart elsewhere after {found['delay_s']} s.")
+    for reason, names in found["alert_only"].items():
+        more = f" and {len(names) - VMS_NAMED_MAX} more" if len(names) > VMS_NAMED_MAX else ""
+        terminal.print_text(
+            f"Only an alert for {', '.join(names[:VMS_NAMED_MAX])}{more}: {reason}."
+        )
 
 
 def _print_kernel_watchdogs(terminal: Terminal, hosts: Mapping[str, Mapping[str, Any]]) -> None:
@@ -212,8 +236,12 @@ def _print_delay_warnings(terminal: Terminal, moves: Mapping[str, Mapping[str, s
             terminal.print_text(warning, "yellow")
 
 
-def _print_moves(terminal: Terminal, rows: list[dict[str, str]]) -> None:
-    if rows:
+def _print_moves(
+    terminal: Terminal, rows: list[dict[str, str]], moves: Mapping[str, Mapping[str, str]]
+) -> None:
+    if not rows:
+        terminal.print_text("No protected VM runs on these hosts.")
+    else:
         listing = table("VM", "WOULD RESTART ON", "REASON")
         for row in rows:
             destination = row["host"] or Text(f"nowhere: {row['error']}", style="red")
@@ -221,6 +249,7 @@ def _print_moves(terminal: Terminal, rows: list[dict[str, str]]) -> None:
         terminal.out.print(listing)
     for advice in dict.fromkeys(ADVICE.get(x["error"], NO_HOST_ADVICE) for x in rows if x["error"]):
         terminal.print_text(advice, "yellow")
+    _print_delay_warnings(terminal, moves)
 
 
 @app.command()
