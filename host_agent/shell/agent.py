@@ -82,6 +82,7 @@ from shared.protocol.messages import (
     LeaseRefused,
     LeaseReply,
     MachineStopping,
+    MigrationProgress,
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
@@ -158,7 +159,7 @@ class Agent:
         self._domains_changed, self._inventory_requested = Notifier(), Notifier()
         self._stopping, self._progress_changed = anyio.Event(), Notifier()
         self._departure_cleanups, self._incoming_disks = DepartureCleanups(), IncomingDisks()
-        self._progress, self._guest_files = dict[str, tuple[HostCommand, float]](), guest_files
+        self._progress, self._guest_files = dict[str, CommandProgressed](), guest_files
         self.internal_errors = InternalErrorHandler(
             self._queue_internal_error, fatal=FATAL_ERRORS, expected=EXPECTED_ERRORS
         )
@@ -466,8 +467,13 @@ class Agent:
             self._bus, topic, receive, failure_event="commands.subscription_failed"
         )
 
-    def _on_progress(self, command: HostCommand, progress: float) -> None:
-        self._progress[command.command_id] = (command, progress)
+    def _on_progress(self, command: HostCommand, progress: float | MigrationProgress) -> None:
+        self._progress[command.command_id] = CommandProgressed(
+            command_id=command.command_id,
+            task=command.task,
+            progress=progress.fraction if isinstance(progress, MigrationProgress) else progress,
+            migration=progress if isinstance(progress, MigrationProgress) else None,
+        )
         self._progress_changed.notify()
 
     async def _report_progress(self) -> None:
@@ -476,12 +482,8 @@ class Agent:
             if not self._progress:
                 await self._progress_changed.wait()
             latest, self._progress = self._progress, {}
-            for command, progress in latest.values():
-                await self._reporter.report(
-                    CommandProgressed(
-                        command_id=command.command_id, task=command.task, progress=progress
-                    )
-                )
+            for report in latest.values():
+                await self._reporter.report(report)
             await anyio.sleep(PROGRESS_INTERVAL_S)
 
     # --- internal errors ------------------------------------------------------------------------

@@ -76,6 +76,7 @@ DELAY_RANGE: Final = Range(0, 600, "seconds")
 ORDER_RANGE: Final = Range(-(2**31), 2**31 - 1)
 READY_WAIT_RANGE: Final = Range(0, 1200, "seconds")
 RTO_RANGE: Final = Range(0, 24 * 3600, "seconds")
+MIGRATION_STALL_RANGE: Final = Range(5, 24 * 3600, "seconds")
 LOCK_RELEASE_RANGE: Final = Range(0, 600, "seconds")
 MAX_LOSS_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds")
 # Times for which an operator can put off automatic restarts or migrations.

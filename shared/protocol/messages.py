@@ -50,6 +50,7 @@ from shared.protocol.memory_images import image_name as image_name
 from shared.protocol.migration import CommitMigration as CommitMigration
 from shared.protocol.migration import IncomingVmPermit as IncomingVmPermit
 from shared.protocol.migration import MigrateDomain as MigrateDomain
+from shared.protocol.migration import MigrationProgress as MigrationProgress
 from shared.protocol.migration import MoveDisk as MoveDisk
 from shared.protocol.power import MachineStopping as MachineStopping
 from shared.protocol.power import StopMachine as StopMachine
@@ -409,11 +410,12 @@ class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
 
 
 class CommandProgressed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """A report of a long command's progress, from 0 to 1."""
+    """A report of a long command's progress, from 0 to 1. A migration adds its details."""
 
     command_id: str
     task: str
     progress: float
+    migration: MigrationProgress | None = None
 
 
 class DomainChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -33,8 +33,9 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
         drives: The drives to eject first, because the destination lacks their media.
         authority: The CA of the destination's pool, if that is another pool.
         address_policy: Limits the URIs that another pool has supplied.
-        tls_hostname: The name for which the destination's certificate must be valid. The source
-            host sets it when it replaces the host name in `migrate_uri` with an address.
+        tls_hostname: The name for which the destination's certificate must be valid. It is set if
+            `migrate_uri` is an address on a migration network, or has replaced a host name.
+        rate_mib: The bandwidth limit over the memory and all disks in MiB/s, or 0 for none.
         qemu_version: The version of the destination's QEMU, or () if it is unknown.
         vtpm_target: The SR to which the guest's TPM state moves, if any (ADR 110).
     """
@@ -53,8 +54,28 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     authority: HostCa = HostCa()
     address_policy: AddressPolicy | None = None
     tls_hostname: str = ""
+    rate_mib: int = 0
     qemu_version: tuple[int, ...] = ()
     vtpm_target: StorageConfig | None = None
+
+
+class MigrationProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of a running `MigrateDomain`. The sizes are 0 until the transfer has begun.
+
+    Attributes:
+        throttle_percent: The share of the time for which the guest's CPUs are stopped.
+        stalled_s: The time since the migration last made progress.
+    """
+
+    total_bytes: int = 0
+    remaining_bytes: int = 0
+    throttle_percent: int = 0
+    stalled_s: int = 0
+
+    @property
+    def fraction(self) -> float:
+        """The share of the data that the destination has, from 0 to 1."""
+        return max(0.0, 1 - self.remaining_bytes / self.total_bytes) if self.total_bytes else 0.0
 
 
 class CommitMigration(Action, frozen=True, kw_only=True):
@@ -100,6 +121,8 @@ class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         source: The address of the source host.
+        data_source: The source host's address on the migration network, if one is used. Only that
+            address may then send the memory and disks.
         files: The permitted disks, as domains name them, and kernels.
         networks: The permitted bridges and libvirt networks.
         authority: The CA of the source host's pool, if that is another pool.
@@ -110,6 +133,7 @@ class IncomingVmPermit(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     vm_uuid: str
     source: str
+    data_source: str = ""
     files: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     authority: HostCa = HostCa()

@@ -4,8 +4,8 @@ All code that reads or writes a setting uses its definition here. `vmpool pool s
 form, the API's validation and docs/reference/settings.md are derived from this table.
 
 A key consists of lower-case words joined by hyphens, and ends in its unit. Settings that XenServer
-also has use its names. The keys for replication to other pools are defined separately, in
-shared/xenapi/vm_keys.py.
+or Xen Orchestra also has use its names. The keys for replication to other pools are defined
+separately, in shared/xenapi/vm_keys.py.
 """
 
 from ipaddress import IPv4Network, IPv6Network, ip_network
@@ -14,6 +14,7 @@ from typing import Final
 from shared.limits.names import is_guest_address, is_mail_address, is_server, is_uuid
 from shared.limits.ranges import (
     LOCK_RELEASE_RANGE,
+    MIGRATION_STALL_RANGE,
     PORT_RANGE,
     POSTPONEMENT_RANGE,
     READY_WAIT_RANGE,
@@ -139,6 +140,32 @@ ALLOWED_HOSTS: Final = Setting(
     values=_HOSTS,
     default=(),
     doc="the only hosts on which the VM may run; by default, all hosts",
+)
+
+# --- migrations
+
+MIGRATION_NETWORK: Final = Setting(
+    key="xo:migrationNetwork",
+    values=text_matching(
+        str.isprintable, "a network's UUID; `vmpool pool set` also takes its name"
+    ),
+    default="",
+    doc="the network for migrations and replication between hosts; by default, the hosts use their "
+    "management addresses",
+)
+MIGRATION_RATE: Final = Setting(
+    key="migration-rate-mib",
+    values=count_of("MiB/s"),
+    default=0,
+    doc="the rate limit for each live migration to another host, over its memory and disks; 0 is "
+    "unlimited",
+)
+MIGRATION_STALL_TIMEOUT: Final = Setting(
+    key="migration-stall-timeout-s",
+    values=integer_within(MIGRATION_STALL_RANGE),
+    default=600,
+    doc="the time without progress after which a live migration is cancelled; the guest keeps "
+    "running on its host",
 )
 
 # --- when VMs start and stop
@@ -417,6 +444,9 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     BALANCE_ABOVE,
     GUESTS_AT_HOST_STOP,
     HA_STORM_FRACTION,
+    MIGRATION_NETWORK,
+    MIGRATION_RATE,
+    MIGRATION_STALL_TIMEOUT,
     REPLICATION_INTERVAL,
     REPLICATION_RATE,
     REPLICA_RETENTION,

@@ -636,6 +636,10 @@ class VmRequiresNetwork(XenApiError):
     """VM_REQUIRES_NETWORK [vm, network]: the host has no bridge for the network."""
 
 
+class HostCannotAttachNetwork(XenApiError):
+    """HOST_CANNOT_ATTACH_NETWORK [host, network, text]: the host cannot migrate over the network."""
+
+
 class InvalidIpAddressSpecified(XenApiError):
     """INVALID_IP_ADDRESS_SPECIFIED [parameter]."""
 

@@ -28,7 +28,7 @@ def empty_disk(path: Path) -> DiskConfig:
 async def hand_over(
     a: Hypervisor, vm_uuid: str, incarnation: int, to_b: MigrateDomain
 ) -> MigrationStatus:
-    await a.migrate(vm_uuid, incarnation, to_b, lambda _: None)
+    await a.migrate(vm_uuid, incarnation, to_b)
     return await a.migration_status(vm_uuid, incarnation)
 
 

@@ -375,7 +375,7 @@ async def test_a_hypervisor_that_cannot_migrate_reports_that(kind: str) -> None:
         running = await hypervisor.start(guest, paused=False)
 
         with pytest.raises(OperationNotAllowed, match="does not support migration"):
-            await hypervisor.migrate(guest.vm_uuid, 1, NOWHERE, lambda _: None)
+            await hypervisor.migrate(guest.vm_uuid, 1, NOWHERE)
 
         assert await hypervisor.observe(guest.vm_uuid) == running
 

@@ -31,7 +31,7 @@ HANDED_OVER = [("b", "paused")]
 
 
 async def migrate(cluster: Cluster, guest: DomainConfig) -> None:
-    await cluster.a.migrate(guest.vm_uuid, guest.incarnation, TO_B, lambda _: None)
+    await cluster.a.migrate(guest.vm_uuid, guest.incarnation, TO_B)
 
 
 async def begin_migration(cluster: Cluster, guest: DomainConfig) -> "asyncio.Task[None]":
@@ -54,13 +54,11 @@ async def test_a_migrated_guest_is_only_at_the_destination_and_runs_when_it_is_r
     ):
         guest = config(3)
         before = await cluster.a.start(guest, paused=False)
-        progress: list[float] = []
 
-        await cluster.a.migrate(guest.vm_uuid, 3, TO_B, progress.append)
+        await cluster.a.migrate(guest.vm_uuid, 3, TO_B)
 
         assert cluster.whereabouts == HANDED_OVER
-        assert progress == sorted(progress)
-        assert progress[-1] == 1.0
+        assert await cluster.a.migration_statistics(guest.vm_uuid) is None
         assert await cluster.a.observe(guest.vm_uuid) is None
         arrived = await at_b.wait_for(DomainChange.MIGRATED_IN)
         assert arrived == await cluster.b.observe(guest.vm_uuid)

@@ -46,11 +46,13 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Shutdown(tries_clean_shutdown=False),
     args.Crash(reason="the guest crashed", then=OnCrashBehaviour.RESTART, dump=_VDI),
     args.Migration(
+        route=args.MigrationRoute(source="10.1.0.1", destination="10.1.0.2"),
         options={"live": "true"},
         activates_disks=True,
         overload=args.Overload(source=HOST, source_percent=93, minutes=15, destination_percent=31),
     ),
     args.DiskMigration(
+        route=args.MigrationRoute(source="10.1.0.1", destination="10.1.0.2"),
         options={"live": "true"},
         vdis={_VDI: _NEW},
         returns=_NEW,

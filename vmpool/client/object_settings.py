@@ -9,10 +9,11 @@ from typing import Annotated, Final
 import typer
 
 from shared.schedules.time_zones import UTC_NAME, load_zone
-from shared.settings.definitions import settings_of
+from shared.settings.definitions import MIGRATION_NETWORK, settings_of
 from shared.settings.schedule_settings import SCHEDULE_KEYS, format_with_zone
 from shared.settings.values import Setting, ValueType, suggest_setting
 from vmpool.client.errors import UsageError
+from vmpool.client.lookup import find
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.pool_client import PoolClient
 
@@ -70,13 +71,17 @@ def change_settings(client: PoolClient, class_name: str, ref: str, values: dict[
     """Set the given settings of an object. An empty value restores the default."""
     if TIME_ZONE.key in values:
         client.call("pool.set_time_zone", ref, values[TIME_ZONE.key] or UTC_NAME)
-    schedules = {key: values[key] for key in SCHEDULE_KEYS.get(class_name, ()) if values.get(key)}
-    if schedules:
-        # Replaced in one call: a key that is removed and added again would lose its time zone.
+    # These keys are replaced in one call. If they were removed and added again, a schedule would
+    # lose its time zone, and a migration in between would take the management network.
+    replaced = {key: values[key] for key in SCHEDULE_KEYS.get(class_name, ()) if values.get(key)}
+    if network := values.get(MIGRATION_NETWORK.key):
+        uuid = client.call("network.get_uuid", find(client, "network", network))
+        replaced[MIGRATION_NETWORK.key] = uuid
+    if replaced:
         other_config = client.call(f"{class_name}.get_other_config", ref)
-        client.call(f"{class_name}.set_other_config", ref, other_config | schedules)
+        client.call(f"{class_name}.set_other_config", ref, other_config | replaced)
     for key, value in values.items():
-        if key != TIME_ZONE.key and key not in schedules:
+        if key != TIME_ZONE.key and key not in replaced:
             client.set_other_config_key(class_name, ref, key, value)
 
 

@@ -21,7 +21,8 @@ def migration_series(migration: Migration) -> Series:
         action=partial(_migrate, migration),
         remedy=(
             f"Check that {source.host_name} can reach TCP ports 16514 and 49152 to 49215 of "
-            f"{destination.host_name}, and run `vmpool doctor` on both hosts."
+            f"{destination.host_name}, the latter over the migration network if the pool has one. "
+            "Then run `vmpool doctor` on both hosts."
         ),
         timeout_s=1.5 * CHECK_TIMEOUT_S,
     )

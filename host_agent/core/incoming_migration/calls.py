@@ -86,6 +86,12 @@ def read_call(data: bytes, driver: str) -> Call:
         raise error if isinstance(error, NotAllowed) else NotAllowed(str(error)) from error
 
 
+def answered_procedure(data: bytes) -> int | None:
+    """Return the number of the procedure to which a complete RPC message replies, if any."""
+    _, program, _, number, kind, _, _ = HEADER.unpack_from(data)
+    return int(number) if (program, kind) == (_REMOTE, _REPLY) else None
+
+
 def _read_parameters(procedure: Procedure, reader: "_Reader", driver: str) -> Call:
     if procedure is Procedure.OPEN:
         opened = reader.text() if reader.number() else ""

@@ -27,7 +27,13 @@ from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
-from shared.protocol.messages import DomainObservation, HostAction, HostCommand, StopMachine
+from shared.protocol.messages import (
+    DomainObservation,
+    HostAction,
+    HostCommand,
+    MigrationProgress,
+    StopMachine,
+)
 from shared.protocol.storage import DiskConfig, StorageObservation
 
 A = TypeVar("A")
@@ -41,7 +47,7 @@ class Host:
     Attributes:
         domains_changed: notified when the hypervisor reports a change of a domain.
         lease_losses: returns how many times the lease has been lost.
-        on_progress: receives a command and its progress, from 0 to 1.
+        on_progress: receives a command and its progress, from 0 to 1 or as a migration's state.
         start_slots: limits the number of concurrent guest starts.
         report_firmware_state: reports an incarnation's UEFI variables and RTC offset. It is called
             before a domain is removed, and before a snapshot is reported as created.
@@ -57,7 +63,7 @@ class Host:
     hypervisor: Hypervisor
     domains_changed: Notifier
     lease_losses: Callable[[], int]
-    on_progress: Callable[[HostCommand, float], None]
+    on_progress: Callable[[HostCommand, float | MigrationProgress], None]
     start_slots: StartSlots
     storage: Storage
     scripts: PostInstallScripts

@@ -21,6 +21,7 @@ its copy only after the source has reported that nothing remains (I1). After an 
 hand-over, the source can therefore safely resume the guest.
 """
 
+import math
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -28,6 +29,7 @@ from typing import Final
 import anyio
 
 from host_agent.core.control.admission import CommandOutcome
+from host_agent.core.control.migration_progress import ProgressTracker
 from host_agent.core.control.outcomes import failure_report, success_report
 from host_agent.shell.commands.bulk_jobs import run_with_space_claim
 from host_agent.shell.commands.handlers import Host, Result, command_handler
@@ -57,6 +59,8 @@ from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import TaskCancelled, VmBadPowerState, VmMigrateFailed, XenApiError
 
 POLL_INTERVAL_S: Final = 0.5
+# A migration that has not ended this long after its cancellation is disconnected.
+ABORT_GRACE_PERIOD_S: Final = 10.0
 
 
 @command_handler
@@ -74,8 +78,10 @@ class MigrationRun:
             host.departure_cleanups,
         )
         self._report_progress = partial(host.on_progress, pending.command)
+        self._tracker = ProgressTracker(anyio.current_time())
         self._pending = pending
         self._action = action
+        self._first_abort_s = math.inf
         self._vm_uuid, self._incarnation = pending.domain
 
     async def run(self) -> CommandOutcome:
@@ -125,6 +131,7 @@ class MigrationRun:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._cancel_when_interrupted)
             tasks.start_soon(self._report_at_hand_over)
+            tasks.start_soon(self._watch_progress)
             try:
                 action = await pin_destination(self._action)
                 if action.vtpm_target is not None:
@@ -134,9 +141,7 @@ class MigrationRun:
                 async with self._foreign_cas.trust(
                     self._vm_uuid, self._action.authority, keep_trusted=False
                 ):
-                    await self._hypervisor.migrate(
-                        self._vm_uuid, self._incarnation, action, self._report_progress
-                    )
+                    await self._hypervisor.migrate(self._vm_uuid, self._incarnation, action)
             except (XenApiError, HypervisorUnavailable) as raised:
                 error = raised
             tasks.cancel_scope.cancel()
@@ -145,6 +150,25 @@ class MigrationRun:
         if isinstance(error, HypervisorUnavailable):
             raise error
         return error
+
+    async def _watch_progress(self) -> None:
+        while True:
+            await anyio.sleep(POLL_INTERVAL_S)
+            await self._sample_progress()
+
+    async def _sample_progress(self) -> None:
+        """Report the migration's state. Without statistics, the migration counts as stalled."""
+        statistics = None
+        with suppress(HypervisorUnavailable, XenApiError):
+            statistics = await self._hypervisor.migration_statistics(self._vm_uuid)
+        self._report_progress(self._tracker.observe(statistics, anyio.current_time()))
+
+    async def _abort(self) -> None:
+        """Request the end of the migration, by force once ABORT_GRACE_PERIOD_S have passed."""
+        now_s = anyio.current_time()
+        self._first_abort_s = min(self._first_abort_s, now_s)
+        is_forced = now_s >= self._first_abort_s + ABORT_GRACE_PERIOD_S
+        await self._hypervisor.cancel_migration(self._vm_uuid, is_forced=is_forced)
 
     async def _report_at_hand_over(self) -> None:
         """Report success as soon as the hand-over is certain, before the hypervisor's cleanup.
@@ -163,20 +187,22 @@ class MigrationRun:
         # Repeat the request, because libvirt ignores it until the migration has begun.
         while True:
             with suppress(HypervisorUnavailable, XenApiError):
-                await self._hypervisor.cancel_migration(self._vm_uuid)
+                await self._abort()
             await anyio.sleep(POLL_INTERVAL_S)
 
     async def _wait_until_finished(self) -> MigrationStatus:
         """Poll until no migration is running, and return the final status.
 
-        The migration is aborted if the command must stop.
+        The migration is aborted if the command must stop. Otherwise its progress is reported.
         """
         while True:
             status = await self._hypervisor.migration_status(self._vm_uuid, self._incarnation)
             if status is not MigrationStatus.UNDER_WAY:
                 return status
             if self._pending.must_stop:
-                await self._hypervisor.cancel_migration(self._vm_uuid)
+                await self._abort()
+            else:
+                await self._sample_progress()
             await self._pending.interrupted.wait(timeout_s=POLL_INTERVAL_S)
 
 

@@ -12,6 +12,7 @@ host from that client. The client's certificate must belong to the guest's sourc
 """
 
 import asyncio
+import math
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -19,6 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+import anyio
 import structlog
 
 from host_agent.core.domains.topology_features import QemuHost
@@ -28,6 +30,7 @@ from host_agent.core.incoming_migration.calls import (
     Call,
     NotAllowed,
     Procedure,
+    answered_procedure,
     read_call,
     refusal_reply,
 )
@@ -59,11 +62,13 @@ BIND_RETRY_DELAY_S: Final = 10.0
 # The time within which a client must announce its guest. The migration itself has no time limit,
 # because the two libvirt daemons exchange keepalives.
 PREPARE_TIMEOUT_S: Final = 60.0
+# The time for the local libvirt to answer these calls. It waits for a hung QEMU indefinitely, and
+# the source cannot cancel a call. A disconnection makes the source keep its guest (ADR 22).
+REPLY_TIMEOUTS_S: Final = {Procedure.PREPARE: 300.0, Procedure.FINISH: 60.0}
 SYSTEM_URI: Final = "qemu:///system"
 LIBVIRT_TLS_PORT: Final = 16_514
 LIBVIRT_SOCKET: Final = "/run/libvirt/libvirt-sock"
 _LENGTH_BYTES: Final = 4
-_CHUNK_BYTES: Final = 65_536
 # The byte with which a libvirt TLS server confirms that it accepts the client's certificate.
 _ACCEPTED: Final = b"\x01"
 
@@ -136,10 +141,13 @@ class MigrationProxy:
             stack.callback(writer.close)
             local_reader, local_writer = await asyncio.open_unix_connection(self.socket)
             stack.callback(local_writer.close)
-            forwarding = asyncio.create_task(forward_responses(local_reader, writer))
+            session = _ProxySession(self, stack, reader, writer, local_writer)
+            forwarding = asyncio.create_task(
+                forward_responses(local_reader, writer, session.on_response)
+            )
             stack.callback(forwarding.cancel)
             writer.write(_ACCEPTED)
-            await _ProxySession(self, stack, reader, writer, local_writer).run()
+            await session.run()
 
 
 class _ProxySession:
@@ -156,6 +164,7 @@ class _ProxySession:
         self._proxy, self._stack, self._client_names = proxy, stack, peer_names(writer)
         self._reader, self._writer, self._libvirt = reader, writer, libvirt
         self._permit: IncomingVmPermit | None = None
+        self._time_limit = anyio.CancelScope(deadline=anyio.current_time() + PREPARE_TIMEOUT_S)
 
     async def run(self) -> None:
         """Forward permitted calls to the local libvirt, until the client disconnects.
@@ -163,21 +172,30 @@ class _ProxySession:
         A rejected call is logged and receives an error reply. The connection stays open.
 
         Raises:
-            TimeoutError: no migration was prepared within PREPARE_TIMEOUT_S.
+            TimeoutError: no migration was prepared within PREPARE_TIMEOUT_S, or the local libvirt
+                has not replied within REPLY_TIMEOUTS_S.
         """
-        async with asyncio.timeout(PREPARE_TIMEOUT_S) as prepare_timeout:
+        with self._time_limit:
             while data := await read_message(self._reader):
                 try:
+                    procedure = read_call(data, SYSTEM_URI).procedure
                     data = await self._filter_call(data)
                 except NotAllowed as error:
                     log.warning("migration_proxy.refused", by=self._client_names, why=str(error))
                     self._writer.write(refusal_reply(data, str(error)))
                     await self._writer.drain()
                     continue  # Stay connected, so that the client can close and report the error.
-                if self._permit is not None:
-                    prepare_timeout.reschedule(None)
+                if procedure is not None and procedure in REPLY_TIMEOUTS_S:
+                    self._time_limit.deadline = anyio.current_time() + REPLY_TIMEOUTS_S[procedure]
                 self._libvirt.write(data)
                 await self._libvirt.drain()
+        if self._time_limit.cancelled_caught:
+            raise TimeoutError("the client or the local libvirt has not continued the migration")
+
+    def on_response(self, data: bytes) -> None:
+        """Lift the time limit of the call that this message of the local libvirt answers."""
+        if answered_procedure(data) in REPLY_TIMEOUTS_S:
+            self._time_limit.deadline = math.inf
 
     async def _filter_call(self, data: bytes) -> bytes:
         """Validate a call, and return the message to forward, adapted to this host.
@@ -188,7 +206,8 @@ class _ProxySession:
         Other permitted calls are returned unchanged.
 
         The first valid PREPARE call stores the permit, and opens the migration ports to the client
-        until the connection ends.
+        until the connection ends. With a migration network, they are opened only to the client's
+        address on that network.
 
         Raises:
             NotAllowed: the call is not permitted, or a disk cannot be opened.
@@ -210,7 +229,7 @@ class _ProxySession:
         assert_expected(call, permit, console)
         if self._permit is None:
             self._permit = permit
-            source = self._writer.get_extra_info("peername")[0]
+            source = permit.data_source or self._writer.get_extra_info("peername")[0]
             await self._stack.enter_async_context(self._proxy.ports.open_to(source))
         if call.procedure is Procedure.FINISH:
             return data
@@ -270,12 +289,17 @@ async def read_message(reader: asyncio.StreamReader) -> bytes:
     return head + await reader.readexactly(length - _LENGTH_BYTES)
 
 
-async def forward_responses(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Forward libvirt's responses until it disconnects, then close the client's connection."""
+async def forward_responses(
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    on_response: Callable[[bytes], None] = lambda _: None,
+) -> None:
+    """Forward libvirt's messages until it disconnects, then close the client's connection."""
     try:
-        while data := await reader.read(_CHUNK_BYTES):
+        while data := await read_message(reader):
+            on_response(data)
             writer.write(data)
             await writer.drain()
-    except OSError as error:
+    except (OSError, EOFError) as error:
         log.info("migration_proxy.ended", why=str(error))
     writer.close()

@@ -293,14 +293,14 @@ class LibvirtConnection:
             return MigrationStatus.NOT_HERE
         return MigrationStatus.UNDECIDED if status.is_paused_for_migration else MigrationStatus.HERE
 
-    def migration_progress(self, vm_uuid: str) -> float | None:
-        """Return the progress of a domain's migration from 0 to 1, or None if it is unknown."""
-        with self._translate_errors(vm_uuid, Operation.CHANGE), ignoring(libvirt.VIR_ERR_NO_DOMAIN):
+    def on_migration(self, vm_uuid: str, action: Callable[[Any], T]) -> T | None:
+        """Call `action` with the domain of a migrating VM, or return None if the guest is gone."""
+        with (
+            self._translate_errors(vm_uuid, Operation.CHANGE),
+            ignoring(libvirt.VIR_ERR_NO_DOMAIN, libvirt.VIR_ERR_OPERATION_INVALID),
+        ):
             domain = self._find(vm_uuid)
-            stats = current_job(domain) if domain else {}
-            total = stats.get(libvirt.VIR_DOMAIN_JOB_DATA_TOTAL, 0)
-            done = stats.get(libvirt.VIR_DOMAIN_JOB_DATA_PROCESSED, 0)
-            return min(1.0, done / total) if total else None
+            return action(domain) if domain else None
         return None
 
     def start(self, vm_uuid: str, incarnation: int, xml: str, *, paused: bool) -> DomainStatus:

@@ -29,6 +29,7 @@ from typing import Any, Final, TypeVar
 
 import anyio
 
+from host_agent.core.control.migration_progress import MigrationStatistics
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.core.domains.state import DomainStatus
 from host_agent.core.domains.topology_features import QemuHost
@@ -53,12 +54,19 @@ from host_agent.shell.libvirt.guest import (
 from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
+from host_agent.shell.libvirt.migration import (
+    BandwidthShare,
+    disconnect_mirrors,
+    read_statistics,
+    shares_bandwidth,
+)
 from host_agent.shell.libvirt.migration_relay import relay_if_needed
 from host_agent.shell.libvirt.quiescing import Quiescer
 from host_agent.shell.libvirt.saved_domains import dump, image_path, xml_for_restore
 from host_agent.shell.libvirt.settings import (
     SOCKET_DIRECTORY,
     LibvirtSettings,
+    MigrationTarget,
     assert_bootable,
     build_host_description,
     cgroup_version,
@@ -80,7 +88,6 @@ from host_agent.shell.ports.hypervisor import (
     Image,
     LiveChange,
     MigrationStatus,
-    Progress,
     StalledGuest,
     UseOverlays,
 )
@@ -167,6 +174,8 @@ class LibvirtHypervisor:
         # For each outgoing migration, whether the hand-over has been reported. The domain is then
         # hidden, because the pool would treat it as stale.
         self._is_handed_over: dict[str, bool] = {}
+        # The VMs whose migration waits for a thread.
+        self._queued_migrations: set[str] = set()
         self._connection: LibvirtConnection | None = None
         self._connect_lock = asyncio.Lock()
         self._emulation = DomainEmulation(driver="")
@@ -686,13 +695,11 @@ class LibvirtHypervisor:
             self._tracker.mark_reported(vm_uuid, None)
             self._tracker.clear_killed(vm_uuid)
 
-    async def migrate(
-        self, vm_uuid: str, incarnation: int, destination: MigrateDomain, progress: Progress
-    ) -> None:
+    async def migrate(self, vm_uuid: str, incarnation: int, destination: MigrateDomain) -> None:
         """Migrate the domain, and return when it is gone here and paused at the destination.
 
-        `progress` receives values from 0 to 1. libvirt continues the migration if the agent dies,
-        unless it is relayed. After a success, the guest's TPM state is moved to the VTPM store.
+        libvirt continues the migration if the agent dies, unless it is relayed. After a success,
+        the guest's TPM state is moved to the VTPM store.
 
         Raises:
             OperationNotAllowed: the driver is embedded, or is not QEMU.
@@ -712,7 +719,7 @@ class LibvirtHypervisor:
         async with relay_if_needed(target, source) as route:
             run = partial(connection.migrate, vm_uuid, incarnation, route)
             try:
-                await self._run_migration(vm_uuid, run, progress)
+                await self._run_migration(vm_uuid, run, target)
             except VmMigrateFailed as error:
                 # A missing domain does not prove that the guest has arrived. It may have stopped
                 # during the transfer.
@@ -720,19 +727,28 @@ class LibvirtHypervisor:
                 name, text = destination.destination_host, error.parameters[-1]
                 raise VmMigrateFailed(vm_uuid, "", name, f"{text} ({status})") from error
         await self.vtpms.on_guest_stopped(vm_uuid)
-        progress(1.0)
 
     async def _run_migration(
-        self, vm_uuid: str, run: Callable[[], None], progress: Progress
+        self, vm_uuid: str, run: Callable[[], None], target: MigrationTarget
     ) -> None:
-        """Call `run` in a migration thread, and report the progress until it returns."""
-        migration = asyncio.create_task(self._migration_threads.run(self.srs_of(vm_uuid), run))
+        """Call `run` in a migration thread, and divide the bandwidth until it returns."""
+
+        def begin() -> None:
+            self._queued_migrations.discard(vm_uuid)
+            run()
+
+        self._queued_migrations.add(vm_uuid)
+        migration = asyncio.create_task(self._migration_threads.run(self.srs_of(vm_uuid), begin))
         self._is_handed_over[vm_uuid] = False
+        share = BandwidthShare(target)
+        interval_s = _PROGRESS_INTERVAL_S if shares_bandwidth(target) else None
         try:
-            while not (await asyncio.wait({migration}, timeout=_PROGRESS_INTERVAL_S))[0]:
-                await self._report_progress(vm_uuid, progress)
+            while not (await asyncio.wait({migration}, timeout=interval_s))[0]:
+                with contextlib.suppress(XenApiError, HypervisorUnavailable):
+                    await self._on_migration(vm_uuid, share.adjust)
             migration.result()
         finally:
+            self._queued_migrations.discard(vm_uuid)
             # Retrieve the exception, which would otherwise be lost if this call is cancelled.
             migration.add_done_callback(lambda done: done.cancelled() or done.exception())
             # Take the lock to wait for a change check that began while the guest was still here.
@@ -755,19 +771,24 @@ class LibvirtHypervisor:
             await asyncio.Event().wait()
         self._is_handed_over[vm_uuid] = True
 
-    async def _report_progress(self, vm_uuid: str, progress: Progress) -> None:
-        with contextlib.suppress(XenApiError, HypervisorUnavailable):
-            done = await self._call_vm(vm_uuid, lambda libvirt: libvirt.migration_progress(vm_uuid))
-            if done is not None:
-                progress(done)
+    async def migration_statistics(self, vm_uuid: str) -> MigrationStatistics | None:
+        """Return the counters of the VM's outgoing migration, or None if it has none."""
+        if vm_uuid in self._queued_migrations:
+            return MigrationStatistics(is_queued=True)
+        return await self._on_migration(vm_uuid, read_statistics)
+
+    async def _on_migration(self, vm_uuid: str, action: Callable[[Any], T]) -> T | None:
+        return await self._call_vm(vm_uuid, lambda libvirt: libvirt.on_migration(vm_uuid, action))
 
     async def cancel_save(self, vm_uuid: str) -> None:
         """Abort the domain's save, snapshot or core dump job, if one is running."""
         await self._call_vm(vm_uuid, lambda libvirt: libvirt.abort_job(vm_uuid, SAVES_MEMORY))
 
-    async def cancel_migration(self, vm_uuid: str) -> None:
+    async def cancel_migration(self, vm_uuid: str, *, is_forced: bool = False) -> None:
         """Abort the VM's outgoing migration, if libvirt has begun one."""
         await self._call_vm(vm_uuid, lambda libvirt: libvirt.abort_job(vm_uuid, (MIGRATION_OUT,)))
+        if is_forced:
+            await self._on_migration(vm_uuid, disconnect_mirrors)
 
     async def migration_status(self, vm_uuid: str, incarnation: int) -> MigrationStatus:
         """Return whether the incarnation is here, leaving, gone, or paused by a hand-over."""

@@ -1,13 +1,22 @@
-"""Builds the flags and parameters of a live migration, and runs it through libvirt.
+"""Builds the flags and parameters of a live migration, runs it through libvirt, and measures it.
 
 commands/migration.py describes the hand-over (ADR 22). The conventions of actions.py apply.
 """
 
+import json
+import time
+from contextlib import suppress
 from typing import Any, Final
 from xml.sax.saxutils import escape
 
 import libvirt
+import libvirt_qemu
 
+from host_agent.core.control.migration_progress import (
+    MigrationStatistics,
+    disk_rate_mib,
+    memory_rate_mib,
+)
 from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.migration_xml import (
     has_only_shared_disks,
@@ -17,7 +26,9 @@ from host_agent.core.domains.migration_xml import (
 )
 from host_agent.core.domains.xml import domain_name
 from host_agent.shell.libvirt.image_chains import backing_indexes
+from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, current_job
 from host_agent.shell.libvirt.merge_jobs import abort_merges
+from host_agent.shell.libvirt.process import KIB
 from host_agent.shell.libvirt.settings import MigrationTarget
 
 # PAUSED prevents split brain. libvirt resumes the guest on the source if the destination's
@@ -31,6 +42,11 @@ _FLAGS: Final = (
     | libvirt.VIR_MIGRATE_ABORT_ON_ERROR
     | libvirt.VIR_MIGRATE_AUTO_CONVERGE
 )
+
+# libvirt's value for no bandwidth limit.
+_UNLIMITED_MIB: Final = (2**63 - 1) >> 20
+# QEMU mirrors at least this many bytes for each write of the guest.
+_MIRROR_GRANULARITY_BYTES: Final = 65_536
 
 
 def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
@@ -51,7 +67,95 @@ def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
     flags |= _disk_copy_flag(domain.XMLDesc(0), target)
     live_xml = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_SECURE | libvirt.VIR_DOMAIN_XML_MIGRATABLE)
     parameters = migration_parameters(live_xml, domain.name(), vm_uuid, target)
-    domain.migrateToURI3(target.destination_uri, parameters, flags)
+    try:
+        domain.migrateToURI3(target.destination_uri, parameters, flags)
+    except libvirt.libvirtError:
+        if shares_bandwidth(target):
+            # libvirt would apply the last rate of `BandwidthShare` to the guest's next migration.
+            with suppress(libvirt.libvirtError):
+                domain.migrateSetMaxSpeed(_UNLIMITED_MIB)
+        raise
+
+
+def shares_bandwidth(target: MigrationTarget) -> bool:
+    """Return whether the migration's memory and disks must share a bandwidth limit."""
+    return bool(target.rate_mib and target.disks)
+
+
+class BandwidthShare:
+    """Gives a migration's memory the part of the bandwidth limit that its disks do not use.
+
+    libvirt applies its limit to each disk and to the memory separately. Each therefore starts with
+    one disk's share. Once the disks are copied, they carry only the guest's further writes.
+    """
+
+    def __init__(self, target: MigrationTarget) -> None:
+        self._target = target
+        self._last: tuple[float, list[int]] | None = None
+
+    def adjust(self, domain: Any) -> None:
+        """Set the memory's rate from the guest's writes since the previous call."""
+        if current_job(domain).get(OPERATION) != MIGRATION_OUT:
+            return
+        now_s = time.monotonic()
+        written = [_mirrored_bytes(domain, disk.device) for disk in self._target.disks]
+        if self._last is not None:
+            last_s, before = self._last
+            rates = [
+                (new - old) / (now_s - last_s) for new, old in zip(written, before, strict=True)
+            ]
+            domain.migrateSetMaxSpeed(memory_rate_mib(self._target.rate_mib, rates))
+        self._last = (now_s, written)
+
+
+def _mirrored_bytes(domain: Any, device: str) -> int:
+    """Return a counter that estimates the data which the guest's writes add to a disk's mirror.
+
+    libvirt does not update the mirrors' own counters while it sends the memory.
+    """
+    _, _, requests, written, _ = domain.blockStats(device)
+    return int(max(written, requests * _MIRROR_GRANULARITY_BYTES))
+
+
+def read_statistics(domain: Any) -> MigrationStatistics | None:
+    """Return the counters of the domain's outgoing migration, or None if it has none yet."""
+    job = current_job(domain)
+    if job.get(OPERATION) != MIGRATION_OUT or not job.get(libvirt.VIR_DOMAIN_JOB_DATA_TOTAL):
+        return None
+    # While libvirt copies the disks, its sums do not include the memory.
+    has_memory = bool(job.get(libvirt.VIR_DOMAIN_JOB_MEMORY_TOTAL))
+    memory = 0 if has_memory else domain.maxMemory() * KIB
+    return MigrationStatistics(
+        total_bytes=job[libvirt.VIR_DOMAIN_JOB_DATA_TOTAL] + memory,
+        sent_bytes=job.get(libvirt.VIR_DOMAIN_JOB_DATA_PROCESSED, 0),
+        remaining_bytes=job.get(libvirt.VIR_DOMAIN_JOB_DATA_REMAINING, 0) + memory,
+        memory_pass=max(1, job.get(libvirt.VIR_DOMAIN_JOB_MEMORY_ITERATION, 0))
+        if has_memory
+        else 0,
+        throttle_percent=job.get(libvirt.VIR_DOMAIN_JOB_AUTO_CONVERGE_THROTTLE, 0),
+    )
+
+
+def disconnect_mirrors(domain: Any) -> None:
+    """Close the connections over which an outgoing migration copies the domain's disks.
+
+    A cancelled mirror waits for its requests in flight, which a hung destination never answers. The
+    guest's own disks are not affected. QEMU closes the memory's connection itself.
+    """
+    if current_job(domain).get(OPERATION) != MIGRATION_OUT:
+        return
+    mirrors = [
+        each
+        for each in _monitor(domain, "query-yank") or ()
+        if each.get("node-name", "").startswith("migration-")
+    ]
+    if mirrors:
+        _monitor(domain, "yank", instances=mirrors)
+
+
+def _monitor(domain: Any, command: str, **arguments: object) -> Any:
+    request = json.dumps({"execute": command, "arguments": arguments})
+    return json.loads(libvirt_qemu.qemuMonitorCommand(domain, request, 0)).get("return")
 
 
 def _disk_copy_flag(xml: str, target: MigrationTarget) -> int:
@@ -87,8 +191,8 @@ def migration_parameters(
     """Return libvirt's migration parameters for a running domain with this XML and name.
 
     They contain the live and the persistent XML for the destination, with the disks and NICs of
-    `target`. The disks to copy, the data URI and the TLS host name are added where they apply. An
-    adopted guest gets vmpool's standard domain name and the pool's disk paths.
+    `target`. The disks to copy, the bandwidth, the data URI and the TLS host name are added where
+    they apply. An adopted guest gets vmpool's standard domain name and the pool's disk paths.
     """
     pool_name = domain_name(vm_uuid)
     is_adopted = name != pool_name
@@ -111,6 +215,9 @@ def migration_parameters(
     if target.disks:
         names = [disk.device for disk in target.disks]
         parameters[libvirt.VIR_MIGRATE_PARAM_MIGRATE_DISKS] = names
+    if target.rate_mib:
+        rate_mib = disk_rate_mib(target.rate_mib, len(target.disks))
+        parameters[libvirt.VIR_MIGRATE_PARAM_BANDWIDTH] = rate_mib
     if is_adopted:
         parameters[libvirt.VIR_MIGRATE_PARAM_DEST_NAME] = pool_name
     if target.migrate_uri:

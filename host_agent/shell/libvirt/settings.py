@@ -132,6 +132,7 @@ class MigrationTarget:
         destination_uri: the URI of the destination's libvirt.
         migrate_uri: the address to which the memory is sent. If empty, libvirt chooses it.
         tls_hostname: the name to verify in the destination's certificate, if not its address.
+        rate_mib: the bandwidth limit over the memory and all disks in MiB/s, or 0 for none.
         disks: the disks that move with the guest, as configured on the destination.
         above: by device, a backing image whose content the destination already has. Only the data
             above that image is then copied.
@@ -144,6 +145,7 @@ class MigrationTarget:
     is_compressed: bool = False
     is_encrypted: bool = False
     tls_hostname: str = ""
+    rate_mib: int = 0
     disks: tuple[DiskConfig, ...] = ()
     nics: tuple[NicConfig, ...] = ()
     above: Mapping[str, str] = field(default_factory=dict)
@@ -171,6 +173,7 @@ def migration_target(
         is_compressed=destination.options.get("compress", "").lower() in _TRUE,
         is_encrypted=is_encrypted,
         tls_hostname=destination.tls_hostname,
+        rate_mib=destination.rate_mib,
         disks=destination.disks,
         nics=destination.nics,
         above=destination.above,

@@ -9,12 +9,13 @@ Every implementation follows these rules:
   unknown until the domain is observed again.
 """
 
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import Final, Protocol
 
+from host_agent.core.control.migration_progress import MigrationStatistics
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.clocks import GuestClocks
@@ -40,7 +41,6 @@ from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
 from shared.protocol.usb import UsbDevice
 from shared.xenapi.enums import Quiescence
 
-Progress = Callable[[float], None]
 # A saved memory image: a name in the host's suspend image directory, or a path on an SR.
 Image = str | Path
 
@@ -476,9 +476,7 @@ class Hypervisor(Protocol):
         """
         ...
 
-    async def migrate(
-        self, vm_uuid: str, incarnation: int, destination: MigrateDomain, progress: Progress
-    ) -> None:
+    async def migrate(self, vm_uuid: str, incarnation: int, destination: MigrateDomain) -> None:
         """Live-migrate the domain, and return when it is paused at the destination and gone here.
 
         The guest runs at the destination only after `settle_incoming`. On return, the disks that
@@ -510,8 +508,16 @@ class Hypervisor(Protocol):
         """Abort the VM's running suspend, checkpoint or dump, if any. The aborted call fails."""
         ...
 
-    async def cancel_migration(self, vm_uuid: str) -> None:
-        """Abort the VM's running migration, if any. The aborted call fails."""
+    async def cancel_migration(self, vm_uuid: str, *, is_forced: bool = False) -> None:
+        """Abort the VM's running migration, if any. The aborted call fails.
+
+        `is_forced` also closes the connections of its disks, so that the migration does not wait
+        for a destination that hangs.
+        """
+        ...
+
+    async def migration_statistics(self, vm_uuid: str) -> MigrationStatistics | None:
+        """Return the counters of the VM's outgoing migration, or None if it has none."""
         ...
 
     async def migration_status(self, vm_uuid: str, incarnation: int) -> MigrationStatus:

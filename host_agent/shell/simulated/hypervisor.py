@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from host_agent.core.control.migration_progress import MigrationStatistics
 from host_agent.core.domains.hotplug import OnlineResources
 from host_agent.shell.networks.bridges import free_interfaces
 from host_agent.shell.ports.cleanups import Cleanups
@@ -29,7 +30,6 @@ from host_agent.shell.ports.hypervisor import (
     MergeDisk,
     MigrationStatus,
     MirrorDisk,
-    Progress,
     StalledGuest,
     UseOverlays,
 )
@@ -553,12 +553,10 @@ class SimulatedHypervisor:
         self._change(vm_uuid, remove)
         self._raise_fault("destroy.answer")
 
-    async def migrate(
-        self, vm_uuid: str, incarnation: int, destination: MigrateDomain, progress: Progress
-    ) -> None:
+    async def migrate(self, vm_uuid: str, incarnation: int, destination: MigrateDomain) -> None:
         """Migrate the domain. The fabric completes it on schedule, even if this call is cancelled.
 
-        The call reports progress in ten steps over `migrate_s`, and waits for the hand-over, after
+        The call takes at least ten steps over `migrate_s`, and waits for the hand-over, after
         which the guest is paused on the destination. It then wakes `wait_handed_over`. An error
         during the copy aborts the migration.
 
@@ -583,7 +581,6 @@ class SimulatedHypervisor:
         try:
             steps = max(10, math.ceil(self._timings.migrate_s / MIGRATION_STEP_S_MAX))
             for step in range(1, steps + 1):
-                progress((step - 1) / steps)
                 self._raise_fault("migrate.copy")
                 self._inject_hand_over_fault(vm_uuid, target, is_last=step == steps)
                 step_ends_at = begins_at + (ends_at - begins_at) * step / steps
@@ -597,7 +594,6 @@ class SimulatedHypervisor:
             raise
         if self._fabric.get(self._host, vm_uuid) is not None:
             raise VmMigrateFailed(vm_uuid, self._host, target, "the domain has not moved")
-        progress(1.0)
         self._raise_fault("migrate.answer")
         self._departures.pop(vm_uuid, asyncio.Event()).set()
         await self._simulate_call("migrate.tidy")
@@ -628,10 +624,19 @@ class SimulatedHypervisor:
     async def cancel_save(self, vm_uuid: str) -> None:
         """Do nothing, because a simulated guest is saved in one step."""
 
-    async def cancel_migration(self, vm_uuid: str) -> None:
+    async def cancel_migration(self, vm_uuid: str, *, is_forced: bool = False) -> None:
         """Abort a migration before its hand-over."""
         await self._simulate_call("cancel_migration")
         self._fabric.abort_migration(self._host, vm_uuid)
+
+    async def migration_statistics(self, vm_uuid: str) -> MigrationStatistics | None:
+        """Return the counters of a migration that sends the memory once, at a constant rate."""
+        await self._simulate_call("migration_statistics")
+        domain = self._fabric.get(self._host, vm_uuid)
+        if domain is None or not domain.moves_to:
+            return None
+        left_s = domain.moves_at - self._fabric.now()
+        return linear_statistics(domain, 1 - left_s / max(self._timings.migrate_s, left_s, 1e-6))
 
     async def migration_status(self, vm_uuid: str, incarnation: int) -> MigrationStatus:
         """Return whether the incarnation is here, leaving, or paused by a failed hand-over.
@@ -783,3 +788,12 @@ class SimulatedHypervisor:
 
     def _observation(self, domain: SimulatedDomain) -> DomainObservation:
         return observe_domain(domain, self._machine.vendor, self._machine.features)
+
+
+def linear_statistics(domain: SimulatedDomain, fraction: float) -> MigrationStatistics:
+    """Return the counters of a migration that has sent this fraction of the domain's memory."""
+    total = domain.config.memory_static_max
+    sent = int(total * fraction)
+    return MigrationStatistics(
+        total_bytes=total, sent_bytes=sent, remaining_bytes=total - sent, memory_pass=1
+    )

@@ -14,12 +14,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from host_agent.shell.ports.hypervisor import HostDescription, Progress
+from host_agent.core.control.migration_progress import MigrationStatistics
+from host_agent.shell.ports.hypervisor import HostDescription
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.simulated.actions import require_running
 from host_agent.shell.simulated.fabric import SimulatedFabric, after_arrival
 from host_agent.shell.simulated.fabric_store import DirectoryStore, SimulatedDomain
-from host_agent.shell.simulated.hypervisor import SCHEME, SimulatedHypervisor
+from host_agent.shell.simulated.hypervisor import SCHEME, SimulatedHypervisor, linear_statistics
 from host_agent.shell.simulated.images import IMAGE_PREFIX
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from host_agent.shell.simulated.storage import DirectoryMapping, copy_content, disk_key
@@ -68,7 +69,8 @@ class MachineWideHypervisor(SimulatedHypervisor):
         self._directory = directory
         self._name = host_name
         self._step_duration_s = timings.migrate_s / MIGRATION_STEPS
-        self._outgoing: set[str] = set()
+        # The completed fraction of each migration to another fabric.
+        self._outgoing: dict[str, float] = {}
         # The file with the host's boot count, which serves as its boot ID.
         self._boot_count_file = directory.with_name(f"{directory.name}.boots") / host_name
         self._boot_count_file.parent.mkdir(parents=True, exist_ok=True)
@@ -100,12 +102,10 @@ class MachineWideHypervisor(SimulatedHypervisor):
             self.fabric.revive_host(self._name)
             self._boot_count_file.write_text(str(int(wanted.boot_id) + 1))
 
-    async def migrate(
-        self, vm_uuid: str, incarnation: int, destination: MigrateDomain, progress: Progress
-    ) -> None:
+    async def migrate(self, vm_uuid: str, incarnation: int, destination: MigrateDomain) -> None:
         """Migrate the domain within this fabric, or to the fabric that the URI names.
 
-        A migration to another fabric reports progress for `migrate_s`, and then moves the guest and
+        A migration to another fabric takes `migrate_s`, and then moves the guest and
         copies its disks in one step. The guest arrives paused.
 
         Raises:
@@ -116,20 +116,24 @@ class MachineWideHypervisor(SimulatedHypervisor):
         host, _, path = destination.destination_uri.removeprefix(SCHEME).partition("/")
         if path in {"", str(self._directory).removeprefix("/")}:
             within = replace(destination, destination_uri=f"{SCHEME}{host}")
-            await super().migrate(vm_uuid, incarnation, within, progress)
+            await super().migrate(vm_uuid, incarnation, within)
             return
-        self._outgoing.add(vm_uuid)
         try:
             for step in range(MIGRATION_STEPS):
-                progress(step / MIGRATION_STEPS)
+                self._outgoing[vm_uuid] = step / MIGRATION_STEPS
                 await asyncio.sleep(self._step_duration_s)
                 if vm_uuid not in self._outgoing:
                     raise VmMigrateFailed(vm_uuid, self._name, host, "it was cancelled")
             guest = require_running(self.fabric.get(self._name, vm_uuid), vm_uuid, incarnation)
             self._hand_over(guest, Path(f"/{path}"), host, destination)
         finally:
-            self._outgoing.discard(vm_uuid)
-        progress(1.0)
+            self._outgoing.pop(vm_uuid, None)
+
+    async def migration_statistics(self, vm_uuid: str) -> MigrationStatistics | None:
+        """Return the counters of a migration within this fabric or to another one."""
+        if vm_uuid in self._outgoing and (domain := self.fabric.get(self._name, vm_uuid)):
+            return linear_statistics(domain, self._outgoing[vm_uuid])
+        return await super().migration_statistics(vm_uuid)
 
     async def copy_vtpm(self, copy: CopyVtpm) -> None:
         """Copy the current VTPM state of one VM to another."""
@@ -143,10 +147,10 @@ class MachineWideHypervisor(SimulatedHypervisor):
         await super().discard_vtpm(vm_uuid, storage, is_copy=is_copy)
         VtpmStore(str(ensure_vtpm_directory(self._directory))).remove(vm_uuid, storage)
 
-    async def cancel_migration(self, vm_uuid: str) -> None:
+    async def cancel_migration(self, vm_uuid: str, *, is_forced: bool = False) -> None:
         """Abort a migration before its hand-over."""
-        self._outgoing.discard(vm_uuid)
-        await super().cancel_migration(vm_uuid)
+        self._outgoing.pop(vm_uuid, None)
+        await super().cancel_migration(vm_uuid, is_forced=is_forced)
 
     def _hand_over(
         self, guest: SimulatedDomain, directory: Path, host: str, destination: MigrateDomain

@@ -28,23 +28,28 @@ class _ResponseAsRequest:
         self.connection = connection
 
 
-def fetch(stream: ImportStream, url: str, context: ssl.SSLContext | None) -> None:
+def fetch(
+    stream: ImportStream, url: str, context: ssl.SSLContext | None, address: str = ""
+) -> None:
     """Start a thread that downloads `url` into the stream's target, and return immediately.
 
     The thread reports success or failure through `stream.on_end`.
 
     `context` is used for an `https` URL. The thread runs with a lower priority. A failed
     connection, or an HTTP status other than 200, is reported as VdiIoError.
+
+    The connection goes to `address`, if that is set. The server's certificate must be valid for the
+    host in `url` in any case.
     """
-    threading.Thread(target=_fetch, args=(stream, url, context), daemon=True).start()
+    threading.Thread(target=_fetch, args=(stream, url, context, address), daemon=True).start()
 
 
-def _fetch(stream: ImportStream, url: str, context: ssl.SSLContext | None) -> None:
+def _fetch(stream: ImportStream, url: str, context: ssl.SSLContext | None, address: str) -> None:
     os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)
     try:
-        client = _connect(url, context)
+        client = _connect(url, context, address)
     except OSError as error:
-        stream.on_end(VdiIoError(f"{urlsplit(url).netloc}: {error}"), False)
+        stream.on_end(VdiIoError(f"{address or urlsplit(url).netloc}: {error}"), False)
         return
     with client.sock as connection:
         try:
@@ -67,17 +72,17 @@ def _fetch(stream: ImportStream, url: str, context: ssl.SSLContext | None) -> No
             Stream.run(stream, cast("Any", _ResponseAsRequest(response, connection)))
 
 
-def _connect(url: str, context: ssl.SSLContext | None) -> http.client.HTTPConnection:
+def _connect(url: str, context: ssl.SSLContext | None, address: str) -> http.client.HTTPConnection:
     parts = urlsplit(url)
     assert parts.hostname is not None, "the URL has a host name or address"
-    client: http.client.HTTPConnection
-    if parts.scheme == "https":
-        client = http.client.HTTPSConnection(
-            parts.hostname, parts.port, timeout=_CONNECT_TIMEOUT_S, context=context
-        )
-    else:
-        client = http.client.HTTPConnection(parts.hostname, parts.port, timeout=_CONNECT_TIMEOUT_S)
+    client = http.client.HTTPConnection(
+        address or parts.hostname, parts.port, timeout=_CONNECT_TIMEOUT_S
+    )
     client.connect()
+    if parts.scheme == "https":
+        # A failed handshake closes the socket.
+        context = context or ssl.create_default_context()
+        client.sock = context.wrap_socket(client.sock, server_hostname=parts.hostname)
     client.sock.settimeout(STALL_TIMEOUT_S)
     enable_keepalive(client.sock)
     return client

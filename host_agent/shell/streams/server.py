@@ -92,12 +92,13 @@ class StreamServer:
             with self._slots_lock:
                 self._slots.release(owner)
 
-    def fetch(self, stream: ImportStream, url: str) -> None:
+    def fetch(self, stream: ImportStream, url: str, address: str = "") -> None:
         """Start downloading an import's content from another host's stream server at `url`.
 
-        The download runs in a thread, which reports its outcome through `stream.on_end`.
+        The download runs in a thread, which reports its outcome through `stream.on_end`. It
+        connects to `address`, if that is set.
         """
-        fetch(stream, url, self._client_context)
+        fetch(stream, url, self._client_context, address)
 
     @asynccontextmanager
     async def serve(

@@ -539,7 +539,7 @@ class DiskTransfers:
         )
         stream.bytes_per_s_max = request.bytes_per_s
         self._attach_stream([request.transfer], stream)
-        self.streams.fetch(stream, request.url)
+        self.streams.fetch(stream, request.url, request.address)
         return TransferBytes()
 
     def _offer_vm(self, request: OfferVmExport) -> TransferResponse:

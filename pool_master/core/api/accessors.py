@@ -14,6 +14,7 @@ from pool_master.core.api.field_roles import with_roles
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.hardware.hardware_version import with_preserved_keys
+from pool_master.core.rules.networks.migration_network import validate_migration_network
 from pool_master.core.rules.scheduling.dependencies import validate_needs
 from pool_master.core.schema.datamodel import (
     STRING,
@@ -40,7 +41,7 @@ from pool_master.core.schema.query_language import parse_query, text_of
 from pool_master.core.schema.ranges import validate_keys, with_ranges
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
-from shared.settings.definitions import NEEDS, settings_of
+from shared.settings.definitions import MIGRATION_NETWORK, NEEDS, settings_of
 from shared.settings.schedule_settings import SCHEDULE_KEYS, with_zones
 from shared.settings.values import suggest_setting
 from shared.xenapi.errors import HandleInvalid, InvalidValue, MapDuplicateKey, UuidInvalid
@@ -319,6 +320,7 @@ def _setters(model: ClassModel, field: Field) -> list[ApiMethod]:
             _validate_no_empty_key(field, request.value)
             _check_settings(model, field, current, request.value)
             _validate_start_dependencies(pool, model, field, request.self, request.value)
+            _validate_network_setting(pool, model, field, request.value)
         must_exist = field.type.kind is Kind.REF and field.name not in UNCHECKED_REF_FIELDS
         if must_exist and not is_null(request.value):
             _assert_exists(pool, field.type.name, request.value)
@@ -403,6 +405,16 @@ def _validate_start_dependencies(
         validate_needs(pool, record_by_ref(pool, model, ref), requested[NEEDS.key])
 
 
+def _validate_network_setting(
+    pool: Pool, model: ClassModel, field: Field, requested: Mapping[str, Any]
+) -> None:
+    """Validate the migration network if `requested` changes it in the pool's other_config."""
+    if (model.name, field.name) == ("pool", "other_config"):
+        uuid = MIGRATION_NETWORK.value_in(requested)
+        if uuid not in {"", MIGRATION_NETWORK.value_in(pool.record.other_config)}:
+            validate_migration_network(pool, uuid)
+
+
 def _map_writers(model: ClassModel, field: Field) -> list[ApiMethod]:
     """Generate the add_to_ and remove_from_ methods of a map field.
 
@@ -414,6 +426,7 @@ def _map_writers(model: ClassModel, field: Field) -> list[ApiMethod]:
         _validate_no_empty_key(field, (request.key,))
         _check_settings(model, field, current, {request.key: request.value})
         _validate_start_dependencies(pool, model, field, request.self, {request.key: request.value})
+        _validate_network_setting(pool, model, field, {request.key: request.value})
         if request.key in current:
             raise MapDuplicateKey(model.name, field.name, request.self, request.key)
         added = _with_time_zones(pool, model, field, current, {request.key: request.value})

@@ -24,6 +24,7 @@ from pool_master.core.rules.capacity.load import hosts_of_load_migration
 from pool_master.core.rules.storage.disks import vdis_held
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import EMPTY_MAP
+from pool_master.core.schema.units import format_size
 from pool_master.core.state import arguments as args
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
@@ -73,6 +74,30 @@ def _(
         return []
     remark = task.name_description if event.remark is None else event.remark
     return pool.put(with_changes(task, progress=event.progress, name_description=remark))
+
+
+@applies_placement_neutral
+def _(pool: Pool, event: ev.MigrationProgressed, recorded: ev.RecordedEvent, task: Task) -> Touched:
+    if task.is_finished:
+        return []
+    task = with_changes(
+        task, progress=event.progress, progressed_at=datetime_from_us(recorded.time_us)
+    )
+    return pool.put(_with_transfer(task, event.remaining_bytes, event.throttle_percent))
+
+
+def _with_transfer(task: Task, remaining_bytes: int, throttle_percent: int) -> Task:
+    """Return the task with these values of its migration, which its description also shows."""
+    if (task.remaining_bytes, task.throttle_percent) == (remaining_bytes, throttle_percent):
+        return task
+    parts = [f"{format_size(remaining_bytes)} remaining"] if remaining_bytes else []
+    parts += [f"guest throttled by {throttle_percent}%"] if throttle_percent else []
+    return with_changes(
+        task,
+        remaining_bytes=remaining_bytes,
+        throttle_percent=throttle_percent,
+        name_description=", ".join(parts),
+    )
 
 
 # New operations are copied from this one, which is faster than creating them.
@@ -161,7 +186,7 @@ def _(pool: Pool, event: ev.TaskSucceeded | ev.TaskFailed, recorded: ev.Recorded
         status = TaskStatus.CANCELLED if is_cancelled else TaskStatus.FAILURE
         progress, result, error_info = task.progress, task.result, event.error_info
     ended = with_changes(
-        task,
+        _with_transfer(task, 0, 0),
         finished=datetime_from_us(recorded.time_us),
         status=status,
         progress=progress,

@@ -23,6 +23,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostLoadChanged
 from pool_master.core.migration.hand_over import is_migration_committed
+from pool_master.core.migration.progress import cancel_stalled_preparations
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.load import (
     MINUTE_US,
@@ -45,7 +46,7 @@ from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
 from shared.protocol.codec import datetime_to_us
-from shared.settings.definitions import BALANCE
+from shared.settings.definitions import BALANCE, MIGRATION_RATE
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed, VmMigrateFailed
 
@@ -70,6 +71,7 @@ def relieve_overloads(base: Pool, draft: Draft) -> None:
     pool, context = draft.pool, draft.context
     now_us = datetime_to_us(context.now)
     draft.add(*_cancel_slow_migrations(pool, now_us))
+    draft.add(*cancel_stalled_preparations(pool, context.now))
     threshold = busy_threshold(pool) if is_balancing(pool) else None
     draft.add(
         *(x for host in base.hosts.values() for x in _track_load(base, context, host, threshold))
@@ -180,9 +182,13 @@ def _alert(context: Context, host: Host, alert_type: AlertType, text: str) -> ev
     return new_alert_event(identity, alert_type, text, cls=MessageClass.HOST, obj_uuid=host.uuid)
 
 
-def migration_timeout_s(vm: Vm) -> int:
-    """Return the time after which a migration of the VM for load is cancelled."""
-    for_memory_s = MIGRATION_TIMEOUT_PER_GIB_S * memory_needed(vm) // 2**30
+def migration_timeout_s(vm: Vm, rate_mib: int = 0) -> int:
+    """Return the time after which a migration of the VM for load is cancelled.
+
+    A low bandwidth limit `rate_mib` extends the time, so that it still allows three passes.
+    """
+    per_gib_s = max(MIGRATION_TIMEOUT_PER_GIB_S, 3 * 1_024 // rate_mib if rate_mib else 0)
+    for_memory_s = per_gib_s * memory_needed(vm) // 2**30
     return min(MIGRATION_TIMEOUT_BASE_S + for_memory_s, MIGRATION_TIMEOUT_S_MAX)
 
 
@@ -197,7 +203,7 @@ def _cancel_slow_migrations(pool: Pool, now_us: int) -> list[ev.Event]:
         vm = pool.vms.get(each.vm) if each.is_for_load else None
         if vm is None or each.is_cancelling or is_migration_committed(each):
             continue
-        timeout_s = migration_timeout_s(vm)
+        timeout_s = migration_timeout_s(vm, MIGRATION_RATE.value_in(pool.record.other_config))
         if now_us >= vm.balanced_us + timeout_s * 1_000_000:
             text = f"the migration did not converge within {timeout_s} s, and was cancelled"
             error = VmMigrateFailed(vm.ref, vm.resident_on, each.destination, text)

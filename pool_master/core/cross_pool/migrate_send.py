@@ -215,8 +215,9 @@ class MigrationResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class MigrateReceive:
     """Authorize migrations to this host for one hour, and return `dest` for VM.migrate_send.
 
-    Hosts choose the migration network themselves. Pass OpaqueRef:NULL as `network` if the pool has
-    none. Anyone who has the result can send VMs to this host without an account.
+    A migration within the pool uses `network`, unless the host has no address on any network. A
+    migration from another pool uses the host's management address. Pass OpaqueRef:NULL as `network`
+    if the pool has none. Anyone who has the result can send VMs to this host without an account.
     """
 
     host: HostRef

@@ -59,6 +59,7 @@ from pool_master.core.vm.saga import CommandResult, Saga
 from shared.protocol.certificate import HostCa
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.version import PROTOCOL_VERSION
+from shared.settings.definitions import MIGRATION_RATE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HandleInvalid,
@@ -234,7 +235,11 @@ def _handle_response(
             # `drives` and `above` name files on the source host, which the destination pool must
             # not choose.
             action = with_changes(
-                response.migrate_command, options=operation.arguments.options, drives=(), above={}
+                response.migrate_command,
+                options=operation.arguments.options,
+                rate_mib=MIGRATION_RATE.value_in(pool.record.other_config),
+                drives=(),
+                above={},
             )
             # For a halted VM, the destination pool now has all data, and there is no guest to send.
             step = Phase.COMMIT if operation.arguments.is_halted else Phase.MOVE

@@ -18,6 +18,7 @@ class EvacuationAccepted(Event, frozen=True, kw_only=True):
         by: whether the guests are migrated, suspended or shut down.
         then: the reboot or shutdown that follows when the host is empty, if any.
         boot_id: the host's current boot ID. If it changes, `then` is no longer needed.
+        network: the network for the migrations, or "" for the pool's migration network.
     """
 
     task: TaskRef
@@ -29,6 +30,7 @@ class EvacuationAccepted(Event, frozen=True, kw_only=True):
     by: EvacuationMethod = EvacuationMethod.MIGRATE
     then: HostOperation | None = None
     boot_id: str = ""
+    network: str = ""
 
 
 class EvacuationForced(Event, frozen=True, kw_only=True):

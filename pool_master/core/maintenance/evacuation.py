@@ -28,16 +28,17 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import EVACUATION_BATCH_RANGE
 from shared.xenapi.enums import HostOperation, Role
-from shared.xenapi.errors import CannotEvacuateHost, HostOffline, ValueNotSupported
+from shared.xenapi.errors import CannotEvacuateHost, HostOffline
 from shared.xenapi.refs import NULL, NetworkRef, VmRef, is_null
 
 # The default number of concurrent migrations, as in XenServer.
 BATCH_SIZE_DEFAULT: Final = 10
 
 
-@call(operation, role=Role.POOL_OPERATOR)
+@call(operation, role=Role.POOL_OPERATOR, errors=("HOST_CANNOT_ATTACH_NETWORK",))
 def evacuate(
     pool: Pool,
     context: Context,
@@ -53,18 +54,18 @@ def evacuate(
     unless every VM can migrate and the other hosts have enough memory for all of them. If an
     obstacle appears later, the task waits until it is gone.
 
+    The migrations use `network`, or the pool's migration network if it is null.
+
     evacuate_batch_size is the number of concurrent migrations; 0 means the default, 10. If the task
     is cancelled, running migrations complete and no new ones start. XenAPI reference 6.7.
 
     `allow_overcommit` is a vmpool extension: evacuate even if the pool then tolerates fewer host
     failures than configured.
     """
-    if not is_null(network):
-        network_of(pool, network)
-        reason = "migrations always use the addresses that the hosts report"
-        raise ValueNotSupported("network", network, reason)
     batch_size = evacuate_batch_size or BATCH_SIZE_DEFAULT
     accepted = accept_evacuation(pool, host, context, batch_size=batch_size)
+    if not is_null(network):
+        accepted = with_changes(accepted, network=network_of(pool, network).ref)
     return begin_evacuation(pool, host, accepted, context, allow_overcommit=allow_overcommit)
 
 
@@ -87,7 +88,9 @@ def begin_evacuation(
     if error := host_operation_error(pool, host, HostOperation.EVACUATE):
         raise error
     if accepted.by is EvacuationMethod.MIGRATE:
-        assert_all_can_migrate(pool, host, context, allow_overcommit=allow_overcommit)
+        assert_all_can_migrate(
+            pool, host, context, allow_overcommit=allow_overcommit, network=accepted.network
+        )
     draft = Draft(pool, context)
     draft.add(*disable_until_boot(host), accepted)
     if accepted.by is not EvacuationMethod.MIGRATE:
@@ -102,18 +105,19 @@ def begin_evacuation(
 
 
 def assert_all_can_migrate(
-    pool: Pool, host: Host, context: Context, *, allow_overcommit: bool = False
+    pool: Pool, host: Host, context: Context, *, allow_overcommit: bool = False, network: str = ""
 ) -> None:
     """Check that all guests can migrate off the host without breaking the failover plan.
 
-    `allow_overcommit` skips the check of the failover plan.
+    `allow_overcommit` skips the check of the failover plan. `network` replaces the pool's
+    migration network.
 
     Raises:
         XenApiError: the first obstacle.
     """
     disabled = Draft(pool, context)
     disabled.add(*disable_until_boot(host))
-    plan = plan_evacuation(disabled.pool, host.ref)
+    plan = plan_evacuation(disabled.pool, host.ref, network=network)
     for error in plan.errors.values():
         raise error
     if not allow_overcommit:

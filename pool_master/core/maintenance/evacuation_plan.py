@@ -97,11 +97,12 @@ def plan_evacuation(
     failures: Mapping[VmRef, MigrationFailures] = NO_FAILURES,
     *,
     is_forced: bool = False,
+    network: str = "",
 ) -> EvacuationPlan:
     """Assign destinations to as many of the host's guests as possible.
 
     `failures` has the failed migrations of each guest. A destination that has already failed for a
-    guest is chosen again only if no other is left.
+    guest is chosen again only if no other is left. `network` replaces the pool's migration network.
 
     With `is_forced`, each guest in `errors` will be shut down. A busy disk is then no error, no
     memory is planned for a guest that will not migrate, and protected guests are placed first.
@@ -114,7 +115,7 @@ def plan_evacuation(
     errors: dict[VmRef, XenApiError] = {}
     guests: list[Guest] = []
     for vm in guests_to_evacuate(pool, host):
-        refusals = _destination_errors(pool, vm, others)
+        refusals = _destination_errors(pool, vm, others, network)
         eligible = [
             other
             for other, refusal in refusals.items()
@@ -186,12 +187,14 @@ def _forced_error(
 
 
 def _destination_errors(
-    pool: Pool, vm: Vm, others: list[HostRef]
+    pool: Pool, vm: Vm, others: list[HostRef], network: str
 ) -> dict[HostRef, XenApiError | None]:
     """Return for each other host why it cannot receive the VM, or None. Ignores memory."""
     needs = requirements_of(pool, vm)
     return {
-        other: destination_error(pool, vm, other, is_memory_counted=False, needs=needs)
+        other: destination_error(
+            pool, vm, other, is_memory_counted=False, needs=needs, network=network
+        )
         for other in others
     }
 

@@ -52,6 +52,7 @@ from pool_master.core.rules.internal_errors import (
     isolate,
     step_of_vm,
 )
+from pool_master.core.rules.networks.migration_network import NETWORK
 from pool_master.core.rules.scheduling.dependencies import StartOrder, start_order
 from pool_master.core.rules.scheduling.wait_limits import (
     TOTAL_WAIT_MAX,
@@ -109,6 +110,7 @@ class _Plans:
                 evacuation.host,
                 evacuation.migration_failures,
                 is_forced=evacuation.is_forced,
+                network=evacuation.network,
             )
         return self._plans[evacuation.task]
 
@@ -291,21 +293,22 @@ def _begin_migrations(draft: Draft, evacuation: Evacuation, plans: _Plans) -> No
         is_busy = _is_busy(draft.pool, vm) or attach_error(draft.pool, vm) is not None
         if is_busy or _is_backing_off(evacuation, ref, draft.context):
             continue
-        move = partial(_accept_migration_subtask, draft, vm, destination, evacuation.task)
+        move = partial(_accept_migration_subtask, draft, vm, destination, evacuation)
         if accepted := isolate(draft, step_of_vm("migration", vm), move, None):
             draft.add(accepted)
             free_slots -= 1
 
 
 def _accept_migration_subtask(
-    draft: Draft, vm: Vm, destination: HostRef, task: TaskRef
+    draft: Draft, vm: Vm, destination: HostRef, evacuation: Evacuation
 ) -> ev.OperationAccepted:
     context = draft.context
     subtask_context = replace(
         context, command_id=f"{context.command_id}/{vm.uuid}", label="VM.pool_migrate"
     )
-    accepted = accept_migration(draft.pool, vm, destination, subtask_context)
-    return with_changes(accepted, subtask_of=task)
+    options = {NETWORK: evacuation.network} if evacuation.network else {}
+    accepted = accept_migration(draft.pool, vm, destination, subtask_context, options=options)
+    return with_changes(accepted, subtask_of=evacuation.task)
 
 
 def _is_busy(pool: Pool, vm: Vm) -> bool:

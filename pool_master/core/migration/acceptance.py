@@ -12,6 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.capacity.placement import HostRequirements, host_error, requirements_of
 from pool_master.core.rules.hardware.compatibility import compatibility_error
+from pool_master.core.rules.networks.migration_network import NETWORK, migration_route
 from pool_master.core.rules.storage.disks import attach_error
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
@@ -55,6 +56,7 @@ def destination_error(
     is_forced: bool = False,
     is_memory_counted: bool = True,
     needs: HostRequirements | None = None,
+    network: str = "",
 ) -> XenApiError | None:
     """Return the reason why the VM cannot migrate to `host`, or None if it can.
 
@@ -62,6 +64,7 @@ def destination_error(
         is_forced: skip the check of the CPU vendor.
         is_memory_counted: if false, ignore the host's free memory.
         needs: the VM's requirements, if they are already computed or differ at the destination.
+        network: the reference or UUID of a network to use instead of the pool's migration network.
     """
     needs = needs or requirements_of(pool, vm)
     if error := host_error(pool, needs, host, is_memory_counted=is_memory_counted):
@@ -73,7 +76,16 @@ def destination_error(
     if not pool.hosts[host].can_migrate:
         return VmIncompatibleWithThisHost(vm.ref, host, "its hypervisor does not support migration")
     error = None if is_forced else _vendor_error(pool, vm, host)
-    return error or compatibility_error(vm, pool.hosts[host])
+    error = error or compatibility_error(vm, pool.hosts[host])
+    return error or _route_error(pool, vm, host, network)
+
+
+def _route_error(pool: Pool, vm: Vm, host: HostRef, network: str) -> XenApiError | None:
+    try:
+        migration_route(pool, vm.resident_on, host, network)
+    except XenApiError as error:
+        return error
+    return None
 
 
 def _vendor_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
@@ -88,11 +100,11 @@ def check_destination(
     vm: Vm,
     host: HostRef,
     *,
-    is_forced: bool = False,
+    options: dict[str, str] = EMPTY_MAP,
     srs: tuple[SrRef, ...] | None = None,
     vtpm_target: str = "",
 ) -> None:
-    """Raise a XenAPI error unless the VM can migrate to `host` now.
+    """Raise a XenAPI error unless the VM can migrate to `host` now, with these `options`.
 
     `srs` are the SRs that the VM needs at the destination, if they differ from its current SRs.
     `vtpm_target` is the UUID of the SR to which its TPM state moves with the disks, if any.
@@ -100,7 +112,9 @@ def check_destination(
     needs = None if srs is None else replace(requirements_of(pool, vm), srs=srs)
     if needs is not None and vtpm_target:
         needs = replace(needs, vtpm_sr=vtpm_target)
-    if error := destination_error(pool, vm, host, is_forced=is_forced, needs=needs):
+    if error := destination_error(
+        pool, vm, host, is_forced=is_forced(options), needs=needs, network=options.get(NETWORK, "")
+    ):
         raise error
     if vm.resident_on != host and pool.has_stale_domain(host, vm):
         raise OperationNotAllowed(
@@ -117,7 +131,8 @@ def accept_migration(
     options: dict[str, str] = EMPTY_MAP,
     overload: args.Overload | None = None,
 ) -> ev.OperationAccepted:
-    """Return the event that accepts the migration of a running VM."""
+    """Return the event that accepts the migration of a running VM, whose destination is valid."""
+    route = migration_route(pool, vm.resident_on, destination, options.get(NETWORK, ""))
     activates_disks = destination != vm.resident_on and needs_activation(pool, vm.ref)
     accepted = accept(
         vm,
@@ -125,7 +140,7 @@ def accept_migration(
         context,
         host=destination if activates_disks else vm.resident_on,
         arguments=args.Migration(
-            options=options, activates_disks=activates_disks, overload=overload
+            options=options, route=route, activates_disks=activates_disks, overload=overload
         ),
     )
     return with_changes(accepted, destination=destination)

@@ -32,6 +32,7 @@ from pool_master.core.rules.hardware.vtpms import (
 )
 from pool_master.core.rules.lookup import host_of, sr_of, vdi_of, vm_of
 from pool_master.core.rules.managed_state import inherited_job
+from pool_master.core.rules.networks.migration_network import NETWORK, migration_route
 from pool_master.core.rules.replica_queries import MatchingBases, matching_bases
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
@@ -104,6 +105,13 @@ class Relocation(NamedTuple):
     vif_map: dict[VifRef, NetworkRef]
     options: StringMap
 
+    @property
+    def all_options(self) -> StringMap:
+        """The options, with the network from `dest` unless they name one themselves."""
+        return (
+            {NETWORK: self.dest[NETWORK], **self.options} if NETWORK in self.dest else self.options
+        )
+
 
 DiskMoves = list[tuple[Vbd, SrRef]]
 
@@ -132,7 +140,7 @@ def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> li
     if vm.resident_on == host and not moves:
         return []
     return _accept_live_move(
-        pool, vm, host, moves, context, result_ref=vm.ref, options=request.options
+        pool, vm, host, moves, context, result_ref=vm.ref, options=request.all_options
     )
 
 
@@ -176,7 +184,9 @@ def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef,
         vtpm_target = _live_vtpm_target(pool, vm, host, moves)
         if vm.VTPMs and not has_shared_vtpm_state(pool, vm):
             assert_no_obsolete_vtpm_state(pool, vm, host)
-        check_destination(pool, vm, host, is_forced=force, srs=tuple(srs), vtpm_target=vtpm_target)
+        check_destination(
+            pool, vm, host, options=request.all_options, srs=tuple(srs), vtpm_target=vtpm_target
+        )
     else:
         _check_common_host(pool, [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves])
     return vm, host, moves
@@ -410,6 +420,7 @@ def _accept_live_move(
         host=host if moves or activates_disks else vm.resident_on,
         arguments=args.DiskMigration(
             options=options,
+            route=migration_route(pool, vm.resident_on, host, options.get(NETWORK, "")),
             vdis=vdis,
             returns=result_ref,
             above={vdi: images.source for vdi, images in bases.items()},

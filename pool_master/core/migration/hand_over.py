@@ -90,6 +90,7 @@ from shared.protocol.messages import (
     MoveDisk,
 )
 from shared.protocol.storage import CreateDisks, DiskConfig, DiskSpec, SpaceExhausted
+from shared.settings.definitions import MIGRATION_RATE
 from shared.storage.disk_images import RAW
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive, HostOffline, SrFull, VmMigrateFailed
@@ -252,12 +253,13 @@ def _send_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
             return None
         return MoveDisk(disk=disks[0], copy=_local_copy(pool, operation), vtpm_target=vtpm)
     assert isinstance(operation.arguments, args.Migration | args.DiskMigration)
-    action = migrate_action_to(pool.hosts[operation.destination])
+    action = migrate_action_to(pool.hosts[operation.destination], operation.arguments.route)
     above = _shared_base_locations(pool, operation, vm)
     drives = drives_to_eject(pool, vm, operation.destination)
     return replace(
         action,
         options=operation.arguments.options,
+        rate_mib=MIGRATION_RATE.value_in(pool.record.other_config),
         disks=disks,
         above=above,
         drives=drives,
@@ -287,12 +289,17 @@ def _shared_base_locations(pool: Pool, operation: Operation, vm: Vm) -> dict[str
     }
 
 
-def migrate_action_to(destination: Host) -> MigrateDomain:
-    """Return the host action that migrates a guest to `destination` without moving disks."""
+def migrate_action_to(destination: Host, route: args.MigrationRoute | None = None) -> MigrateDomain:
+    """Return the host action that migrates a guest to `destination` without moving disks.
+
+    Only the data takes the `route`. libvirt's own connection uses the management address, which is
+    also the name in the destination's certificate.
+    """
     return MigrateDomain(
         destination_host=destination.uuid,
         destination_uri=destination.migrate_uri,
-        migrate_uri=destination.address,
+        migrate_uri=route.destination if route else destination.address,
+        tls_hostname=destination.address if route else "",
         qemu_version=qemu_version(destination),
     )
 
@@ -323,7 +330,12 @@ def incoming_permits(pool: Pool, host: HostRef, vm_uuid: str) -> tuple[IncomingV
             authority, memory_max = operation.arguments.authority, vm.config.memory_static_max
             return (replace(permit, authority=authority, memory_max=memory_max),)
         source = pool.hosts[vm.resident_on].address
-        return (incoming_vm_permit(pool, vm, host, source=source, disks=disks),)
+        permit = incoming_vm_permit(pool, vm, host, source=source, disks=disks)
+        arguments = operation.arguments
+        route = (
+            arguments.route if isinstance(arguments, args.Migration | args.DiskMigration) else None
+        )
+        return (replace(permit, data_source=route.source) if route else permit,)
     return ()
 
 

@@ -37,7 +37,7 @@ from shared.xenapi.refs import HostRef
     operation,
     operation=VmOperation.POOL_MIGRATE,
     role=Role.VM_POWER_ADMIN,
-    errors=("VM_MIGRATE_FAILED",),
+    errors=("VM_MIGRATE_FAILED", "HOST_CANNOT_ATTACH_NETWORK"),
 )
 def pool_migrate(
     pool: Pool, context: Context, vm: Vm, host: Host, options: dict[str, str] = EMPTY_MAP
@@ -45,7 +45,8 @@ def pool_migrate(
     """Migrate a Running VM to another host.
 
     The options are `force` ("true" skips the check of the CPU vendor and ignores
-    platform:nomigrate), `live` (always in effect) and `compress`.
+    platform:nomigrate), `live` (always in effect), `compress`, and `network` (the reference or UUID
+    of a network to use instead of the pool's migration network).
 
     If the host has no access to the VM's disks, the VM can migrate only if it is replicated to that
     host. Only the data written since the last replica is then sent.
@@ -69,7 +70,7 @@ def pool_migrate(
         return [accepted, ev.TaskSucceeded(task=context.task)]
     if migration := _migrate_to_replica_host(pool, context, vm, host.ref, options):
         return migration
-    check_destination(pool, vm, host.ref, is_forced=force)
+    check_destination(pool, vm, host.ref, options=options)
     guard_migration_failover_plan(pool, vm, host.ref, context)
     return [accept_migration(pool, vm, host.ref, context, options=options)]
 

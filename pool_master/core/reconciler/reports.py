@@ -17,7 +17,8 @@ from typing import assert_never
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.reboot import decide_system_shutdown
-from pool_master.core.migration.hand_over import decide_space_exhausted
+from pool_master.core.migration.hand_over import MIGRATION_OPERATIONS, decide_space_exhausted
+from pool_master.core.migration.progress import decide_migration_progress
 from pool_master.core.reconciler.cleanups import decide_cleanup_alert
 from pool_master.core.reconciler.guest_reports import decide_guest_report, decide_thaw_alert
 from pool_master.core.reconciler.inventory import (
@@ -94,7 +95,7 @@ def _decide_body(  # noqa: PLR0911 - one return per case
         case msg.CommandSucceeded() | msg.CommandFailed():
             return _decide_result(pool, host, body, context)
         case msg.CommandProgressed():
-            return _decide_progress(pool, host, body)
+            return _decide_progress(pool, host, body, context)
         case msg.DomainChanged():
             changed = reconcile_change(pool, host, body, context)
             return [*changed, *decide_restart_after_stop(pool, body, changed)]
@@ -194,8 +195,12 @@ def _matching_operation(
     return operation if is_match else None
 
 
-def _decide_progress(pool: Pool, host: HostRef, body: msg.CommandProgressed) -> list[ev.Event]:
+def _decide_progress(
+    pool: Pool, host: HostRef, body: msg.CommandProgressed, context: Context
+) -> list[ev.Event]:
     operation = _matching_operation(pool, host, body)
+    if isinstance(operation, Operation) and operation.kind in MIGRATION_OPERATIONS:
+        return decide_migration_progress(pool, operation, body, context.now)
     if operation is None or not pool.tasks[operation.task].progress < body.progress:
         return []
     return [ev.OperationProgressed(task=operation.task, progress=min(body.progress, 1.0))]

@@ -87,6 +87,13 @@ class Overload(Struct, frozen=True, kw_only=True, gc=False):
     destination_percent: int
 
 
+class MigrationRoute(Struct, frozen=True, kw_only=True, gc=False):
+    """The IP addresses of two hosts on a migration network."""
+
+    source: str
+    destination: str
+
+
 class Migration(Arguments, frozen=True):
     """Arguments of a migration within the pool.
 
@@ -94,9 +101,11 @@ class Migration(Arguments, frozen=True):
         options: the client's options, unchanged.
         activates_disks: the destination must activate the VM's disks before the guest is sent.
         overload: set if the migration relieves an overloaded host.
+        route: the addresses for the guest's data, or None for the hosts' management addresses.
     """
 
     options: StringMap
+    route: MigrationRoute | None = None
     activates_disks: bool = False
     overload: Overload | None = None
 
@@ -110,7 +119,7 @@ class DiskMigration(Arguments, frozen=True):
         returns: the reference that the task returns.
         above: for each source disk, the backing image whose content the destination already has as
             a backing image. Only the data above it is copied.
-        activates_disks: as in `Migration`.
+        activates_disks, route: as in `Migration`.
         vtpm_target: the UUID of the SR to which the TPM state moves, or "" if it stays.
     """
 
@@ -118,6 +127,7 @@ class DiskMigration(Arguments, frozen=True):
     vdis: dict[VdiRef, VdiRef] = field(default_factory=dict)
     returns: str = ""
     above: dict[VdiRef, VdiRef] = field(default_factory=dict)
+    route: MigrationRoute | None = None
     activates_disks: bool = False
     vtpm_target: str = ""
 

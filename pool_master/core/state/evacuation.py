@@ -56,6 +56,7 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
         then: the reboot or shutdown that follows when the host is empty, if any.
         boot_id: the host's boot ID at the start. If it changes, `then` is no longer needed.
         is_forced: a guest that cannot leave as `by` specifies is shut down instead.
+        network: the network for the migrations, or "" for the pool's migration network.
     """
 
     task: TaskRef
@@ -69,3 +70,4 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     then: HostOperation | None = None
     boot_id: str = ""
     is_forced: bool = False
+    network: str = ""

@@ -39,6 +39,7 @@ class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             predecessor therefore does not respond to that call.
         is_transient: the task is a frequent step of the pool's own work, and is not kept after a
             success.
+        progressed_at: when the progress of the task's migration was last recorded.
     """
 
     ref: TaskRef
@@ -52,6 +53,7 @@ class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     taken_over: int = 0
     is_cancellable: bool = False
     is_transient: bool = False
+    progressed_at: datetime = EPOCH
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, runtime("a human-readable name")] = ""
     name_description: Annotated[str, runtime("a notes field")] = ""
@@ -62,6 +64,12 @@ class Task(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     status: Annotated[TaskStatus, runtime("current status of the task")] = TaskStatus.PENDING
     resident_on: Annotated[HostRef, runtime("the host on which the task is running")] = NULL_HOST
     progress: Annotated[float, runtime("the progress, from 0 to 1")] = 0.0
+    remaining_bytes: Annotated[
+        int, runtime("vmpool extension: the data that a live migration still has to send")
+    ] = 0
+    throttle_percent: Annotated[
+        int, runtime("vmpool extension: by how much a live migration slows down the guest's CPUs")
+    ] = 0
     type: Annotated[str, runtime("the type of the result")] = "<none/>"
     result: Annotated[str, runtime("the result, as an XML-RPC value")] = ""
     error_info: Annotated[

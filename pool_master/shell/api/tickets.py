@@ -25,6 +25,8 @@ from pool_master.core.cross_pool.migrate_send import (
 from pool_master.core.migration.disk_migration import HOST
 from pool_master.core.rules.access.revocation import subject_digests
 from pool_master.core.rules.lookup import host_of, network_of
+from pool_master.core.rules.networks.migration_network import NETWORK
+from pool_master.core.rules.networks.pifs import pifs_of
 from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.process.sources import REAL_SOURCES
@@ -92,8 +94,11 @@ class Tickets:
         leader = urlsplit(pool.master_url)
         others = (f"{leader.scheme}://{netloc_of(each, leader.port)}" for each in addresses)
         masters = ",".join(dict.fromkeys((pool.master_url, *others)))
+        # A client must name a network even if the host has an address on none.
+        has_choice = any(pif.IP for pif in pifs_of(pool, host))
         return {
             HOST: host,
+            **({NETWORK: request.network} if has_choice else {}),
             TICKET: ticket,
             PROTOCOL: str(PROTOCOL_VERSION),
             MASTERS: masters,

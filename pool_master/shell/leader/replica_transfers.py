@@ -3,7 +3,8 @@
 core/protection/host_replication/controller.py starts an export on the source host, and an import on
 the target host that names the export's task as its sender. The leader only gives the target the URL
 of the export. The target then fetches the data directly, so the transfer survives a leader change.
-If the source host has no stream server, the leader relays the data.
+If the source host has no stream server, the leader relays the data, unless the pool has a migration
+network.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from pool_master.core.rules.networks.migration_network import migration_route
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
@@ -23,6 +25,7 @@ from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX, FetchTransfer, TransferPending
 from shared.settings.definitions import REPLICATION_RATE
+from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import TaskRef
 
 POLL_INTERVAL_S: Final = 5.0
@@ -111,11 +114,14 @@ class ReplicaTransfers:
         """
         await self._open(target)
         if not await self._request_fetch(target):
+            address = self._source_address(source, target)
             size = await self._open(source, is_direct=True)
             # The size is known only now.
             await self._open(target, size)
             if source.url:
-                await self._request_fetch(target, source.url)
+                await self._request_fetch(target, source.url, address)
+            elif address:
+                raise TransferBroken("the source host does not listen on the migration network")
             else:
                 async for offset, data in source.read_chunks(size, CHUNK_BYTES_MAX):
                     await target.write(offset, data)
@@ -127,6 +133,24 @@ class ReplicaTransfers:
         # The source host retains the end of the data until it learns that its result is logged.
         with suppress(TransferBroken):
             await source.end(is_complete=True)
+
+    def _source_address(self, source: HostDisk, target: HostDisk) -> str:
+        """Return the source host's address on the migration network, or "" if none applies.
+
+        Raises:
+            TransferBroken: an operation has ended, or a host has lost the network meanwhile.
+        """
+        pool = self._writer.pool
+        operations = pool.in_flight(StorageOperationRecord)
+        if source.task not in operations or target.task not in operations:
+            raise TransferBroken("the transfer has ended")
+        try:
+            route = migration_route(
+                pool, operations[source.task].host, operations[target.task].host
+            )
+        except XenApiError as error:
+            raise TransferBroken(str(error)) from error
+        return route.source if route else ""
 
     async def _open(self, disk: HostDisk, length: int = 0, *, is_direct: bool = False) -> int:
         """Wait until the host has opened the disk for the transfer, and return its size in bytes.
@@ -141,12 +165,12 @@ class ReplicaTransfers:
         async with while_running(disk.task, self._writer, self._changes):
             return await disk.open(length, is_direct=is_direct)
 
-    async def _request_fetch(self, target: HostDisk, url: str = "") -> bool:
+    async def _request_fetch(self, target: HostDisk, url: str = "", address: str = "") -> bool:
         """Ask the target to fetch from `url`, and return whether it has started fetching.
 
-        Without a URL, this only queries the state.
+        Without a URL, this only queries the state. `address` is as in `FetchTransfer`.
         """
         rate = bandwidth_limit(self._writer.pool)
-        request = FetchTransfer(transfer=target.name, url=url, bytes_per_s=rate)
+        request = FetchTransfer(transfer=target.name, url=url, address=address, bytes_per_s=rate)
         response = await send_transfer_request(self._bus, target.topic, request)
         return not isinstance(response, TransferPending)

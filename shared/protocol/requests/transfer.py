@@ -93,10 +93,14 @@ class FetchTransfer(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     `bytes_per_s` is the rate limit, or 0 for none. Without `url`, this only queries whether the
     download has started; TransferPending means that it has not. A download that has started is
     never started again.
+
+    If `address` is set, the host connects to that address on the migration network. The other
+    host's certificate must still be valid for the host in `url`.
     """
 
     transfer: str
     url: str = ""
+    address: str = ""
     bytes_per_s: int = 0
 
 

@@ -100,7 +100,7 @@ async def test_a_multi_core_guest_migrates_and_resumes_on_another_qemu(
                     migrate_uri=host.address,
                     qemu_version=(await destination.query_qemu()).version,
                 )
-                await source.migrate(vm, 1, action, lambda _: None)
+                await source.migrate(vm, 1, action)
                 assert await destination.settle_incoming(vm, 1)
             for incarnation, (source, destination, _) in enumerate(trips, start=1):
                 await source.suspend(vm, incarnation, image)

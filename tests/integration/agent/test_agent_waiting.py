@@ -265,6 +265,25 @@ async def test_a_migration_moves_the_guest_and_reports_its_progress() -> None:
         assert [each.progress for each in progress] == sorted(each.progress for each in progress)
 
 
+@virtual
+async def test_a_restarted_agent_reports_for_how_long_a_migration_has_stalled() -> None:
+    async with agent_test_bed() as pool:
+        pool.timings = SimulatedTimings(migrate_s=60.0)
+        async with pool.agent(2):
+            async with pool.agent(1):
+                await pool.leader.send(HOST, START, command("migrate", migrate(2)))
+                await anyio.sleep(5.0)
+            hang = HypervisorUnavailable("it hangs")
+            pool.faults = lambda point: hang if point == "migration_statistics" else None
+            async with pool.agent(1):
+                await pool.leader.send(HOST, command("migrate", migrate(2)))
+                await anyio.sleep(12.0)
+                reports = bodies(await pool.leader.reports(), CommandProgressed)
+    states = [each.migration for each in reports if each.migration]
+    assert (states[0].stalled_s, states[0].remaining_bytes > 0) == (0, True)
+    assert states[-1].stalled_s >= 8
+
+
 async def nothing_but_loopback(_name: str) -> list[str]:
     return ["127.0.0.1"]
 

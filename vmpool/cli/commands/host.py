@@ -229,6 +229,10 @@ def evacuate(
             metavar="N", help="Number of concurrent migrations. 0 selects the default of 10.", min=0
         ),
     ] = 0,
+    network: Annotated[
+        str,
+        typer.Option(metavar="NAME", help="Network to use instead of the migration network."),
+    ] = "",
     check: Annotated[
         bool,
         typer.Option(
@@ -244,13 +248,20 @@ def evacuate(
     If a VM cannot be migrated, the evacuation waits until it can, or until the task is cancelled.
     Use `vmpool host enable` to end the maintenance.
     """
+    if network and check:
+        raise typer.BadParameter("--check tests the pool's migration network, so omit --network")
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "host", host)
         if check:
             _print_evacuation_obstacles(client, terminal, ref, allow_overcommit)
             return
-        arguments = (ref, NULL, batch_size, allow_overcommit)
+        arguments = (
+            ref,
+            find(client, "network", network) if network else NULL,
+            batch_size,
+            allow_overcommit,
+        )
         label = f"Evacuating {client.call('host.get_name_label', ref)}"
         if (
             run_command_task(

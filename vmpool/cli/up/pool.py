@@ -230,6 +230,8 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
             settings["hypervisor_uri"] = f"qemu:///embed?root={data / machine.name / 'embed'}"
         case _:
             settings["console_directory"] = str(lab.shared / "consoles")
+            # A lab host has its own network namespace, and may get a migration network.
+            settings["peer_listen"] = MachineLayout().listen
     return settings
 
 

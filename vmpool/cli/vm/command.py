@@ -379,6 +379,9 @@ DestinationSrOption = Annotated[
         "--storage", metavar="SR", help="SR to move the VM's disks to during the migration."
     ),
 ]
+MigrationNetworkOption = Annotated[
+    str, typer.Option(metavar="NAME", help="Network to use instead of the migration network.")
+]
 
 
 @app.command()
@@ -390,24 +393,25 @@ def migrate(
     pool: DestinationPoolOption = "",
     force: ForceMigrationFlag = False,
     storage: DestinationSrOption = "",
+    network: MigrationNetworkOption = "",
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Live-migrate a running VM to another host, in this pool or another one."""
     options = {"force": "true"} if force else {}
+    if network and pool:
+        raise typer.BadParameter("--network applies only within a pool, so omit it or --pool")
     call: tuple[Any, ...]
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
+        if network:
+            options["network"] = find(client, "network", network)
         if pool:
             with open_client(resolve_target(options_from_directory(Path(pool)))) as destination:
                 host = find(destination, "host", to)
                 sr = find(destination, "SR", storage) if storage else default_sr(destination)
-                call = (
-                    "VM.migrate_send",
-                    ref,
-                    *prepare_cross_pool_migration(client, destination, ref, host, sr),
-                    options,
-                )
+                prepared = prepare_cross_pool_migration(client, destination, ref, host, sr)
+                call = ("VM.migrate_send", ref, *prepared, options)
                 label = f"Migrating {name_of(client, ref)} to {to} in another pool"
                 terminal = Terminal(is_json=as_json)
                 result = run_command_task(

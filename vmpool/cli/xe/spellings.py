@@ -98,12 +98,15 @@ def _by_force(forced: str, otherwise: str) -> Callable[[Arguments], tuple[str, A
 def _migrate(given: Arguments) -> tuple[str, Arguments]:
     """Return ("pool_migrate", arguments), with the migration flags moved into `options`.
 
-    These are live=, force=, compress= and copy=. An explicit options:KEY=VALUE takes precedence.
+    These are live=, force=, compress=, copy=, and a network's UUID as network-uuid= or
+    remote-network=. An explicit options:KEY=VALUE takes precedence.
     """
     words = ("live", "force", "compress", "copy")
     options = {key: value for key, value in given.values.items() if key in words}
+    networks = ("network-uuid", "remote-network")
+    options.update(("network", given.values[key]) for key in networks if key in given.values)
     options.update(given.members.get("options", {}))
-    return "pool_migrate", given.without(*words).with_members("options", options)
+    return "pool_migrate", given.without(*words, *networks).with_members("options", options)
 
 
 def _memory_target(given: Arguments) -> tuple[str, Arguments]:

@@ -49,6 +49,9 @@ ADVICE: Final[dict[str, str]] = {
         "{1} is disabled and accepts no new VMs: choose another host, or run `vmpool host enable "
         "{1}`."
     ),
+    "HOST_CANNOT_ATTACH_NETWORK": (
+        "{3}: give the host its own address on that network, or choose another network."
+    ),
     "HOST_EVACUATE_IN_PROGRESS": "{1} is being evacuated: choose another host, or wait.",
     "HOST_HAS_RESIDENT_VMS": (
         "{1} still has VMs: stop, migrate or reset them first (`vmpool vm list`)."

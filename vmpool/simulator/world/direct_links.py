@@ -66,8 +66,11 @@ class MemoryStreamServer(StreamServer):
         found = (x.content for x in self._transfers._open.values() if x.stream is stream)
         return next(found, None)
 
-    def fetch(self, stream: ImportStream, url: str) -> None:
-        """Start to download the content for an import from `url`, in the background."""
+    def fetch(self, stream: ImportStream, url: str, address: str = "") -> None:
+        """Start to download the content for an import from `url`, in the background.
+
+        `address` has no effect, because simulated hosts have only one link.
+        """
         self._process.spawn(self._fetch(stream, url))
 
     async def _fetch(self, stream: ImportStream, url: str) -> None:

@@ -17,7 +17,9 @@ from collections.abc import Iterator
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.protection.host_replication.failover import create_replica
+from pool_master.core.rules.networks.migration_network import migration_route
 from pool_master.core.rules.replica_queries import replica_space_error
 from pool_master.core.rules.storage.disks import (
     disks_of,
@@ -150,6 +152,9 @@ def _send_disk(
     """Yield the events that send a disk, or its changes, to the replica's host.
 
     `disks` is the pair of the source disk and the destination disk.
+
+    Raises:
+        XenApiError: the transfer is refused, or one of its hosts lacks the migration network.
     """
     disk, copy = disks
     old, previous_disk = _incremental_base(pool, replication, disk) or (None, None)
@@ -158,7 +163,10 @@ def _send_disk(
         previous_disk is not None and copy.is_pristine and copy.parent == previous_disk.parent
     )
     base = old if is_unmodified_clone else None
-    yield from decide_disk_send(pool, disk, copy, base, context, holds=base.uuid if base else "")
+    events = decide_disk_send(pool, disk, copy, base, context, holds=base.uuid if base else "")
+    source, destination = (x.host for x in events if isinstance(x, StorageOperationAccepted))
+    migration_route(pool, source, destination)
+    yield from events
     yield replication_advanced(vm, replication.step_started(context.task))
 
 

@@ -30,7 +30,7 @@ async def test_simulated_migrations_take_the_configured_time(tmp_path: Path) -> 
     await source.hypervisor.start(SHUTDOWN_IGNORING_DOMAIN, paused=False)
     began = time.monotonic()
     there = MigrateDomain(destination_host="b", destination_uri="simulated://b", migrate_uri="")
-    await source.hypervisor.migrate(VM, SHUTDOWN_IGNORING_DOMAIN.incarnation, there, lambda _: None)
+    await source.hypervisor.migrate(VM, SHUTDOWN_IGNORING_DOMAIN.incarnation, there)
     assert time.monotonic() - began >= 1.0
 
 

@@ -11,6 +11,7 @@ from vmpool.client.errors import UsageError
 from vmpool.client.object_settings import parse_settings
 
 XENSERVERS = ("mail-destination", "ssmtp-mailhub", "mail-min-priority")
+XEN_ORCHESTRAS = "xo:migrationNetwork"
 UNITS = {"seconds": "-s", "days": "-days", "MiB/s": "-mib", "Mbit/s": "-mbit"}
 
 
@@ -18,7 +19,7 @@ def test_keys_are_spelled_in_one_way_and_end_in_their_unit() -> None:
     keys = [setting.key for setting in SETTINGS]
     per_class = [(name, x.key) for x in SETTINGS for name in x.classes]
     assert len(set(per_class)) == len(per_class)
-    assert [key for key in keys if not re.fullmatch(r"[a-z]+(-[a-z]+)*", key)] == []
+    assert [key for key in keys if not re.fullmatch(r"[a-z]+(-[a-z]+)*", key)] == [XEN_ORCHESTRAS]
     for setting in SETTINGS:
         unit = setting.values.takes.removeprefix("a whole number of ")
         assert setting.key.endswith(UNITS.get(unit, "")), setting.key
@@ -32,6 +33,9 @@ def test_keys_are_spelled_in_one_way_and_end_in_their_unit() -> None:
         ("replication-evry-s", "60", "did you mean replication-every-s?"),
         ("guests-at-host-stop", "stay", "it takes migrate, suspend or shutdown"),
         ("ha-storm-share", "nan", "it takes a fraction from 0 to 1, such as 0.5"),
+        ("migration-rate-mib", "-1", "it takes a whole number of MiB/s from 0 to 999999"),
+        ("migration-rate-mib", "1.5", "it takes a whole number of MiB/s from 0 to 999999"),
+        ("migration-stall-timeout-s", "0", "it takes 5 to 86400 seconds"),
         ("balance", "on", "it takes off, recommend or auto"),
         ("balance-above", "0.49", "it takes a fraction from 0.5 to 1, such as 0.85"),
         ("balance-above", "85", "it takes a fraction from 0.5 to 1, such as 0.85"),

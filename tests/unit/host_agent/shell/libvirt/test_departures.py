@@ -41,7 +41,7 @@ async def test_a_guest_that_has_left_is_not_shown(monkeypatch: pytest.MonkeyPatc
     host._emulation = replace(
         host._emulation, driver="qemu"
     )  # libvirt's test driver does not migrate.
-    moving = asyncio.create_task(host.migrate(guest.vm_uuid, 1, there, lambda _: None))
+    moving = asyncio.create_task(host.migrate(guest.vm_uuid, 1, there))
     try:
         await host.wait_handed_over(guest.vm_uuid)
         assert await host.observe(guest.vm_uuid) is None

@@ -297,9 +297,7 @@ def progressed(progress: float, number: int = 1, command_id: str = "") -> says.C
 
 
 def test_progress_only_grows_and_ends_at_one() -> None:
-    example = given(
-        *a_pool(), *running(), operation_accepted(VmOperation.POOL_MIGRATE, destination=HOST_2)
-    )
+    example = given(*a_pool(), *running(), operation_accepted(VmOperation.CLEAN_SHUTDOWN))
     example.when_host_reports(progressed(0.5)).then(
         ev.OperationProgressed(task=task(1), progress=0.5)
     )

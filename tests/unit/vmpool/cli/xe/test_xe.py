@@ -89,6 +89,10 @@ def test_every_method_of_the_api_has_its_verb() -> None:
             ("VM.pool_migrate", "OpaqueRef:1", "OpaqueRef:h", {"live": "true"}),
         ),
         (
+            ["vm-migrate", "uuid=web", "host=host1", "network-uuid=n"],
+            ("VM.pool_migrate", "OpaqueRef:1", "OpaqueRef:h", {"network": "n"}),
+        ),
+        (
             ["vm-migrate", "uuid=web", "host=host1"],
             ("VM.pool_migrate", "OpaqueRef:1", "OpaqueRef:h"),
         ),

@@ -1,0 +1,95 @@
+"""Records the progress of migrations, and cancels those that make none (ADR 116).
+
+The source host reports about once a second. Only significant changes become events, so a migration
+adds at most one event per percent and per throttling step, and one per REFRESH_INTERVAL_S.
+
+The source host also measures the time without progress, so a change of leader does not affect it.
+A cancellation is only a request: the source's result still decides the hand-over (hand_over.py).
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from pool_master.core.log import events as ev
+from pool_master.core.migration.hand_over import MIGRATION_OPERATIONS, Phase, phase_of
+from pool_master.core.state import arguments as args
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.task import Operation
+from shared.protocol.messages import CommandProgressed
+from shared.settings.definitions import MIGRATION_STALL_TIMEOUT
+from shared.xenapi.errors import VmMigrateFailed
+
+# Only the task's success sets its progress to 1.
+PROGRESS_MAX: Final = 0.99
+PROGRESS_STEP: Final = 0.01
+REFRESH_INTERVAL_S: Final = 15
+_BYTES_MAX: Final = 2**62
+
+
+def decide_migration_progress(
+    pool: Pool, operation: Operation, report: CommandProgressed, now: datetime
+) -> list[ev.Event]:
+    """Return the event that records a migration's progress or cancels the migration, if any."""
+    task, transfer = pool.tasks[operation.task], report.migration
+    if transfer is not None and transfer.stalled_s >= _stall_timeout_s(pool):
+        if operation.is_cancelling or phase_of(operation) is not Phase.MOVE:
+            return []
+        return [_cancel(pool, operation, "the guest may be too busy, or the connection may hang")]
+    progress = task.progress
+    if report.progress > progress and not _is_creating_empty_disks(operation):
+        progress = min(report.progress, PROGRESS_MAX)
+    remaining, throttle = task.remaining_bytes, task.throttle_percent
+    if transfer is not None:
+        remaining = min(max(transfer.remaining_bytes, 0), _BYTES_MAX)
+        throttle = min(max(transfer.throttle_percent, 0), 100)
+    is_significant = progress >= task.progress + PROGRESS_STEP or throttle != task.throttle_percent
+    has_changed = (progress, remaining) != (task.progress, task.remaining_bytes)
+    is_due = now >= task.progressed_at + timedelta(seconds=REFRESH_INTERVAL_S)
+    # While the destination prepares, the event only records that it is still working.
+    if not (is_significant or (is_due and (has_changed or _is_creating_empty_disks(operation)))):
+        return []
+    return [
+        ev.MigrationProgressed(
+            task=task.ref, progress=progress, remaining_bytes=remaining, throttle_percent=throttle
+        )
+    ]
+
+
+def cancel_stalled_preparations(pool: Pool, now: datetime) -> list[ev.Event]:
+    """Return the events that cancel the migrations whose destination hangs in the PREPARE phase.
+
+    Cross-pool migrations are omitted, because that phase of theirs has its own time limits.
+    """
+    events: list[ev.Event] = []
+    for operation in pool.in_flight(Operation).values():
+        if (
+            isinstance(operation.arguments, args.Migration | args.DiskMigration)
+            and operation.kind in MIGRATION_OPERATIONS
+            and phase_of(operation) is Phase.PREPARE
+            and not operation.is_cancelling
+        ):
+            task = pool.tasks[operation.task]
+            since = max(task.created, task.progressed_at)
+            if now >= since + timedelta(seconds=_stall_timeout_s(pool)):
+                events.append(_cancel(pool, operation, "the destination did not prepare the disks"))
+    return events
+
+
+def _is_creating_empty_disks(operation: Operation) -> bool:
+    """Return whether the current step precedes the transfer, so that its progress does not count."""
+    copies_disks = isinstance(operation.arguments, args.Incoming) and operation.arguments.is_halted
+    return phase_of(operation) is Phase.PREPARE and not copies_disks
+
+
+def _stall_timeout_s(pool: Pool) -> int:
+    return MIGRATION_STALL_TIMEOUT.value_in(pool.record.other_config)
+
+
+def _cancel(pool: Pool, operation: Operation, cause: str) -> ev.CancelRequested:
+    text = (
+        f"the migration made no progress for {_stall_timeout_s(pool)} s "
+        f"({MIGRATION_STALL_TIMEOUT.key}), and was cancelled; {cause}"
+    )
+    source = pool.vms[operation.vm].resident_on
+    error = VmMigrateFailed(operation.vm, source, operation.destination, text)
+    return ev.CancelRequested(task=operation.task, error_info=tuple(error.description))
