@@ -78,6 +78,7 @@ READY_WAIT_RANGE: Final = Range(0, 1200, "seconds")
 RTO_RANGE: Final = Range(0, 24 * 3600, "seconds")
 # In an outage of the array, all hosts must have reported the loss before the shortest delay ends.
 STORAGE_LOSS_DELAY_RANGE: Final = Range(60, 24 * 3600, "seconds")
+MIGRATION_STALL_RANGE: Final = Range(5, 24 * 3600, "seconds")
 LOCK_RELEASE_RANGE: Final = Range(0, 600, "seconds")
 MAX_LOSS_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds")
 # Times for which an operator can put off automatic restarts or migrations.

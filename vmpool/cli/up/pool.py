@@ -232,6 +232,8 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
         case _:
             settings["console_directory"] = str(lab.shared / "consoles")
             settings["libvirtd_start_command"] = shlex.join(lab.libvirtd_argv)
+            # A lab host has its own network namespace, and may get a migration network.
+            settings["peer_listen"] = MachineLayout().listen
     return settings
 
 
