@@ -15,6 +15,8 @@ from typing import Final
 
 import pytest
 
+from pool_master.core.api.classes import CLASSES
+from pool_master.core.api.ignored_settings import IGNORED, USED_PLATFORM_KEYS
 from pool_master.core.log.events import EVENT_TYPES
 from shared.alerts.catalog import ALERT_TYPES
 from tests.golden.write import path_of
@@ -310,6 +312,40 @@ def test_no_file_contains_a_path_of_a_developers_machine() -> None:
         if (match := FORBIDDEN.search(path.read_text(encoding="utf-8")))
     ]
     assert found == []
+
+
+# The fields whose purpose is to store a client's data.
+FOR_CLIENTS: Final = ("name_description", "user_version", "recommendations", "gui_config")
+# Matches the literal or the constant with which code reads a key of VM.platform.
+PLATFORM_KEY: Final = re.compile(
+    r"(?:platform\.get\(|(?:platform_has|is_set_in_platform|_platform|_is_enabled|is_not_disabled)"
+    r"""\([\w.]+, )(?:"([\w-]+)"|([A-Z][A-Z_0-9]+))"""
+)
+
+
+def test_every_field_that_a_client_can_set_is_used_or_is_listed_as_ignored() -> None:
+    source = "".join(x.read_text("utf-8") for x in python_files("pool_master"))
+    attributes = set(re.findall(r"(?<=[a-z\])])\.(\w+)\b(?![\"`])", LONG_STRING.sub("", source)))
+    unused, documented = set(), set()
+    for model in CLASSES:
+        methods = {method.name for method in model.methods}
+        for field in model.fields:
+            name = f"{model.name}.{field.name}"
+            if "stored only" in field.doc:
+                documented.add(name)
+            if f"set_{field.name}" in methods and field.path and field.name not in attributes:
+                unused.add(name)
+    assert {x for x in unused if not x.endswith(FOR_CLIENTS)} - IGNORED.keys() == set()
+    assert documented == {x for x in IGNORED if not x.endswith(".other_config")}
+
+
+def test_every_platform_key_that_is_read_is_listed_as_used() -> None:
+    packages = ("pool_master", "host_agent", "shared")
+    source = "".join(x.read_text("utf-8") for x in python_files(*packages))
+    constants = dict(re.findall(r'^(\w+): Final = "(.*)"$', source, re.MULTILINE))
+    keys = {literal or constants[name] for literal, name in PLATFORM_KEY.findall(source)}
+    assert len(keys) > len(USED_PLATFORM_KEYS) // 2
+    assert {key for key in keys if IGNORED["VM.platform"].has_key(key)} == set()
 
 
 def test_every_event_has_a_golden_file() -> None:

@@ -29,6 +29,8 @@
      vmpool.writes=N    instead of ticking, write pages continuously to the first N MiB of the first
                         disk, alternating between sequential and random offsets. Every second, print
                         "wrote 812 longest=14": the number of writes, and the longest latency in ms
+     vmpool.sends=N     instead of ticking, send N frames of 1 KiB from the first NIC to the second,
+                        18 times per second. Every second, print "received 64": the frames that arrived
      vmpool.commands=1  instead of ticking, execute the commands of `vmpool validate`
                         (guest_commands.c). The boot sector (guest_boot.S) passes this argument
 
@@ -585,6 +587,8 @@ __attribute__((used)) static void run(const struct multiboot *boot) {
         print("lab guest: TPM 2\n");
     if (argument("vmpool.commands"))
         serve_commands(memory_kib);
+    if (argument("vmpool.sends"))
+        send_forever(number("vmpool.sends", 0), memory_kib);
     is_burning_cpu = number("vmpool.burn", 0);
     for (uint32_t page = 0, pages = number("vmpool.fill", 0) * (MIB / PAGE); page < pages; page++)
         *(volatile uint32_t *)(FILLED + page * PAGE) = page + 1;

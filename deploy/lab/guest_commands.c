@@ -26,6 +26,7 @@
 
 enum { LINE_MAX = 128, NUMBERS_MAX = 5, RECORDS_MAX = 64 };
 enum { ETHER_TYPE = 0x88b5, PING = 0x3f706d76, PONG = 0x21706d76 }; /* "vmp?" and "vmp!" */
+enum { DATA = 0x2e706d76 }; /* "vmp." */
 enum { PAYLOAD_MIN = 46, PAYLOAD_MAX = 16000, PINGS_MAX = 10, PING_INTERRUPTS = 2 };
 /* The receive buffers of each PCI slot. They end at 40 MiB. */
 enum { BUFFERS = 8 * MIB, BUFFER_COUNT = 64, BUFFER_SIZE = 4 * PAGE };
@@ -117,6 +118,7 @@ static struct {
     uint32_t token, size;
     bool has_returned;
 } awaited;
+static uint32_t data_frames;
 
 /* Send a frame with `size` bytes of payload, whose content follows from the token. */
 static void send_frame(int slot, uint32_t high, uint32_t low, uint32_t kind, uint32_t token, uint32_t size) {
@@ -148,6 +150,7 @@ static void handle_frame(int slot, const struct packet *packet, uint32_t size) {
     for (uint32_t i = 0; i < size - 8; i++)
         if (packet->pattern[i] != (uint8_t)(packet->token + i))
             return;
+    data_frames += packet->kind == DATA;
     if (packet->kind == PONG && packet->token == awaited.token && size == awaited.size)
         awaited.has_returned = true;
     if (packet->kind == PING && slots[slot].answered_at != interrupts) {
@@ -169,6 +172,32 @@ static void receive_frames(void) {
             handle_frame(slot, buffer_at(slot, entry[0]), entry[1] - HEADERS);
             submit(nic, entry[0]);
         }
+    }
+}
+
+/* Implement vmpool.sends, which the guest of `vmpool validate` never has. */
+static void send_forever(uint32_t frames_per_interrupt, uint32_t memory_kib) {
+    enum { INTERRUPTS = 18, FRAME_BYTES = 1024 };
+    int from = -1, to = -1;
+    scan_devices(memory_kib);
+    for (int slot = SLOTS - 1; slot >= 0; slot--)
+        if (slots[slot].kind == NIC)
+            to = from, from = slot;
+    is_busy_waiting = true;
+    while (to >= 0) {
+        uint32_t started_at = interrupts;
+        data_frames = 0;
+        /* The bridge learns the receiver's port, and passes the data to no other. */
+        send_frame(to, slots[from].mac_high, slots[from].mac_low, PONG, 0, PAYLOAD_MIN);
+        while (interrupts - started_at < INTERRUPTS) {
+            for (uint32_t i = 0; i < frames_per_interrupt; i++)
+                send_frame(from, slots[to].mac_high, slots[to].mac_low, DATA, i, FRAME_BYTES - 14);
+            wait_for_events();
+            receive_frames();
+        }
+        print("received ");
+        print_number(data_frames);
+        print("\n");
     }
 }
 

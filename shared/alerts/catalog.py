@@ -562,6 +562,15 @@ VM_RESIZE_POSTPONED: Final = _VMS.condition(
     remedy="Free capacity and reboot the VM.",
     until="the VM has no pending size",
 )
+VM_LIMITS_NOT_APPLIED: Final = _VMS.condition(
+    "VM_LIMITS_NOT_APPLIED",
+    WARNING,
+    "A host could not change the [rate limits](../how-to/limit-disks-and-nics.md) of a running "
+    "guest. The text gives the reason. The pool retries, at least once per hour.",
+    remedy="Remove the cause, or remove the limit.",
+    until="the limits are applied, or the VM is stopped",
+    link=Link.VM_DEVICES,
+)
 TIME_ZONE_UNKNOWN: Final = _VMS.condition(
     "TIME_ZONE_UNKNOWN",
     WARNING,
@@ -756,6 +765,11 @@ VM_SETTINGS_ADJUSTED: Final = _LIFE_CYCLE.information(
     "VM_SETTINGS_ADJUSTED",
     ROUTINE,
     "The text lists the values that an import, a restore or a failover has changed or removed.",
+)
+SETTING_HAS_NO_EFFECT: Final = _LIFE_CYCLE.information(
+    "SETTING_HAS_NO_EFFECT",
+    ROUTINE,
+    "A client has set a value that vmpool [only stores](xenapi.md#settings-without-an-effect).",
 )
 VM_IMPORTED_WITHOUT_MEMORY: Final = _LIFE_CYCLE.information(
     "VM_IMPORTED_WITHOUT_MEMORY", ROUTINE, "An imported VM was suspended when it was exported."

@@ -86,7 +86,16 @@ PLATFORM_NUMBERS: Final[KeyRules] = {
     TIME_OFFSET: integer_in(TIME_OFFSET_RANGE),
     "videoram": integer_in(Range(1, 256, "MiB")),
 }
+# The `qos_algorithm_type` of a VIF or VBD with a rate limit, and the keys of its parameters. As in
+# XenServer, `kbps` counts units of 1,024 bytes, not kilobits.
+RATE_LIMIT: Final = "ratelimit"
+KBPS: Final = "kbps"
+IOPS: Final = "iops"
 VIF_QOS_PARAMETERS: Final[KeyRules] = {
-    "kbps": integer_in(Range(0, 2**32 - 1, "kB/s")),
+    KBPS: integer_in(Range(0, 2**32 - 1, "KiB/s")),
     "timeslice_us": integer_in(Range(0, 2**32 - 1, "microseconds")),
+}
+VBD_QOS_PARAMETERS: Final[KeyRules] = {
+    KBPS: VIF_QOS_PARAMETERS[KBPS],
+    IOPS: integer_in(Range(0, 2**32 - 1, "requests per second")),
 }

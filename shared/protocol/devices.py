@@ -3,7 +3,7 @@
 Import them from messages.py, whose conventions apply.
 """
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from msgspec import Struct
 
@@ -33,6 +33,36 @@ class NicConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_cut: bool = False
     addresses: tuple[str, ...] = ()
     vlans: tuple[int, ...] = ()
+
+
+class DeviceLimit(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The rate limit of a NIC or a drive (ADR 115). 0 means no limit.
+
+    Attributes:
+        kib_per_s: For a NIC, the data that the guest sends. For a drive, reads and writes together.
+        iops: A drive's read and write requests per second.
+    """
+
+    kib_per_s: int = 0
+    iops: int = 0
+
+    def __bool__(self) -> bool:
+        """Return whether anything is limited."""
+        return bool(self.kib_per_s or self.iops)
+
+
+NO_LIMIT: Final = DeviceLimit()
+# The key is a NIC's MAC address in lower case, or a drive's device name.
+DeviceLimits = dict[str, DeviceLimit]
+
+
+class SetDeviceLimits(Action, frozen=True, kw_only=True):
+    """Change the rate limits of the listed devices of the running domain.
+
+    A device that the domain lacks is ignored.
+    """
+
+    limits: DeviceLimits
 
 
 class HostNetwork(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -88,10 +118,12 @@ class AttachNic(Action, frozen=True, kw_only=True):
     """Hot-plug a NIC into the running domain, or update the traffic rules of an existing NIC.
 
     A new NIC gets the PCI `address` (hardware/device_addresses.py) if that is set and free.
+    `limit` also applies only to a new NIC.
     """
 
     nic: NicConfig
     address: str = ""
+    limit: DeviceLimit = NO_LIMIT
 
 
 class DetachNic(Action, frozen=True, kw_only=True):
@@ -121,6 +153,7 @@ class AttachDisk(Action, frozen=True, kw_only=True):
 
     disk: DiskConfig
     address: str = ""
+    limit: DeviceLimit = NO_LIMIT
 
 
 class DetachDisk(Action, frozen=True, kw_only=True):

@@ -2,7 +2,10 @@
 
 from typing import ClassVar
 
+from msgspec import field
+
 from shared.protocol.action import Action
+from shared.protocol.devices import DeviceLimits
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.storage import DiskConfig, StorageConfig
 
@@ -27,6 +30,8 @@ class ResumeDomain(Action, frozen=True, kw_only=True):
         own: The only host resources that the guest may use, because the image may have been
             tampered with.
         vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
+
+    `limits` replaces all rate limits with which the domain was saved.
     """
 
     starts_guest: ClassVar[bool] = True
@@ -35,6 +40,7 @@ class ResumeDomain(Action, frozen=True, kw_only=True):
     image: str
     storage: StorageConfig | None = None
     disks: tuple[DiskConfig, ...] = ()
+    limits: DeviceLimits = field(default_factory=dict)
     own: IncomingVmPermit | None = None
     vtpm_storage: StorageConfig | None = None
 

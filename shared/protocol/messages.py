@@ -28,9 +28,11 @@ from shared.protocol.devices import ConnectNetwork as ConnectNetwork
 from shared.protocol.devices import DetachDisk as DetachDisk
 from shared.protocol.devices import DetachNic as DetachNic
 from shared.protocol.devices import DeviceChange as DeviceChange
+from shared.protocol.devices import DeviceLimits
 from shared.protocol.devices import DisconnectNetwork as DisconnectNetwork
 from shared.protocol.devices import HostNetwork as HostNetwork
 from shared.protocol.devices import NicConfig as NicConfig
+from shared.protocol.devices import SetDeviceLimits as SetDeviceLimits
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.firmware import EfiVariablesChanged as EfiVariablesChanged
 from shared.protocol.firmware import UefiConfig as UefiConfig
@@ -127,6 +129,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         boot_images: The temporary overlays that are recreated for this domain.
         usb_devices: The host's USB devices to pass through.
         addresses: The addresses that the devices should have (hardware/device_addresses.py).
+        limits: The rate limits of the NICs and drives that have one.
         vm_ref: The VM's reference, which owns its console log.
         vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
         has_vtpm_state: The TPM has had state, so that the start fails if no copy is found.
@@ -165,6 +168,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_images: tuple[DiskSpec, ...] = ()
     usb_devices: tuple[UsbDevice, ...] = ()
     addresses: dict[str, str] = field(default_factory=dict)
+    limits: DeviceLimits = field(default_factory=dict)
     vm_ref: str = ""
     vtpm_storage: StorageConfig | None = None
     has_vtpm_state: bool = False
@@ -287,7 +291,7 @@ class SendTrigger(Action, frozen=True, kw_only=True):
     trigger: VmTrigger
 
 
-DomainTuning = SetDomainVcpus | SetDomainMemory | SetDomainScheduler | GrowDomain
+DomainTuning = SetDomainVcpus | SetDomainMemory | SetDomainScheduler | SetDeviceLimits | GrowDomain
 DomainSignal = SendSysrq | SendTrigger
 
 HostAction = (

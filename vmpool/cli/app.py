@@ -93,6 +93,8 @@ SUBCOMMANDS: Final = {
         "remove-disk": "vm.hotplug:remove_disk",
         "add-nic": "vm.hotplug:add_nic",
         "remove-nic": "vm.hotplug:remove_nic",
+        "limit-disk": "vm.hotplug:limit_disk",
+        "limit-nic": "vm.hotplug:limit_nic",
         "connect-nic": "vm.hotplug:connect_nic",
         "disconnect-nic": "vm.hotplug:disconnect_nic",
         "import": "vm.vm_import:import_vm",

@@ -108,6 +108,8 @@ class VbdRecord(TypedDict):
     mode: VbdMode
     bootable: bool
     other_config: StringMap
+    qos_algorithm_type: str
+    qos_algorithm_params: StringMap
 
 
 class VifRecord(TypedDict):
@@ -316,6 +318,8 @@ class _Vbd(Protocol):
     def destroy(self, vbd: str, /) -> None: ...
     def set_mode(self, vbd: str, value: VbdMode, /) -> None: ...
     def set_other_config(self, vbd: str, value: StringMap, /) -> None: ...
+    def set_qos_algorithm_type(self, vbd: str, value: str, /) -> None: ...
+    def set_qos_algorithm_params(self, vbd: str, value: StringMap, /) -> None: ...
 
 
 class _Vif(Protocol):

@@ -53,6 +53,12 @@ _EMULATOR_TEXTS: Final = ("process exited", "qemu unexpectedly closed", "cannot 
 # A missing Ceph image is detected only when QEMU opens it.
 IMAGE_MISSING: Final = re.compile(r"error reading header from \S+: No such file")
 _IMAGE: Final = re.compile(r'"pool":"([^"]+)","image":"([^"]+)"')
+# libvirt runs `tc` to limit a NIC, and has no error code for a failure of that program.
+_TC_FAILED: Final = re.compile(r"\btc (filter|qdisc) add dev ")
+NO_POLICER: Final = (
+    "the host cannot enforce the rate limit of a NIC. Install a kernel with the modules "
+    "sch_ingress, cls_u32 and act_police, or remove the limit"
+)
 
 
 class Operation(StrEnum):
@@ -70,6 +76,7 @@ def translate_error(code: int, text: str, *, vm_uuid: str, operation: Operation)
     The first match applies:
 
     - A missing domain is VmBadPowerState.
+    - A failure to limit a NIC is OperationNotAllowed, or VmMigrateFailed in a migration.
     - A disk lock conflict is the error from `lock_error`, except in a migration.
     - A failed start gets an error for its cause, such as BootloaderFailed, or else
       DomainBuilderError.
@@ -80,6 +87,9 @@ def translate_error(code: int, text: str, *, vm_uuid: str, operation: Operation)
     """
     if code == NO_DOMAIN:
         return VmBadPowerState(vm_uuid, expected=(PowerState.RUNNING,), actual=PowerState.HALTED)
+    if _TC_FAILED.search(text):
+        text, code = f"{NO_POLICER} ({text})", OPERATION_INVALID
+        operation = Operation.CHANGE if operation is Operation.START else operation
     if operation is not Operation.MIGRATE and (locked := lock_error(text)):
         return locked
     if operation is Operation.START:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from host_agent.core.domains.adopted_hardware import add_hardware
 from host_agent.core.domains.default_devices import add_default_devices
+from host_agent.core.domains.device_limits import set_limits
 from host_agent.core.domains.graphics import listen_on_socket, vnc_address
 from host_agent.core.domains.hardware_xml import (
     add_firmware,
@@ -189,6 +190,7 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
         add_sleep_states(domain, config.platform)
     if emulation.driver == "qemu" and not config.kernel:
         _set_boot_order(domain, config.boot_order, first_disk)
+    set_limits(domain, config.limits)
     _strip_unprintable(domain)
     return tostring(domain, encoding="unicode")
 
@@ -279,17 +281,17 @@ def disk_xml(
 ) -> str:
     """Return the XML of one disk or CD drive, for a change to a running domain.
 
-    `present` is the drive's current element, whose bus, address and boot order are preserved. An
-    invalid path, format or server raises InvalidValue.
+    `present` is the drive's current element, whose bus, address, boot order and rate limit are
+    preserved. An invalid path, format or server raises InvalidValue.
     """
     holder = Element("devices")
     is_xen = emulation.driver == "xen" and disk.device.startswith("vd")
     target = _add_disk(holder, disk, f"x{disk.device}" if is_xen else disk.device, emulation)
     if present is not None:
-        # libvirt refuses to change the bus, the address and the boot order.
+        # libvirt refuses to change the bus, the address, the boot order and the rate limit.
         for known in present.iterfind("target"):
             target.set("bus", known.get("bus", ""))
-        holder[0].extend((*present.findall("address"), *present.findall("boot")))
+        holder[0].extend([x for x in present if x.tag in {"address", "boot", "iotune"}])
     return tostring(holder[0], encoding="unicode")
 
 

@@ -1,4 +1,4 @@
-"""Tunes a running domain's VCPUs, memory and scheduling, sends keys and triggers, and wakes it.
+"""Tunes a running domain's VCPUs, memory, scheduling and rate limits, signals it, and wakes it.
 
 The functions block. `LibvirtConnection` calls them with a libvirt domain object, and translates
 libvirt's errors. The numeric constants are part of libvirt's ABI.
@@ -11,6 +11,7 @@ from typing import Any, Final
 import libvirt
 import libvirt_qemu
 
+from host_agent.core.domains.device_limits import changed_limits, drive_parameters, nic_parameters
 from host_agent.core.domains.scheduling import (
     CAP_PERIOD_US,
     cpu_map,
@@ -20,11 +21,13 @@ from host_agent.core.domains.scheduling import (
 )
 from host_agent.core.domains.xml import DomainEmulation
 from host_agent.shell.libvirt.hotplug import grow
+from shared.protocol.devices import DeviceLimits
 from shared.protocol.hotplug import GrowDomain
 from shared.protocol.messages import (
     DomainSignal,
     DomainTuning,
     SendSysrq,
+    SetDeviceLimits,
     SetDomainMemory,
     SetDomainScheduler,
     SetDomainVcpus,
@@ -48,7 +51,7 @@ KEYCODES: Final = {key: first + index for row, first in _KEY_ROWS for index, key
 
 
 def tune(domain: Any, tuning: DomainTuning, emulation: DomainEmulation) -> None:
-    """Set the VCPU count, memory, memory target or scheduler parameters of a running domain.
+    """Set the VCPU count, memory, memory target, scheduler parameters or rate limits of a domain.
 
     Raises:
         OperationNotAllowed: the host's scheduler does not support one of the parameters, or the
@@ -63,6 +66,18 @@ def tune(domain: Any, tuning: DomainTuning, emulation: DomainEmulation) -> None:
             _set_scheduler(domain, params, emulation)
         case GrowDomain():
             grow(domain, tuning)
+        case SetDeviceLimits(limits=limits):
+            _set_limits(domain, limits)
+
+
+def _set_limits(domain: Any, limits: DeviceLimits) -> None:
+    """Change the rate limits that differ. Drives come first, because they need no kernel support."""
+    drives, nics = changed_limits(domain.XMLDesc(0), limits)
+    for name, limit in drives.items():
+        domain.setBlockIoTune(name, drive_parameters(limit), _LIVE)
+    for mac, limit in nics.items():
+        parameters = {f"outbound.{key}": value for key, value in nic_parameters(limit).items()}
+        domain.setInterfaceParameters(mac, parameters, _LIVE)
 
 
 def _set_scheduler(domain: Any, params: dict[str, str], emulation: DomainEmulation) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from host_agent.core.domains.addresses import has_free_slot, with_hotplug_address
 from host_agent.core.domains.default_devices import with_nic_queues
+from host_agent.core.domains.device_limits import with_limit
 from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.errors import IMAGE_MISSING
 from host_agent.core.domains.nic_locks import nic_update_xml, read_taps
@@ -109,7 +110,7 @@ def _attach_nic(domain: Any, xml: str, change: AttachNic, emulation: DomainEmula
         create_internal_bridges((nic,))
         nic = replace(nic, mtu=min(nic.mtu, usable_mtus().get(nic.bridge, nic.mtu)))
         pin_bridges({nic.bridge: nic.mtu})
-        definition, metadata = nic_xml(nic), read_metadata(xml)
+        definition, metadata = with_limit(nic_xml(nic), change.limit), read_metadata(xml)
         if metadata is not None and emulation.driver == "qemu":
             definition = with_nic_queues(definition, metadata.config)
         abort_merges(domain)
@@ -156,7 +157,9 @@ def _attach_disk(domain: Any, xml: str, change: AttachDisk, emulation: DomainEmu
             # An attached disk had this device number at boot, and keeps its serial until a stop.
             disk = replace(disk, serial=f"{disk.serial}-{disk.device}")
         definition = with_hotplug_address(_disk_definition(disk, emulation), change.address, xml)
-        definition = with_io_uring(definition, suits_io_uring, domain_xml=xml)
+        definition = with_io_uring(
+            with_limit(definition, change.limit), suits_io_uring, domain_xml=xml
+        )
         abort_merges(domain)
         protect_new_disk(domain, definition)
         try:

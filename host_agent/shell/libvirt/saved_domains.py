@@ -6,6 +6,7 @@ The conventions of actions.py apply. libvirt rejects incomplete images.
 from pathlib import Path
 from typing import Any, Final
 
+from host_agent.core.domains.device_limits import with_limits
 from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.migration_xml import with_console, xml_for_resume
 from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata, vnc_path
@@ -65,14 +66,15 @@ def xml_for_restore(
 ) -> str:
     """Return the domain XML with which the memory image `path` is restored as `incarnation`.
 
-    The XML is read from the image, and gets this host's VNC socket and console log. `wanted` supplies the
-    guest's current disks, and the permit against which the XML is validated. Validation is skipped
-    without a permit, and for embedded and non-QEMU drivers.
+    The XML is read from the image, and gets this host's VNC socket and console log. `wanted`
+    supplies the guest's current disks and rate limits, and the permit against which the XML is
+    validated. Validation is skipped without a permit, and for embedded and non-QEMU drivers.
 
     Raises:
         UnsafeImage: the XML refers to a host resource that does not belong to the guest.
     """
     xml = xml_for_resume(image_xml(connection, path), incarnation, wanted.disks)
+    xml = with_limits(xml, wanted.limits)
     metadata = read_metadata(xml)
     assert metadata is not None, "only vmpool's domains are restored"
     xml = with_graphics_sockets(xml, vnc_path(metadata.vm_uuid, emulation))

@@ -29,6 +29,7 @@ from host_agent.shell.simulated.fabric import (
     with_disks,
 )
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
+from shared.protocol.devices import DeviceLimits
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.hotplug import GrowDomain, assert_vcpus_fit, dimm_size
 from shared.protocol.messages import (
@@ -47,6 +48,7 @@ from shared.protocol.messages import (
     DomainTuning,
     GuestInfo,
     SendSysrq,
+    SetDeviceLimits,
     SetDomainMemory,
     SetDomainScheduler,
     SetDomainVcpus,
@@ -185,11 +187,13 @@ def with_change(domain: SimulatedDomain, change: LiveChange) -> SimulatedDomain:
             is_new = all(other.mac != nic.mac for other in config.nics)
             known = (nic if other.mac == nic.mac else other for other in config.nics)
             config = replace(config, nics=(*known, *((nic,) if is_new else ())))
+            config = _with_limits(config, {nic.mac: change.limit} if is_new else {})
         case DetachNic(mac=mac):
             remaining_nics = tuple(nic for nic in config.nics if refuses_unplug or nic.mac != mac)
             config = replace(config, nics=remaining_nics)
         case AttachDisk(disk=disk):
             config = replace(config, disks=_with_disk(config.disks, disk))
+            config = _with_limits(config, {disk.device: change.limit})
         case DetachDisk(device=device):
             remaining_disks = tuple(
                 disk for disk in config.disks if refuses_unplug or disk.device != device
@@ -233,7 +237,8 @@ def _grow(domain: SimulatedDomain, growth: GrowDomain) -> SimulatedDomain:
 
 
 def _apply_tuning(
-    config: DomainConfig, tuning: SetDomainVcpus | SetDomainMemory | SetDomainScheduler
+    config: DomainConfig,
+    tuning: SetDomainVcpus | SetDomainMemory | SetDomainScheduler | SetDeviceLimits,
 ) -> DomainConfig:
     match tuning:
         case SetDomainVcpus(vcpus=vcpus):
@@ -255,6 +260,15 @@ def _apply_tuning(
             if "mask" in params:
                 cpu_map(params["mask"])
             return replace(config, vcpus_params={**config.vcpus_params, **params})
+        case SetDeviceLimits(limits=limits):
+            return _with_limits(config, limits)
+
+
+def _with_limits(config: DomainConfig, limits: DeviceLimits) -> DomainConfig:
+    """Return the config with these limits changed, and without the limits of missing devices."""
+    names = (*(nic.mac for nic in config.nics), *(disk.device for disk in config.disks))
+    merged = config.limits | limits
+    return replace(config, limits={name: merged[name] for name in names if merged.get(name)})
 
 
 def _with_disk(disks: tuple[DiskConfig, ...], disk: DiskConfig) -> tuple[DiskConfig, ...]:

@@ -475,7 +475,9 @@ class SimulatedHypervisor:
         if saved is None or saved.config.vm_uuid != vm_uuid:
             raise VmHasNoSuspendVdi(vm_uuid)
         new_disks = with_disks(saved.config.disks, wanted.disks)
-        config = replace(saved.config, incarnation=incarnation, disks=new_disks)
+        config = replace(
+            saved.config, incarnation=incarnation, disks=new_disks, limits=wanted.limits
+        )
         return self._respond("resume", self._start_domain(config, DomainState.PAUSED))
 
     async def discard_image(self, image: Image) -> None:

@@ -285,6 +285,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.VM_READINESS_TIMEOUT: _of_vm(
         lambda pool, vm, alert: _is_halted(pool, vm, alert) or is_vm_ready(pool, vm)
     ),
+    catalog.VM_LIMITS_NOT_APPLIED: _of_vm(lambda _pool, vm, _: vm.pending_limits is None),
     catalog.VM_RESIZE_POSTPONED: _of_vm(lambda _pool, vm, _: not vm.pending_size),
     catalog.VMSS_SNAPSHOT_FAILED: _has_later_snapshot,
     catalog.VM_FAILOVER_NEEDS_APPROVAL: _of_vm(_needs_no_approval),

@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from pool_master.core.api.boot_settings import with_plan_check
 from pool_master.core.api.field_roles import with_roles
+from pool_master.core.api.ignored_settings import with_notice
+from pool_master.core.devices.limits import with_limit_tracking
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.hardware.hardware_version import with_preserved_keys
@@ -76,13 +78,15 @@ def class_model(
 ) -> ClassModel:
     """Build an API class from its explicit methods and the accessors for its fields.
 
-    An explicit method replaces the accessor of the same name. Range checks and the failover plan
-    check are added where they apply. `options` holds further arguments for `ClassModel`.
+    An explicit method replaces the accessor of the same name. Range checks, the failover plan
+    check, the tracking of rate limits and the notice about ignored settings are added where they
+    apply. `options` holds further arguments for `ClassModel`.
     """
     model = ClassModel(name=name, doc=doc, fields=fields, **options)
     names = {method.name for method in methods}
     implied = (method for method in _accessors(model) if method.name not in names)
-    checked = (with_ranges(with_plan_check(name, x), fields) for x in (*methods, *implied))
+    wrapped = (with_limit_tracking(name, with_plan_check(name, x)) for x in (*methods, *implied))
+    checked = (with_ranges(with_notice(model, x), fields) for x in wrapped)
     return replace(model, methods=tuple(checked))
 
 

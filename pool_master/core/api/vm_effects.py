@@ -98,7 +98,7 @@ EFFECTS: Final[dict[str, Effect]] = {
         "the pool enforces nomigrate, nested-virt (both with their values at boot) and "
         "vcpu-unrestricted; other keys are only stored",
     ),
-    "PCI_bus": Effect(note="only stored; it never had a meaning"),
+    "PCI_bus": Effect(note="only stored"),
     "other_config": Effect(
         note="mac_seed: generated when the VM is created; preferred-hosts, allowed-hosts: the "
         "UUIDs of the hosts on which it should or may run"

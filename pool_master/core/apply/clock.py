@@ -42,7 +42,7 @@ from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vms
 from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task
 from pool_master.core.state.validation import Validation, ValidationState
-from pool_master.core.state.vm import Vm
+from pool_master.core.state.vm import PendingLimits, Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us, datetime_to_us
 
@@ -61,6 +61,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
         "load_outdated_until_us",
     ),
     MergeRetry: ("ended_at",),
+    PendingLimits: ("not_before",),
     Pbd: ("scan_due", "plug_due"),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
     **dict.fromkeys(get_args(Replication), ("not_before",)),

@@ -19,7 +19,7 @@ from pool_master.core.rules.storage.disks import is_reset_for, vbds_of_vdi
 from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Vbd
-from pool_master.core.state.task import DeviceOperation
+from pool_master.core.state.task import DEVICE_LIMITS, DeviceOperation
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.fields import struct_from
 from shared.xenapi.enums import HostOperation, VbdMode, VbdType
@@ -176,7 +176,7 @@ def _(pool: Pool, event: DeviceOperationAccepted, recorded: RecordedEvent) -> To
         pool.link(PENDING_INSERTS_LINK, event.vdi, event.device)
     if (host := pool.hosts.get(HostRef(event.device))) is not None:
         pool.put(with_changes(host, pending_power_action=HostOperation(event.operation)))
-    return [*touched, (event.object_class, event.device), *_touched_disks(pool, event)]
+    return touched + _touched_objects(pool, event)
 
 
 def end_device_operation(
@@ -190,16 +190,19 @@ def end_device_operation(
     if host is not None and isinstance(event, TaskFailed):
         pool.put(with_changes(host, pending_power_action=None))
     pool.unlink(DEVICE_OPERATIONS_LINK, operation.device, operation.task)
-    touched = [(operation.object_class, operation.device), *_touched_disks(pool, operation)]
+    touched = _touched_objects(pool, operation)
     pool.unlink(PENDING_INSERTS_LINK, operation.vdi, operation.device)
     return touched
 
 
-def _touched_disks(pool: Pool, operation: DeviceOperationAccepted | DeviceOperation) -> Touched:
-    """Return the disks of a device operation, and their VBDs.
+def _touched_objects(pool: Pool, operation: DeviceOperationAccepted | DeviceOperation) -> Touched:
+    """Return the device of an operation, its disks, and their VBDs.
 
     A guest may get these disks at any moment during the operation, so they count as in use.
     """
+    if operation.object_class == DEVICE_LIMITS:
+        return []
     vbd = pool.vbds.get(VbdRef(operation.device))
     named = [] if vbd is None else [vbd.config.VDI]
-    return [touched for vdi in (*named, operation.vdi) for touched in touched_by_disk(pool, vdi)]
+    disks = (touched for vdi in (*named, operation.vdi) for touched in touched_by_disk(pool, vdi))
+    return [(operation.object_class, operation.device), *disks]

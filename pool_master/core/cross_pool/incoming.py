@@ -32,6 +32,7 @@ from pool_master.core.cross_pool.migrate_send import (
     SentVm,
     Stage,
 )
+from pool_master.core.devices.limits import request_limits
 from pool_master.core.devices.vbd import choose_userdevice
 from pool_master.core.devices.vif import check_device, check_mac
 from pool_master.core.devices.vif_locks import check_addresses
@@ -513,6 +514,8 @@ def _handle_commit_result(
     return [
         started_event(vm, host, observation),
         *_record_device_names(pool, operation),
+        # The source host has chosen the domain's rate limits, which may differ from the record.
+        request_limits(vm),
         *_complete_disks(operation),
         end,
     ]

@@ -233,9 +233,8 @@ def _handle_response(
         case Phase.PREPARE if response.migrate_command is not None:
             # `drives` and `above` name files on the source host, which the destination pool must
             # not choose.
-            action = with_changes(
-                response.migrate_command, options=operation.arguments.options, drives=(), above={}
-            )
+            options = pool.record.migration_defaults | operation.arguments.options
+            action = with_changes(response.migrate_command, options=options, drives=(), above={})
             # For a halted VM, the destination pool now has all data, and there is no guest to send.
             step = Phase.COMMIT if operation.arguments.is_halted else Phase.MOVE
             return [

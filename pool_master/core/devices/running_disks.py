@@ -10,6 +10,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.device_addresses import hotplug_address
+from pool_master.core.rules.device_limits import limit_of
 from pool_master.core.rules.storage.disks import DISKS_MAX, disk_at, has_no_disk, vbds_of_vm
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd
@@ -47,7 +48,7 @@ def disk_action(pool: Pool, operation: DeviceOperation) -> DeviceChange:
     vbd = pool.vbds.get(VbdRef(operation.device))
     if vbd is not None and operation.operation == VbdOperation.PLUG:
         disk = disk_config(pool, vbd, pool.vdis.get(vbd.config.VDI), operation.host, operation.name)
-        return AttachDisk(disk=disk, address=hotplug_address(pool, vbd))
+        return AttachDisk(disk=disk, address=hotplug_address(pool, vbd), limit=limit_of(vbd.config))
     if vbd is not None and operation.operation == VbdOperation.INSERT:
         vdi = pool.vdis.get(operation.vdi)
         disk = disk_config(pool, vbd, vdi, operation.host, operation.name)

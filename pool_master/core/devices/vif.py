@@ -21,6 +21,7 @@ from pool_master.core.rules.allowed.vif_operations import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.device_addresses import hotplug_address, reserve_address
+from pool_master.core.rules.device_limits import limit_of
 from pool_master.core.rules.lookup import network_of, vm_of
 from pool_master.core.rules.networks.mac import generated_mac, is_valid_mac
 from pool_master.core.rules.networks.vifs import (
@@ -199,7 +200,8 @@ def vif_action(pool: Pool, operation: DeviceOperation) -> DeviceChange:
     """
     vif = pool.vifs.get(VifRef(operation.device))
     if vif is not None and operation.operation == VifOperation.PLUG:
-        return AttachNic(nic=nic_on(pool, vif, operation.host), address=hotplug_address(pool, vif))
+        nic, address = nic_on(pool, vif, operation.host), hotplug_address(pool, vif)
+        return AttachNic(nic=nic, address=address, limit=limit_of(vif.config))
     return DetachNic(mac=operation.name, timeout_s=DETACH_TIMEOUT_S)
 
 

@@ -257,7 +257,7 @@ def _send_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
     drives = drives_to_eject(pool, vm, operation.destination)
     return replace(
         action,
-        options=operation.arguments.options,
+        options=pool.record.migration_defaults | operation.arguments.options,
         disks=disks,
         above=above,
         drives=drives,

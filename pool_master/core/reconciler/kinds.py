@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from pool_master.core.devices.limits import handle_limits_result, limits_action
 from pool_master.core.devices.running_disks import disk_action, handle_disk_result
 from pool_master.core.devices.vif import handle_vif_result, vif_action
 from pool_master.core.devices.vusb import handle_vusb_result, vusb_action
@@ -30,7 +31,7 @@ from pool_master.core.reconciler.storage.sagas import (
     storage_target,
 )
 from pool_master.core.state.pool import HostOperationRecord, Pool
-from pool_master.core.state.task import DeviceOperation, Operation
+from pool_master.core.state.task import DEVICE_LIMITS, DeviceOperation, Operation
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.xenapi.errors import HostOffline
 
@@ -80,6 +81,9 @@ KINDS: Final[Mapping[str, OperationKind]] = {
     "VBD": OperationKind(target=_vm_target, action=disk_action, on_result=handle_disk_result),
     "VIF": OperationKind(target=_vm_target, action=vif_action, on_result=handle_vif_result),
     "VUSB": OperationKind(target=_vm_target, action=vusb_action, on_result=handle_vusb_result),
+    DEVICE_LIMITS: OperationKind(
+        target=_vm_target, action=limits_action, on_result=handle_limits_result
+    ),
     "PIF": OperationKind(target=pif_target, action=pif_action, on_result=handle_pif_result),
     "host": OperationKind(
         target=stop_target,

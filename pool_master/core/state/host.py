@@ -141,16 +141,22 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     iscsi_iqn: Annotated[str, constructor("the machine's own iSCSI initiator name")] = ""
     cpu_info: Annotated[StringMap, runtime("details about the physical CPUs")] = NO_ENTRIES
     bios_strings: Annotated[StringMap, runtime("BIOS strings")] = NO_ENTRIES
-    hostname: Annotated[str, rw("the hostname of this host")] = ""
+    hostname: Annotated[
+        str, rw("the hostname that the host reports; a new value is stored only")
+    ] = ""
     address: Annotated[str, rw("the address by which this host can be contacted")] = ""
     metrics: Annotated[HostMetricsRef, runtime("metrics associated with this host")] = (
         HostMetricsRef(NULL)
     )
     suspend_image_sr: Annotated[SrRef, rw("the SR for suspend images")] = NULL_SR
     crash_dump_sr: Annotated[SrRef, rw("the SR for crash dumps")] = NULL_SR
-    logging: Annotated[StringMap, rw("logging configuration")] = NO_ENTRIES
+    logging: Annotated[
+        StringMap, rw("syslog_destination: the syslog server; other keys are stored only")
+    ] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
-    guest_VCPUs_params: Annotated[StringMap, rw("VCPU params for the guests")] = NO_ENTRIES
+    guest_VCPUs_params: Annotated[StringMap, rw("VCPU params for the guests; stored only")] = (
+        NO_ENTRIES
+    )
 
     @property
     def has_planned_stop(self) -> bool:

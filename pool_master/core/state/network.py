@@ -119,13 +119,22 @@ class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     VM: Annotated[VmRef, constructor("virtual machine to which this vif is connected")]
     MAC: Annotated[str, constructor("ethernet MAC address, as exposed to guest")] = ""
     MTU: Annotated[
-        int, constructor("MTU in octets; the network's MTU is used instead", range=MTU_RANGE)
+        int,
+        constructor(
+            "MTU in octets; stored only, because the network's MTU is used", range=MTU_RANGE
+        ),
     ] = MTU_DEFAULT
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
-    qos_algorithm_type: Annotated[str, rw("QoS algorithm to use; stored only")] = ""
+    qos_algorithm_type: Annotated[
+        str, rw("ratelimit: limit the traffic that the guest sends; other values are stored only")
+    ] = ""
     qos_algorithm_params: Annotated[
-        StringMap, rw("parameters for the QoS algorithm; stored only", keys=VIF_QOS_PARAMETERS)
+        StringMap,
+        rw("kbps is the rate limit, or 0; other keys are stored only", keys=VIF_QOS_PARAMETERS),
     ] = NO_ENTRIES
+    qos_self_imposed: Annotated[
+        bool, constructor("vmpool extension: a vm-admin has set the rate limit, and may change it")
+    ] = False
     locking_mode: Annotated[
         VifLockingMode,
         constructor(

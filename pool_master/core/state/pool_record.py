@@ -87,9 +87,9 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     policy_no_vendor_device: Annotated[bool, rw("stored only")] = False
     live_patching_disabled: Annotated[bool, rw("stored only")] = False
     is_psr_pending: Annotated[bool, rw("stored only")] = False
-    migration_compression: Annotated[bool, rw("compress migrations by default; stored only")] = (
-        False
-    )
+    migration_compression: Annotated[
+        bool, rw("compress migrations that lack the option compress")
+    ] = False
     ha_enabled: Annotated[bool, runtime("true if HA is enabled on the pool")] = False
     ha_configuration: Annotated[StringMap, runtime("the HA configuration in use")] = NO_ENTRIES
     ha_host_failures_to_tolerate: Annotated[
@@ -168,6 +168,11 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     coordinator_bias: Annotated[bool, rw("avoid the master's host in placement; stored only")] = (
         True
     )
+
+    @property
+    def migration_defaults(self) -> StringMap:
+        """The options of a migration that apply unless its caller sets them."""
+        return {"compress": "true"} if self.migration_compression else {}
 
     @property
     def is_updating(self) -> bool:

@@ -20,6 +20,7 @@ from pool_master.core.schema.datamodel import (
 )
 from pool_master.core.state import arguments as args
 from shared.backup.managed_state import OwningJob
+from shared.hardware.key_rules import VBD_QOS_PARAMETERS
 from shared.limits.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VbdType, VdiOperation, VdiType
@@ -60,7 +61,9 @@ class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     shared: Annotated[bool, runtime("whether several hosts can use the SR concurrently")] = False
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
-    sm_config: Annotated[StringMap, rw("data specific to the storage backend")] = NO_ENTRIES
+    sm_config: Annotated[StringMap, rw("data specific to the storage backend; stored only")] = (
+        NO_ENTRIES
+    )
     lacks_reservations: Annotated[
         bool,
         runtime(
@@ -146,7 +149,8 @@ class VdiConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     name_description: Annotated[str, constructor("a notes field")] = ""
     xenstore_data: Annotated[StringMap, rw("data for the guest; stored only")] = NO_ENTRIES
     sm_config: Annotated[
-        StringMap, rw("the key type selects the format (raw or qcow2); other keys are stored only")
+        StringMap,
+        rw("at creation, the key type selects the format (raw or qcow2); otherwise stored only"),
     ] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
 
@@ -235,8 +239,19 @@ class VbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     type: Annotated[VbdType, rw("the device type in the guest: CD, Disk or Floppy")]
     empty: Annotated[bool, constructor("true if the drive has no medium")]
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
-    qos_algorithm_type: Annotated[str, rw("stored only")] = ""
-    qos_algorithm_params: Annotated[StringMap, rw("stored only")] = NO_ENTRIES
+    qos_algorithm_type: Annotated[
+        str, rw("ratelimit (vmpool extension): limit the guest's I/O; other values are stored only")
+    ] = ""
+    qos_algorithm_params: Annotated[
+        StringMap,
+        rw(
+            "kbps and iops limit reads and writes together, unless 0; other keys are stored only",
+            keys=VBD_QOS_PARAMETERS,
+        ),
+    ] = NO_ENTRIES
+    qos_self_imposed: Annotated[
+        bool, constructor("vmpool extension: a vm-admin has set the rate limit, and may change it")
+    ] = False
     unpluggable: Annotated[bool, rw("true if it supports hot-unplug")] = True
 
 

@@ -117,6 +117,11 @@ class Operation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False,
         return isinstance(self.arguments, args.Migration) and self.arguments.overload is not None
 
 
+# The `object_class` of a `DeviceOperation` that sets the rate limits of all devices of a VM. Its
+# `device` is the VM, and it appears in no `current_operations`.
+DEVICE_LIMITS: Final = "limits"
+
+
 class DeviceOperation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
     """An operation on a device that is in flight, which `host` executes.
 

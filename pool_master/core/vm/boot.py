@@ -16,6 +16,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.balloons import balloon_share, balloon_target, is_dynamic
 from pool_master.core.rules.capacity.placement import boot_error, choose_host
 from pool_master.core.rules.device_addresses import boot_addresses
+from pool_master.core.rules.device_limits import boot_limits
 from pool_master.core.rules.domains import stale_domain_event
 from pool_master.core.rules.hardware.compatibility import (
     common_cpu,
@@ -32,6 +33,7 @@ from pool_master.core.rules.networks.vifs import network_error, nics_on
 from pool_master.core.rules.storage.disks import (
     attach_error,
     can_access_sr,
+    device_names,
     disks_of,
     media_error,
     vdi_in,
@@ -254,6 +256,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
     return DomainConfig(
         vm_uuid=vm.uuid,
         vm_ref=vm.ref,
+        limits=boot_limits(pool, vm.ref, device_names(pool, vm.ref)),
         name_label=config.name_label,
         incarnation=operation.incarnation,
         memory_static_max=config.memory_static_max,
@@ -278,12 +281,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         platform=platform_at_boot(
             pool, with_offered_machine_type(config, host), task.created if task else EPOCH
         ),
-        # Send only customized strings. The hypervisor supplies its own defaults.
-        bios_strings={
-            key: text
-            for key, text in config.bios_strings.items()
-            if text != GENERIC_BIOS_STRINGS.get(key)
-        },
+        bios_strings=_customized_bios_strings(config.bios_strings),
         nics=nics_on(pool, vm, operation.host),
         disks=disk_configs(pool, vm.ref, operation.host),
         has_vtpm=bool(vm.VTPMs),
@@ -299,3 +297,8 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         usb_devices=usb_devices_of(pool, vm),
         addresses=boot_addresses(pool, vm),
     )
+
+
+def _customized_bios_strings(strings: dict[str, str]) -> dict[str, str]:
+    """Return the strings that differ from XenServer's. The hypervisor supplies its own defaults."""
+    return {key: text for key, text in strings.items() if text != GENERIC_BIOS_STRINGS.get(key)}

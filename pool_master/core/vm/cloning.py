@@ -23,7 +23,12 @@ from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_all
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.adjustments import label_with_device, report_adjustments
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
-from pool_master.core.rules.copying.inheritance import cloned_settings, current_vm, inherited_vifs
+from pool_master.core.rules.copying.inheritance import (
+    cloned_settings,
+    current_vm,
+    inherited_vbd,
+    inherited_vifs,
+)
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.vifs import copies_of_vifs
@@ -235,10 +240,11 @@ def _clone_events(
         permitted, dropped = drop_privileges(role, vif.config)
         configs.append(permitted)
         adjustments += label_with_device(f"VIF {permitted.device}", dropped)
+    vbds = copy_vbds(pool, vm.ref, created.vm, disks, identity)
     return [
         created,
         *copies_of_vifs(configs, created.vm, config.other_config["mac_seed"], identity),
-        *copy_vbds(pool, vm.ref, created.vm, disks, identity),
+        *(with_changes(x, config=inherited_vbd(pool, vm, x.config, role)) for x in vbds),
         *report_adjustments(created.uuid, config.name_label, adjustments, identity),
     ]
 

@@ -24,7 +24,8 @@ from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_all
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.adjustments import report_adjustments
 from pool_master.core.rules.copying.derivation import Derivation, apply_part_policies
-from pool_master.core.rules.copying.inheritance import inherited_vifs
+from pool_master.core.rules.copying.inheritance import inherited_vbd, inherited_vifs
+from pool_master.core.rules.device_limits import without_limit
 from pool_master.core.rules.hardware.vtpms import (
     assert_no_obsolete_vtpm_state,
     has_shared_vtpm_state,
@@ -74,8 +75,8 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     A VM that is not Halted is forcibly shut down first. After a revert to a checkpoint, the VM is
     Suspended, and resumes from the saved state.
 
-    The VM keeps its allowed-hosts, its VIFs if any of them is locked, and the settings that the
-    caller may not set.
+    The VM keeps its allowed-hosts, its VIFs if any of them is locked, the rate limits that an
+    operator has set, and the settings that the caller may not set.
 
     XenAPI reference 1.4. Until all new disks are complete, only the VM's power state changes.
     """
@@ -127,9 +128,12 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
 
 
 def _has_other_vifs(pool: Pool, checkpoint: Vm, role: Role) -> bool:
-    """Return whether the reverted VM's VIFs would differ from those in the memory image."""
+    """Return whether the reverted VM's VIFs would differ from those in the memory image.
+
+    Rate limits do not count, because a resume replaces them.
+    """
     saved, restored = (
-        [with_changes(vif.config, VM=checkpoint.ref) for vif in vifs]
+        [with_changes(without_limit(vif.config), VM=checkpoint.ref) for vif in vifs]
         for vifs in (vifs_of(pool, checkpoint.ref), inherited_vifs(pool, checkpoint, role))
     )
     return saved != restored
@@ -239,7 +243,8 @@ def _revert_records(
     events += [nev.VifDestroyed(vif=vif.ref) for vif in vifs_of(pool, vm.ref)]
     for number, vbd in enumerate(vbds_of_vm(pool, snapshot.ref)):
         vdi = disks.get(vbd.config.VDI, vbd.config.VDI)
-        events.append(new_vbd(identity, number, with_changes(vbd.config, VM=vm.ref, VDI=vdi)))
+        restored = inherited_vbd(pool, snapshot, vbd.config, role)
+        events.append(new_vbd(identity, number, with_changes(restored, VM=vm.ref, VDI=vdi)))
     events += report_adjustments(vm.uuid, current.name_label, adjustments, f"{identity}/settings")
     vifs = [
         new_vif(

@@ -27,6 +27,7 @@ from pool_master.core.log.storage_events import VdiDestroyed
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.placement import boot_error, choose_host
+from pool_master.core.rules.device_limits import attached_limits, without_unlimited
 from pool_master.core.rules.domains import (
     is_current_target,
     is_domain_active,
@@ -238,6 +239,7 @@ def _restore_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
         image=operation.arguments.image if vdi is None else vdi.location,
         storage=None if vdi is None else storage_config(pool, vdi.config.SR, operation.host),
         disks=saved_disks(pool, vm.ref, operation.host),
+        limits=without_unlimited(attached_limits(pool, vm.ref)),
         own=incoming_vm_permit(pool, vm, operation.host),
         vtpm_storage=vtpm_storage(pool, vm, operation.host),
     )

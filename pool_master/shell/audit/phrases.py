@@ -60,6 +60,7 @@ _VERBS: Final = {
     "scan": ("rescan", "rescanned"),
     "plug": ("connect", "connected"),
     "unplug": ("disconnect", "disconnected"),
+    "limit": ("apply the rate limits of", "applied the rate limits of"),
     "insert": ("insert a medium into", "inserted a medium into"),
     "eject": ("eject the medium from", "ejected the medium from"),
 }
@@ -94,7 +95,7 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
         case ev.OperationAccepted():
             return _phrase(event.operation, f"{event.vm}{_place(event)}")
         case ev.DeviceOperationAccepted():
-            owner = "" if event.vm == NULL else f" of {event.vm}"
+            owner = "" if event.vm in {NULL, event.device} else f" of {event.vm}"
             return _phrase(event.operation, f"{event.device}{owner}")
         case StorageOperationAccepted():
             return _storage_phrase(event, recorded.cause.removeprefix("Async."), vms)

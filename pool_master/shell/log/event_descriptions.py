@@ -130,6 +130,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "VmWokeUp": "the guest in {vm} woke up",
     "VmGuestAgentResponsive": "the guest agent in {vm} responds again",
     "VmBecameReady": "{vm} accepts connections, so VMs that depend on it can start",
+    "VmPendingLimitsSet": "the pending rate limits of {vm} were updated",
     "VmPendingSizeSet": "the pending changes of {vm} were updated",
     "VmResourcesChanged": "{vm} now has {vcpus} VCPUs and {memory_actual:size} of memory",
     "VmMigrated": "{vm} now runs on {host}",

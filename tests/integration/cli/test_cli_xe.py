@@ -244,3 +244,17 @@ def test_srs_are_listed_with_their_host(xe: Xe) -> None:
     )
     assert "host ( RO): host2" in xe(f"sr-list uuid={one}")
     assert xe("sr-list name-label='Shared storage' params=host --minimal") == "<shared>"
+
+
+def test_a_rate_limit_is_set_as_on_xenserver_and_an_ignored_value_is_named(
+    pool: RunningPool, xe: Xe, capsys: pytest.CaptureFixture[str]
+) -> None:
+    vm = xe("vm-create name-label=noisy memory-static-max=96MiB")
+    network = xe("network-list --minimal").split(",")[0]
+    vif = xe(f"vif-create vm-uuid={vm} network-uuid={network} device=0")
+    xe(f"vif-param-set uuid={vif} qos_algorithm_type=ratelimit qos_algorithm_params:kbps=100")
+    assert "limited to 100 KiB/s" in vmpool(pool, "vm", "show", "noisy").stdout
+    assert capsys.readouterr().err == ""
+    xe(f"vif-param-set uuid={vif} qos_algorithm_params:kpbs=100")
+    assert "(kpbs) is stored but has no effect" in capsys.readouterr().err
+    xe(f"vm-destroy uuid={vm}")

@@ -255,6 +255,10 @@ class SiteReplicator:
                 api(self.remote).VBD.set_mode(vbd["ref"], disk.vbd["mode"])
             if vbd["other_config"] != disk.vbd["other_config"]:
                 api(self.remote).VBD.set_other_config(vbd["ref"], disk.vbd["other_config"])
+            if vbd["qos_algorithm_type"] != (algorithm := disk.vbd["qos_algorithm_type"]):
+                api(self.remote).VBD.set_qos_algorithm_type(vbd["ref"], algorithm)
+            if vbd["qos_algorithm_params"] != (parameters := disk.vbd["qos_algorithm_params"]):
+                api(self.remote).VBD.set_qos_algorithm_params(vbd["ref"], parameters)
 
     def resume_point(self, disk: SnapshotDisk) -> ResumePoint:
         """Return the resume point that the remote VM has for a disk, or NO_RESUME_POINT."""

@@ -78,7 +78,10 @@ def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> None:
     """
     record = client.call("VM.get_record", vm)
     query = f'field "obj_uuid" = "{record["uuid"]}"'
-    notes = catalog.VM_IMPORTED, catalog.VM_IMPORTED_WITHOUT_MEMORY, catalog.VM_SETTINGS_ADJUSTED
+    notes = (
+        *(catalog.VM_IMPORTED, catalog.VM_IMPORTED_WITHOUT_MEMORY),
+        *(catalog.VM_SETTINGS_ADJUSTED, catalog.SETTING_HAS_NO_EFFECT),
+    )
     for alert in client.call("message.get_all_records_where", query).values():
         if any(alert["name"] == x.name for x in notes):
             terminal.print_note(alert["body"])

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from shared.hardware.key_rules import IOPS, KBPS, RATE_LIMIT
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import NULL, PoolClient
 
@@ -30,9 +31,16 @@ def _describe_disk(client: PoolClient, device: dict[str, Any]) -> str:
         return "empty"
     disk = client.call("VDI.get_record", device["VDI"])
     sr = client.call("SR.get_name_label", disk["SR"])
-    return (
-        f"{disk['name_label'] or disk['uuid']}, {format_size(int(disk['virtual_size']))}, in {sr}"
-    )
+    name, size = disk["name_label"] or disk["uuid"], format_size(int(disk["virtual_size"]))
+    return ", ".join(filter(None, [name, size, f"in {sr}", describe_limit(device)]))
+
+
+def describe_limit(device: dict[str, Any]) -> str:
+    """Return a phrase such as "limited to 10 MiB/s" for a VBD or VIF record, or ""."""
+    params = device["qos_algorithm_params"] if device["qos_algorithm_type"] == RATE_LIMIT else {}
+    kib, iops = (int(x) if (x := params.get(key, "")).isdecimal() else 0 for key in (KBPS, IOPS))
+    rates = [f"{format_size(kib * 1024)}/s" if kib else "", f"{iops} IOPS" if iops else ""]
+    return f"limited to {' and '.join(filter(None, rates))}" if kib or iops else ""
 
 
 def _describe_nic(client: PoolClient, interface: dict[str, Any], addresses: dict[str, str]) -> str:
@@ -43,4 +51,6 @@ def _describe_nic(client: PoolClient, interface: dict[str, Any], addresses: dict
     )
     place = f"in {network['name_label'] or network['bridge']}"
     link = ["disconnected"] if interface.get("disconnected") else []
-    return ", ".join([interface["MAC"], place, *link, *found])
+    return ", ".join(
+        filter(None, [interface["MAC"], place, *link, describe_limit(interface), *found])
+    )

@@ -1,4 +1,4 @@
-"""`vmpool vm add-disk`, `add-nic`, `connect-nic` and their opposites.
+"""`vmpool vm add-disk`, `add-nic`, `connect-nic`, their opposites, `limit-disk` and `limit-nic`.
 
 Each command changes a running guest immediately, and a halted VM for its next start. If a device
 cannot be added, the command removes the objects that it has created. A device for which a guest has
@@ -12,6 +12,8 @@ from typing import Annotated, Any, Final
 import typer
 
 from pool_master.core.schema.default_records import OWNER, PLAIN_VBD
+from shared.hardware.key_rules import IOPS, KBPS, RATE_LIMIT
+from vmpool.cli.vm.devices import describe_limit
 from vmpool.client.confirmation import confirm
 from vmpool.client.devices import deferred_if_bus_full
 from vmpool.client.disks import owned_disks, provisional_disk
@@ -20,7 +22,7 @@ from vmpool.client.interfaces import default_network
 from vmpool.client.lookup import find
 from vmpool.client.options import DisconnectedFlag, JsonFlag, VmName, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
-from vmpool.client.output.sizes import format_size, parse_capacity
+from vmpool.client.output.sizes import format_size, parse_capacity, parse_size
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import NULL, PoolClient
 
@@ -47,6 +49,10 @@ SrOption = Annotated[
 ]
 VdiOption = Annotated[
     str, typer.Option("--vdi", metavar="VDI", help="Attach this existing disk instead.")
+]
+BandwidthOption = Annotated[
+    str | None,
+    typer.Option(metavar="RATE", help="Bytes per second, such as 10MiB. 0 removes the limit."),
 ]
 NicArgument = Annotated[
     str, typer.Argument(metavar="NIC", help="Device number, MAC address or network of the NIC.")
@@ -211,6 +217,91 @@ def _set_link(
             run_command_task(client, terminal, *call, label=f"Changing {name}")
             terminal.print_text(f"{name} is {state}.")
     terminal.print_json([{"ref": vif["ref"], "disconnected": is_disconnected} for vif in vifs])
+
+
+def limit_disk(
+    context: typer.Context,
+    vm: VmName,
+    disk: Annotated[
+        str,
+        typer.Argument(
+            metavar="DISK", help="Device number, name or UUID of the disk. Default: each disk."
+        ),
+    ] = "",
+    *,
+    bandwidth: BandwidthOption = None,
+    iops: Annotated[
+        int | None,
+        typer.Option(min=0, metavar="N", help="Requests per second. 0 removes the limit."),
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Limit the reads and writes of a VM's disks, also while it runs."""
+    if bandwidth is None and iops is None:
+        raise UsageError("specify --bandwidth, --iops or both")
+    limits = ({} if bandwidth is None else {KBPS: _parse_bandwidth(bandwidth)}) | (
+        {} if iops is None else {IOPS: iops}
+    )
+    with pool_session(context) as client:
+        record = client.call("VM.get_record", find(client, "VM", vm))
+        vbds = [_select_disk(client, record, disk)] if disk else _disks(client, record)
+        _set_limits(client, Terminal(is_json=as_json), record, "VBD", vbds, limits=limits)
+
+
+def limit_nic(
+    context: typer.Context,
+    vm: VmName,
+    nic: NicsArgument = "",
+    *,
+    bandwidth: BandwidthOption = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Limit the traffic that a VM sends through its NICs, also while it runs."""
+    if bandwidth is None:
+        raise UsageError("specify --bandwidth")
+    limits = {KBPS: _parse_bandwidth(bandwidth)}
+    with pool_session(context) as client:
+        record = client.call("VM.get_record", find(client, "VM", vm))
+        vifs = [_select_nic(client, record, nic)] if nic else _devices(client, record, "VIF")
+        _set_limits(client, Terminal(is_json=as_json), record, "VIF", vifs, limits=limits)
+
+
+def _parse_bandwidth(text: str) -> int:
+    """Return a rate such as 10MiB or 10MiB/s in KiB per second, or raise UsageError."""
+    rate = parse_size(text.removesuffix("/s"))
+    if 0 < rate < 1024:
+        raise UsageError(f"{text!r} is less than 1 KiB per second: add a unit, as in 10MiB")
+    return round(rate / 1024)
+
+
+def _set_limits(
+    client: PoolClient,
+    terminal: Terminal,
+    vm: Record,
+    kind: str,
+    devices: list[Record],
+    *,
+    limits: Mapping[str, int],
+) -> None:
+    """Change the given keys of the limit of each VBD or VIF, and print the limits. 0 removes a key."""
+    noun, results = DEVICE_KINDS[kind][0], []
+    if not devices:
+        raise NotFound(f"{vm['name_label']} has no {noun}")
+    for device in devices:
+        is_limited = device["qos_algorithm_type"] == RATE_LIMIT
+        merged = {**(device["qos_algorithm_params"] if is_limited else {}), **limits}
+        params = {key: str(value) for key, value in merged.items() if value}
+        changes = {
+            "qos_algorithm_params": params,
+            "qos_algorithm_type": RATE_LIMIT if params else "",
+        }
+        for field, value in changes.items():
+            client.call(f"{kind}.set_{field}", device["ref"], value)
+        number = device.get("userdevice") or device["device"]
+        state = describe_limit(changes) or "not limited"
+        terminal.print_text(f"The {noun} {number} of {vm['name_label']} is {state}.")
+        results.append({"ref": device["ref"]} | changes)
+    terminal.print_json(results)
 
 
 def _changeable_vm(client: PoolClient, vm: str) -> Record:

@@ -7,6 +7,7 @@ types and their writability come from the data model.
 from collections.abc import Callable
 from typing import Any, Final
 
+from pool_master.core.api.ignored_settings import describe_ignored
 from pool_master.core.schema.datamodel import STRING, Field, Kind
 from shared.process.control_characters import sanitize_line
 from vmpool.cli.xe.arguments import Arguments
@@ -196,7 +197,7 @@ def _param_get(
 
 
 def _param_set(
-    client: PoolClient, _terminal: Terminal, xe_class: XeClass, arguments: Arguments
+    client: PoolClient, terminal: Terminal, xe_class: XeClass, arguments: Arguments
 ) -> None:
     """<class>-param-set uuid=… name=value… map:key=value…: set parameters.
 
@@ -204,15 +205,19 @@ def _param_set(
     """
     ref = find_object(client, xe_class, arguments)
     calls: list[tuple[str, Any]] = []
+    given: list[tuple[Field, Any]] = []
     for key, text in arguments.without("uuid", f"{xe_class.name}-uuid").values.items():
         field = _writable_field(xe_class.param(key))
-        calls.append((f"set_{field.name}", parse(client, text, field.type, key)))
+        value = parse(client, text, field.type, key)
+        calls.append((f"set_{field.name}", value))
+        given.append((field, value))
     for key, members in arguments.members.items():
         field = _writable_field(xe_class.param(key))
         if field.type.kind is not Kind.MAP:
             raise UsageError(f"{key} is not a map")
         current = client.call(f"{xe_class.model.name}.get_{field.name}", ref)
         calls.append((f"set_{field.name}", {**current, **members}))
+        given.append((field, members))
     if not calls:
         raise UsageError("param-set requires at least one name=value")
     for setter, value in calls:
@@ -220,10 +225,18 @@ def _param_set(
         confirm_edit(client, method, ref, value, is_confirmed=arguments.is_yes)
     for setter, value in calls:
         client.call(f"{xe_class.model.name}.{setter}", ref, value)
+    for field, value in given:
+        _warn_if_ignored(terminal, xe_class, field, value)
+
+
+def _warn_if_ignored(terminal: Terminal, xe_class: XeClass, field: Field, value: Any) -> None:
+    """Print the pool's notice about a value without an effect to standard error."""
+    if sentence := describe_ignored(xe_class.model.name, field.name, value):
+        terminal.print_note(sentence)
 
 
 def _param_add(
-    client: PoolClient, _terminal: Terminal, xe_class: XeClass, arguments: Arguments
+    client: PoolClient, terminal: Terminal, xe_class: XeClass, arguments: Arguments
 ) -> None:
     """<class>-param-add uuid=… param-name=…: add key=value… to a map, or param-key=… to a set."""
     field = _writable_field(_named_param(xe_class, arguments))
@@ -232,6 +245,7 @@ def _param_add(
         case Kind.MAP:
             for key, value in arguments.as_typed("uuid", f"{xe_class.name}-uuid", "param-name"):
                 client.call(f"{xe_class.model.name}.add_to_{field.name}", ref, key, value)
+                _warn_if_ignored(terminal, xe_class, field, {key: value})
         case Kind.SET if "param-key" in arguments.values:
             key = arguments.values["param-key"]
             client.call(f"{xe_class.model.name}.add_{field.name}", ref, key)

@@ -15,6 +15,7 @@ from itertools import chain
 from typing import Any
 
 from pool_master.core.api.accessors import NO_RECORDS
+from pool_master.core.api.guards.protected_limits import assert_limits_intact, assert_limits_outlast
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
@@ -29,6 +30,7 @@ from pool_master.core.rules.access.protected_settings import (
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.copying.adjustments import label_with_device, report_adjustments
 from pool_master.core.rules.copying.inheritance import current_vm, inherited_vifs
+from pool_master.core.rules.device_limits import LIMIT_ROLE
 from pool_master.core.rules.hardware.sizes import resized
 from pool_master.core.rules.networks.vifs import VIF_LOCK_ROLE, has_locked_vif, vifs_of
 from pool_master.core.schema.adjustment import Adjustment
@@ -54,8 +56,8 @@ def decide_authorized(
         values: The same parameters as the client sent them.
 
     Raises:
-        PermissionDenied: The call would change a protected setting, bypass a VIF lock, or unblock
-            the start of a replica.
+        PermissionDenied: The call would change a protected setting, bypass a VIF lock or a rate
+            limit, or unblock the start of a replica.
     """
     assert api_method.decide is not None
     role, method = role_of_actor(context.actor), context.label.removeprefix("Async.")
@@ -75,6 +77,10 @@ def decide_authorized(
             _assert_replica_blocked(old, new, method)
         if class_name == "VIF" and not role.includes(VIF_LOCK_ROLE) and (vif := new or old):
             _assert_vif_locks_intact(pool, draft.pool, vif.config.VM, method)
+        if not role.includes(LIMIT_ROLE):
+            assert_limits_intact(pool, draft.pool, old=old, new=new, method=method)
+    if not role.includes(LIMIT_ROLE):
+        assert_limits_outlast(pool, draft.events, method)
     return [*draft.events, *_adjustment_alert(draft, request, adjustments)]
 
 

@@ -131,6 +131,8 @@ ACCESS_CHECKS: Final[Mapping[str, AccessCheck]] = {
     "VBD.get_record": _check_device,
     "VBD.set_mode": _check_device,
     "VBD.set_other_config": _check_device,
+    "VBD.set_qos_algorithm_type": _check_device,
+    "VBD.set_qos_algorithm_params": _check_device,
     "VM.get_VIFs": _check_replica,
     "VIF.get_record": _check_device,
     "VIF.create": _check_new_device,

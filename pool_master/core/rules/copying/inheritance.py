@@ -12,13 +12,22 @@ from pool_master.core.rules.access.protected_settings import (
     protected_settings,
     reset_settings,
 )
-from pool_master.core.rules.networks.vifs import VIF_LOCK_ROLE, has_locked_vif, is_locked, vifs_of
+from pool_master.core.rules.device_limits import LIMIT_ROLE, Config, protected_limit, with_limit_of
+from pool_master.core.rules.networks.vifs import (
+    VIF_LOCK_ROLE,
+    has_limited_vif,
+    has_locked_vif,
+    is_locked,
+    vifs_of,
+)
+from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.state.network import Vif, VifConfig
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import VbdConfig
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
-from shared.xenapi.enums import Role
+from shared.xenapi.enums import Role, VbdType
 
 
 def current_vm(pool: Pool, vm: Vm) -> Vm:
@@ -45,14 +54,23 @@ def cloned_settings(
 def inherited_vifs(pool: Pool, source: Vm, role: Role) -> list[Vif]:
     """Return the VIFs that a clone of `source` copies, or that a revert to `source` restores.
 
-    A VM with a locked VIF keeps its current VIFs, because any older VIF could bypass the lock.
-    Otherwise, a snapshot's VIFs are returned without the settings that `role` may not change.
+    A VM with a locked VIF keeps its current VIFs, because any older VIF could bypass the lock. So
+    does a VM with a protected rate limit, unless `role` may lift it. Otherwise, a snapshot's VIFs
+    are returned with the current protected limits, and without the settings that `role` may not
+    change.
     """
     vm = current_vm(pool, source)
     if vm.ref == source.ref or has_locked_vif(pool, vm.ref):
         return vifs_of(pool, vm.ref)
+    if has_limited_vif(pool, vm.ref) and not role.includes(LIMIT_ROLE):
+        return vifs_of(pool, vm.ref)
+    by_device = {x.config.device: x.config for x in vifs_of(pool, vm.ref)}
+    saved = [
+        with_changes(x, config=_with_current_limit(x.config, by_device.get(x.config.device)))
+        for x in vifs_of(pool, source.ref)
+    ]
     if role.includes(VIF_LOCK_ROLE):
-        return vifs_of(pool, source.ref)
+        return saved
     current = {(x.config.device, x.config.network): x.config for x in vifs_of(pool, vm.ref)}
     return [
         with_changes(
@@ -61,8 +79,30 @@ def inherited_vifs(pool: Pool, source: Vm, role: Role) -> list[Vif]:
                 x.config, current.get((x.config.device, x.config.network)), role
             ),
         )
-        for x in vifs_of(pool, source.ref)
+        for x in saved
     ]
+
+
+def inherited_vbd(pool: Pool, source: Vm, saved: VbdConfig, role: Role) -> VbdConfig:
+    """Return a VBD of `source` for a clone or a revert, with the VM's current protected limit.
+
+    A disk that the VM no longer has gets the protected limit of another disk, if there is one,
+    unless `role` may lift it.
+    """
+    current = [x.config for x in vbds_of_vm(pool, current_vm(pool, source).ref)]
+    for vbd in current:
+        if (vbd.userdevice, vbd.type) == (saved.userdevice, saved.type):
+            return _with_current_limit(saved, vbd)
+    if saved.type is not VbdType.DISK or role.includes(LIMIT_ROLE):
+        return saved
+    return _with_current_limit(saved, next(filter(protected_limit, current), None))
+
+
+def _with_current_limit(saved: Config, current: Config | None) -> Config:
+    """Return a snapshot's device with the limit of the VM's device, if either limit is protected."""
+    if current is not None and (protected_limit(saved) or protected_limit(current)):
+        return with_limit_of(saved, current)
+    return saved
 
 
 def _restored_vif_config(old: VifConfig, current: VifConfig | None, role: Role) -> VifConfig:

@@ -3,6 +3,7 @@
 from typing import Final
 
 from pool_master.core.log import network_events as nev
+from pool_master.core.rules.device_limits import protected_limit
 from pool_master.core.rules.hardware.virtual_hardware import nic_model
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.pifs import bridge_mtus
@@ -38,6 +39,11 @@ def is_locked(vif: VifConfig) -> bool:
 def has_locked_vif(pool: Pool, vm: VmRef) -> bool:
     """Return whether any VIF of the VM is locked or disabled."""
     return any(is_locked(vif.config) for vif in vifs_of(pool, vm))
+
+
+def has_limited_vif(pool: Pool, vm: VmRef) -> bool:
+    """Return whether any VIF of the VM has a protected rate limit."""
+    return any(protected_limit(vif.config) for vif in vifs_of(pool, vm))
 
 
 def free_devices(pool: Pool, vm: VmRef) -> tuple[str, ...]:

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from pool_master.core.alerts.resolution import HAS_ENDED, decide_resolved_alerts
 from pool_master.core.api.classes import method_table
+from pool_master.core.devices.limits import decide_limits, request_limits
 from pool_master.core.ha.bindings import decide_unbound
 from pool_master.core.ha.fence_devices import (
     decide_device_failed,
@@ -843,6 +844,14 @@ def a_pending_size_is_withdrawn() -> Steps:
         .then_apply()
     )
     call(example, "VM.cancel_pending_changes", VM)
+
+
+@scenario(catalog.VM_LIMITS_NOT_APPLIED)
+def a_host_applies_limits_at_the_second_attempt() -> Steps:
+    example = given(*a_pool(1), *running())
+    run(example.and_given(request_limits(example.vm())), decide_limits)
+    yield finish(example, "OPERATION_NOT_ALLOWED", "no policer")
+    finish(run(example.after(60), decide_limits))
 
 
 @scenario(catalog.TIME_ZONE_UNKNOWN)

@@ -16,16 +16,18 @@ from pool_master.core.cross_pool.migrate_send import (
 )
 from pool_master.core.cross_pool.outgoing import build_request, refusal_response
 from pool_master.core.log.codec import without_secrets
-from pool_master.core.log.events import TaskDestroyed, VmDestroyed, VmHalted
+from pool_master.core.log.events import FieldSet, TaskDestroyed, VmDestroyed, VmHalted
 from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.device_limits import attached_limits
 from pool_master.core.state.network import VifConfig
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation
 from shared.protocol.certificate import HostCa
+from shared.protocol.devices import DeviceLimit
 from shared.protocol.messages import VTPM_STATE, MigrateDomain
 from shared.protocol.storage import CreateDisks, DiskConfig
 from shared.protocol.vtpm import VTPM
@@ -48,7 +50,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, assert_halted, request_for
 from tests.support.spec import given as has
-from tests.support.storage import VDI, record
+from tests.support.storage import VBD, VDI, record
 from tests.unit.pool_master.core.cross_pool.two_pools import (
     SEND,
     THERE,
@@ -124,6 +126,23 @@ def test_a_running_vm_migrates_to_another_pool() -> None:
     assert VM not in pools.here.pool.vms
     assert pools.here.pool.tasks[task(1)].result == f"<value>{VM_THERE}</value>"
     assert record(pools.here, "VDI", VDI)["current_operations"] != {}  # it is being deleted
+
+
+def test_a_vm_arrives_with_the_rate_limits_that_it_had_when_it_was_described() -> None:
+    limit = {"qos_algorithm_type": "ratelimit", "qos_algorithm_params": {"iops": "9"}}
+    settings = (FieldSet(object_class="VBD", ref=VBD, field=k, value=v) for k, v in limit.items())
+    pools = TwoPools(here=leaving(*settings)).send()
+    change = pools.here.when_called("VBD.set_qos_algorithm_params", VBD, {"iops": "5"})
+    assert isinstance(change.refusal, OtherOperationInProgress)
+    pools.ask()
+    pools.host_there_works()
+    pools.ask()
+    pools.guest_moves()
+    pools.host_here_reports()
+    pools.ask()
+    pools.host_there_works()
+    assert attached_limits(pools.there.pool, VM_THERE) == {"vda": DeviceLimit(iops=9)}
+    assert pools.there.vm(VM_THERE).pending_limits is not None
 
 
 def test_the_destination_host_admits_only_this_guest_with_its_own_resources() -> None:

@@ -228,3 +228,15 @@ def test_a_migration_waits_for_the_replication_task_not_for_a_vm_change() -> Non
         work(example)
         step(example)
     assert waits_for
+
+
+@pytest.mark.parametrize(("options", "expected"), [({}, "true"), ({"compress": "false"}, "false")])
+def test_the_pool_can_compress_migrations_by_default(
+    options: dict[str, str], expected: str
+) -> None:
+    example = given(*a_pool(2), vm_created(), vm_started())
+    example.when_called("pool.set_migration_compression", POOL, True).then_apply()
+    example.when_called("VM.pool_migrate", VM, HOST_2, options).then_apply()
+    ((_, command),) = plan_commands(example.pool, [task(2)])
+    assert isinstance(command.action, MigrateDomain)
+    assert command.action.options["compress"] == expected

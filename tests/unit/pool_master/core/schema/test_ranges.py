@@ -142,7 +142,7 @@ def test_every_writable_string_map_has_key_rules_or_is_listed() -> None:
         if x.type.kind is Kind.MAP and x.qualifier is not Qualifier.RUNTIME
         if not x.keys and x.name not in MAPS_WITHOUT_KEY_RULES
     }
-    assert maps == {"VBD.qos_algorithm_params"}
+    assert maps == set()
 
 
 def test_a_stored_value_outside_its_range_does_not_block_other_changes() -> None:
