@@ -86,7 +86,8 @@ def with_limit_tracking(class_name: str, method: ApiMethod) -> ApiMethod:
             events.append(request_limits(vm))
         return events
 
-    return replace(method, decide=decide_with_tracking)
+    errors = () if method.name == "create" else (OtherOperationInProgress.code,)
+    return replace(method, decide=decide_with_tracking, errors=(*method.errors, *errors))
 
 
 def _assert_not_leaving(pool: Pool, vm: Vm) -> None:
