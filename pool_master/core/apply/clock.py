@@ -42,7 +42,7 @@ from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vms
 from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
 from pool_master.core.state.task import Task
 from pool_master.core.state.validation import Validation, ValidationState
-from pool_master.core.state.vm import Vm
+from pool_master.core.state.vm import PendingLimits, Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us, datetime_to_us
 
@@ -62,6 +62,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     ),
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due", "plug_due", "access_since"),
+    PendingLimits: ("not_before",),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
     **dict.fromkeys(get_args(Replication), ("not_before",)),
     Restart: ("due_at", "not_before", "tried_at", "waits_until", "locked_since"),

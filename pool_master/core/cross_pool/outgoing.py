@@ -236,7 +236,7 @@ def _handle_response(
             # not choose.
             action = with_changes(
                 response.migrate_command,
-                options=operation.arguments.options,
+                options=pool.record.migration_defaults | operation.arguments.options,
                 rate_mib=MIGRATION_RATE.value_in(pool.record.other_config),
                 drives=(),
                 above={},
