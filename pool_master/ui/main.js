@@ -1,1 +1,1 @@
-import"./chunk-TSAPWV2L.js";
+import"./chunk-M7HXXIA2.js";

@@ -1,1 +1,0 @@
-import{M as o,fa as t}from"./chunk-TSAPWV2L.js";var m=10;function e({vms:r}){return r.length>0?o("p",{children:o("strong",{children:t(r,m)})}):null}export{e as a};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-5EA6FNM2.js";import"./chunk-T5RSTYWR.js";import"./chunk-WYMIQU3S.js";import"./chunk-4L7SQPNW.js";import"./chunk-QKFL2WOA.js";import"./chunk-TSAPWV2L.js";export{o as CreateVm,m as images,r as isos};

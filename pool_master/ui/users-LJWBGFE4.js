@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-PE2D4YBT.js";import"./chunk-XTPAMMA2.js";import"./chunk-X5BCM3NJ.js";import"./chunk-PPA7FSCU.js";import"./chunk-G56KFILA.js";import"./chunk-LGVQRTDL.js";import"./chunk-TSAPWV2L.js";export{o as UsersView,r as issueToken};
