@@ -28,7 +28,7 @@ from pool_master.core.state.guest_alerts import GuestAlerts
 from pool_master.core.state.ha.downtime import Downtime
 from pool_master.core.state.ha.forecast import ForecastState
 from pool_master.core.state.ha.restart import Restart
-from pool_master.core.state.host import Host, HostMetrics
+from pool_master.core.state.host import Host, HostMetrics, RecordedCondition
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool, Touched
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import BackupScheduleState
@@ -62,7 +62,8 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     ),
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due", "plug_due"),
-    PoolRecord: ("ha_restarts_held_until", "ha_paused_until"),
+    PoolRecord: ("ha_restarts_held_until", "ha_paused_until", "conditions_settle_at"),
+    RecordedCondition: ("since_us",),
     **dict.fromkeys(get_args(Replication), ("not_before",)),
     Restart: ("due_at", "not_before", "tried_at", "waits_until", "locked_since"),
     MigrationFailures: ("failed_at",),
@@ -148,10 +149,13 @@ class _Step:
     now: datetime
 
     def move(self, value: Any) -> Any:
-        """Return a record or map with its times adjusted; the same object if none changes."""
+        """Return a record, map or tuple with its times adjusted; the same object if none changes."""
         if isinstance(value, dict):
             entries = {key: self.move(each) for key, each in value.items()}
             return value if all(entries[key] is value[key] for key in value) else entries
+        if isinstance(value, tuple):
+            items = tuple(map(self.move, value))
+            return value if items == value else items
         if not isinstance(value, Struct):
             return value
         fields = {name: self.move(getattr(value, name)) for name in _NESTED.get(type(value), ())}
@@ -223,7 +227,7 @@ class _Step:
 
 _NESTED: Final[dict[type, tuple[str, ...]]] = {
     Evacuation: ("migration_failures",),
-    Host: ("evacuated",),
+    Host: ("evacuated", "reported_conditions"),
     PoolRecord: ("schedules", "forecast", "validation"),
     Vdi: ("merge_retry",),
     Vm: ("replication", "site_replication", "downtime", "guest_alerts", "failover_request"),

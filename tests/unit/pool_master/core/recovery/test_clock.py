@@ -22,7 +22,7 @@ from pool_master.core.state.pool import TABLE_TYPES
 from shared.protocol.codec import datetime_to_us
 from shared.settings.definitions import SITE_REPLICA_RETENTION
 from tests.support.controllers import alerts, context_of, run_until_stable
-from tests.support.facts import HOST, VM, a_pool
+from tests.support.facts import HOST, VM, a_pool, condition_began
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha import power_schedules as power
 from tests.unit.pool_master.core.ha.restarts import ENABLED
@@ -98,6 +98,13 @@ def test_every_stored_time_has_a_rule_for_steps_of_the_clock() -> None:
     tables = (TIMERS, AGES, SCHEDULE_MARKS)
     moved = {f"{kind.__name__}.{x}" for table in tables for kind in table for x in table[kind]}
     assert {x for kind in TABLE_TYPES.values() for x in _time_fields(kind)} == moved | DATES
+
+
+@pytest.mark.parametrize("step_s", [-DAY_S, DAY_S])
+def test_a_step_does_not_change_the_age_of_a_host_condition(step_s: int) -> None:
+    pool = jump(given(*a_pool(1), condition_began()), step_s).pool
+    (condition,) = next(iter(pool.hosts.values())).reported_conditions
+    assert condition.since_us == pool.time_us
 
 
 # --- the hold
