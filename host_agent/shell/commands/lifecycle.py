@@ -312,6 +312,8 @@ async def _shut_down_cleanly(
     vm_uuid = pending.command.vm_uuid
     deadline = anyio.current_time() + timeout_s
     ask_at = press_at = 0.0
+    # The guest still runs, so a cancellation must spare it, even if the command was resumed.
+    pending.may_have_removed_domain = False
     while await _is_active(host, vm_uuid, incarnation):
         if anyio.current_time() >= ask_at:
             await host.hypervisor.wake(vm_uuid, incarnation)
