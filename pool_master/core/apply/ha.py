@@ -299,7 +299,7 @@ def _(
         # A host that is dead in the backup may have returned since, and may have been allowed to
         # keep any guest running without a lease.
         silent = with_changes(host, is_unreachable=True, survivors=(), unbound=(ALL_VMS,))
-        silent = with_changes(silent, reported_conditions=())
+        silent = with_changes(silent, reported_conditions=(), is_fencing_requested=False)
         # The fence device may have been rewired since the backup.
         touched += pool.put(with_changes(silent, is_unresponsive=False, trusted_fence_device=""))
         touched += pool.put(with_changes(pool.host_metrics[host.metrics], live=False))

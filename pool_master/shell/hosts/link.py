@@ -401,7 +401,8 @@ class HostLink:
             is_forgotten = request.host in self._pool.record.forgotten_hosts and self._may_grant()
             reason = FORGOTTEN if is_forgotten else "unknown_host"
             return LeaseRefused(term=term, reason=reason)
-        self.failure_detector.power.record_request(request.host)
+        is_known_boot = host.machine.is_same_boot(request.machine.boot_id)
+        self.failure_detector.power.record_request(request.host, is_known_boot=is_known_boot)
         if self._may_grant():
             self._leases.record_served_request(now, self._configured_grace_s())
         if reason := self._identity_refusal_reason(host, request, now):

@@ -62,6 +62,8 @@ POWER_CUT_RETRY_DELAY_S: Final = 10.0
 CONCURRENT_POWER_CUTS_MAX: Final = 8
 # How long a host that sends heartbeats may take to get a lease after its HA timeout.
 REJOIN_TIMEOUT_S: Final = 15.0
+# How long a new leader waits for a silent host's agent before it executes a host.fence.
+FIRST_REQUEST_TIMEOUT_S: Final = 120.0
 CONCURRENT_QUERIES_MAX: Final = 8
 _STATUSES: Final = {
     PowerStatus.ON: FenceStatus.ON,
@@ -103,15 +105,18 @@ class PowerFencing:
         self._response_timeout_s = MISSED_HEARTBEATS * leases.times.heartbeat_s
         self._query_slots = asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
         self._requested_at: dict[str, float] = {}
+        self._known_boot_requested_at: dict[str, float] = {}
         self._cut_attempted_at: dict[str, float] = {}
 
-    def record_request(self, host_uuid: str) -> None:
+    def record_request(self, host_uuid: str, *, is_known_boot: bool = True) -> None:
         """Record a lease request in the host's name.
 
         Unlike `LeaseTable.record_request`, this includes requests from a new boot that must still
         wait for its lease. Such a host has power, and is neither polled nor switched off.
         """
         self._requested_at[host_uuid] = loop_time()
+        if is_known_boot:
+            self._known_boot_requested_at[host_uuid] = loop_time()
 
     async def run(self) -> None:
         """Check, poll and fence until cancelled. Returns immediately if there are no devices."""
@@ -217,10 +222,11 @@ class PowerFencing:
 
         Its lease and HA timeout must have expired, its device must be trusted, and a VM must be
         waiting to restart elsewhere. A host that is responding again gets REJOIN_TIMEOUT_S longer.
-        After an operator's host.fence, only the lease must have expired.
+        After an operator's host.fence, the lease must have expired, and the boot must be the same.
         """
         if host.is_fencing_requested:
-            return self._is_leaseless(host) and self._checks.is_trusted(host)
+            is_due = self._is_leaseless(host) and not self._may_have_booted(host)
+            return is_due and self._checks.is_trusted(host)
         leases, now = self._leases, loop_time()
         return (
             self._is_leaseless(host)
@@ -233,6 +239,17 @@ class PowerFencing:
             and self._checks.is_trusted(host)
             and needs_power_cut(self._writer.pool, host)
         )
+
+    def _may_have_booted(self, host: Host) -> bool:
+        """Return whether the host may have a new boot that the event log does not record yet.
+
+        A leader that cuts the power of a master that it needs cannot record that. The next leader
+        inherits the operator's request, and must not switch the machine off again after each boot.
+        """
+        leases, now = self._leases, loop_time()
+        if now - self._known_boot_requested_at.get(host.uuid, -math.inf) < self._response_timeout_s:
+            return False
+        return not self._is_unresponsive(host) or now < leases.since + FIRST_REQUEST_TIMEOUT_S
 
     async def _cut_power(self, host: Host) -> float:
         """Switch the host off, and return the seconds until any further attempt.

@@ -8,7 +8,7 @@ from pool_master.core.recovery.stuck_starts import decide_stuck_starts
 from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol.machine import MachineIdentity
 from tests.support.controllers import run_until_stable
-from tests.support.facts import HOST, HOST_2, VM, a_pool, condition_began, task, vm_created
+from tests.support.facts import HOST, HOST_2, POOL, VM, a_pool, condition_began, task, vm_created
 from tests.support.spec import Example, given
 
 
@@ -59,6 +59,7 @@ def test_a_fencing_that_could_never_prove_anything_is_refused(events: list[ev.Ev
     [
         ev.HostDeclaredDead(host=HOST, evidence="no lease"),
         HostBootAccepted(host=HOST, machine=MachineIdentity("another boot")),
+        ev.PoolRestored(pool=POOL, hosts=(HOST, HOST_2)),
     ],
 )
 def test_a_fenced_host_may_return(end: ev.Event) -> None:
