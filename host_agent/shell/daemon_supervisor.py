@@ -71,13 +71,22 @@ class DaemonSupervisor:
         state = await daemon.observe()
         if state is not DaemonState.IDLE:
             return state is DaemonState.DOWN
-        return not (self._is_impaired(Dependency.STORAGE) or await self._hypervisor.frozen_guests())
+        return not await self._could_lose_guests()
+
+    async def _could_lose_guests(self) -> bool:
+        """Return whether a new daemon might fail to reconnect to a guest, and kill it."""
+        return self._is_impaired(Dependency.STORAGE) or bool(await self._hypervisor.frozen_guests())
 
     async def restart(self, _request: RestartHypervisor) -> RequestOutcome:
-        """Restart the daemon on an operator's request, whatever its state."""
+        """Restart the daemon on an operator's request, unless killing it could cost guests."""
         if self._daemon is None:
             return RequestOutcome(
                 error="the agent cannot restart this hypervisor (see libvirtd_start_command)"
+            )
+        if await self._could_lose_guests() and await self._daemon.observe() is not DaemonState.DOWN:
+            return RequestOutcome(
+                error="an SR does not work or guests are frozen, so a new libvirtd could kill "
+                "running guests; restore the host's storage and network first"
             )
         if self._restarting.locked():
             return RequestOutcome(error="a restart of the hypervisor is already in progress")

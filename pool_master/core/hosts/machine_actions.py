@@ -34,6 +34,7 @@ class HostRestartHypervisor:
     """vmpool extension: kill libvirtd on the host, and start it again. Its VMs keep running.
 
     The host then completes its stuck operations. Migrations and suspends in progress may fail.
+    The call is refused while an SR of the host does not work or its guests are frozen.
     """
 
     host: HostRef

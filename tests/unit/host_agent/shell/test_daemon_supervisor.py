@@ -12,6 +12,7 @@ from host_agent.shell.ports.daemon import DaemonState
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.hardware.host_conditions import Dependency
+from shared.protocol.requests.diagnostics import RestartHypervisor
 from vmpool.simulator.world.virtual_time import run_virtual
 
 IDLE, HYPERVISOR = DaemonState.IDLE, Dependency.HYPERVISOR
@@ -51,6 +52,24 @@ def test_only_a_hung_or_missing_daemon_is_restarted_and_not_endlessly(
 
     run_virtual(supervise())
     assert daemon.restarts == restarts
+
+
+@pytest.mark.parametrize(
+    ("state", "impaired", "restarts"),
+    [
+        (DaemonState.BUSY, [], 1),
+        (DaemonState.DOWN, [Dependency.STORAGE], 1),
+        (DaemonState.RESPONDS, [Dependency.STORAGE], 0),
+        (IDLE, [HYPERVISOR, Dependency.STORAGE], 0),
+    ],
+)
+async def test_an_operators_restart_is_refused_while_it_could_cost_guests(
+    state: DaemonState, impaired: list[Dependency], restarts: int
+) -> None:
+    daemon, hypervisor = IncurableDaemon([state]), SimulatedHypervisor(SimulatedFabric(), "a")
+    supervisor = DaemonSupervisor(daemon, hypervisor, is_impaired=impaired.__contains__)
+    outcome = await supervisor.restart(RestartHypervisor())
+    assert (daemon.restarts, bool(outcome.error)) == (restarts, not restarts)
 
 
 def test_an_agent_that_is_not_installed_leaves_the_machines_libvirtd_alone() -> None:
