@@ -200,7 +200,7 @@ def daemon_of(config: AgentConfig, *, is_installed: bool) -> HypervisorDaemon | 
         return None
     from host_agent.shell.libvirt.process import DaemonCheck  # noqa: PLC0415
 
-    return Libvirtd(uri, "" if is_automatic else command, DaemonCheck(uri).check)
+    return Libvirtd(uri, "" if is_automatic else command, DaemonCheck(uri).query)
 
 
 def _libvirt_settings(config: AgentConfig) -> LibvirtSettings:

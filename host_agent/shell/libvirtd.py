@@ -11,7 +11,7 @@ import os
 import re
 import shlex
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -50,21 +50,30 @@ class Libvirtd:
 
     Args:
         start_command: the command that starts the daemon, or "" to use systemd.
-        check: returns once the daemon has responded, or raises HypervisorUnavailable.
+        query: blocks until the daemon has responded, or raises HypervisorUnavailable.
     """
 
-    def __init__(self, uri: str, start_command: str, check: Callable[[], Awaitable[None]]) -> None:
-        self._uri, self._start_command, self._check = uri, start_command, check
+    def __init__(self, uri: str, start_command: str, query: Callable[[], None]) -> None:
+        self._uri, self._start_command, self._query = uri, start_command, query
+        self._response: asyncio.Future[None] | None = None
         self._threads = PartitionedThreads(2, "libvirtd")
         self._name = DAEMON_NAMES[0]
         self._last_seen: ProcessStat | None = None
 
     async def observe(self) -> DaemonState:
-        """Return the daemon's state. It is BUSY if it has used the CPU since the previous call."""
-        with contextlib.suppress(HypervisorUnavailable, TimeoutError):
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                await self._check()
-            return DaemonState.RESPONDS
+        """Return the daemon's state. It is BUSY if it has used the CPU since the previous call.
+
+        A late response to an earlier call counts too, because a slow daemon is not hung.
+        """
+        response = self._response = self._response or await self._threads.start(
+            "query", self._query
+        )
+        await asyncio.wait((response,), timeout=RESPONSE_TIMEOUT_S)
+        if response.done():
+            self._response = None
+            with contextlib.suppress(HypervisorUnavailable):
+                response.result()
+                return DaemonState.RESPONDS
         return await self._threads.run(None, self._read_state)
 
     def _read_state(self) -> DaemonState:

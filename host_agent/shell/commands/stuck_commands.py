@@ -110,7 +110,7 @@ class StuckCommands:
         finally:
             self._watches.remove(watch)
         if pending.command.action.starts_guest:
-            starts.settle(pending.command.vm_uuid)
+            starts.settle(*pending.domain)
 
     async def find_condition(self) -> list[HostCondition]:
         """Return a condition if a guest cannot be stopped, and no other condition explains that."""

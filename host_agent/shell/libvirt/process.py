@@ -100,9 +100,10 @@ class DaemonCheck:
         An embedded driver has no daemon, and is not checked.
         """
         if not embedded_root(self._uri):
-            await self._thread.run(None, self._query)
+            await self._thread.run(None, self.query)
 
-    def _query(self) -> None:
+    def query(self) -> None:
+        """Block until the daemon has responded, or raise HypervisorUnavailable."""
         try:
             if self._connection is None:
                 self._connection = open_libvirt(self._uri)

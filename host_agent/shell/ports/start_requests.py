@@ -62,9 +62,19 @@ class StartRequests:
             self._open.setdefault(vm_uuid, []).append(request)
         return partial(self._close, vm_uuid, lambda other: other is request)
 
-    def settle(self, vm_uuid: str) -> None:
-        """Close the VM's requests, because the hypervisor has since reported the start's result."""
-        self._close(vm_uuid, lambda _: True)
+    def settle(self, vm_uuid: str, incarnation: int) -> None:
+        """Close the VM's requests, because the start has its outcome, and revoke the start.
+
+        The thread of an attempt that has timed out may not have sent its request yet.
+        """
+        with self._lock:
+            self._open.pop(vm_uuid, None)
+            store_newest(self._revoked, (vm_uuid, incarnation), None, size_max=REVOCATIONS_MAX)
+
+    def is_revoked(self, vm_uuid: str, incarnation: int) -> bool:
+        """Return whether the start of an incarnation is revoked."""
+        with self._lock:
+            return (vm_uuid, incarnation) in self._revoked
 
     def receivers(self, vm_uuid: str) -> tuple[Hashable, ...]:
         """Return the daemon of each open request for the VM."""

@@ -174,7 +174,7 @@ class GuestProcesses:
     def determine_fate(self, vm_uuid: str, incarnation: int, *, kill: bool) -> GuestFate:
         """Return the fate of the VM's guest, after sending it SIGKILL if `kill`.
 
-        The incarnation's start is revoked, unless the result is MAY_RUN.
+        The incarnation's start is revoked. With the result MAY_RUN, it stays as it was.
         """
         killed = self._killed.get((vm_uuid, incarnation))
         if not self._are_visible or (not (kill or killed) and self._has_pid_file_process(vm_uuid)):
@@ -182,13 +182,15 @@ class GuestProcesses:
         exited = [
             x for x in self.starts.receivers(vm_uuid) if isinstance(x, ProcessId) and has_exited(x)
         ]
+        was_revoked = self.starts.is_revoked(vm_uuid, incarnation)
         is_revoked = self.starts.revoke(vm_uuid, incarnation, exited=exited)
         if kill and (guest := self._find_process(vm_uuid)):
             # libvirt then responds to an open request with an error, unless it hangs itself.
             signal_process(killed := guest.identity, signal.SIGKILL)
             store_newest(self._killed, (vm_uuid, incarnation), killed, size_max=KILLED_GUESTS_MAX)
         if not is_revoked or any(self._may_have_process(vm_uuid, killed) for _ in range(_SCANS)):
-            self.starts.permit(vm_uuid, incarnation)
+            if not was_revoked:
+                self.starts.permit(vm_uuid, incarnation)
             return GuestFate.MAY_RUN
         if killed is None:
             return GuestFate.GONE

@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -11,6 +12,7 @@ from typing import Final
 
 import pytest
 
+from host_agent.shell import libvirtd
 from host_agent.shell.libvirtd import Libvirtd
 from host_agent.shell.ports.daemon import DaemonState
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
@@ -131,7 +133,7 @@ def test_a_guest_is_killed_only_on_request(host: FakeHost) -> None:
     assert host.fate() is GuestFate.KILLED
 
 
-async def no_response() -> None:
+def no_response() -> None:
     raise HypervisorUnavailable
 
 
@@ -140,6 +142,24 @@ async def test_a_libvirtd_that_computes_is_not_taken_for_a_hung_one(host: FakeHo
     assert [await daemon.observe() for _ in range(2)] == 2 * [DaemonState.BUSY]
     end(process)
     assert await daemon.observe() is DaemonState.DOWN
+
+
+async def test_a_libvirtd_that_responds_late_is_not_taken_for_a_hung_one(
+    host: FakeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responses = threading.Semaphore(0)
+
+    def query() -> None:
+        if not responses.acquire(timeout=10):
+            raise HypervisorUnavailable
+
+    host.daemon()
+    daemon = Libvirtd(URI, "true", query)
+    with monkeypatch.context() as patch:
+        patch.setattr(libvirtd, "RESPONSE_TIMEOUT_S", 0.01)
+        assert await daemon.observe() is not DaemonState.RESPONDS
+    responses.release()
+    assert await daemon.observe() is DaemonState.RESPONDS
 
 
 async def test_a_restart_spares_guests_and_drops_only_unlaunched_domains(host: FakeHost) -> None:
@@ -158,3 +178,12 @@ async def test_a_stale_pid_file_gets_no_other_process_killed(host: FakeHost) -> 
     with pytest.raises(OperationNotAllowed, match="did not start"):
         await Libvirtd(URI, "false", no_response).restart()
     assert other.poll() is None
+
+
+def test_a_failed_proof_does_not_undo_an_earlier_one(host: FakeHost) -> None:
+    host.daemon()
+    assert host.fate() is GuestFate.GONE
+    host.spawn("libvirtd", threads=0)
+    assert host.fate(kill=True) is GuestFate.MAY_RUN
+    with pytest.raises(OperationNotAllowed):
+        host.announce_start()
