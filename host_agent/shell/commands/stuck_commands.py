@@ -114,7 +114,8 @@ class StuckCommands:
 
     async def find_condition(self) -> list[HostCondition]:
         """Return a condition if a guest cannot be stopped, and no other condition explains that."""
-        stuck = [x.pending.command.vm_uuid for x in self._watches if x.forced_rounds > GRACE_ROUNDS]
+        overdue = (x.pending for x in self._watches if x.forced_rounds > GRACE_ROUNDS)
+        stuck = [x.command.vm_uuid for x in overdue if x.proven_outcome is None]
         if not stuck or any(map(self._is_impaired, (Dependency.HYPERVISOR, Dependency.STORAGE))):
             return []
         detail = f"the guest {stuck[0]} does not stop, or may still be started"

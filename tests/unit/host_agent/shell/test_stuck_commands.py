@@ -1,29 +1,53 @@
-"""A start that has an outcome is never sent to the hypervisor afterwards (I1)."""
+"""A start that has an outcome creates no guest afterwards (I1), and does not count as stuck."""
 
+import anyio
 import pytest
 
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
-from shared.protocol.messages import DomainChanged, HostCommand, ResumeDomain
+from shared.protocol.messages import HostCommand, ResumeDomain
 from shared.xenapi.errors import OperationNotAllowed
 from tests.support.facts import VM_UUID
+from vmpool.simulator.world.virtual_time import run_virtual
 
 
-async def ignore(_changed: DomainChanged) -> None:
+async def ignore(_report: object) -> None:
     pass
 
 
-async def test_the_thread_of_an_abandoned_attempt_cannot_start_a_guest_after_the_outcome() -> None:
+def a_healthy_host() -> tuple[SimulatedHypervisor, StuckCommands]:
     hypervisor = SimulatedHypervisor(SimulatedFabric(), "a")
     stuck = StuckCommands(hypervisor, is_impaired=lambda _: False, on_stopped=ignore, report=ignore)
+    return hypervisor, stuck
+
+
+def a_resume() -> PendingCommand:
     action = ResumeDomain(image="image")
     command = HostCommand(
         command_id="c", task="t", term=1, vm_uuid=VM_UUID, incarnation=1, action=action
     )
+    return PendingCommand(command=command, arrived_at=0.0, end=ignore)
+
+
+async def test_the_thread_of_an_abandoned_attempt_cannot_start_a_guest_after_the_outcome() -> None:
+    hypervisor, stuck = a_healthy_host()
     for _ in range(2):
-        with stuck.watch(PendingCommand(command=command, arrived_at=0.0)):
+        with stuck.watch(a_resume()):
             hypervisor.starts.announce(VM_UUID, 1, None)
         with pytest.raises(OperationNotAllowed):
             hypervisor.starts.announce(VM_UUID, 1, None)
+
+
+def test_a_cancelled_start_that_still_waits_for_a_volume_does_not_degrade_its_host() -> None:
+    async def wait_for_volume() -> None:
+        (_, stuck), pending = a_healthy_host(), a_resume()
+        with stuck.watch(pending), pending.uninterruptible():
+            pending.cancel()
+            with anyio.move_on_after(60):
+                await stuck.run()
+            assert pending.proven_outcome is not None
+            assert await stuck.find_condition() == []
+
+    run_virtual(wait_for_volume())
