@@ -610,7 +610,9 @@ class LeaseKeeper:
             await anyio.sleep(LEASE_REPORT_INTERVAL_S)
             now = self._clock()
             records = await self.fencing.share_heartbeats.exchange(self.guard, self._run_id, now)
-            await self._apply_heartbeats(records, NO_PROMISE, now=now)
+            # Write access to one share must not suffice to stop running guests on other storage.
+            if self.must_fence():
+                await self._apply_heartbeats(records, NO_PROMISE, now=now)
 
     async def _apply_heartbeats(
         self, records: list[HeartbeatRecord], promise: Promise, *, now: float

@@ -7,8 +7,8 @@ Mechanism: every host with a lease writes a heartbeat to each share that it has 
 without one reads them. Any host that could restart the VM has mounted the same share.
 
 Safety (I1): these heartbeats carry no promises, so they never let a guest run. They only decide
-whether a guest stays frozen or is killed. Write access to one share therefore cannot cause split
-brain on another.
+whether a guest stays frozen or is killed, and are ignored until the host self-fences. Write access
+to one share therefore cannot cause split brain on another, or stop a running guest.
 """
 
 import asyncio

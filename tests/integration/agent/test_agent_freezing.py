@@ -10,9 +10,11 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
+from host_agent.core.control.storage_heartbeat import HeartbeatRecord
 from host_agent.shell import agent
 from host_agent.shell.lease.self_fencing import AGENT_TIMEOUT_S
 from host_agent.shell.lease.share_heartbeats import ShareHeartbeats
+from shared.protocol.codec import encode
 from shared.protocol.messages import REPLACED, DomainChange, DomainChanged, GuestsThawed
 from tests.support.agents import (
     HOST,
@@ -227,3 +229,18 @@ async def test_a_frozen_guest_is_killed_if_its_share_responds_but_takes_no_heart
     async with pool_with_frozen_guest() as pool:
         second_share.is_available = False
         await assert_killed_without_running(pool, within_s=TOLERATED_S + 5.0)
+
+
+@virtual
+async def test_a_forged_heartbeat_on_a_second_share_stops_no_running_guest(
+    second_share: SharedHeartbeats,
+) -> None:
+    async with pool_of(3) as pool:
+        pool.leader.extra_s = GRACE_S
+        await anyio.sleep(2.0)
+        cut_network(pool)
+        for count in range(int(GRACE_S / 2)):
+            forged = HeartbeatRecord(question=f"forged/{count}", dead_hosts={HOST: 99})
+            second_share.written[host_uuid(2)] = [encode(forged)]
+            await anyio.sleep(1.0)
+        assert pool.running() == [VM]
