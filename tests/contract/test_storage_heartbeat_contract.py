@@ -1,5 +1,7 @@
 """The contract of `HeartbeatStore`, for files in a shared directory, a volume and memory."""
 
+import os
+import tracemalloc
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -69,6 +71,19 @@ async def test_a_damaged_or_incomplete_heartbeat_counts_as_missing(tmp_path: Pat
     for broken in (b"", intact[:9], intact.replace(b"of a", b"of x")):
         file.write_bytes(broken)
         assert await b.exchange(b"of b", ["a"]) == {}
+
+
+async def test_a_huge_heartbeat_file_is_not_read_into_memory(tmp_path: Path) -> None:
+    await DirectoryHeartbeatStore(tmp_path, "a").exchange(b"of a", [])
+    os.truncate(tmp_path / "a", 64 << 20)
+    tracemalloc.start()
+    try:
+        found = await DirectoryHeartbeatStore(tmp_path, "b").exchange(b"of b", ["a"])
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert found == {"a": b"of a"}
+    assert peak_bytes < 16 << 20
 
 
 def exists(directory: Path) -> bool:

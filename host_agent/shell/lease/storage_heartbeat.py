@@ -207,8 +207,11 @@ class DirectoryHeartbeatStore(BlockingHeartbeatStore):
     def _read(self, others: tuple[str, ...]) -> dict[str, bytes]:
         found = {}
         for host in others:
-            with contextlib.suppress(FileNotFoundError):
-                if record := _unframe((self._directory / host).read_bytes()):
+            with (
+                contextlib.suppress(FileNotFoundError),
+                (self._directory / host).open("rb") as file,
+            ):
+                if record := _unframe(file.read(RECORD_BYTES_MAX)):
                     found[host] = record
         return found
 
