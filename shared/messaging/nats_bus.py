@@ -52,6 +52,8 @@ PINGS_UNANSWERED_MAX: Final = 2
 LOCAL_PING_INTERVAL_S: Final = 3.0
 CONNECT_TIMEOUT_S: Final = 1
 RECONNECT_DELAY_S: Final = 0.1
+# For errors that nats-py does not retry, such as an unreadable key file.
+OPEN_RETRY_DELAY_S: Final = 2.0
 CLOSE_TIMEOUT_S: Final = 2
 PONG_TIMEOUT_S: Final = 5
 SEND_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -129,9 +131,16 @@ async def connect_in_background(
     detect a lost connection quickly can pass a longer `ping_interval_s`.
     """
     bus = NatsBus(ReconnectingClient())
-    opening = asyncio.create_task(
-        bus.open(urls, name, credentials, ping_interval_s), name="connecting to NATS"
-    )
+
+    async def open_with_retries() -> None:
+        while True:
+            try:
+                return await bus.open(urls, name, credentials, ping_interval_s)
+            except (BusUnavailable, OSError) as error:
+                log.error("nats.not_connected", why=str(error))  # noqa: TRY400 - not a bug
+            await asyncio.sleep(OPEN_RETRY_DELAY_S)
+
+    opening = asyncio.create_task(open_with_retries(), name="connecting to NATS")
     opening.add_done_callback(_log_failure)
     try:
         yield bus

@@ -33,6 +33,7 @@ from shared.messaging.nats_bus import (
     connect,
     connect_in_background,
 )
+from shared.messaging.nkeys import Nkey
 from shared.messaging.streams import WrongStream
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
@@ -333,6 +334,23 @@ async def test_a_service_works_again_after_a_server_error() -> None:
             async with in_background(serve), asyncio.timeout(WAIT_S):
                 while subscribed.qsize() < 2:  # noqa: ASYNC110 - the server counts them
                     await asyncio.sleep(0.01)
+
+
+async def test_a_background_connection_is_retried_until_its_key_is_readable(tmp_path: Path) -> None:
+    is_connected, seed = asyncio.Event(), tmp_path / "seed"
+
+    async def answer(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_connected.set()
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        url = f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        credentials = Credentials(nkey_seed_file=str(seed))
+        async with connect_in_background([url], name="test", credentials=credentials):
+            await asyncio.sleep(0)  # The first attempt fails.
+            seed.write_text(Nkey.generate().seed)
+            async with asyncio.timeout(LEFT_S_MAX):
+                await is_connected.wait()
 
 
 async def test_a_missing_server_is_reported_in_time() -> None:
