@@ -11,6 +11,9 @@ Mechanism: a fence device can supply proof in two ways.
   holds a lease, because otherwise the fault may be on the leader's side. It also cuts the power
   on an operator's request (host.fence).
 
+While a failover is postponed (core/ha/isolated_leader.py), a device that was unreachable may be
+behind the same switch as its host. The host gets the HA timeout again when the device responds.
+
 Neither step delays failure_detector.py, so a failing or hanging fence agent does not delay the
 restart after the timeout.
 
@@ -104,6 +107,8 @@ class PowerFencing:
         self._query_slots = asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
         self._requested_at: dict[str, float] = {}
         self._cut_attempted_at: dict[str, float] = {}
+        # Until when a postponed failover also postpones the power cut. Infinity while polls fail.
+        self._cut_postponed_until: dict[str, float] = {}
 
     def record_request(self, host_uuid: str) -> None:
         """Record a lease request in the host's name.
@@ -176,7 +181,12 @@ class PowerFencing:
         A host that is off is declared dead once its lease has expired.
         """
         started_at = loop_time()
-        if await self._fencing.status(host.uuid) is PowerStatus.OFF:
+        status = await self._fencing.status(host.uuid)
+        if status is PowerStatus.UNKNOWN:
+            self._cut_postponed_until[host.uuid] = math.inf
+        else:
+            self._cut_postponed_until[host.uuid] = self._earliest_cut_at(host)
+        if status is PowerStatus.OFF:
             await self._declare_off(host, started_at)
         is_live = self._writer.pool.is_reachable(host.ref)
         return POLL_INTERVAL_S if is_live else SLOW_POLL_INTERVAL_S
@@ -212,6 +222,12 @@ class PowerFencing:
 
     # --- cutting the power
 
+    def _earliest_cut_at(self, host: Host) -> float:
+        """Return until when the host is spared because its device has shared a network outage."""
+        return min(
+            self._cut_postponed_until.get(host.uuid, -math.inf), self._leases.postponed_until
+        )
+
     def _needs_power_cut(self, host: Host) -> bool:
         """Return whether to switch the host off through its fence device now.
 
@@ -225,6 +241,7 @@ class PowerFencing:
         return (
             self._is_leaseless(host)
             and leases.must_self_fence(host.uuid, now)
+            and now >= self._earliest_cut_at(host)
             # A host that has rebooted gets its lease soon after `surely_dead_at`, so wait for that.
             and (
                 self._is_unresponsive(host)

@@ -272,6 +272,13 @@ def _miswire_fence_device(runner: ActionRunner, arguments: tuple[str, ...]) -> U
     return rewire
 
 
+def _fail_fence_device(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
+    """Make the host's fence device unreachable."""
+    device = _fence_device(runner, arguments[0])
+    device.is_failing = True
+    return lambda: setattr(device, "is_failing", False)
+
+
 def _slow_fence_device(runner: ActionRunner, arguments: tuple[str, ...]) -> Undo:
     """Delay the responses of a host's fence device, given as (host name, seconds)."""
     device = _fence_device(runner, arguments[0])
@@ -299,12 +306,14 @@ SCENARIO_ACTIONS: Final[dict[str, Callable[[ActionRunner, tuple[str, ...]], Undo
     "break": _failure_action("break"),
     "guest": _guest_action,
     "load": _guest_load,
+    "fence-fail": _fail_fence_device,
     "fence-miswire": _miswire_fence_device,
     "fence-slow": _slow_fence_device,
 }
 VERBS: Final[dict[str, Verb]] = FAULTS | {
     "connect": Verb(("who", ANY_SERVER)),
     "commands-again": Verb(("host",)),
+    "fence-fail": Verb(("host",)),
     "fence-miswire": Verb(("host",)),
     "fence-slow": Verb(("host", "number")),
     "fail": Verb((EVERY_POINT, "host"), optional=1),
