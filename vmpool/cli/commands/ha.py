@@ -77,8 +77,8 @@ FROZEN_GUESTS_HEADING: Final = (
 )
 SINGLE_MASTER_CASE: Final = (
     "Guests on other machines than the leader's, unless its host has lost their storage too, or"
-    " restarts wait after simultaneous failures. To avoid this, add machines until there are three"
-    " masters."
+    " restarts wait after simultaneous failures. A fence device that stays reachable switches their"
+    " host off in any case. To avoid this, add machines until there are three masters."
 )
 NO_HEARTBEAT_CASE: Final = (
     "Guests on the SR {name}, if it stays reachable and is not on the shared storage with which the"
