@@ -104,7 +104,9 @@ def test_boot_settings_cannot_be_set_while_the_guest_runs(
     [("HVM_boot_policy", ""), ("domain_type", "pvh"), ("HVM_shadow_multiplier", 1.5)],
 )
 def test_a_setting_is_stored(name: str, value: Any) -> None:
-    a_halted_vm().when_called(f"VM.set_{name}", VM, value).then(field(name, value))
+    stored, *notices = a_halted_vm().when_called(f"VM.set_{name}", VM, value).main_events()
+    assert stored == field(name, value)
+    assert len(notices) == (name != "HVM_boot_policy")
 
 
 @pytest.mark.parametrize("value", [0.99, -1.0])
