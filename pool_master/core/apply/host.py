@@ -349,8 +349,7 @@ def touched_by_liveness(pool: Pool, host: HostRef) -> Touched:
 def _(
     pool: Pool, _event: ev.HostFencingRequested, _recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
-    pool.put(with_changes(host, is_fencing_requested=True))
-    return []
+    return pool.put(with_changes(host, is_fencing_requested=True))
 
 
 @applies_placement_neutral

@@ -68,7 +68,6 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         is_overload_alerted: an alert has reported the host's overload, and none its end.
         load_outdated_until_us: until then, the load of the host's guests may be outdated, because
             of a migration for load or a change of leader (UTC, microseconds).
-        is_fencing_requested: an operator has called host.fence, and the host is not dead yet.
         presumed_dead_at: when the host was declared dead, as long as missing heartbeats are the
             only evidence; otherwise EPOCH.
         unremoved_domains: the stale domains that the host failed to remove, each with the number of
@@ -109,7 +108,6 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     busy_changed_us: int = 0
     is_overload_alerted: bool = False
     load_outdated_until_us: int = 0
-    is_fencing_requested: bool = False
     presumed_dead_at: datetime = EPOCH
     unremoved_domains: dict[str, tuple[int, int]] = field(default_factory=dict)
     unbound: tuple[str, ...] = ()
@@ -134,6 +132,9 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_unresponsive: Annotated[
         bool,
         runtime("vmpool extension: live, but avoided for new work because it missed heartbeats"),
+    ] = False
+    is_fencing_requested: Annotated[
+        bool, runtime("vmpool extension: host.fence was called, and the host is not dead yet")
     ] = False
     has_watchdog: Annotated[
         bool, runtime("vmpool extension: a watchdog process kills the guests if the agent hangs")

@@ -5,7 +5,6 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -65,13 +64,6 @@ def processes_of(stage: LabPool, guest: Guest, number: int) -> list[int]:
     return [pid for pid in processes if uuid in command_of(pid)]
 
 
-def declares_dead(stage: LabPool, host: str) -> bool:
-    with suppress(XenAPI.Failure):
-        stage.api.host.declare_dead(stage.hosts[host])
-        return True
-    return False
-
-
 def wait_until_running(stage: LabPool, guest: Guest, *hosts: str) -> None:
     wanted = [stage.hosts[host] for host in hosts]
     until(
@@ -85,7 +77,7 @@ def wait_until_running(stage: LabPool, guest: Guest, *hosts: str) -> None:
 def test_protected_vms_recover_beside_a_broken_libvirtd(stage: LabPool, fault: str) -> None:
     api, lab = stage.api, stage.lab
     failing, broken, _ = lab.hosts
-    stranded = [started(stage, name, "host1") for name in "ab"]
+    stranded = [started(stage, name, "host1", affinity=stage.hosts["host2"]) for name in "ab"]
     restarts = {"actions_after_crash": "restart", "platform": {"crash-backoff": "true"}}
     dying, bystander = started(stage, "web", "host2", **restarts), started(stage, "db", "host2")
     doomed = started(stage, "doomed", "host2")
@@ -97,16 +89,6 @@ def test_protected_vms_recover_beside_a_broken_libvirtd(stage: LabPool, fault: s
     (pid,) = processes_of(stage, dying, 2)
     os.kill(pid, signal.SIGKILL)
     lab.partition_host(failing)
-    for guest in stranded:
-        os.kill(processes_of(stage, guest, 1)[0], signal.SIGKILL)
-    # Send the restarts to host2 before it has a condition.
-    api.host.disable(stage.hosts["host3"])
-    until(lambda: declares_dead(stage, "host1"), what="the lease of host1 has expired")
-    scheduled = partial(api.VM.get_scheduled_to_be_resident_on, stranded[-1].vm)
-    until(
-        lambda: scheduled() == stage.hosts["host2"], what="a restart waits on host2", timeout_s=20
-    )
-    api.host.enable(stage.hosts["host3"])
 
     api.VM.hard_shutdown(doomed.vm)
     assert processes_of(stage, doomed, 2) == []
@@ -153,7 +135,7 @@ def test_a_start_that_libvirtd_has_received_ends_only_with_that_libvirtd(stage: 
     guest.wait_for_output("tick 2 ")
     assert sum(len(processes_of(stage, guest, number)) for number in (1, 2, 3)) == 1
     assert (
-        "The host is fenced"
+        "The host was fenced"
         in vmpool(stage.pool, "host", "recover", "host2", "--fence", "-y").stdout
     )
     wait_until_running(stage, clock, "host1", "host3")

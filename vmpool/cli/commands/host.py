@@ -467,13 +467,16 @@ def _restart_hypervisor(client: PoolClient, ref: str, name: str) -> str:
 def _fence(client: PoolClient, ref: str, name: str) -> str:
     """Fence a host, wait for at most FENCE_TIMEOUT_S, and return the text to print."""
     client.call("host.fence", ref)
-    metrics, deadline = client.call("host.get_metrics", ref), time.monotonic() + FENCE_TIMEOUT_S
-    while client.call("host_metrics.get_live", metrics):
+    deadline = time.monotonic() + FENCE_TIMEOUT_S
+    # A host whose hypervisor works is live again within a second, so its liveness shows nothing.
+    while client.call("host.get_is_fencing_requested", ref):
+        if client.call("host.get_is_unreachable", ref):
+            break
         if time.monotonic() >= deadline:
             return "The fencing continues until the HA timeout has expired. See `vmpool status`."
         time.sleep(POLL_INTERVAL_S)
     if not client.call("host.get_is_unreachable", ref):
-        return "The host is fenced. Its VMs can be started elsewhere."
+        return "The host was fenced. It rejoins the pool once its hypervisor works."
     return (
         "The host may still run guests, whose operations keep waiting. To end those, power it off, "
         f"then run `vmpool host declare-dead {name} --reason WHY`."
