@@ -26,7 +26,8 @@ _OOM_KILL: Final = re.compile(rb"^[0-7],\d+,(\d+),[^;]*;.*: Killed process (\d+)
 _CLOCK_DRIFT_MAX: Final = 0.001
 _KIB_FIELD: Final = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)
 _RESIDENT_FIELDS: Final = ("RssAnon", "RssShmem", "VmPTE", "HugetlbPages")
-_MEMORY_OPTION: Final = re.compile(rb"\0-m\0size=(\d+)k")
+# The size is in KiB, but libvirt 9.0 gives a plain number of MiB for a domain without DIMM slots.
+_MEMORY_OPTION: Final = re.compile(rb"\0-m\0(?:size=)?(\d+)(k?)")
 _KSM_SAVED_PAGES: Final = Path("/sys/kernel/mm/ksm/pages_sharing")
 _KIB: Final = 1024
 
@@ -73,7 +74,8 @@ def read_memory(uri: str) -> MemoryReading:
             guests += resident
             if process.is_local and not process.is_managed:
                 size = _MEMORY_OPTION.search(process.command_line)
-                unmanaged_domains += int(size[1]) * _KIB if size else 0
+                configured = int(size[1]) * (_KIB if size[2] else _KIB * _KIB) if size else 0
+                unmanaged_domains += configured or resident
     with contextlib.suppress(OSError, ValueError):
         # A page that KSM has merged is resident in each guest, but exists only once.
         guests = max(0, guests - int(_KSM_SAVED_PAGES.read_text()) * os.sysconf("SC_PAGE_SIZE"))

@@ -1,11 +1,12 @@
 """Only the kernel's record about a guest's own process makes a crash an OOM kill (I16)."""
 
+import subprocess
 import time
 from pathlib import Path
 
 import pytest
 
-from host_agent.shell.qemu.host_memory import HostMemory, OomKills
+from host_agent.shell.qemu.host_memory import HostMemory, OomKills, read_memory
 from host_agent.shell.qemu.pid_files import pid_link, run_directory
 from tests.support.facts import GIB, MIB, VM_UUID
 
@@ -52,3 +53,13 @@ def test_the_reserve_is_configured_or_follows_the_roles_of_the_machine(tmp_path:
     assert (reserve(), reserve(300 * MIB), reserve(99 * GIB)) == (2 * GIB, 300 * MIB, 64 * GIB)
     (tmp_path / "master").mkdir()
     assert reserve() == 3 * GIB
+
+
+@pytest.mark.parametrize("size", ["96", "size=98304k", "size=98304k,slots=2,maxmem=1048576k"])
+def test_an_unmanaged_domain_counts_with_its_full_size(tmp_path: Path, size: str) -> None:
+    options = ("-name", "guest=other,debug-threads=on", "-m", size, "-uuid", VM_UUID, tmp_path)
+    command = ("sh", "-c", "echo; read _", "qemu", *options)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as qemu:
+        assert qemu.stdout is not None
+        qemu.stdout.readline()
+        assert read_memory(f"qemu:///embed?root={tmp_path}").unmanaged_domains == 96 * MIB
