@@ -77,6 +77,15 @@ class ConditionWatch:
         self._sources.append(source)
         self._probes += source(self._dependencies)
 
+    def is_impaired(self, dependency: Dependency) -> bool:
+        """Return whether a dependency hangs or fails. Of the hypervisor, only the daemon counts."""
+        return any(
+            x.dependency is dependency
+            and x.failure in {Failure.HANGS, Failure.FAILS}
+            and not (x.subject and dependency is Dependency.HYPERVISOR)
+            for x in current_conditions(self._histories)
+        )
+
     def wants_dependencies(self) -> bool:
         """Return whether the next lease request should ask for the host's dependencies."""
         return loop_time() >= self._refreshed_at + REFRESH_INTERVAL_S
