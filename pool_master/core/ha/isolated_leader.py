@@ -15,7 +15,11 @@ Until then none of its VMs starts elsewhere, so its frozen guests may resume.
 from collections.abc import Mapping
 
 from pool_master.core.ha.bindings import bound_guests, is_drained
-from pool_master.core.ha.restart_throttle import SIMULTANEOUS_WINDOW_S, is_storm
+from pool_master.core.ha.restart_throttle import (
+    SIMULTANEOUS_WINDOW_S,
+    counts_towards_storm,
+    is_storm,
+)
 from pool_master.core.rules.capacity.impairments import conditions_affecting
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.pool import Pool
@@ -35,12 +39,18 @@ def is_failover_futile(pool: Pool, remaining: HostRef, silence_s: Mapping[HostRe
         silence_s: for each other host, the time since its last lease.
     """
     hosts = [pool.hosts[ref] for ref in silence_s if not pool.is_lost(ref)]
-    silences_s = [silence_s[host.ref] for host in hosts if not is_drained(pool, host)]
     guests = [vm for host in hosts for vm in bound_guests(pool, host)]
     if not guests:
         return False
-    is_simultaneous = max(silences_s) - min(silences_s) <= SIMULTANEOUS_WINDOW_S
-    if is_simultaneous and is_storm(pool, len(silences_s)):
+    silences_s = [
+        silence_s[host.ref]
+        for host in hosts
+        if counts_towards_storm(pool, host) and not is_drained(pool, host)
+    ]
+    if (
+        is_storm(pool, len(silences_s))
+        and max(silences_s) - min(silences_s) <= SIMULTANEOUS_WINDOW_S
+    ):
         return True
     return all(_lacks_storage(pool, vm, remaining) for vm in guests)
 

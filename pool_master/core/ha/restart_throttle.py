@@ -14,6 +14,7 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import RestartStormProtectionChanged
+from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.protocol.codec import EPOCH
 from shared.settings.definitions import HA_STORM_FRACTION
@@ -32,6 +33,22 @@ def is_storm(pool: Pool, lost_count: int) -> bool:
     share = HA_STORM_FRACTION.value_in(record.other_config)
     limit = max(1, record.ha_host_failures_to_tolerate, share * len(pool.hosts))
     return record.ha_enabled and lost_count > limit
+
+
+def unprovable_death_reason(pool: Pool, host: Host) -> str:
+    """Return why no timeout can prove that the host has self-fenced, or "" if a timeout can."""
+    if host.ref in pool.unconfirmed_hosts:
+        return "it has not reported since the pool was restored, and may not have found this master yet"
+    if not host.has_watchdog:
+        return "it has no watchdog, so its guests may still run if its agent is frozen"
+    return ""
+
+
+def counts_towards_storm(pool: Pool, host: Host) -> bool:
+    """Return whether `awaited_hosts` would count this host after its HA timeout has expired."""
+    return not (
+        pool.is_lost(host.ref) or host.has_planned_stop or unprovable_death_reason(pool, host)
+    )
 
 
 def awaited_hosts(pool: Pool) -> tuple[HostRef, ...]:

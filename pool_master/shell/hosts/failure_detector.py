@@ -30,7 +30,12 @@ import structlog
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.bindings import is_drained
-from pool_master.core.ha.restart_throttle import SIMULTANEOUS_WINDOW_S, is_storm
+from pool_master.core.ha.restart_throttle import (
+    SIMULTANEOUS_WINDOW_S,
+    counts_towards_storm,
+    is_storm,
+    unprovable_death_reason,
+)
 from pool_master.core.leases.first_lease import lacks_steady_member
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.context import Context
@@ -200,10 +205,8 @@ class FailureDetector:
 
     def _missing_proof_reason(self, pool: Pool, host: Host, now: float) -> str:
         """Return why the host's timeout would not prove that it has self-fenced, or "" if it would."""
-        if host.ref in pool.unconfirmed_hosts:
-            return "it has not reported since the pool was restored, and may not have found this master yet"
-        if not host.has_watchdog:
-            return "it has no watchdog, so its guests may still run if its agent is frozen"
+        if reason := unprovable_death_reason(pool, host):
+            return reason
         if self._leases.detect_grant_gap(now):
             return "no other host has a lease either, so it may still be running its guests"
         if now < self._leases.postponed_until and not is_drained(pool, host):
@@ -259,7 +262,7 @@ class FailureDetector:
         failing = [
             host
             for host in suspects
-            if not pool.is_lost(host.ref)
+            if counts_towards_storm(pool, host)
             and self._leases.surely_dead_at(host.uuid) <= now + SIMULTANEOUS_WINDOW_S
         ]
         return is_storm(pool, len(failing)) and any(

@@ -4,6 +4,7 @@ from typing import Final
 
 import pytest
 
+from pool_master.core.ha.isolated_leader import is_failover_futile
 from pool_master.core.ha.restart_throttle import SIMULTANEOUS_WINDOW_S
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -11,6 +12,7 @@ from pool_master.core.log.ha_events import RestartStormProtectionChanged
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_host_dead
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE
 from pool_master.core.state.savepoint import decode_pool, encode_pool
+from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
 from shared.settings.definitions import HA_STORM_FRACTION
 from shared.xenapi.enums import PowerState
@@ -46,6 +48,20 @@ def word_for(example: Example, number: int) -> None:
     )
     ref = host_ref(number)
     example.record(decide_declare_dead(example.pool, ref, "the rack burns", context))
+
+
+@pytest.mark.parametrize("watchdog_count", range(5))
+def test_an_isolated_leader_predicts_a_storm_only_from_hosts_with_a_watchdog(
+    watchdog_count: int,
+) -> None:
+    example = given(*FIVE)
+    pool = example.pool
+    for number in range(1, 5):
+        host = pool.hosts[host_ref(number)]
+        pool.put(with_changes(host, has_watchdog=number <= watchdog_count, unbound=()))
+    is_futile = is_failover_futile(pool, host_ref(5), {host_ref(n): 30.0 for n in range(1, 5)})
+    look(lose(example, *range(1, watchdog_count + 1)))
+    assert is_futile == bool(waits_for(example)) == (watchdog_count > 2)
 
 
 def test_nothing_is_restarted_if_more_than_half_of_the_hosts_are_lost_together() -> None:
