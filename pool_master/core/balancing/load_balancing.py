@@ -23,7 +23,6 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostLoadChanged
 from pool_master.core.migration.hand_over import is_migration_committed
-from pool_master.core.migration.progress import cancel_stalled_preparations
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.load import (
     MINUTE_US,
@@ -70,7 +69,6 @@ def relieve_overloads(base: Pool, draft: Draft) -> None:
     pool, context = draft.pool, draft.context
     now_us = datetime_to_us(context.now)
     draft.add(*_cancel_slow_migrations(pool, now_us))
-    draft.add(*cancel_stalled_preparations(pool, context.now))
     threshold = busy_threshold(pool) if is_balancing(pool) else None
     draft.add(
         *(x for host in base.hosts.values() for x in _track_load(base, context, host, threshold))

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
 from pool_master.core.migration.hand_over import MIGRATION_OPERATIONS, Phase, phase_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -55,7 +56,7 @@ def decide_migration_progress(
     ]
 
 
-def cancel_stalled_preparations(pool: Pool, now: datetime) -> list[ev.Event]:
+def cancel_stalled_preparations(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events that cancel the migrations whose destination hangs in the PREPARE phase.
 
     Cross-pool migrations are omitted, because that phase of theirs has its own time limits.
@@ -70,7 +71,7 @@ def cancel_stalled_preparations(pool: Pool, now: datetime) -> list[ev.Event]:
         ):
             task = pool.tasks[operation.task]
             since = max(task.created, task.progressed_at)
-            if now >= since + timedelta(seconds=_stall_timeout_s(pool)):
+            if context.now >= since + timedelta(seconds=_stall_timeout_s(pool)):
                 events.append(_cancel(pool, operation, "the destination did not prepare the disks"))
     return events
 
