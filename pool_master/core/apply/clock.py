@@ -70,7 +70,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     MigrationFailures: ("failed_at",),
     SiteReplication: ("not_before", "handover_until"),
     SnapshotRun: ("advanced_at",),
-    Task: ("created", "finished"),
+    Task: ("created", "finished", "progressed_at"),
     Validation: ("accepted_at",),
     ValidationState: ("cleanup_due",),
     Vm: ("booted_at", "restart_bucket_full_at", "placed_us", "chosen_us", "balanced_us"),
