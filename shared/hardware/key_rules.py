@@ -15,6 +15,8 @@ from shared.xenapi.virtual_hardware import (
     CURRENT_HARDWARE_VERSION,
     FIRST_HARDWARE_VERSION,
     HARDWARE_VERSION,
+    IOPS,
+    KBPS,
 )
 
 _INTEGER: Final = re.compile(r"-?[0-9]{1,30}")
@@ -86,11 +88,6 @@ PLATFORM_NUMBERS: Final[KeyRules] = {
     TIME_OFFSET: integer_in(TIME_OFFSET_RANGE),
     "videoram": integer_in(Range(1, 256, "MiB")),
 }
-# The `qos_algorithm_type` of a VIF or VBD with a rate limit, and the keys of its parameters. As in
-# XenServer, `kbps` counts units of 1,024 bytes, not kilobits.
-RATE_LIMIT: Final = "ratelimit"
-KBPS: Final = "kbps"
-IOPS: Final = "iops"
 VIF_QOS_PARAMETERS: Final[KeyRules] = {
     KBPS: integer_in(Range(0, 2**32 - 1, "KiB/s")),
     "timeslice_us": integer_in(Range(0, 2**32 - 1, "microseconds")),

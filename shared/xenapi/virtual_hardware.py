@@ -23,6 +23,11 @@ DEVICE_MODELS: Final = {
 }
 NIC_TYPES: Final = {"": "virtio", "virtio": "virtio", "e1000": "e1000", "rtl8139": "rtl8139"}
 DISK_TYPES: Final = {"": "virtio", "virtio": "virtio", "sata": "sata"}
+# The `qos_algorithm_type` of a VIF or VBD with a rate limit, and the keys of its parameters. As in
+# XenServer, `kbps` counts units of 1,024 bytes, not kilobits.
+RATE_LIMIT: Final = "ratelimit"
+KBPS: Final = "kbps"
+IOPS: Final = "iops"
 VGA_TYPES: Final = {"": "", "std": "vga", "cirrus": "cirrus"}
 # The video memory sizes in MiB for VGA "std" that QEMU does not round. The size of a cirrus adapter
 # is fixed.

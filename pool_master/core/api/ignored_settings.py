@@ -21,8 +21,9 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.network import MTU_DEFAULT
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
-from shared.hardware.key_rules import KBPS, RATE_LIMIT, VBD_QOS_PARAMETERS, VCPU_PARAMETERS
+from shared.hardware.key_rules import VBD_QOS_PARAMETERS, VCPU_PARAMETERS
 from shared.xenapi.enums import DomainType, MessageClass, OnSoftrebootBehavior
+from shared.xenapi.virtual_hardware import KBPS, RATE_LIMIT
 
 KEYS_LISTED_MAX: Final = 10
 KEY_CHARACTERS_MAX: Final = 40
@@ -75,7 +76,7 @@ IGNORED: Final[Mapping[str, Ignored]] = {
     "pool.is_psr_pending": Ignored("the pool has no shared secret to rotate"),
     "pool.live_patching_disabled": Ignored("vmpool never applies live patches"),
     "pool.policy_no_vendor_device": Ignored("guests never get XenServer's vendor device"),
-    "pool.wlb_enabled": Ignored("vmpool has its own load balancer; see `vmpool balance`"),
+    "pool.wlb_enabled": Ignored("vmpool has its own load balancer; see `vmpool host balance`"),
     "host.guest_VCPUs_params": Ignored("only the VCPUs_params of each VM apply"),
     "host.hostname": Ignored("the machine keeps its own host name; set name_label instead"),
     "host.logging": Ignored("only syslog_destination is used", except_keys=("syslog_destination",)),

@@ -11,10 +11,11 @@ from pool_master.core.state.network import VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import VbdConfig
 from pool_master.core.state.with_changes import with_changes
-from shared.hardware.key_rules import IOPS, KBPS, RATE_LIMIT, VBD_QOS_PARAMETERS
+from shared.hardware.key_rules import VBD_QOS_PARAMETERS
 from shared.protocol.devices import NO_LIMIT, DeviceLimit, DeviceLimits
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import VbdRef, VifRef, VmRef
+from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 
 LIMIT_ROLE: Final = Role.POOL_OPERATOR
 

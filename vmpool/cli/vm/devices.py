@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from shared.hardware.key_rules import IOPS, KBPS, RATE_LIMIT
+from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import NULL, PoolClient
 

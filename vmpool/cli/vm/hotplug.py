@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from pool_master.core.schema.default_records import OWNER, PLAIN_VBD
-from shared.hardware.key_rules import IOPS, KBPS, RATE_LIMIT
+from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 from vmpool.cli.vm.devices import describe_limit
 from vmpool.client.confirmation import confirm
 from vmpool.client.devices import deferred_if_bus_full
