@@ -5,10 +5,12 @@ one that works only now and then must not fill the event log.
 
 Mechanism: the probes run in rounds. A condition changes only when the last ROUNDS_TO_CHANGE rounds
 all contradict it. Rounds are counted instead of seconds, so that a pause of the agent itself neither
-raises nor clears anything.
+raises nor clears anything. A probe counts as hanging while it runs, and those findings are retracted
+if it succeeds in time. Otherwise several slow probes could add up to a hang, and a slow dependency
+could never recover.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from shared.hardware.host_conditions import CONDITIONS_MAX, Dependency, Failure, HostCondition
@@ -20,10 +22,10 @@ _SEVERITIES: Final = {Failure.LOW: 1, Failure.FULL: 2, Failure.FAILS: 3, Failure
 
 
 class History(NamedTuple):
-    """A dependency's reported condition and its latest findings, oldest first. None is healthy."""
+    """A dependency's reported condition and the findings of each recent round, oldest first."""
 
     condition: HostCondition | None = None
-    findings: tuple[HostCondition | None, ...] = (None,) * ROUNDS_TO_CHANGE
+    rounds: tuple[tuple[HostCondition, ...], ...] = ((),) * ROUNDS_TO_CHANGE
 
 
 # Dependencies that have been healthy in all recent rounds have no entry.
@@ -32,19 +34,32 @@ Histories = Mapping[tuple[Dependency, str], History]
 
 def after_round(histories: Histories, findings: Iterable[HostCondition]) -> Histories:
     """Return the histories after a round. Of several findings with one key, the worst counts."""
-    worst = {x.key: x for x in sorted(findings, key=_severity)}
+    latest: dict[tuple[Dependency, str], list[HostCondition]] = {}
+    for finding in sorted(findings, key=_severity):
+        latest.setdefault(finding.key, []).append(finding)
     updated = {}
-    for key in {**histories, **worst}:
+    for key in {**histories, **latest}:
         history = histories.get(key, History())
-        recent = (*history.findings[1:], worst.get(key))
-        if any(recent):
-            updated[key] = History(_next_condition(history.condition, recent), recent)
+        rounds = (*history.rounds[1:], tuple(latest.get(key, ())))
+        if any(rounds):
+            worst = tuple(x[-1] if x else None for x in rounds)
+            updated[key] = History(_next_condition(history.condition, worst), rounds)
+    return updated
+
+
+def retract(histories: Histories, findings: Collection[HostCondition], count: int) -> Histories:
+    """Return the histories without these findings in the last `count` rounds."""
+    updated, first = dict(histories), ROUNDS_TO_CHANGE - count
+    for key in (x.key for x in findings if x.key in histories):
+        condition, rounds = histories[key]
+        revised = (tuple(x for x in each if x not in findings) for each in rounds[first:])
+        updated[key] = History(condition, (*rounds[:first], *revised))
     return updated
 
 
 def inherit(conditions: Iterable[HostCondition]) -> Histories:
     """Return the histories in which an earlier agent's conditions have just been confirmed."""
-    return {x.key: History(x, (x,) * ROUNDS_TO_CHANGE) for x in conditions}
+    return {x.key: History(x, ((x,),) * ROUNDS_TO_CHANGE) for x in conditions}
 
 
 def current_conditions(histories: Histories) -> tuple[HostCondition, ...]:

@@ -23,10 +23,12 @@ import structlog
 
 from host_agent.core.control.conditions import (
     ROUND_INTERVAL_S,
+    ROUNDS_TO_CHANGE,
     Histories,
     after_round,
     current_conditions,
     inherit,
+    retract,
 )
 from host_agent.shell.ports.probes import Probe
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
@@ -50,6 +52,7 @@ class _Run:
 
     findings: Sequence[HostCondition] | None = None
     rounds: int = 0
+    is_slow: bool = False
 
 
 class ConditionWatch:
@@ -147,9 +150,12 @@ class ConditionWatch:
                 continue
             run.rounds += 1
             if run.findings is None:
-                findings += probe.findings(Failure.HANGS, f"{probe.name} does not respond")
-            else:
+                run.is_slow = True
+                findings += _hang_of(probe)
+            elif run.findings:
                 findings += run.findings
+            elif run.is_slow and run.rounds <= ROUNDS_TO_CHANGE:
+                self._histories = retract(self._histories, _hang_of(probe), run.rounds - 1)
             if run.rounds < probe.interval_rounds:
                 retained[probe.name] = run
         self._runs = retained
@@ -166,6 +172,10 @@ class ConditionWatch:
         for dependency, subject in before:
             log.info("condition.cleared", dependency=dependency.value, subject=subject)
         self.conditions = conditions
+
+
+def _hang_of(probe: Probe) -> list[HostCondition]:
+    return probe.findings(Failure.HANGS, f"{probe.name} does not respond")
 
 
 def _reason(error: Exception) -> str:

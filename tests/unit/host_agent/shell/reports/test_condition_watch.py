@@ -75,6 +75,38 @@ async def test_a_slow_or_restarting_dependency_raises_nothing() -> None:
 
 
 @virtual
+async def test_slow_probes_of_one_dependency_do_not_add_up_to_a_hang() -> None:
+    async with watching(Subject(delay_s=16.0)) as watch:
+        other = Subject(delay_s=21.0)
+        watch.add(Probe(name="another", dependency=other.dependency, check=other.check))
+        for _ in range(60):
+            await asyncio.sleep(5.0)
+            assert watch.conditions == ()
+
+
+@virtual
+async def test_a_condition_ends_although_its_dependency_stays_slow() -> None:
+    subject = Subject(error=OSError("down"))
+    async with watching(subject) as watch:
+        await asyncio.sleep(DETECTION_S)
+        subject.delay_s = 7.0
+        await asyncio.sleep(DETECTION_S)
+        assert failures(watch) == {Dependency.HYPERVISOR: Failure.FAILS}
+        subject.error = None
+        await asyncio.sleep(DETECTION_S + 10.0)
+        assert failures(watch) == {}
+
+
+@virtual
+async def test_a_slow_probe_does_not_hide_the_failure_of_another() -> None:
+    async with watching(Subject(delay_s=7.0)) as watch:
+        other = Subject(delay_s=3_600.0)
+        watch.add(Probe(name="another", dependency=other.dependency, check=other.check))
+        await asyncio.sleep(DETECTION_S)
+        assert failures(watch) == {Dependency.HYPERVISOR: Failure.HANGS}
+
+
+@virtual
 async def test_a_new_agent_retains_the_recorded_conditions_until_it_has_probed_them() -> None:
     recorded = (HostCondition(dependency=Dependency.HYPERVISOR, failure=Failure.HANGS),)
     async with watching(Subject(), known=False) as watch:
