@@ -19,6 +19,7 @@ from tests.support.pool import until
     [
         ('#stdio_handler = "file"\n#lock_manager = "lockd"\n', ["virtlogd"]),
         ('stdio_handler = "file"\n lock_manager="lockd"\n', ["virtlockd"]),
+        ("stdio_handler = 'file'\n", []),
     ],
 )
 def test_only_the_daemons_that_libvirt_uses_are_probed(
@@ -33,6 +34,17 @@ def test_a_missing_kvm_device_matters_only_to_a_host_that_uses_kvm(tmp_path: Pat
     check_emulator(needs_kvm=False, device=tmp_path / "kvm")
     with pytest.raises(FileNotFoundError):
         check_emulator(needs_kvm=True, device=tmp_path / "kvm")
+
+
+@pytest.mark.skipif(not shutil.which("qemu-system-x86_64"), reason="needs QEMU")
+def test_an_agent_that_may_not_open_the_kvm_device_does_not_blame_the_daemon() -> None:
+    # Not even root may write to this file.
+    forbidden = Path("/sys/kernel/uevent_seqnum")
+    if os.statvfs(forbidden).f_flag & os.ST_RDONLY:
+        pytest.skip("needs a writable sysfs")
+    check_emulator(needs_kvm=True, device=forbidden, has_daemon=True)
+    with pytest.raises(PermissionError):
+        check_emulator(needs_kvm=True, device=forbidden)
 
 
 @pytest.mark.parametrize("name", ["virtlogd", "virtlockd"])

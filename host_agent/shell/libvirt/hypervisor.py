@@ -294,7 +294,8 @@ class LibvirtHypervisor:
 
     async def _check_emulator(self) -> None:
         if self._settings.uri.startswith("qemu"):
-            check = partial(check_emulator, needs_kvm=self.virtualization.accelerator == KVM)
+            needs_kvm, uri = self.virtualization.accelerator == KVM, self._settings.uri
+            check = partial(check_emulator, needs_kvm=needs_kvm, has_daemon=uri == SYSTEM_URI)
             await self._call_threads.run("emulator check", check)
 
     async def describe(self) -> HostDescription:

@@ -20,12 +20,19 @@ KVM_DEVICE: Final = Path("/dev/kvm")
 _PING: Final = struct.pack(">7I", 28, 0x6B656570, 1, 1, 2, 0, 0)
 
 
-def check_emulator(*, needs_kvm: bool, device: Path = KVM_DEVICE) -> None:
-    """Raise OSError if QEMU is missing, or if KVM is needed and cannot be opened."""
+def check_emulator(*, needs_kvm: bool, has_daemon: bool = False, device: Path = KVM_DEVICE) -> None:
+    """Raise OSError if QEMU is missing, or if KVM is needed and cannot be opened.
+
+    With `has_daemon`, QEMU runs as another user, so the agent's own permissions do not matter.
+    """
     if find_emulator() is None:
         raise FileNotFoundError(errno.ENOENT, "QEMU is not installed")
     if needs_kvm:
-        os.close(os.open(device, os.O_RDWR))
+        try:
+            os.close(os.open(device, os.O_RDWR))
+        except PermissionError:
+            if not has_daemon:
+                raise
 
 
 def helper_daemons(qemu_conf: Path = QEMU_CONF) -> list[str]:
@@ -36,7 +43,7 @@ def helper_daemons(qemu_conf: Path = QEMU_CONF) -> list[str]:
         text = ""
     except OSError:
         return []
-    settings = dict(re.findall(r'(?m)^\s*(\w+)\s*=\s*"(\w*)"', text))
+    settings = dict(re.findall(r"""(?m)^\s*(\w+)\s*=\s*["'](\w*)""", text))
     return [
         *(["virtlogd"] if settings.get("stdio_handler", "logd") == "logd" else ()),
         *(["virtlockd"] if settings.get("lock_manager") == "lockd" else ()),

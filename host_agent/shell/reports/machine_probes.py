@@ -30,6 +30,7 @@ LOW_SHARE: Final = 0.9
 FULL_REMAINDER: Final = 32
 # For the probes that start a process or write to a disk.
 INTERVAL_ROUNDS: Final = 2
+_HIDDEN: Final = (FileNotFoundError, PermissionError)
 
 _threads: Final = PartitionedThreads(1, "machine-check")
 
@@ -106,22 +107,28 @@ def shortage_of(usage: Usage) -> HostCondition | None:
 
 
 def read_usages(root: Path = Path("/")) -> Iterator[Usage]:
-    """Yield the usage of tasks and file descriptors, for the machine, the agent and libvirt."""
-    proc = root / "proc"
-    tasks = int((proc / "loadavg").read_text().split()[3].partition("/")[2])
-    limits = (int((proc / "sys/kernel" / x).read_text()) for x in ("pid_max", "threads-max"))
-    yield Usage("tasks of the machine", tasks, min(limits))
-    files, _, files_max = map(int, (proc / "sys/fs/file-nr").read_text().split())
-    yield Usage("open files of the machine", files, files_max)
+    """Yield the usage of tasks and file descriptors, for the machine, the agent and libvirt.
+
+    Counters that are missing or forbidden, as in some containers, are skipped.
+    """
+    proc, own = root / "proc", ""
+    with suppress(*_HIDDEN):
+        tasks = int((proc / "loadavg").read_text().split()[3].partition("/")[2])
+        limits = (int((proc / "sys/kernel" / x).read_text()) for x in ("pid_max", "threads-max"))
+        yield Usage("tasks of the machine", tasks, min(limits))
+    with suppress(*_HIDDEN):
+        files, _, files_max = map(int, (proc / "sys/fs/file-nr").read_text().split())
+        yield Usage("open files of the machine", files, files_max)
     descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     descriptors = len(list((proc / "self/fd").iterdir()))
     yield Usage("file descriptors of the agent", descriptors, descriptors_max)
-    own = (proc / "self/cgroup").read_text().rpartition("0::/")[2].strip()
+    with suppress(*_HIDDEN):
+        own = (proc / "self/cgroup").read_text().rpartition("0::/")[2].strip()
     for name in dict.fromkeys(
         y for x in (own, *LIBVIRT_CGROUPS) for y in (Path(x), *Path(x).parents)
     ):
         group = root / "sys/fs/cgroup" / name
         # The group may not exist, and "max" stands for no limit.
-        with suppress(FileNotFoundError, ValueError):
+        with suppress(*_HIDDEN, ValueError):
             used, limit = (int((group / x).read_text()) for x in ("pids.current", "pids.max"))
             yield Usage(f"tasks of the control group /{name}", used, limit)

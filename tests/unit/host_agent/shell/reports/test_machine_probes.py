@@ -37,3 +37,8 @@ def test_the_limits_of_the_machine_and_of_each_enclosing_control_group_count(
         (Failure.LOW, "30000 of 32768 tasks of the machine are in use"),
         (Failure.FULL, "499 of 500 tasks of the control group /system.slice are in use"),
     ]
+
+
+def test_counters_that_a_container_hides_are_no_fault(tmp_path: Path) -> None:
+    (tmp_path / "proc/self/fd").mkdir(parents=True)
+    assert [x.name for x in read_usages(tmp_path)] == ["file descriptors of the agent"]
