@@ -2,10 +2,10 @@
 
 The journal holds the state that must survive a restart of the agent (I14). A change is applied to
 the in-memory state immediately, and is durable when `write` returns. Changes become durable in
-order, and writers that arrive during a flush share the next one (group commit). On a full disk, a
-write waits until there is space, as it would on a very slow disk. The lease needs no write, so the
-guests keep running (ADR 114). If a write fails otherwise, the agent exits, because its state would
-be ahead of the journal.
+order, and writers that arrive during a flush share the next one (group commit). On a full or
+read-only disk, a write waits, as it would on a very slow disk. The lease needs no write, so the
+guests keep running (ADR 114), and the pool learns the cause as a host condition. If a write fails
+otherwise, the agent exits, because its state would be ahead of the journal.
 
 "Durable" means that a change survives a crash of the agent. A write does not wait for the disk, so
 a power failure, which stops the guests anyway, can lose the latest changes. Two kinds of change are
@@ -39,8 +39,13 @@ FIRST_SCHEMA_VERSION: Final = 2
 ROWS_PER_INSERT_MAX: Final = 100
 _INSERT: Final = "INSERT INTO changes (data) VALUES"
 FULL_DISK_RETRY_DELAY_S: Final = 0.5
-# SQLite gives the second code if it cannot extend the index of its write-ahead log.
-_DISK_FULL_CODES: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+# The disk has refused the write, so the transaction is not stored and can be repeated.
+_REFUSED_WRITE_CODES: Final = (
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_IOERR_SHMSIZE,  # The index of the write-ahead log cannot be extended.
+    sqlite3.SQLITE_READONLY,
+    sqlite3.SQLITE_IOERR_WRITE,  # An open file's file system has become read-only, or a quota is hit.
+)
 
 log = structlog.get_logger(__name__)
 
@@ -187,14 +192,14 @@ class SqliteJournal:
     async def write(self, *changes: JournalChange) -> None:
         """Apply changes, and return when they and all earlier changes are durable.
 
-        On a full disk, the call waits until there is space.
+        On a full or read-only disk, the call waits until the disk accepts the write.
         """
         self.write_behind(*changes)
         while True:
             try:
                 return await self.flush()
             except sqlite3.OperationalError as error:
-                if getattr(error, "sqlite_errorcode", None) not in _DISK_FULL_CODES:
+                if getattr(error, "sqlite_errorcode", None) not in _REFUSED_WRITE_CODES:
                     raise
                 if not self._is_disk_full:
                     log.warning("journal.waiting_for_space", why=str(error))

@@ -251,13 +251,18 @@ async def test_a_full_disk_leaves_no_hole_and_keeps_no_thread(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("changes", [1, 150], ids=["one statement", "compaction"])
-async def test_a_write_on_a_full_disk_waits_until_there_is_space(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: int
+@pytest.mark.parametrize(
+    ("fault", "repair"),
+    [("max_page_count = 20", "max_page_count = 1000"), ("query_only = 1", "query_only = 0")],
+    ids=["full", "read-only"],
+)
+async def test_a_write_waits_until_the_disk_accepts_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: int, *, fault: str, repair: str
 ) -> None:
     monkeypatch.setattr("host_agent.shell.ports.journal.FULL_DISK_RETRY_DELAY_S", 0.0)
     opener = partial(open_journal, tmp_path / "journal", commands_max=5, changes_max=20)
     journal, values = await opener(), {str(x): "x" * (300_000 // changes) for x in range(changes)}
-    await journal._connection.execute("PRAGMA max_page_count = 20")
+    await journal._connection.execute(f"PRAGMA {fault}")
     stored = (ValueStored(name=name, value=value) for name, value in values.items())
     async with AsyncExitStack() as stack:
         stack.push_async_callback(journal.close)
@@ -265,7 +270,7 @@ async def test_a_write_on_a_full_disk_waits_until_there_is_space(
         tasks.start_soon(partial(journal.write, *stored, report(journal)))
         await eventually(lambda: journal._is_disk_full)
         assert journal.durable_sequence < journal.state.last_sequence
-        await journal._connection.execute("PRAGMA max_page_count = 1000")
+        await journal._connection.execute(f"PRAGMA {repair}")
     assert journal.durable_sequence == journal.state.last_sequence
     async with opened(opener) as again:
         assert again.state.lease_values == values
