@@ -59,7 +59,7 @@ def _(pool: Pool, event: nev.PifIntroduced, recorded: RecordedEvent) -> Touched:
 
 @applies
 def _(pool: Pool, event: nev.PifUnplugged, _recorded: RecordedEvent, pif: Pif) -> Touched:
-    return pool.put(with_changes(pif, currently_attached=False))
+    return pool.put(with_changes(pif, currently_attached=False, has_vanished=True))
 
 
 @applies

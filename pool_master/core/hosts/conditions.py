@@ -54,8 +54,8 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     """Return the plugged SRs and the networks that a host must probe, and its recorded conditions.
 
     The networks are those of its attached PIFs and of its guests. The latter include internal
-    networks, and those whose PIF was detached because its bridge has vanished. A network has a
-    `device` only if it needs an uplink.
+    networks. A bridge that has vanished counts while any VM has a VIF in its network. A network has
+    a `device` only if it needs an uplink.
     """
     pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host))
     srs = (storage_config(pool, pbd.SR, host) for pbd in pbds if pbd.currently_attached)
@@ -63,6 +63,7 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
     vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
     networks = {pif.network for pif in pifs.values() if pif.currently_attached}
+    networks |= {x for x in pifs if pifs[x].has_vanished and pool.linked_refs("network.VIFs", x)}
     networks |= {vif.config.network for vif in vifs if vif.currently_attached}
     return HostDependencies(
         srs=tuple(filter(None, srs)),

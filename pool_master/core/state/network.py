@@ -188,10 +188,16 @@ class Vif(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
 
 class Pif(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """PIF: a network's bridge on a host. `libvirt_network` names the libvirt network with that bridge, if any."""
+    """PIF: a network's bridge on a host.
+
+    Attributes:
+        libvirt_network: the name of the libvirt network with that bridge, if any.
+        has_vanished: the host has lost the bridge, although the pool has not unplugged the PIF.
+    """
 
     ref: PifRef
     libvirt_network: str = ""
+    has_vanished: bool = False
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     device: Annotated[str, constructor("machine-readable name of the interface, eth0 for example")]
     network: Annotated[NetworkRef, constructor("virtual network to which this pif is connected")]

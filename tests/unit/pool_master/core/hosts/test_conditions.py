@@ -11,6 +11,7 @@ from pool_master.core.hosts.conditions import (
     DETAIL_LENGTH_MAX,
     OTHER_SUBJECTS_MAX,
     decide_conditions,
+    dependencies_of,
 )
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
@@ -452,3 +453,19 @@ def test_the_cli_and_doctor_show_faults_and_warnings() -> None:
 def test_clients_are_notified_when_the_text_of_a_condition_changes() -> None:
     example = a_vm(*on(NO_STORAGE, HOST), set_field("SR", SR, "name_label", "new"))
     assert example.pool.stamps[HOST].changed == example.pool.sequence
+
+
+def test_a_vanished_bridge_is_probed_while_a_vm_needs_it_unless_it_was_unplugged() -> None:
+    def probed(*events: ev.Event) -> list[str]:
+        return [x.bridge for x in dependencies_of(a_vm(*events).pool, HOST).networks]
+
+    pool = a_vm().pool
+    (pif, uuid), (vif,) = pif_ids(pool, HOST, "br5"), pool.vifs
+    vanished = nev.PifUnplugged(pif=pif)
+    unplugged = nev.PifIntroduced(
+        pif=pif, uuid=uuid, host=HOST, network=NETWORK, device="eth0", is_attached=False
+    )
+
+    assert "br5" in probed(vanished)
+    for end in (unplugged, nev.PifForgotten(pif=pif), nev.VifDestroyed(vif=vif)):
+        assert "br5" not in probed(vanished, end)
