@@ -564,8 +564,24 @@ class Agent:
         """Wait until the hypervisor is open or `stop` is called, and return whether it is open."""
         if not self._has_opened_hypervisor:
             with self._connecting:
-                await self._open_hypervisor()
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(self._monitor_without_lease, tasks)
+                    await self._open_hypervisor()
+                    tasks.cancel_scope.cancel()
         return self._has_opened_hypervisor
+
+    async def _monitor_without_lease(self, tasks: anyio.abc.TaskGroup) -> None:
+        """Tell the pool why the hypervisor does not open, and restart it if no guest is at risk."""
+        await anyio.sleep(HYPERVISOR_RETRY_DELAY_S)
+        run = self.internal_errors.run_with_restarts
+        tasks.start_soon(run, function_name(self.conditions.run), self.conditions.run)
+        # The SRs are unknown, so the supervisor could not tell that a guest's storage is stalled.
+        if not await self._hypervisor.has_guest_processes():
+            tasks.start_soon(run, function_name(self.supervisor.run), self.supervisor.run)
+        while True:
+            if conditions := self.conditions.own_conditions():
+                await self.lease.report_conditions(conditions)
+            await anyio.sleep(self._config.heartbeat_s)
 
     async def _open_hypervisor(self) -> None:
         """Connect to the hypervisor, and retry until that succeeds."""

@@ -604,6 +604,8 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         protocol: The agent's PROTOCOL_VERSION.
         conditions: All current conditions of the host, or None if the agent does not know them yet.
         wants_dependencies: The grant should contain `dependencies`.
+        is_report_only: The agent cannot reach its hypervisor yet, and only reports `conditions`.
+            The request is refused, and is no heartbeat.
     """
 
     host: str
@@ -627,6 +629,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     protocol: int = 0
     conditions: tuple[HostCondition, ...] | None = None
     wants_dependencies: bool = False
+    is_report_only: bool = False
 
 
 class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -9,7 +9,7 @@ from shared.hardware.host_conditions import Dependency, Failure
 from shared.xenapi.refs import HostRef, VmRef
 from vmpool.simulator.clients.san_setup import add_disk
 from vmpool.simulator.faults.dependencies import ALL_HOSTS, FAILURES, Impairment
-from vmpool.simulator.faults.schedule import AgentCrash, start_fault
+from vmpool.simulator.faults.schedule import AgentCrash, PowerCut, start_fault
 from vmpool.simulator.memory.impairments import Component
 from vmpool.simulator.runs.stepped import SteppedWorld
 
@@ -112,3 +112,25 @@ def test_a_new_agent_finds_or_retains_a_condition(
     # A condition that had ended would have a later beginning.
     after = world.checks.pool.hosts[HostRef(world.hosts[0])].reported_conditions
     assert before in {(), after}
+
+
+@pytest.mark.parametrize("is_reboot", [False, True])
+def test_an_agent_without_guests_names_a_hung_hypervisor_but_takes_no_lease(
+    world: SteppedWorld, *, is_reboot: bool
+) -> None:
+    async def restart() -> None:
+        start_fault(world.cluster, (PowerCut if is_reboot else AgentCrash)(at=0.0, host=1))()
+
+    hang = Impairment(at=0.0, host=1, component=Component.HYPERVISOR, failure=Failure.HANGS)
+    world.inject(hang)
+    world._run(restart())
+    world.wait(DETECTION_S)
+
+    assert conditions(world) == [[(Dependency.HYPERVISOR, Failure.HANGS)], []]
+    world.wait(600.0)
+    assert conditions(world) == [[(Dependency.HYPERVISOR, Failure.HANGS)], []]
+    assert not world.checks.pool.is_reachable(HostRef(world.hosts[0]))
+    world.end_faults()
+    world.wait(DETECTION_S)
+    assert conditions(world) == [[], []]
+    assert [*world.recover(), *world.problems()] == []

@@ -24,6 +24,7 @@ import asyncio
 import functools
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, cast
 
@@ -353,6 +354,24 @@ class LeaseKeeper:
                 if isinstance(reply, LeaseGranted) and reply.extra_s >= PLANNED_RESTART_S:
                     return
                 await anyio.sleep(self._heartbeat_s / 4)
+
+    async def report_conditions(self, conditions: tuple[HostCondition, ...]) -> None:
+        """Send conditions to the leader once, without requesting a lease."""
+        request = LeaseRequest(
+            host=self._host,
+            journal=self._journal.state.journal,
+            epoch=self._journal.state.epoch,
+            peer_address=self._peers.address,
+            machine=self._machine,
+            time_us=self._wall_clock_us(),
+            protocol=PROTOCOL_VERSION,
+            conditions=conditions,
+            is_report_only=True,
+        )
+        with suppress(BusUnavailable):
+            await self._bus.request(
+                self._topic, encode(request), timeout_s=LEASE_REQUEST_TIMEOUT_S_MIN
+            )
 
     async def _request_lease(
         self, sent_at: float, arriving: str = "", *, returns: bool = False

@@ -80,13 +80,17 @@ class ConditionWatch:
         self._sources.append(source)
         self._probes += source(self._dependencies)
 
+    def own_conditions(self) -> tuple[HostCondition, ...]:
+        """Return the current conditions, even if those of an earlier agent are still unknown."""
+        return current_conditions(self._histories)
+
     def is_impaired(self, dependency: Dependency) -> bool:
         """Return whether a dependency hangs or fails. Of the hypervisor, only the daemon counts."""
         return any(
             x.dependency is dependency
             and x.failure in {Failure.HANGS, Failure.FAILS}
             and not (x.subject and dependency is Dependency.HYPERVISOR)
-            for x in current_conditions(self._histories)
+            for x in self.own_conditions()
         )
 
     def wants_dependencies(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import structlog
 
 from pool_master.core.hosts.conditions import decide_conditions
-from pool_master.core.log.events import Actor, ActorKind, Event
+from pool_master.core.log.events import Actor, ActorKind, Event, HostConditionBegan
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.log.writer import Proposal, Writer
@@ -44,7 +44,8 @@ class ConditionRecorder:
         """Queue the events for the conditions that have changed, without waiting for the write.
 
         `now` is the loop time. A request without conditions changes nothing, because a restarted
-        agent has not probed its dependencies yet.
+        agent has not probed its dependencies yet. An agent that only reports does not know its SRs
+        and networks, so it ends no condition. Its boot may not be in the log yet.
         """
         newest_us, arrived_at = self._newest.get(host.uuid, (0, now))
         is_overtaken = request.time_us < newest_us and now < arrived_at + REORDERING_WINDOW_S
@@ -58,10 +59,14 @@ class ConditionRecorder:
         def decide(pool: Pool) -> list[Event]:
             # The host may have rebooted or been declared dead while the proposal was queued.
             current = pool.hosts.get(host.ref, host)
-            is_same_boot = current.machine.is_same_boot(request.machine.boot_id)
+            machine = host.machine if request.is_report_only else request.machine
+            is_same_boot = current.machine.is_same_boot(machine.boot_id)
             if not is_same_boot or current.lost_count != host.lost_count:
                 return []
-            return decide_conditions(pool, host.ref, request.conditions or ())
+            changes = decide_conditions(pool, host.ref, request.conditions or ())
+            if request.is_report_only:
+                return [x for x in changes if isinstance(x, HostConditionBegan)]
+            return changes
 
         if not (events := decide(self._writer.pool)):
             return
