@@ -23,7 +23,11 @@ from host_agent.core.domains.xml import read_disks
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, StalledGuest
 from host_agent.shell.qemu.lost_locks import LostLockProbe
-from host_agent.shell.qemu.pid_files import clear_space_pause_mark, space_pause_mark
+from host_agent.shell.qemu.pid_files import (
+    clear_space_pause_mark,
+    has_space_pause_mark,
+    set_space_pause_mark,
+)
 from host_agent.shell.qemu.system_disk import SystemDiskGuard, SystemDisks, writable_image_blocks
 from shared.protocol.messages import DomainObservation, DomainState
 from shared.protocol.storage import DiskConfig
@@ -49,7 +53,7 @@ def disk_error(uri: str, domain: Any, state: int, reason: int) -> str:
     """
     if (state, reason) != _PAUSED_BY_IO_ERROR:
         is_paused = state == libvirt.VIR_DOMAIN_PAUSED and reason in _PLAIN_PAUSE_REASONS
-        is_marked = is_paused and os.path.exists(space_pause_mark(uri, domain.UUIDString()))
+        is_marked = is_paused and has_space_pause_mark(uri, domain.UUIDString())
         return _SYSTEM_DISK_FULL if is_marked else ""
     errors: dict[str, int] = {}
     with contextlib.suppress(libvirt.libvirtError):
@@ -93,7 +97,7 @@ class DiskErrorRecovery:
             return
         if self._has_frozen_guests():
             return  # A call for a frozen QEMU would block its domain in libvirt.
-        pause = partial(_pause_and_mark, self._uri)
+        pause = partial(pause_and_mark, self._uri)
         # A guest can write while another call holds the VM's lock, so the lock is not awaited.
         with contextlib.suppress(XenApiError, HypervisorUnavailable, OSError):
             await self._call(vm_uuid, lambda x: x.on_domain(vm_uuid, seen.incarnation, pause))
@@ -172,9 +176,10 @@ def _volume_size(path: str) -> int:
         return volume.seek(0, os.SEEK_END)
 
 
-def _pause_and_mark(uri: str, domain: Any) -> None:
+def pause_and_mark(uri: str, domain: Any) -> None:
+    """Pause a running domain, so that `disk_error` names the full system disk as the cause."""
     if domain.state()[0] == libvirt.VIR_DOMAIN_RUNNING:
-        space_pause_mark(uri, domain.UUIDString()).touch()
+        set_space_pause_mark(uri, domain.UUIDString())
         domain.suspend()
 
 

@@ -6,6 +6,7 @@ name that vmpool would have given it.
 """
 
 import contextlib
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -38,19 +39,42 @@ def pid_link(directory: Path, vm_uuid: str) -> Path:
     return directory / f"{domain_name(vm_uuid)}.pid"
 
 
-def space_pause_mark(uri: str, vm_uuid: str) -> Path:
-    """Return the file that exists while a guest is paused because the system disk is full.
+def set_space_pause_mark(uri: str, vm_uuid: str) -> None:
+    """Record that a guest's current process is paused because the system disk is full.
 
     libvirt shows such a guest as paused by a user, and the next agent must still resume it. The
-    directory is in memory, and the file is empty.
+    mark is a symbolic link to the PID, which needs no block of a full disk.
+
+    Raises:
+        OSError: the guest has no PID file, or the link cannot be created.
     """
-    return run_directory(uri) / f"{domain_name(vm_uuid)}.no-space"
+    clear_space_pause_mark(uri, vm_uuid)
+    _space_pause_mark(uri, vm_uuid).symlink_to(_pid_text(uri, vm_uuid))
+
+
+def has_space_pause_mark(uri: str, vm_uuid: str) -> bool:
+    """Return whether `set_space_pause_mark` has marked the guest's current process.
+
+    A mark outlives a guest that migrates away. If that guest returns, it arrives paused, and only
+    the pool may resume it (I1).
+    """
+    with contextlib.suppress(OSError):
+        return os.readlink(_space_pause_mark(uri, vm_uuid)) == _pid_text(uri, vm_uuid)
+    return False
 
 
 def clear_space_pause_mark(uri: str, vm_uuid: str) -> None:
-    """Remove the file of `space_pause_mark`, if there is one."""
+    """Remove the mark of `set_space_pause_mark`, if there is one."""
     with contextlib.suppress(OSError):
-        space_pause_mark(uri, vm_uuid).unlink()
+        _space_pause_mark(uri, vm_uuid).unlink()
+
+
+def _space_pause_mark(uri: str, vm_uuid: str) -> Path:
+    return run_directory(uri) / f"{domain_name(vm_uuid)}.no-space"
+
+
+def _pid_text(uri: str, vm_uuid: str) -> str:
+    return pid_link(run_directory(uri), vm_uuid).read_text().strip()
 
 
 class AdoptedGuests:
