@@ -138,7 +138,8 @@ def describe_ignored(class_name: str, field: str, value: Any, *, old: Any = None
     if ignored is None or not value or value == old or value in ignored.except_values:
         return ""
     if isinstance(value, dict):
-        changed = (key for key, text in value.items() if text != (old or EMPTY_MAP).get(key))
+        before = old or EMPTY_MAP
+        changed = (key for key, text in value.items() if text and text != before.get(key))
         keys = [key[:KEY_CHARACTERS_MAX] for key in changed if ignored.has_key(key)]
         if not keys:
             return ""
@@ -173,7 +174,11 @@ def _notices(pool: Pool, model: ClassModel, event: ev.Event) -> Iterator[ev.Even
     changes: list[tuple[str, Any, Any]] = []
     if isinstance(event, ev.VmCreated | nev.VifCreated | sev.VbdCreated):
         record = event
-        changes = [(x.name, getattr(event.config, x.name, None), None) for x in model.fields]
+        inherited = _inherited_values(pool, event)
+        changes = [
+            (x.name, getattr(event.config, x.name, None), inherited.get(x.name))
+            for x in model.fields
+        ]
     elif isinstance(event, ev.FieldSet | ev.MapKeySet) and event.object_class == model.name:
         record = pool.tables[model.name].get(event.ref)
         value = {event.key: event.value} if isinstance(event, ev.MapKeySet) else event.value
@@ -192,6 +197,13 @@ def _notices(pool: Pool, model: ClassModel, event: ev.Event) -> Iterator[ev.Even
                 obj_uuid=uuid,
                 about=f"{model.name}.{name}",
             )
+
+
+def _inherited_values(pool: Pool, event: ev.Event) -> dict[str, object]:
+    """Return the values that a new object gets anyway, by field. Clients often repeat them."""
+    if isinstance(event, nev.VifCreated):
+        return {"MTU": pool.networks[event.config.network].config.MTU}
+    return {}
 
 
 def _subject(pool: Pool, class_name: str, record: Any) -> tuple[MessageClass, str, str]:

@@ -49,10 +49,22 @@ def test_create_raises_the_notice_too() -> None:
     assert notices(example) == [(VM_UUID, "VIF.MTU")]
 
 
+def test_a_nic_with_the_mtu_of_its_network_raises_no_notice() -> None:
+    """Xen Orchestra and Ansible copy the network's MTU into every new VIF."""
+    example, _ = a_vm_with_a_vif()
+    jumbo = {"name_label": "jumbo", "MTU": "9000", "other_config": {}}
+    example.when_called("network.create", jumbo).then_apply()
+    (network,) = (x.ref for x in example.pool.networks.values() if x.config.MTU == 9000)
+    record = {"device": "1", "network": network, "VM": VM, "MAC": "02:00:00:00:00:0b"}
+    example.when_called("VIF.create", record | {"MTU": "9000"}).then_apply()
+    assert notices(example) == []
+
+
 def test_only_new_values_without_an_effect_are_reported() -> None:
     old = {"hpet": "true"}
     assert not describe_ignored("VM", "platform", old | {"nx": "false"}, old=old)
     assert not describe_ignored("VM", "domain_type", "hvm")
+    assert not describe_ignored("VM", "xenstore_data", {"vm-data": ""})
     assert not any(describe_ignored("VM", "platform", dict(x.platform)) for x in TEMPLATES)
     assert "(sched)" in describe_ignored(
         "VBD", "qos_algorithm_params", {"sched": "be", "iops": "1"}
