@@ -435,9 +435,13 @@ def _network_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApi
 
 def _memory_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:
     available = memory_available(pool, host, without=needs.vm)
-    if needs.memory > available:
-        return HostNotEnoughFreeMemory(needed=needs.memory, available=available)
-    return None
+    if needs.memory <= available:
+        return None
+    # A guest keeps the memory that it has, even if its host's allocatable memory has shrunk.
+    current = pool.vms.get(needs.vm.ref)
+    if current and current.resident_on == host and needs.memory <= memory_needed(current):
+        return None
+    return HostNotEnoughFreeMemory(needed=needs.memory, available=available)
 
 
 def _pcpu_error(pool: Pool, needs: HostRequirements, host: HostRef) -> XenApiError | None:

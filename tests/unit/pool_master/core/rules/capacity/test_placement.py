@@ -118,6 +118,8 @@ def test_a_guest_keeps_its_place_when_the_capacity_of_its_host_shrinks(method: s
     outcome = example.when_host_reports(inventory(1, domain_observation(), memory_overhead=8 * GIB))
     outcome.then_apply()
     assert (example.vm().resident_on, memory_available(example.pool, HOST)) == (HOST, 0)
+    # A move of its disks within the host makes this check too.
+    assert boot_error(example.pool, example.vm(), HOST) is None
     assert example.when_called(method, VM).refusal is None
 
 
