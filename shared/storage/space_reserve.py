@@ -25,14 +25,19 @@ def reserve_bytes(size: int, configured: int = 0) -> int:
 
 
 class Space(NamedTuple):
-    """The size of a file system or an SR, and the part that any user may still allocate (bytes)."""
+    """The size of a file system or an SR, and the part that any user may still allocate (bytes).
+
+    Without `has_inodes`, no file can be created, but existing files can still grow.
+    """
 
     size: int
     free: int
+    has_inodes: bool = True
 
     def describe(self) -> str:
         """Return a phrase such as "512 of 8192 MiB are free"."""
-        return f"{self.free >> 20} of {self.size >> 20} MiB are free"
+        inodes = "" if self.has_inodes else ", but no inodes"
+        return f"{self.free >> 20} of {self.size >> 20} MiB are free{inodes}"
 
     @property
     def system_reserve(self) -> int:

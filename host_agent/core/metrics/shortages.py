@@ -17,13 +17,17 @@ def system_disk_shortage(space: Space, previous: Failure | None) -> Failure | No
     """Return whether a system disk is FULL or LOW, given the result of the previous measurement."""
     reserve = space.system_reserve
     low = max(space.size // _LOW_DIVISOR, _SYSTEM_LOW_RESERVES * reserve)
-    return shortage(space.free, previous, low=low, full=reserve)
+    return shortage(_free_for_new_files(space), previous, low=low, full=reserve)
 
 
 def sr_shortage(space: Space, previous: Failure | None) -> Failure | None:
     """Return whether an SR is FULL or LOW, given the result of the previous measurement."""
     full = min(_SR_FULL_BYTES_MAX, space.size // _SR_FULL_DIVISOR)
-    return shortage(space.free, previous, low=space.size // _LOW_DIVISOR, full=full)
+    return shortage(_free_for_new_files(space), previous, low=space.size // _LOW_DIVISOR, full=full)
+
+
+def _free_for_new_files(space: Space) -> int:
+    return space.free if space.has_inodes else 0
 
 
 def shortage(free: int, previous: Failure | None, *, low: int, full: int) -> Failure | None:

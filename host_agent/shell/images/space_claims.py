@@ -304,6 +304,6 @@ def measure_space(directory: str | os.PathLike[str]) -> Space:
     """
     status = os.statvfs(directory)
     blocks = status.f_blocks - status.f_bfree + status.f_bavail
-    # Without inodes, no file can be created. Some file systems have no fixed number of them.
+    # Some file systems have no fixed number of inodes.
     has_inodes = status.f_favail > 0 or status.f_files == 0
-    return Space(blocks * status.f_frsize, status.f_bavail * status.f_frsize if has_inodes else 0)
+    return Space(blocks * status.f_frsize, status.f_bavail * status.f_frsize, has_inodes)

@@ -137,7 +137,8 @@ class SystemDiskGuard:
         """Update `blocked`, and return the delay until the next poll, and the VMs to pause."""
         delay_s, blocks, to_pause = self._disks.measure(), {}, set()
         for directory, (failure, space) in self._disks.shortages.items():
-            if failure is not Failure.FULL:
+            # A running guest takes no inodes, so only a lack of bytes is a reason to pause it.
+            if system_disk_shortage(space._replace(has_inodes=True), failure) is not Failure.FULL:
                 continue
             is_critical = space.free < space.system_reserve // PAUSE_ALL_DIVISOR
             for vm_uuid, count in self._images(directory).items():

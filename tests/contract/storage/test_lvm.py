@@ -108,7 +108,7 @@ async def test_every_operation_is_idempotent(host: GroupHost, image_format: str)
 async def test_the_measured_space_is_that_of_a_scan(host: GroupHost) -> None:
     await host.create("raw", 8 * MIB)
     scanned = await host.storage.scan(host.sr)
-    size, free = await host.storage.measure(host.sr)
+    size, free, _ = await host.storage.measure(host.sr)
     assert (size, size - free) == (scanned.physical_size, scanned.physical_utilisation)
 
 

@@ -173,7 +173,7 @@ async def test_a_check_passes_only_while_the_sr_is_attached(place: Place, tmp_pa
     async with a_host(place, tmp_path) as host:
         await host.storage.attach(host.sr, is_new=True)
         await host.storage.check(host.sr)
-        size, free = await host.storage.measure(host.sr)
+        size, free, _ = await host.storage.measure(host.sr)
         assert 0 < free <= size
         await host.storage.detach(host.sr, is_final=False)
         with pytest.raises(SrBackendFailure):

@@ -1,6 +1,9 @@
 """Guests are paused before they take the system reserve, and only if they could take it."""
 
+import os
 from pathlib import Path
+
+import pytest
 
 from host_agent.shell.qemu.system_disk import (
     POLL_INTERVAL_S_MAX,
@@ -58,3 +61,16 @@ def test_no_guest_resumes_until_clearly_more_than_the_reserve_is_free(tmp_path: 
         machine.poll(free_mib)
         assert (set(machine.guard.blocked), machine.failure) == ({"idle", "writer"}, Failure.FULL)
     assert (machine.poll(2_600), machine.guard.blocked) == (set(), frozenset())
+
+
+def test_a_lack_of_inodes_is_reported_but_pauses_no_guest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    half_full = os.statvfs_result((GIB, GIB, 100, 50, 50, 1000, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: half_full)
+    disks = SystemDisks([tmp_path])
+    guard = SystemDiskGuard(disks, images=lambda _: {"guest": 1}, pause=Machine(tmp_path).pause)
+    assert (guard.poll()[1], guard.blocked) == (set(), frozenset())
+    worst = disks.worst_shortage()
+    assert worst is not None
+    assert (worst.failure, "no inodes" in worst.detail) == (Failure.FULL, True)
