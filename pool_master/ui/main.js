@@ -1,1 +1,1 @@
-import"./chunk-M7HXXIA2.js";
+import"./chunk-XAMESBZB.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-YTYCPJP4.js";import"./chunk-VHQYTA2E.js";import"./chunk-5EUMIR4H.js";import"./chunk-U3UXBS7O.js";import"./chunk-5HUVNRAA.js";import"./chunk-M7HXXIA2.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-VMUJYW6B.js";import"./chunk-IZDMLWEW.js";import"./chunk-3FISRQF2.js";import"./chunk-WYSOQMQ5.js";import"./chunk-ZFWDS6OR.js";import"./chunk-RPE3MHHZ.js";import"./chunk-M7HXXIA2.js";export{o as UsersView,r as issueToken};
