@@ -3,7 +3,7 @@
 import re
 import shutil
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -220,13 +220,38 @@ def test_the_copy_of_an_image_is_destroyed_if_it_cannot_be_attached(page: Any, x
     xenapi.VDI.destroy(image)
 
 
-def test_the_shutdown_dialog_names_the_tiebreakers_that_stay_on(page: Any, xenapi: Any) -> None:
-    host = xenapi.host.get_uuid(xenapi.host.get_all()[0])
-    machines = {host: {"name": "big", "needed": ""}, str(uuid4()): {"name": "pi", "needed": ""}}
-    respond_to(page, {"pool.get_machines": {"result": machines}})
+@pytest.mark.parametrize("has_confirmed", [True, False])
+def test_the_shutdown_dialog_names_the_tiebreakers_that_stay_on(
+    page: Any, xenapi: Any, *, has_confirmed: bool
+) -> None:
+    hosts, pi = xenapi.host.get_all(), str(uuid4())
+    names = {xenapi.host.get_uuid(hosts[0]): "big", pi: "pi", str(uuid4()): "nuc"}
+    machines = {uuid: {"name": name, "needed": ""} for uuid, name in names.items()}
+    steps = ("host.disable", "pool.shutdown_machines", "Async.host.shutdown")
+    responses: dict[str, dict[str, Any]] = {step: {"result": ""} for step in steps}
+    responses["pool.get_machines"] = {"result": machines}
+    responses["pool.get_machine_shutdowns"] = {"result": {pi: 0}}
+    respond_to(page, responses)
+    methods: list[str] = []
+    page.on("request", lambda x: methods.append((x.post_data_json or {}).get("method", "")))
     page.get_by_role("link", name="Pool", exact=True).click()
     page.get_by_role("button", name="Shut down pool").click()
-    page.get_by_role("dialog").get_by_text("run sudo poweroff on pi.").wait_for()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_text("about a minute after the hosts: pi, nuc.").wait_for()
+
+    with page.expect_response(lambda x: "get_machine_shutdowns" in (x.request.post_data or "")):
+        dialog.get_by_role("button", name="Shut down").click()
+    page.wait_for_event("request", lambda x: "get_machine_shutdowns" in (x.post_data or ""))
+    assert "Async.host.shutdown" not in methods
+    if has_confirmed:
+        responses["pool.get_machine_shutdowns"] = {"result": {}}
+    else:
+        page.clock.set_system_time(datetime.now(UTC) + timedelta(seconds=31))
+
+    page.get_by_text("Shutting down machines").wait_for(state="detached")
+    expected = [*[steps[0]] * len(hosts), steps[1], *[steps[2]] * len(hosts)]
+    assert [method for method in methods if method in steps] == expected
+    assert dialog.get_by_text("run sudo poweroff on pi.").count() == (not has_confirmed)
 
 
 def test_the_effect_on_vms_is_shown_before_all_machines_are_shut_down(

@@ -17,6 +17,8 @@ const ERROR_MESSAGES: Record<string, string> = {
   HANDLE_INVALID: "The object no longer exists.",
   HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN:
     "This operation would leave too little capacity to restart all protected VMs after a host failure.",
+  HOST_CANNOT_ATTACH_NETWORK:
+    "{2}. Give the host its own address on that network, or choose another network.",
   HOST_DISABLED: "Host {0} is disabled. Enable it or choose another host.",
   HOST_IS_SLAVE: "This master is no longer the leader.",
   HOST_NOT_ENOUGH_FREE_MEMORY:

@@ -6,7 +6,15 @@ import type { Master } from "../api/records";
 import { Icon, type IconName } from "../icon";
 import { lazy } from "../lazy";
 import { cpuUsage, loadOf, sum } from "../model/load";
-import { formatBytes, hasFailed, type HostView, hosts, isJoining, pluralize } from "../model/view";
+import {
+  formatBytes,
+  hasFailed,
+  type HostView,
+  hosts,
+  isJoining,
+  pluralize,
+  degradedSuffix,
+} from "../model/view";
 import { Bar, formatPercent, SeverityIcon, usageSeverity } from "../severity";
 
 const HostTrend = lazy(async () => (await import("./trends")).HostTrend);
@@ -22,7 +30,7 @@ export function Capacity({
   const live = hosts.value.filter((host) => host.live);
   const available = live.filter((host) => !host.is_unresponsive);
   const toneOf = (host: HostView) =>
-    available.includes(host)
+    available.includes(host) && !host.isDegraded
       ? "good"
       : hasFailed(host)
         ? "critical"
@@ -47,7 +55,7 @@ export function Capacity({
         title="Availability"
         icon="host"
         figure={available.length}
-        unit={`of ${pluralize(hosts.value.length, "host")}`}
+        unit={`of ${pluralize(hosts.value.length, "host")}${degradedSuffix.value}`}
         detail={describeQuorum(Object.values(masters))}
       >
         <div class="bar">

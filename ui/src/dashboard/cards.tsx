@@ -37,12 +37,12 @@ export function Cards() {
 }
 
 /**
- * The first hosts, beginning with those that are not available. In a larger pool, the busiest
- * follow, and joining hosts are last.
+ * The first hosts, beginning with those that are not available or are degraded. In a larger pool,
+ * the busiest follow, and joining hosts are last.
  */
 function Hosts() {
   const rank = (host: HostView) =>
-    isJoining(host) ? 2 : Number(host.live && !host.is_unresponsive);
+    isJoining(host) ? 2 : Number(host.live && !host.is_unresponsive && !host.isDegraded);
   const load = (host: HostView) =>
     hosts.value.length > ROWS_MAX ? Math.round(10 * (loadOf(host.uuid) ?? 0)) : 0; // rounded, so that rows rarely move
   const rows = hosts.value.toSorted((a, b) => rank(a) - rank(b) || load(b) - load(a));

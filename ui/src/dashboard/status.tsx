@@ -1,7 +1,7 @@
 // The pool's overall status, and the problems that need attention, most urgent first.
 //
 // Problems come from the active alerts and from the pool's current state, so dismissing an alert
-// does not hide a failed host.
+// does not hide a failed or degraded host.
 
 import { records } from "../api/live";
 import type { Master } from "../api/records";
@@ -9,7 +9,17 @@ import { connection } from "../api/xenapi";
 import { activeAlerts, severityOf } from "../alerts/alert-lists";
 import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../alerts/alert-rows";
 import type { Remedy } from "../alerts/alert-links";
-import { HA_HOST_FAILED, HA_POOL_OVERCOMMITTED, MASTER_DEGRADED } from "../alerts/catalog";
+import {
+  HA_HOST_FAILED,
+  HA_POOL_OVERCOMMITTED,
+  MASTER_DEGRADED,
+  HOST_DEGRADED,
+  HOST_RESOURCE_LOW,
+  NETWORK_DEGRADED,
+  SR_INACCESSIBLE,
+  SR_SPACE_EXHAUSTED,
+  SR_SPACE_LOW,
+} from "../alerts/catalog";
 import { statusOf } from "../host/unresponsive";
 import {
   formatCount,
@@ -20,10 +30,20 @@ import {
   pluralize,
   pool,
   stoppedVms,
+  formatNames,
 } from "../model/view";
 import { formatPercent, SEVERITIES, SeverityIcon, usageSeverity, type Severity } from "../severity";
 
 const SHOWN_MAX = 4;
+const HOST_NAMES_MAX = 3;
+/** The alerts that only repeat the conditions of hosts. They are not listed separately. */
+const CONDITION_ALERTS = [
+  HOST_DEGRADED,
+  HOST_RESOURCE_LOW,
+  NETWORK_DEGRADED,
+  SR_INACCESSIBLE,
+  SR_SPACE_EXHAUSTED,
+];
 
 interface Problem {
   severity: Severity;
@@ -31,6 +51,24 @@ interface Problem {
   remedy: Remedy;
   /** The name and the object's UUID of the alert that reports the same problem. That alert is not listed separately. */
   alert?: string;
+}
+
+/** Yield the conditions of all hosts. Equal conditions share a row. Almost full SRs have their own rows. */
+function* conditionProblems(): Iterable<Problem> {
+  const all = hosts.value
+    .flatMap((host) => host.problems.map((condition) => ({ ...host, ...condition })))
+    .filter(({ dependency, effect }) => dependency !== "storage" || effect !== "warning");
+  for (const [text, affected] of Map.groupBy(all, ({ text }) => text)) {
+    const { effect, uuid } = affected[0]!;
+    yield {
+      severity: effect === "blocked" ? "critical" : "warning",
+      text: `On ${formatNames(affected, HOST_NAMES_MAX)}, ${text}.`,
+      remedy:
+        affected.length > 1
+          ? { label: "View hosts", to: linkTo({ view: "hosts", section: "table" }) }
+          : { label: "View host", to: linkTo({ host: uuid }) },
+    };
+  }
 }
 
 function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
@@ -44,6 +82,7 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
       alert: `${HA_HOST_FAILED} ${host.uuid}`,
     };
   }
+  yield* conditionProblems();
   const remedy = { label: "View pool", to: linkTo({ view: "pool" }) };
   for (const [name, { state, error }] of Object.entries(masters)) {
     if (state === "unreachable" || error)
@@ -73,6 +112,7 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
           label: "View storage",
           to: linkTo({ view: "storage", sr: sr.uuid, tab: "usage" }),
         },
+        alert: `${SR_SPACE_LOW} ${sr.uuid}`,
       };
   }
 }
@@ -82,7 +122,10 @@ function problemRows(masters: Record<string, Master>) {
   const problems = [...currentProblems(masters)];
   const covered = new Set(problems.map(({ alert }) => alert));
   const alerts = groupAlerts(
-    activeAlerts.value.filter(({ name, obj_uuid }) => !covered.has(`${name} ${obj_uuid}`)),
+    activeAlerts.value.filter(
+      ({ name, obj_uuid }) =>
+        !CONDITION_ALERTS.includes(name) && !covered.has(`${name} ${obj_uuid}`),
+    ),
   );
   const rows = [
     ...problems.map(({ severity, text, remedy }) => ({

@@ -1,12 +1,14 @@
 // Explains an object's state: the events that led to it, who caused them, and what to do. The pool derives this from
 // its event log.
 
+import { computed } from "@preact/signals";
 import type { Ref } from "../api/records";
 import { isPermitted } from "../api/role";
 import { callAt } from "../api/xenapi";
 import { useQuery } from "../use-query";
 import { statusesKey } from "../host/unresponsive";
-import { route } from "../model/view";
+import { hosts, route } from "../model/view";
+import { SeverityIcon } from "../severity";
 import { formatMoment, formatTimeOrDate } from "../time";
 import type { LogEvent } from "./log";
 import { EventList } from "./audit-log";
@@ -23,6 +25,11 @@ interface StateReason extends Partial<LogEvent> {
   short_state?: string;
   short_state_time?: string;
 }
+
+/** A value that changes with the conditions of any host. */
+const conditionsKey = computed(() =>
+  hosts.value.flatMap((host) => host.problems.map(({ text }) => host.ref + text)).join(),
+);
 
 interface Props {
   of: Ref;
@@ -42,7 +49,7 @@ export function Explanation({ of, stateKey, topics, isOpen }: Props) {
   const moment = route.value.moment ?? "";
   const all = useQuery(
     () => callAt<StateReason[]>(moment, "event.get_reasons", of),
-    [of, moment, stateKey, statusesKey.value],
+    [of, moment, stateKey, statusesKey.value, conditionsKey.value],
   );
   const reasons = all
     ?.map((entry) => ({ ...entry, state: entry.stable_state ?? entry.state }))
@@ -60,7 +67,7 @@ export function Explanation({ of, stateKey, topics, isOpen }: Props) {
 }
 
 function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean }) {
-  const { state, advice, short_state: shortState, short_state_time: time } = entries[0]!;
+  const { state, advice, topic, short_state: shortState, short_state_time: time } = entries[0]!;
   const events = entries.filter(
     (event): event is StateReason & LogEvent => event.sequence !== undefined,
   );
@@ -68,6 +75,7 @@ function Reason({ entries, isOpen }: { entries: StateReason[]; isOpen?: boolean 
   return (
     <details class="explanation" open={isOpen}>
       <summary>
+        {topic?.startsWith("host_condition:") && <SeverityIcon tone="warning" />}
         {shortState ?? state}
         {time && `: ${formatMoment(new Date(time))}`}
         {since && !time && <span class="detail"> · since {since}</span>}

@@ -2,9 +2,10 @@
 
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
+import { ExplainLink } from "../history/explanation";
 import { Badge, Meter } from "../severity";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
-import { HostStatus, stateOf } from "./host-status";
+import { Conditions, HostStatus, stateOf } from "./host-status";
 import { loadOf } from "../model/load";
 import { formatBytes, linkTo, route, type HostView } from "../model/view";
 
@@ -22,7 +23,23 @@ const COLUMNS: Column<HostView>[] = [
       </>
     ),
   },
-  { label: "Status", value: stateOf, cell: (host) => <HostStatus host={host} /> },
+  {
+    label: "Status",
+    value: stateOf,
+    cell: (host) => (
+      <>
+        <HostStatus host={host} />
+        {host.problems.length > 0 && (
+          <ExplainLink
+            of={host.ref}
+            about={`Conditions of ${host.name_label}`}
+            topics={[`host_condition:${host.name_label}`]}
+          />
+        )}
+        <Conditions host={host} />
+      </>
+    ),
+  },
   {
     label: "CPU",
     needs: "medium",

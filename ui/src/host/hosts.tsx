@@ -25,6 +25,7 @@ import {
   formatBytes,
   navigate,
   guests,
+  hostMemoryOf,
   hosts,
   isJoining,
   linkTo,
@@ -39,7 +40,7 @@ import { lazy } from "../lazy";
 import { Badge, formatPercent } from "../severity";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
-import { HostStatus } from "./host-status";
+import { Conditions, HostStatus, stateOf } from "./host-status";
 
 const HostTable = lazy(async () => (await import("./host-table")).HostTable);
 const Recommendations = lazy(async () => (await import("./balance")).Recommendations);
@@ -171,8 +172,9 @@ function HostCard({ host }: { host: HostView }) {
             leader
           </Badge>
         )}
-        {(!host.live || host.is_unresponsive || !host.enabled) && <HostStatus host={host} />}
+        {stateOf(host) !== "available" && <HostStatus host={host} />}
       </h2>
+      <Conditions host={host} />
       {host.memoryTotal > 0 && <Meters host={host} />}
       {/* If the host itself matches the search, all of its VMs are shown. */}
       {isRendered && (
@@ -201,14 +203,23 @@ function Meters({ host }: { host: HostView }) {
       )}
       <dt>Memory</dt>
       <dd class="bar">
-        {host.vms.length > tilesPerHost.value && <span style={widthOf(host.memoryUsed)} />}
+        {host.memory_overhead > 0 && (
+          <span
+            class="is-neutral"
+            title={`Not offered to VMs: ${formatBytes(host.memory_overhead)}`}
+            style={widthOf(host.memory_overhead)}
+          />
+        )}
+        {host.vms.length > tilesPerHost.value && (
+          <span style={widthOf(host.memoryUsed - host.memory_overhead)} />
+        )}
         {host.vms.length <= tilesPerHost.value &&
           host.vms.map((vm) => (
             <span
               key={vm.ref}
               class={vm.uuid === openVm.value ? "selected" : ""}
               title={`${vm.name_label}: ${formatBytes(memoryOf(vm))}`}
-              style={widthOf(memoryOf(vm))}
+              style={widthOf(hostMemoryOf(vm))}
             />
           ))}
         {expected.map((vm) => (
@@ -216,7 +227,7 @@ function Meters({ host }: { host: HostView }) {
             key={vm.ref}
             class="expected"
             title={`${vm.name_label} would move to this host`}
-            style={widthOf(memoryOf(vm))}
+            style={widthOf(hostMemoryOf(vm))}
           />
         ))}
       </dd>

@@ -20,9 +20,12 @@ import {
   formatNames,
   pool,
   type HostView,
+  freeMemoryOf,
 } from "../model/view";
 import { Console } from "../vm/console";
 import { ForecastTimes } from "./forecast";
+import { stateOf } from "./host-status";
+import { confirmFence, confirmHypervisorRestart } from "./recovery";
 import { SystemTab } from "./system";
 import { confirmDeclareDead, plan, computePlan, EVACUATION_ACTIONS, type Plan } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
@@ -47,17 +50,18 @@ export function HostPanel({ host }: { host: HostView }) {
     },
     [],
   );
+  const isImpaired = host.is_unresponsive || host.isDegraded;
   return (
     <Panel
       name={host.name_label}
       icon="host"
       state={
         <span
-          class={`state ${!host.live ? "halted" : host.is_unresponsive ? "unknown" : host.enabled ? "running" : "paused"}`}
+          class={`state ${!host.live ? "halted" : isImpaired ? "unknown" : host.enabled ? "running" : "paused"}`}
         />
       }
       status={[
-        statusOf(host) ? `Status: ${statusOf(host)}` : "Available",
+        statusOf(host) || host.isDegraded ? `Status: ${stateOf(host)}` : "Available",
         host.isLeader && "pool leader",
         pluralize(host.vms.length, "VM"),
       ]
@@ -136,6 +140,27 @@ function Actions({ host }: { host: HostView }) {
                 {EVACUATION_ACTIONS[kind].label}…
               </button>
             ))}
+          {host.live && (
+            <>
+              <button
+                type="button"
+                title="End the operations that are stuck on this host. Its VMs keep running."
+                onClick={() => void confirmHypervisorRestart(host)}
+              >
+                <Icon name="reboot" />
+                Restart libvirtd…
+              </button>
+              <button
+                type="button"
+                class="danger"
+                title="The last resort for stuck operations. It stops VMs."
+                onClick={() => void confirmFence(host)}
+              >
+                <Icon name="power" />
+                Fence…
+              </button>
+            </>
+          )}
           <button type="button" class="danger" onClick={() => showPlan("removal")}>
             <Icon name="delete" />
             Remove…
@@ -216,6 +241,20 @@ function Overview({ host }: { host: HostView }) {
       <PropertyList
         properties={{
           VMs: host.vms.length > 0 && <VmLinks host={host} />,
+          "Free memory": host.live && formatBytes(freeMemoryOf(host)),
+          "Allocatable memory":
+            host.memoryTotal > 0 &&
+            formatBytes(Math.max(0, host.memoryTotal - host.memory_overhead)),
+          "Host reserve": host.memory_overhead > 0 && (
+            <>
+              {formatBytes(host.memory_overhead - host.memory_unmanaged)}
+              <div class="detail">
+                To change it, set <code>memory_reserve_mib</code> in the host's{" "}
+                <code>/etc/vmpool/agent.toml</code>, and restart its agent.
+              </div>
+            </>
+          ),
+          "Unmanaged memory": host.memory_unmanaged > 0 && formatBytes(host.memory_unmanaged),
           "CPU model": host.cpu_info.modelname,
           UUID: host.uuid,
         }}

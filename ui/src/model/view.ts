@@ -2,7 +2,14 @@
 
 import { computed, effect, signal } from "@preact/signals";
 import { priorityVm, records } from "../api/live";
-import { byName, type Host, type HostMetrics, type Ref, type Vm } from "../api/records";
+import {
+  byName,
+  type Host,
+  type HostCondition,
+  type HostMetrics,
+  type Ref,
+  type Vm,
+} from "../api/records";
 import { NULL_REF } from "../api/xenapi";
 
 export { byName, compareNames } from "../api/records";
@@ -11,7 +18,12 @@ export interface HostView extends Host {
   live: boolean;
   isLeader: boolean;
   memoryTotal: number;
+  /** The memory that is reserved for the host itself and for its VMs, as in `vmpool status`. */
   memoryUsed: number;
+  /** The conditions of a live host, without missed heartbeats. */
+  problems: HostCondition[];
+  /** Whether one of `problems` is more than a warning. */
+  isDegraded: boolean;
   vms: Vm[];
 }
 
@@ -60,9 +72,18 @@ export const pool = computed(() => [...records.pool.value.values()][0]);
 
 export const hosts = computed<HostView[]>(() => {
   const residents = Map.groupBy(guests.value, (vm) => vm.resident_on);
+  const arrivals = Map.groupBy(
+    guests.value.filter((vm) => vm.scheduled_to_be_resident_on !== vm.resident_on),
+    (vm) => vm.scheduled_to_be_resident_on,
+  );
   const views = [...records.host.value.values()].map((host) => {
     const metrics = records.host_metrics.value.get(host.metrics);
-    return viewOf(host, metrics, host.ref === pool.value?.master, residents.get(host.ref) ?? []);
+    const vms = residents.get(host.ref) ?? [];
+    const memoryUsed = [...vms, ...(arrivals.get(host.ref) ?? [])].reduce(
+      (sum, vm) => sum + hostMemoryOf(vm),
+      host.memory_overhead,
+    );
+    return viewOf(host, metrics, { isLeader: host.ref === pool.value?.master, vms, memoryUsed });
   });
   return views.sort(byName);
 });
@@ -70,15 +91,14 @@ export const hosts = computed<HostView[]>(() => {
 const views = new WeakMap<Host, { view: HostView; metrics: HostMetrics | undefined }>();
 
 /**
- * Return a host's view model: its record with its liveness, total memory, VMs and the memory
- * reserved for them. Without `metrics`, the host counts as not live. The previous object is reused
- * if nothing has changed, which avoids re-rendering.
+ * Return a host's view model: its record with its liveness, conditions, memory and VMs.
+ * Without `metrics`, the host counts as not live. The previous object is reused if nothing has
+ * changed, which avoids re-rendering.
  */
 function viewOf(
   host: Host,
   metrics: HostMetrics | undefined,
-  isLeader: boolean,
-  vms: Vm[],
+  { isLeader, vms, memoryUsed }: Pick<HostView, "isLeader" | "vms" | "memoryUsed">,
 ): HostView {
   const last = views.get(host);
   const { view: { vms: before, isLeader: wasLeader } = {} } = last ?? {};
@@ -86,12 +106,18 @@ function viewOf(
     before?.length === vms.length &&
     wasLeader === isLeader &&
     last?.metrics === metrics &&
+    last?.view.memoryUsed === memoryUsed &&
     before.every((vm, index) => vm === vms[index]);
   if (isSame) return last!.view;
-  const memoryUsed = vms.reduce((sum, vm) => sum + memoryOf(vm), 0);
+  const live = metrics?.live ?? false;
+  const problems = Object.values(host.conditions).filter(
+    ({ dependency }) => live && dependency !== "heartbeat",
+  );
   const view = {
     ...host,
-    live: metrics?.live ?? false,
+    live,
+    problems,
+    isDegraded: problems.some(({ effect }) => effect !== "warning"),
     isLeader,
     memoryTotal: metrics?.memory_total ?? 0,
     memoryUsed,
@@ -100,6 +126,16 @@ function viewOf(
   views.set(host, { view, metrics });
   return view;
 }
+
+/** A suffix such as ", 2 degraded" for a count of hosts. Empty if no host is degraded. */
+export const degradedSuffix = computed(() => {
+  const count = hosts.value.filter((host) => host.isDegraded).length;
+  return count ? `, ${count} degraded` : "";
+});
+
+/** Return the memory of a host that new VMs can use, in bytes. */
+export const freeMemoryOf = (host: HostView): number =>
+  Math.max(0, host.memoryTotal - host.memoryUsed);
 
 /** Return whether a host's agent has not reported its resources yet. */
 export const isJoining = ({ live, memoryTotal }: HostView): boolean => !live && memoryTotal === 0;
@@ -273,6 +309,9 @@ export function memoryOf(vm: Vm): number {
   );
   return Math.max(minimum, vm.memory_static_max - vm.memory_overcommit);
 }
+
+/** Return the memory that a VM takes from its host, including QEMU's overhead, in bytes. */
+export const hostMemoryOf = (vm: Vm): number => memoryOf(vm) + vm.memory_overhead;
 
 /** Return "host unreachable" or "host unresponsive" if a VM's power state may be out of date; otherwise "". */
 export function hostProblemOf(vm: Vm): string {

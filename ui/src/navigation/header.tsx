@@ -24,6 +24,7 @@ import {
   isCreating,
   linkTo,
   pool,
+  degradedSuffix,
 } from "../model/view";
 
 const PALETTE_KEYS = /^(Mac|iP)/.test(navigator.platform) ? "⌘ K" : "Ctrl K";
@@ -197,7 +198,7 @@ function Summary() {
     <p class="summary">
       <span>
         {live.filter((host) => !host.is_unresponsive).length} of{" "}
-        {pluralize(hosts.value.length, "host")} available
+        {pluralize(hosts.value.length, "host")} available{degradedSuffix.value}
       </span>
       <span>
         {formatCount(guests.value.length - stoppedVms.value.length)} of{" "}

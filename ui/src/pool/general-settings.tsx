@@ -1,7 +1,7 @@
 // The pool settings declared in shared/settings/definitions.py, from which `poe docs` generates declared.json.
 
 import { useSignal } from "@preact/signals";
-import { pastRecords } from "../api/live";
+import { pastRecords, records } from "../api/live";
 import { reportFailure, setOtherConfig } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { FormDialog } from "../form-dialog";
@@ -18,6 +18,8 @@ type Setting = (typeof declared)[number];
 export const MAIL_SETTINGS = declared.filter(({ key }) => key.includes("mail"));
 const GENERAL_SETTINGS = declared.filter((setting) => !MAIL_SETTINGS.includes(setting));
 
+const MIGRATION_NETWORK = "xo:migrationNetwork";
+
 /** The titles and units of the settings, by section. A setting that is missing here is shown under "Other", with its key. */
 const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> = {
   "Placement and restarts": {
@@ -26,6 +28,13 @@ const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> =
     "return-after-s": ["Failback delay", "seconds"],
     "guests-at-host-stop": ["VMs at host shutdown"],
     "ha-storm-share": ["Mass failure threshold", "%"],
+    "ha-storage-loss": ["Storage loss response"],
+    "ha-storage-loss-delay-s": ["Storage loss delay", "seconds"],
+  },
+  Migration: {
+    [MIGRATION_NETWORK]: ["Migration network"],
+    "migration-rate-mib": ["Migration rate", "MiB/s"],
+    "migration-stall-timeout-s": ["Stall timeout", "seconds"],
   },
   "Replication to other hosts": {
     "replication-every-s": ["Replication interval", "seconds"],
@@ -66,6 +75,25 @@ const CHOICE_LABELS: Record<string, string> = {
 };
 const labelOf = (choice: string) =>
   CHOICE_LABELS[choice] ?? choice.charAt(0).toUpperCase() + choice.slice(1);
+
+/** Return the options of a setting that is chosen from a list, including its `value`. Empty for any other setting. */
+function optionsFor({ key, choices, default: defaultValue }: Setting, value: string): Option[] {
+  if (key === MIGRATION_NETWORK) {
+    const networks = [...records.network.value.values()].map(
+      ({ uuid, name_label, bridge }): Option => [uuid, name_label || bridge],
+    );
+    // Without an option for a network that has not been loaded, saving would clear the setting.
+    if (value && !networks.some(([uuid]) => uuid === value)) networks.push([value, value]);
+    return [["", "Management network"], ...networks];
+  }
+  const others = choices.filter((choice) => choice !== defaultValue || choice === value);
+  return choices.length > 0
+    ? [
+        ["", labelOf(defaultValue || "default")],
+        ...others.map((choice): Option => [choice, labelOf(choice)]),
+      ]
+    : [];
+}
 
 const SUMMARY_AT = "mail-summary-at";
 
@@ -111,9 +139,10 @@ export async function saveSettings(values: FormValues, settings: Setting[]): Pro
 }
 
 export function SettingField({ setting }: { setting: Setting }) {
-  const { key, takes, choices, default: defaultValue, meaning } = setting;
+  const { key, takes, default: defaultValue, meaning } = setting;
   const [title, unit] = titleOf(setting);
   const value = shownValue(setting);
+  const options = optionsFor(setting, value);
   return (
     // biome-ignore lint/a11y/noLabelWithoutControl: each branch has a control
     <label class="wide">
@@ -122,17 +151,9 @@ export function SettingField({ setting }: { setting: Setting }) {
         {title}
         {unit && ` (${unit})`}
       </span>
-      {choices.length > 0 ? (
+      {options.length > 0 ? (
         <select name={key}>
-          <Options
-            initial={value}
-            of={[
-              ["", labelOf(defaultValue || "default")],
-              ...choices
-                .filter((choice) => choice !== defaultValue || choice === value)
-                .map((choice): Option => [choice, labelOf(choice)]),
-            ]}
-          />
+          <Options initial={value} of={options} />
         </select>
       ) : key in PERCENT_MINIMUMS ? (
         <input
@@ -163,9 +184,8 @@ export function GeneralSettings() {
       ? [
           [
             title,
-            setting.choices.length > 0
-              ? labelOf(value)
-              : `${shownValue(setting)} ${unit.replace("seconds", "s")}`,
+            optionsFor(setting, value).find(([choice]) => choice === value)?.[1] ??
+              `${shownValue(setting)} ${unit.replace("seconds", "s")}`,
           ],
         ]
       : [];

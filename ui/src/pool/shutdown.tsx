@@ -4,11 +4,18 @@ import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
 import { isFullyLoaded, type Pool, type Vm } from "../api/records";
 import { reportFailure, runTask, guardUnload } from "../api/tasks";
-import { call } from "../api/xenapi";
+import { call, sleep } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { formatNames, pluralize, guests, hosts, pool } from "../model/view";
+
+/** The time that the pool gives its tiebreakers to confirm a shutdown. */
+const CONFIRMATION_TIMEOUT_MS = 30_000;
+const POLL_INTERVAL_MS = 1_000;
+
+/** The names of the machines that are not hosts, by UUID. */
+type Tiebreakers = Map<string, string>;
 
 const runningVms = (): Vm[] =>
   guests.value.filter((vm) => ["Running", "Paused"].includes(vm.power_state));
@@ -41,16 +48,27 @@ export function Shutdown() {
   );
 }
 
-/** Return the names of the machines that are not hosts. They have no agent, so the pool cannot shut them down. */
-async function fetchTiebreakers(): Promise<string[]> {
+async function fetchTiebreakers(): Promise<Tiebreakers> {
   const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
-  return Object.entries(machines)
-    .filter(([uuid]) => !hosts.value.some((host) => host.uuid === uuid))
-    .map(([, { name }]) => name);
+  return new Map(
+    Object.entries(machines)
+      .filter(([uuid]) => !hosts.value.some((host) => host.uuid === uuid))
+      .map(([uuid, { name }]) => [uuid, name]),
+  );
+}
+
+/** Ask the tiebreakers to power off after the hosts, and return the UUIDs of those that did not confirm in time. */
+async function requestTiebreakerShutdown(): Promise<string[]> {
+  await call("pool.shutdown_machines");
+  for (const deadline = Date.now() + CONFIRMATION_TIMEOUT_MS; ; await sleep(POLL_INTERVAL_MS)) {
+    const pending = Object.keys(await call<object>("pool.get_machine_shutdowns", pool.value!.ref));
+    if (pending.length === 0 || Date.now() > deadline) return pending;
+  }
 }
 
 async function confirmShutdown(onProgress: (progress: string) => void): Promise<void> {
-  const detail = <ShutdownPreview vms={runningVms()} tiebreakers={await fetchTiebreakers()} />;
+  const tiebreakers = await fetchTiebreakers();
+  const detail = <ShutdownPreview vms={runningVms()} tiebreakers={[...tiebreakers.values()]} />;
   if (
     await showDialog({
       title: "Shut down pool",
@@ -59,15 +77,18 @@ async function confirmShutdown(onProgress: (progress: string) => void): Promise<
       isDestructive: true,
     })
   )
-    await guardUnload(shutDownAll(onProgress));
+    await guardUnload(shutDownAll(tiebreakers, onProgress));
 }
 
 /**
- * Shut down all running VMs, then disable all live hosts and request their shutdown, the
- * leader last. If a VM fails to shut down, the error is thrown and no host is affected. Machines
- * that are not hosts keep running. Nothing is shut down if a VM does not allow a clean shutdown.
+ * Shut down all running VMs, disable all live hosts, and request the shutdown of the tiebreakers
+ * and then of the hosts, the leader last. If a VM fails to shut down, the error is thrown and no
+ * host is affected. Nothing is shut down if a VM does not allow a clean shutdown.
  */
-async function shutDownAll(onProgress: (progress: string) => void): Promise<void> {
+async function shutDownAll(
+  tiebreakers: Tiebreakers,
+  onProgress: (progress: string) => void,
+): Promise<void> {
   const vms = runningVms();
   const blockers = vms.filter((vm) => !vm.allowed_operations.includes("clean_shutdown"));
   if (blockers.length > 0) {
@@ -84,16 +105,34 @@ async function shutDownAll(onProgress: (progress: string) => void): Promise<void
   onProgress("Shutting down VMs. Keep this browser tab open.");
   // If any VM fails to shut down, all machines stay on so that an administrator can investigate.
   await Promise.all(vms.map((vm) => runTask("VM.clean_shutdown", vm.ref)));
-  onProgress("Shutting down hosts.");
+  onProgress("Shutting down machines. Keep this browser tab open.");
   // The leader goes last: it sends the commands to the others, and there is no leader once two masters are off.
   const live = hosts.value
     .filter((host) => host.live)
     .sort((a, b) => Number(a.isLeader) - Number(b.isLeader));
   for (const host of live) await call("host.disable", host.ref, true, true);
+  const unconfirmed = (await requestTiebreakerShutdown()).map(
+    (uuid) => tiebreakers.get(uuid) ?? uuid,
+  );
+  // The notice comes first, because the last call may get no response.
+  if (unconfirmed.length > 0) {
+    const detail = (
+      <>
+        Not all tiebreakers have confirmed the shutdown. After the hosts are off, run{" "}
+        <code>sudo poweroff</code> on {unconfirmed.join(" and ")}.
+      </>
+    );
+    void showDialog({
+      title: "Manual shutdown required",
+      detail,
+      confirmLabel: "Close",
+      isNotice: true,
+    });
+  }
   for (const host of live) await call("Async.host.shutdown", host.ref);
 }
 
-/** Describes the effect of the shutdown on the VMs, and names the machines that stay on. */
+/** Describes the effect of the shutdown on the VMs, and names the tiebreakers. */
 function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[] }) {
   return (
     <>
@@ -108,10 +147,7 @@ function ShutdownPreview({ vms, tiebreakers }: { vms: Vm[]; tiebreakers: string[
       </p>
       <AffectedVms vms={vms} />
       {tiebreakers.length > 0 && (
-        <p class="attention">
-          The pool cannot shut down tiebreakers. After the hosts are off, run{" "}
-          <code>sudo poweroff</code> on {tiebreakers.join(" and ")}.
-        </p>
+        <p>Tiebreakers power off about a minute after the hosts: {tiebreakers.join(", ")}.</p>
       )}
     </>
   );

@@ -3,7 +3,7 @@
 import { pastRecords, records } from "../api/live";
 import type { Task } from "../api/records";
 import { isInProgress, labelOf, callAndReport } from "../api/tasks";
-import { activityOf, guests, nameOf } from "../model/view";
+import { activityOf, guests, nameOf, formatBytes } from "../model/view";
 import { Icon } from "../icon";
 
 /** Labels for backup tasks, keyed by the API method that starts them. */
@@ -70,12 +70,24 @@ export function describeTask(task: Task): string {
     : removal || (BACKUP_TASK_LABELS[method] ?? describeMethod(method));
 }
 
+/** Describe the remaining data and the throttling of a running migration. Returns "" for any other task. */
+function describeTransfer(task: Task): string {
+  const { remaining_bytes: bytes, throttle_percent: percent } = task;
+  const parts = [
+    bytes && `${formatBytes(bytes)} remaining`,
+    percent && `guest throttled by ${percent} %`,
+  ];
+  return isInProgress(task) ? parts.filter(Boolean).join(", ") : "";
+}
+
 export function TaskRow({ task }: { task: Task }) {
   const name = describeTask(task);
   return (
     <li class="task">
       <Icon name="spinner" />
-      <span>{name}</span>
+      <span>
+        {name} <span class="detail">{describeTransfer(task)}</span>
+      </span>
       <progress aria-label={name} value={task.progress || undefined} />
       <button
         type="button"

@@ -8,7 +8,7 @@ import type { Ref, Vm } from "../api/records";
 import { runTask, guardUnload } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
-import { ActionList, optionsOf } from "../form";
+import { ActionList } from "../form";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { formatCount, pluralize, guests, hosts, formatNames } from "../model/view";
 import {
@@ -236,7 +236,10 @@ function Migrate({ vms }: { vms: Vm[] }) {
     <ActionList
       label="Migrate to"
       aria-label="Migrate the selected VMs to host"
-      options={optionsOf(destinations)}
+      options={destinations.map((host) => [
+        host.ref,
+        host.name_label + (host.isDegraded ? " (degraded)" : ""),
+      ])}
       onPick={migrate}
     />
   );

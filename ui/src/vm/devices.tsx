@@ -3,12 +3,21 @@
 import { pastRecords, records } from "../api/live";
 import type { Vbd, Vif, Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
+import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
-import { ActionList, Form, optionsOf, Select, useFormAction } from "../form";
+import {
+  ActionList,
+  EditForm,
+  Form,
+  optionsOf,
+  Select,
+  useFormAction,
+  type FormValues,
+} from "../form";
 import { ExplainLink } from "../history/explanation";
 import { NumberField } from "../number-field";
-import { formatBytes, nameOf } from "../model/view";
+import { formatBytes, formatCount, nameOf } from "../model/view";
 import { DiskActions } from "../storage/disk";
 import { diskSrs, srOptions } from "../storage/sr-options";
 import { addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
@@ -18,6 +27,7 @@ import { FormDialog, type FormControls } from "../form-dialog";
 import { Badge } from "../severity";
 
 const DEFAULT_DISK_GIB = 10;
+const RATE_LIMIT = "ratelimit";
 
 export function Devices({ vm }: { vm: Vm }) {
   const vbds = vm.VBDs.flatMap((ref) => records.vbd.value.get(ref) ?? []);
@@ -76,6 +86,57 @@ function PendingBadge({ device }: { device: Vbd | Vif }) {
   return isPending ? <Badge tone="warning">attached at next start</Badge> : null;
 }
 
+const limitsOf = (device: Vbd | Vif): Record<string, string> =>
+  device.qos_algorithm_type === RATE_LIMIT ? device.qos_algorithm_params : {};
+
+/** Return a phrase such as "limited to 10 MiB/s and 500 IOPS", or "" for a device without limits. */
+function describeLimits(device: Vbd | Vif): string {
+  const { kbps, iops } = limitsOf(device);
+  const rates = [
+    Number(kbps) && `${formatBytes(1_024 * Number(kbps), { isPrecise: true })}/s`,
+    Number(iops) && `${formatCount(Number(iops))} IOPS`,
+  ].filter(Boolean);
+  return rates.length > 0 ? `limited to ${rates.join(" and ")}` : "";
+}
+
+/** The button and the dialog that change the rate limits of a disk or a NIC. */
+function Limits({ kind, device, name }: { kind: "VBD" | "VIF"; device: Vbd | Vif; name: string }) {
+  const limits = limitsOf(device);
+  const [mib, iops] = [Number(limits.kbps ?? 0) / 1_024, Number(limits.iops ?? 0)];
+
+  async function save(values: FormValues) {
+    const [newMib, newIops] = [Number(values.text("kbps")), Number(values.text("iops"))];
+    // If the rounded value was not edited, keep the exact value.
+    const kbps = Math.ceil(1_024 * (newMib === Number(mib.toFixed(2)) ? mib : newMib));
+    if (kbps === 1_024 * mib && newIops === iops) return;
+    const entries = Object.entries({ ...limits, kbps, iops: newIops }).filter(([, value]) => value);
+    const params = Object.fromEntries(entries.map(([key, value]) => [key, String(value)]));
+    await call(`${kind}.set_qos_algorithm_params`, device.ref, params);
+    await call(`${kind}.set_qos_algorithm_type`, device.ref, entries.length > 0 ? RATE_LIMIT : "");
+  }
+
+  return (
+    <FormDialog
+      label="Limits"
+      title={`Limits of ${name}`}
+      method={`${kind}.set_qos_algorithm_params`}
+    >
+      {(close) => (
+        <EditForm label="Limits" save={save} onDone={close}>
+          <NumberField label="Bandwidth (MiB/s)" name="kbps" value={mib} min={0} />
+          {kind === "VBD" && <NumberField label="IOPS" name="iops" value={iops} min={0} step="1" />}
+          <p class="detail">
+            {kind === "VBD"
+              ? "Reads and writes count together."
+              : "Only the traffic that the guest sends is limited."}{" "}
+            0 is unlimited.
+          </p>
+        </EditForm>
+      )}
+    </FormDialog>
+  );
+}
+
 function Disk({ vbd }: { vbd: Vbd }) {
   const vdi = records.vdi.value.get(vbd.VDI);
   const name = vdi?.name_label || "disk";
@@ -102,13 +163,18 @@ function Disk({ vbd }: { vbd: Vbd }) {
         {fault && <ExplainLink of={vbd.VDI} about={name} />}
         <PendingBadge device={vbd} />
         <div class="detail">
-          {[vbd.device, vdi && `${formatBytes(vdi.virtual_size)} in ${nameOf(vdi.SR)}`]
+          {[
+            vbd.device,
+            vdi && `${formatBytes(vdi.virtual_size)} in ${nameOf(vdi.SR)}`,
+            describeLimits(vbd),
+          ]
             .filter(Boolean)
             .join(" · ")}
         </div>
       </div>
       <div class="actions">
         {vdi && <DiskActions vdi={vdi} />}
+        <Limits kind="VBD" device={vbd} name={name} />
         <button
           type="button"
           disabled={!!disabledReason}
@@ -193,7 +259,9 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
         <strong>{nameOf(vif.network)}</strong>{" "}
         {vif.disconnected && <Badge tone="warning">disconnected</Badge>}
         <PendingBadge device={vif} />
-        <div class="detail">{[vif.MAC, ...new Set(addresses)].join(" · ")}</div>
+        <div class="detail">
+          {[vif.MAC, ...new Set(addresses), describeLimits(vif)].filter(Boolean).join(" · ")}
+        </div>
       </div>
       <div class="actions">
         <button
@@ -209,6 +277,7 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
         >
           {toggle}
         </button>
+        <Limits kind="VIF" device={vif} name={`interface ${vif.device}`} />
         <button
           type="button"
           disabled={!!disabledReason}

@@ -3,8 +3,9 @@
 import { useSignal } from "@preact/signals";
 import { hasDetails, records } from "../api/live";
 import { isPermitted } from "../api/role";
-import { isFullyLoaded, type Vm } from "../api/records";
+import { isFullyLoaded, type Ref, type Vm } from "../api/records";
 import { reportError, runAndReport, runTask } from "../api/tasks";
+import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { EditForm, Select, type FormValues, type Option } from "../form";
 import { Modal } from "../form-dialog";
@@ -20,10 +21,12 @@ import {
   hosts,
   nameOf,
   type HostView,
+  freeMemoryOf,
 } from "../model/view";
 import { lastBackupTime } from "../backups/restore-points";
 import { Badge } from "../severity";
 import { formatMoment } from "../time";
+import { useQuery } from "../use-query";
 import {
   performAction,
   COMMON_ACTIONS,
@@ -52,6 +55,8 @@ const TABS: Record<string, Tab<{ vm: Vm }>> = {
   snapshots: { label: "Snapshots", Content: Snapshots },
   history: { label: "History", Content: ({ vm }) => <AuditLog filter={{ ref: vm.ref }} /> },
 };
+
+const POLL_INTERVAL_MS = 5_000;
 
 /** The operation that places a VM on a chosen host, by power state. */
 const MOVES: Record<string, { label: string; verb: string; operation: string }> = {
@@ -219,16 +224,23 @@ async function remove(vm: Vm): Promise<void> {
 }
 
 /**
- * The dialog that starts or resumes the VM on a chosen host, or migrates it there. It proposes the possible host with
- * the most free memory, and closes without waiting for the task.
+ * The dialog that starts or resumes the VM on a chosen host, or migrates it there. It proposes the healthy host with
+ * the most free memory, and closes without waiting for the task. A degraded host can be chosen only if the pool would
+ * accept it for this VM.
  */
 function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () => void }) {
-  const freeMemory = (host: HostView) => Math.max(0, host.memoryTotal - host.memoryUsed);
-  const isPossible = (host: HostView) => !!moveActionFor(vm, host);
+  const accepted = useQuery(
+    () => call<Ref[]>("VM.get_possible_hosts", vm.ref),
+    [vm.ref],
+    POLL_INTERVAL_MS,
+  );
+  const isPossible = (host: HostView) =>
+    !!moveActionFor(vm, host) && (!host.isDegraded || !!accepted?.includes(host.ref));
   const { value: proposed } = useSignal(
     hosts.value
       .filter((host) => host.enabled && isPossible(host))
-      .sort((a, b) => freeMemory(b) - freeMemory(a))[0]?.ref,
+      .sort((a, b) => a.problems.length - b.problems.length || freeMemoryOf(b) - freeMemoryOf(a))[0]
+      ?.ref,
   );
   const describe = (host: HostView) =>
     host.ref === vm.resident_on
@@ -236,7 +248,7 @@ function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () =
       : !host.live
         ? "not available"
         : host.enabled
-          ? `${formatBytes(freeMemory(host))} free`
+          ? `${host.isDegraded ? "degraded, " : ""}${formatBytes(freeMemoryOf(host))} free`
           : "disabled";
 
   async function start(values: FormValues) {

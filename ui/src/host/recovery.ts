@@ -1,0 +1,33 @@
+// The two ways to end the operations that are stuck on a host, as in `vmpool host recover`.
+
+import { showNotice } from "../api/tasks";
+import { call } from "../api/xenapi";
+import { showDialog } from "../dialog";
+import type { HostView } from "../model/view";
+
+/** After confirmation, restart a host's libvirtd. The dialog shows a failure. */
+export async function confirmHypervisorRestart({ ref, name_label: name }: HostView): Promise<void> {
+  const title = `Restart libvirtd on ${name}`;
+  const detail =
+    "This ends the operations that are stuck on the host. Its VMs keep running, but migrations " +
+    "and suspends in progress may fail. If an SR does not respond, repair the storage first.";
+  const run = () => call("host.restart_hypervisor", ref);
+  if (await showDialog({ title, detail, confirmLabel: "Restart libvirtd", run }))
+    showNotice(title, "Done. If an operation is still stuck in a minute, fence the host.");
+}
+
+/** After confirmation, request the fencing of a host. The dialog shows a refusal. */
+export async function confirmFence({ ref, name_label: name }: HostView): Promise<void> {
+  const title = `Fence ${name}`;
+  const detail =
+    `Fence the host only if restarting libvirtd has not helped. A fence device switches ${name} ` +
+    "off, with all its VMs and its master, if it has one. Without a fence device, the host stops " +
+    "its protected VMs after the HA timeout. The fencing cannot be withdrawn.";
+  const run = () => call("host.fence", ref);
+  if (await showDialog({ title, detail, confirmLabel: "Fence", isDestructive: true, run }))
+    showNotice(
+      title,
+      "The fencing has begun. If operations still wait after the HA timeout, power the machine " +
+        "off and declare the host dead.",
+    );
+}
