@@ -36,7 +36,7 @@ def reload_with(page: Any, table: str, **fields: Any) -> None:
 
 def assert_host2_offered(page: Any, vm: str, state: str) -> None:
     """Check that a start lists host2 as degraded, with this CSS state, and does not propose it."""
-    page.get_by_role("link", name=vm, exact=True).click()
+    page.get_by_role("link", name=vm).click()
     page.get_by_role("complementary", name=vm).get_by_role("button", name="More").click()
     page.get_by_role("button", name="Start on host").click()
     choice = page.get_by_label("Destination host")
@@ -56,33 +56,34 @@ def test_a_host_that_loses_an_sr_is_degraded_for_the_vms_that_use_it(
     ):
         (host,) = xenapi.host.get_by_name_label("host2")
         sr = xenapi.SR.create(host, config, "0", "flaky", "", "file", "user", False, {})
-        vms = {name: xenapi.VM.create(vm_record(name)) for name in ("hit", "spared", "waiting")}
-        for name in ("hit", "waiting"):
+        vms = {name: xenapi.VM.create(vm_record(name)) for name in ("struck", "spared", "waiting")}
+        for name in ("struck", "waiting"):
             attach(xenapi, vms[name], new_disk(xenapi, sr=sr))
-        for name in ("hit", "spared"):
+        for name in ("struck", "spared"):
             xenapi.VM.start_on(vms[name], host, False, False)
-        page.get_by_role("link", name="hit", exact=True).click()
+        page.get_by_role("link", name="struck").click()
 
         uuid = xenapi.SR.get_uuid(sr)
         (marker,) = (x for x in pool.data.rglob(f"*|{MARKER}") if x.read_text() == uuid)
         marker.unlink()
 
-        page.get_by_role("complementary", name="hit").get_by_text(f"On host2, {text}").wait_for()
+        reason = page.locator(".explanation > summary").filter(has_text=text)
+        reason.get_by_role("img", name="Warning").wait_for()
         region(page, "Host host2").get_by_text("degraded", exact=True).wait_for()
         region(page, "Host host2").get_by_text(text).wait_for()
-        page.get_by_role("link", name="spared", exact=True).click()
+        page.get_by_role("link", name="spared").click()
         panel = page.get_by_role("complementary", name="spared")
         panel.locator(".explanation").first.wait_for()
-        assert not panel.get_by_text(text).count()
+        assert not reason.count()
 
         xenapi.VM.hard_shutdown(vms["spared"])
-        assert_host2_offered(page, "spared", ":enabled")
         assert_host2_offered(page, "waiting", ":disabled")
+        assert_host2_offered(page, "spared", ":enabled")
 
         page.get_by_role("link", name="host2", exact=True).first.click()
         panel = page.get_by_role("complementary", name="host2")
         panel.get_by_text("Status: degraded").wait_for()
-        panel.get_by_text(text).first.wait_for()
+        reason.wait_for()
 
         open_view(page, "Dashboard")
         status = region(page, "Pool status").get_by_role("listitem").filter(has_text=text)
