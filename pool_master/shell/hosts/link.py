@@ -401,11 +401,12 @@ class HostLink:
             is_forgotten = request.host in self._pool.record.forgotten_hosts and self._may_grant()
             reason = FORGOTTEN if is_forgotten else "unknown_host"
             return LeaseRefused(term=term, reason=reason)
-        self.failure_detector.power.record_request(request.host)
         if request.is_report_only:
+            # Such a request must delay neither the host's power fencing nor its declared death.
             if not self._identity_refusal_reason(host, request, now):
                 self._conditions.record(host, request, now)
             return LeaseRefused(term=term, reason="no_authority")
+        self.failure_detector.power.record_request(request.host)
         if self._may_grant():
             self._leases.record_served_request(now, self._configured_grace_s())
         if reason := self._identity_refusal_reason(host, request, now):
