@@ -406,7 +406,8 @@ class HostLink:
             if not self._identity_refusal_reason(host, request, now):
                 self._conditions.record(host, request, now)
             return LeaseRefused(term=term, reason="no_authority")
-        self.failure_detector.power.record_request(request.host)
+        is_known_boot = host.machine.is_same_boot(request.machine.boot_id)
+        self.failure_detector.power.record_request(request.host, is_known_boot=is_known_boot)
         if self._may_grant():
             self._leases.record_served_request(now, self._configured_grace_s())
         if reason := self._identity_refusal_reason(host, request, now):

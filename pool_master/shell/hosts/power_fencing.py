@@ -11,6 +11,9 @@ Mechanism: a fence device can supply proof in two ways.
   holds a lease, because otherwise the fault may be on the leader's side. It also cuts the power
   on an operator's request (host.fence).
 
+While a failover is postponed (core/ha/isolated_leader.py), a device that was unreachable may be
+behind the same switch as its host. The host gets the HA timeout again when the device responds.
+
 Neither step delays failure_detector.py, so a failing or hanging fence agent does not delay the
 restart after the timeout.
 
@@ -62,6 +65,8 @@ POWER_CUT_RETRY_DELAY_S: Final = 10.0
 CONCURRENT_POWER_CUTS_MAX: Final = 8
 # How long a host that sends heartbeats may take to get a lease after its HA timeout.
 REJOIN_TIMEOUT_S: Final = 15.0
+# How long a new leader waits for a silent host's agent before it executes a host.fence.
+FIRST_REQUEST_TIMEOUT_S: Final = 120.0
 CONCURRENT_QUERIES_MAX: Final = 8
 _STATUSES: Final = {
     PowerStatus.ON: FenceStatus.ON,
@@ -103,15 +108,20 @@ class PowerFencing:
         self._response_timeout_s = MISSED_HEARTBEATS * leases.times.heartbeat_s
         self._query_slots = asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
         self._requested_at: dict[str, float] = {}
+        self._known_boot_requested_at: dict[str, float] = {}
         self._cut_attempted_at: dict[str, float] = {}
+        # Until when a postponed failover also postpones the power cut. Infinity while polls fail.
+        self._cut_postponed_until: dict[str, float] = {}
 
-    def record_request(self, host_uuid: str) -> None:
+    def record_request(self, host_uuid: str, *, is_known_boot: bool = True) -> None:
         """Record a lease request in the host's name.
 
         Unlike `LeaseTable.record_request`, this includes requests from a new boot that must still
         wait for its lease. Such a host has power, and is neither polled nor switched off.
         """
         self._requested_at[host_uuid] = loop_time()
+        if is_known_boot:
+            self._known_boot_requested_at[host_uuid] = loop_time()
 
     async def run(self) -> None:
         """Check, poll and fence until cancelled. Returns immediately if there are no devices."""
@@ -176,7 +186,12 @@ class PowerFencing:
         A host that is off is declared dead once its lease has expired.
         """
         started_at = loop_time()
-        if await self._fencing.status(host.uuid) is PowerStatus.OFF:
+        status = await self._fencing.status(host.uuid)
+        if status is PowerStatus.UNKNOWN:
+            self._cut_postponed_until[host.uuid] = math.inf
+        else:
+            self._cut_postponed_until[host.uuid] = self._earliest_cut_at(host)
+        if status is PowerStatus.OFF:
             await self._declare_off(host, started_at)
         is_live = self._writer.pool.is_reachable(host.ref)
         return POLL_INTERVAL_S if is_live else SLOW_POLL_INTERVAL_S
@@ -212,19 +227,27 @@ class PowerFencing:
 
     # --- cutting the power
 
+    def _earliest_cut_at(self, host: Host) -> float:
+        """Return until when the host is spared because its device has shared a network outage."""
+        return min(
+            self._cut_postponed_until.get(host.uuid, -math.inf), self._leases.postponed_until
+        )
+
     def _needs_power_cut(self, host: Host) -> bool:
         """Return whether to switch the host off through its fence device now.
 
         Its lease and HA timeout must have expired, its device must be trusted, and a VM must be
         waiting to restart elsewhere. A host that is responding again gets REJOIN_TIMEOUT_S longer.
-        After an operator's host.fence, only the lease must have expired.
+        After an operator's host.fence, the lease must have expired, and the boot must be the same.
         """
         if host.is_fencing_requested:
-            return self._is_leaseless(host) and self._checks.is_trusted(host)
+            is_due = self._is_leaseless(host) and not self._may_have_booted(host)
+            return is_due and self._checks.is_trusted(host)
         leases, now = self._leases, loop_time()
         return (
             self._is_leaseless(host)
             and leases.must_self_fence(host.uuid, now)
+            and now >= self._earliest_cut_at(host)
             # A host that has rebooted gets its lease soon after `surely_dead_at`, so wait for that.
             and (
                 self._is_unresponsive(host)
@@ -233,6 +256,17 @@ class PowerFencing:
             and self._checks.is_trusted(host)
             and needs_power_cut(self._writer.pool, host)
         )
+
+    def _may_have_booted(self, host: Host) -> bool:
+        """Return whether the host may have a new boot that the event log does not record yet.
+
+        A leader that cuts the power of a master that it needs cannot record that. The next leader
+        inherits the operator's request, and must not switch the machine off again after each boot.
+        """
+        leases, now = self._leases, loop_time()
+        if now - self._known_boot_requested_at.get(host.uuid, -math.inf) < self._response_timeout_s:
+            return False
+        return not self._is_unresponsive(host) or now < leases.since + FIRST_REQUEST_TIMEOUT_S
 
     async def _cut_power(self, host: Host) -> float:
         """Switch the host off, and return the seconds until any further attempt.

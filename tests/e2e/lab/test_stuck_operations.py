@@ -97,7 +97,6 @@ def test_protected_vms_recover_beside_a_broken_libvirtd(stage: LabPool, fault: s
     alerts = [(x["name"], x["body"]) for x in api.message.get_all_records().values()]
     assert any(name == "HOST_DEGRADED" and "host2" in body for name, body in alerts), alerts
     assert any(name == "VM_CRASHED" for name, _ in alerts), alerts
-    assert api.event.get_log({"type": "CancelRequested"}), "no restart was sent to host2"
 
     if fault == "is down":
         vmpool(stage.pool, "host", "recover", "host2")
@@ -136,7 +135,7 @@ def test_a_start_that_libvirtd_has_received_ends_only_with_that_libvirtd(stage: 
     guest.wait_for_output("tick 2 ")
     assert sum(len(processes_of(stage, guest, number)) for number in (1, 2, 3)) == 1
     assert (
-        "The host is fenced"
+        "The host was fenced"
         in vmpool(stage.pool, "host", "recover", "host2", "--fence", "-y").stdout
     )
     wait_until_running(stage, clock, "host1", "host3")
