@@ -1,1 +1,1 @@
-import"./chunk-XAMESBZB.js";
+import"./chunk-7776FLKE.js";

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-44LD2H7N.js";import"./chunk-XAMESBZB.js";export{o as addHost};

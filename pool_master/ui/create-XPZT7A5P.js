@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-H3FXLSB7.js";import"./chunk-JVZLC5E6.js";import"./chunk-H22JB2AO.js";import"./chunk-FASTFAEK.js";import"./chunk-2KEAJFCW.js";import"./chunk-XAMESBZB.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-QSGCILA7.js";import"./chunk-OAVKNROV.js";import"./chunk-YQQZTNXV.js";import"./chunk-NAR27STO.js";import"./chunk-WFFTYD6J.js";import"./chunk-XAMESBZB.js";export{o as HostTable};

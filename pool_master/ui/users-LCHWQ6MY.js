@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-Q5O33U63.js";import"./chunk-RK3SQMYM.js";import"./chunk-3RUQCA2N.js";import"./chunk-MXJWMXQT.js";import"./chunk-JYRD4DCT.js";import"./chunk-WFFTYD6J.js";import"./chunk-XAMESBZB.js";export{o as UsersView,r as issueToken};
