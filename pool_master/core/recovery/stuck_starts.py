@@ -1,4 +1,4 @@
-"""Cancels the starts that wait on a host whose hypervisor or storage does not work (ADR 112).
+"""Cancels the starts that wait for a broken dependency of their host (ADR 112).
 
 A cancellation is only a request. The host fails the start once it has proof that the guest cannot
 run (I1), and a restart then continues on another host. A start that no healthy host could take over
@@ -32,8 +32,8 @@ def decide_stuck_starts(pool: Pool, _context: Context) -> list[ev.Event]:
             _is_blocked(pool, vm, host) for host in fitting_hosts(pool, vm)
         ):
             error = OperationNotAllowed(
-                f"the hypervisor or the storage of {pool.hosts[operation.host].name_label} does "
-                "not work; start the VM on another host"
+                f"{pool.hosts[operation.host].name_label} is degraded, and cannot complete the "
+                "start; start the VM on another host"
             )
             events.append(
                 ev.CancelRequested(task=operation.task, error_info=tuple(error.description))

@@ -5,7 +5,7 @@ As in vm_operations.py, one predicate both refuses calls and fills `allowed_oper
 
 from typing import Final
 
-from pool_master.core.rules.host_conditions import conditions_of
+from pool_master.core.rules.host_conditions import conditions_of, describe_condition
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
@@ -86,20 +86,22 @@ def live_error(pool: Pool, host: HostRef) -> HostIsLive:
 
 
 def is_blocking(condition: HostCondition) -> bool:
-    """Return whether a condition can keep a host's commands from ending."""
-    is_broken = condition.failure in {Failure.HANGS, Failure.FAILS}
-    return is_broken and condition.dependency in {Dependency.HYPERVISOR, Dependency.STORAGE}
+    """Return whether a condition can keep a live host's commands from ending."""
+    if condition.failure is Failure.HANGS:
+        return condition.dependency is not Dependency.HEARTBEAT
+    if condition.failure is Failure.FULL:
+        return condition.dependency is Dependency.SYSTEM_DISK  # The command journal waits.
+    is_retried = condition.dependency in {Dependency.HYPERVISOR, Dependency.STORAGE}
+    return is_retried and condition.failure is Failure.FAILS
 
 
 def recovery_advice(pool: Pool, host: HostRef) -> str:
     """Return the advice for errors about a host whose commands may be stuck, or "" if it works."""
-    if not any(map(is_blocking, conditions_of(pool, host))):
+    condition = next(filter(is_blocking, conditions_of(pool, host)), None)
+    if condition is None:
         return ""
-    name = pool.hosts[host].name_label
-    return (
-        f"the hypervisor or the storage of {name} does not work; to end its operations, run "
-        f"`vmpool host recover {name}`"
-    )
+    name, cause = pool.hosts[host].name_label, describe_condition(pool, condition)
+    return f"on {name}, {cause}; to end its operations, run `vmpool host recover {name}`"
 
 
 def evacuation_error(pool: Pool, host: Host) -> XenApiError | None:

@@ -26,6 +26,8 @@ def starting(*conditions: ev.Event) -> Example:
         ([condition_began(), condition_began(HOST_2)], False),
         ([condition_began(), ev.HostDisabled(host=HOST_2)], False),
         ([condition_began(HOST, Dependency.MEMORY, Failure.FULL)], False),
+        ([condition_began(HOST, Dependency.PROCESSES, Failure.HANGS)], True),
+        ([condition_began(HOST, Dependency.SYSTEM_DISK, Failure.FULL)], True),
     ],
 )
 def test_a_start_is_cancelled_only_if_it_is_stuck_and_another_host_can_take_it(
