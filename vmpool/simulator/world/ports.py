@@ -68,7 +68,6 @@ STORAGE_CALLS: Final = ("start", "suspend", "resume", "discard_image", "disk_job
 # The components without which no process of a guest can start.
 START_COMPONENTS: Final = (
     Component.EMULATOR,
-    Component.BRIDGE,
     Component.MEMORY,
     Component.PROCESSES,
     Component.SYSTEM_DISK,
@@ -448,6 +447,7 @@ class WorldHypervisor(SimulatedHypervisor):
         )
 
     async def start(self, config: DomainConfig, *, paused: bool) -> DomainObservation:
+        await self._own.wait((Component.BRIDGE,) if config.nics else ())
         observation = await super().start(config, paused=paused)
         self._boots.record_start(self._host, config)
         return observation
