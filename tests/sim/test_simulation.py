@@ -21,6 +21,7 @@ from vmpool.simulator.runs.campaign import Summary
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.world.config import (
     BASIC_FAULTS,
+    DEGRADED_HOSTS,
     FENCE_DEVICES,
     INSTALLED_POOL,
     KINDS,
@@ -57,13 +58,19 @@ def batched(seeds: list[int]) -> list[tuple[int, ...]]:
     return [tuple(seeds[first : first + BATCH]) for first in range(0, len(seeds), BATCH)]
 
 
+def without(kinds: tuple[str, ...]) -> SimulationConfig:
+    return SimulationConfig(kinds=tuple(kind for kind in KINDS if kind not in kinds))
+
+
 def run_batch(seeds: tuple[int, ...]) -> Summary:
     summary = Summary()
     configs = [SimulationConfig()]
     if SEEDS >= ENOUGH and set(seeds) <= set(failed_before()):
         configs.append(SimulationConfig(kinds=BASIC_FAULTS))  # with the faults that there were then
         newer = (*FENCE_DEVICES, *MERGES, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL, *SAN)
-        configs.append(SimulationConfig(kinds=tuple(kind for kind in KINDS if kind not in newer)))
+        configs.append(without((*newer, *DEGRADED_HOSTS)))
+        if any(map(configs[0].has_degraded_hosts, seeds)):
+            configs.append(without((*MERGES, *DEGRADED_HOSTS)))
     for config in configs:
         for seed in seeds:
             summary.add(simulate(seed, config))

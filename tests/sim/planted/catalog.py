@@ -213,6 +213,18 @@ BUGS: Final = (
         seen_by="43 ",
         scenario="san-agent-returns-with-stale-mappings",
     ),
+    Bug(
+        name="cancels_no_stuck_start",
+        seen_by="liveness of protected VMs",
+        first=2_326,
+        kinds=("degraded-hosts", "impairment", "power-cut"),
+    ),
+    Bug(
+        name="ignores_a_storage_loss",
+        seen_by="liveness of protected VMs",
+        first=49,
+        kinds=("degraded-hosts", "san", "storage-loss"),
+    ),
 )
 
 

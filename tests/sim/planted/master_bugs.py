@@ -79,6 +79,16 @@ def never_looks_at_what_lost_hosts_left(patch: Patch) -> None:
     )
 
 
+def cancels_no_stuck_start(patch: Patch) -> None:
+    others = [x for x in reconcile_loop.CONTROLLERS if x.name != "stuck starts"]
+    patch.setattr(reconcile_loop, "CONTROLLERS", others)
+
+
+def ignores_a_storage_loss(patch: Patch) -> None:
+    others = [x for x in reconcile_loop.CONTROLLERS if x.name != "storage loss"]
+    patch.setattr(reconcile_loop, "CONTROLLERS", others)
+
+
 # --- the log
 
 

@@ -7,6 +7,7 @@ The *outage* of a host is a series of periods in which faults may have prevented
 
 - A fault of the host, of its link or of the whole pool counts for as long as it lasts.
 - The loss of a master or a nats-server counts only for one election, unless the quorum is lost.
+- An operator's request to fence a host justifies any kill until the host is declared dead.
 - Two periods belong to the same outage if the gap is too short to reconnect or to elect a leader.
 
 The check overestimates outages (it ignores which master leads, for example), so it can miss an
@@ -81,6 +82,8 @@ class FencingChecks:
 
         Call this only for a host that has not been declared dead.
         """
+        if any(x.is_fencing_requested and x.name_label == host for x in self._pool.hosts.values()):
+            return
         now, masters = self._cluster.loop.time(), len(self._cluster.masters)
         outage = last_outage(self._cluster.disruptions, host, masters=masters, now=now)
         if outage is None or now > outage.recovered_at:

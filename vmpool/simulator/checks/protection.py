@@ -28,11 +28,11 @@ def find_ha_failures(pool: Pool) -> list[str]:
     return waited + [
         f"{vm.uuid} is protected, but {vm.power_state}"
         for vm in pool.vms.values()
-        if is_protected(vm) and vm.power_state not in ALIVE and not _may_stay_down(pool, vm)
+        if is_protected(vm) and vm.power_state not in ALIVE and not may_stay_down(pool, vm)
     ]
 
 
-def _may_stay_down(pool: Pool, vm: Vm) -> bool:
+def may_stay_down(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM's restart was abandoned, is delayed, or fits on no host.
 
     The result is False if the pool has recorded no restart for the VM.

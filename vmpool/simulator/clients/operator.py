@@ -1,4 +1,4 @@
-"""A simulated operator who evacuates and reboots hosts, and changes the HA settings.
+"""A simulated operator who evacuates, reboots and recovers hosts, and changes the HA settings.
 
 After maintenance the operator enables the host again. A failure to do so is a violation.
 """
@@ -11,7 +11,7 @@ from shared.settings.ha_timeout import TIMEOUT_KEY
 from shared.xenapi.refs import NULL
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.clients.client import Refused, Session
-from vmpool.simulator.faults.schedule import Maintenance, Protection, TimeoutChanges
+from vmpool.simulator.faults.schedule import HostRecovery, Maintenance, Protection, TimeoutChanges
 from vmpool.simulator.world.cluster import Cluster
 from vmpool.simulator.world.port import ConnectionDropped
 
@@ -68,6 +68,15 @@ class Operator:
         until += REBOOT_GRACE_PERIOD_S if reboots else 0.0
         await asyncio.sleep(max(0.0, until - self._cluster.loop.time()))
         await self._enable(session, host, task)
+
+    async def recover(self, action: HostRecovery) -> None:
+        """Make the call of `vmpool host recover`. A failure is only traced."""
+        session = Session(self._cluster, random.Random(f"recovery/{action}"))
+        host = self._checks.host_ref(self._cluster.hosts[action.host - 1].name)
+        try:
+            await session.call("host.fence" if action.fences else "host.restart_hypervisor", host)
+        except (Refused, ConnectionDropped) as error:
+            self._checks.log(f"operator: {error!r}")
 
     async def change_protection(self, action: Protection) -> None:
         """Randomly toggle HA and change VMs' restart priorities for `action.lasts` seconds."""

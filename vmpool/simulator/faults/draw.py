@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S
+from vmpool.simulator.faults.dependencies import ALL_HOSTS, FAILURES, Impairment
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.messaging import (
     STALL_TARGETS,
@@ -46,6 +47,7 @@ from vmpool.simulator.faults.schedule import (
     GuestActs,
     HomeLost,
     HostPause,
+    HostRecovery,
     HypervisorHang,
     HypervisorTrouble,
     MachineCopy,
@@ -74,10 +76,13 @@ from vmpool.simulator.world.config import (
     ADDITIONAL_FAULTS,
     BASIC_FAULTS,
     CLOCKS,
+    DEGRADED_HOSTS,
+    DEPENDENCY_FAULTS,
     DISK_MOVES,
     DISK_TRANSFERS,
     FAULT_PHASE_S,
     FENCE_DEVICES,
+    HOST_RECOVERY,
     INSTALLED_MACHINES,
     INSTALLED_POOL,
     KINDS,
@@ -143,6 +148,18 @@ HOST_FAILURE_DURATION_S: Final = (8.0, 28.0)
 # Otherwise faults overlap so often that they justify almost any kill (I33).
 SPARSE_SHARE: Final = 0.5
 SPARSE_STEP: Final = 4
+# The shares of the other faults that seeds with degraded hosts retain. No restart counts as overdue
+# during such a fault.
+OTHER_FAULTS_SHARES: Final = (0.0, 0.0, 0.15, 0.5)
+# The duration of a dependency's fault. It may be too short for a condition, outlast only that, or
+# also outlast the restart of libvirtd and the delay after a storage loss.
+DEPENDENCY_FAULT_S: Final = ((0.0, 40.0), (40.0, 120.0), (120.0, 240.0), (120.0, 240.0))
+# The share of those faults near whose start another host dies, and the time from that start to the
+# death. In the first range, restarts begin before the pool knows of the fault.
+DEATH_SHARE: Final = 0.6
+DEATH_OFFSETS_S: Final = ((-25.0, 10.0), (-25.0, 10.0), (10.0, 60.0))
+# The share of those faults to which an operator reacts.
+RECOVERY_SHARE: Final = 0.4
 CONTROLLER_FAILOVER_S_MAX: Final = 180.0
 MASTER_RATES: Final = (0.99, 1.01)
 GUEST_ACTIONS: Final = ("power_off", "reboot", "crash")
@@ -193,6 +210,8 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
     if config.kinds != KINDS:
         merging = random.Random(f"merges/{seed}")
         faults += _FaultGenerator(merging, config, seed).draw_some(MERGES, (0, 2))
+    if config.has_degraded_hosts(seed):
+        faults = _add_dependency_faults(faults, seed, config)
     if config.fault_rate:
         wanted = round(config.fault_rate * config.duration_s(seed) / S_PER_HOUR)
         draw = _FaultGenerator(random.Random(f"troubles/{seed}"), config, seed)
@@ -202,6 +221,8 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
             *FENCE_DEVICES,
             *SAN,
             *(() if config.has_san(seed) else SAN_FAULTS),
+            *DEGRADED_HOSTS,
+            *(() if config.has_degraded_hosts(seed) else (*DEPENDENCY_FAULTS, *HOST_RECOVERY)),
         )
         faults = draw.draw_exactly(tuple(x for x in kinds if x not in others), wanted)
     if config.is_installed(seed):
@@ -298,6 +319,33 @@ def _san_faults(seed: int, config: SimulationConfig) -> list[Fault]:
         when: dict[str, Any] = {"at": at, "lasts": max(lasts, 0.0), "host": hang.host}
         faults.append(rng.choice((CableCut(**when), CableCut(**when), AgentCrash(**when))))
     return faults
+
+
+def _add_dependency_faults(faults: list[Fault], seed: int, config: SimulationConfig) -> list[Fault]:
+    """Return the workloads and a part of the other `faults`, plus faults of hosts' dependencies.
+
+    Such a fault may come with the death of another host, and with an operator's recovery of the
+    degraded host.
+    """
+    rng, kinds = random.Random(f"dependencies/{seed}"), config.kinds_of(seed)
+    draw, share = _FaultGenerator(rng, config, seed), rng.choice(OTHER_FAULTS_SHARES)
+    faults = [x for x in faults if isinstance(x, DiskUse | CopyUse) or rng.random() < share]
+    drawn = draw.draw_some(DEPENDENCY_FAULTS[:-1], (1, 2))
+    if config.has_san(seed):
+        drawn = drawn[1:] + draw.draw_some(DEPENDENCY_FAULTS[-1:], (1, 1))
+    for fault in drawn:
+        assert isinstance(fault, Impairment | HypervisorHang | PathLoss), fault
+        if rng.random() < DEATH_SHARE and "power-cut" in kinds:
+            at = fault.at + min(rng.uniform(*rng.choice(DEATH_OFFSETS_S)), fault.lasts)
+            at = round(max(at, fault.at / 2), 3)
+            lasts = round(min(rng.uniform(*DEPENDENCY_FAULT_S[-1]), draw.scenario_s - at), 3)
+            others = [x for x in range(1, draw.hosts + 1) if x != fault.host] or [fault.host]
+            faults.append(PowerCut(at=at, lasts=lasts, host=rng.choice(others)))
+        if rng.random() < RECOVERY_SHARE and HOST_RECOVERY[0] in kinds:
+            at = round(fault.at + rng.uniform(0.0, fault.lasts), 3)
+            host = _random_host(draw) if fault.host == ALL_HOSTS else fault.host
+            faults.append(HostRecovery(at=at, host=host, fences=_coin_flip(draw)))
+    return faults + drawn
 
 
 class _FaultGenerator:
@@ -415,6 +463,17 @@ def _early_start(draw: _FaultGenerator) -> float:
     return round(float(draw.drawn_fields["at"]) * 0.6, 3)
 
 
+def _first_quarter(draw: _FaultGenerator) -> float:
+    """Return a quarter of the start time that was drawn."""
+    return round(float(draw.drawn_fields["at"]) / 4, 3)
+
+
+def _duration_of_dependency_fault(draw: _FaultGenerator) -> float:
+    """Return a duration in one of the ranges DEPENDENCY_FAULT_S, within the fault phase."""
+    lasts = draw.rng.uniform(*draw.rng.choice(DEPENDENCY_FAULT_S))
+    return round(min(lasts, _remaining_time(draw)), 3)
+
+
 FAULT_KINDS: Final = {
     "cut-off": FaultKind(
         3,
@@ -509,7 +568,7 @@ FAULT_KINDS: Final = {
     "stale-locks": FaultKind(
         2,
         StaleLocks,
-        at=lambda draw: round(draw.drawn_fields["at"] / 4, 3),
+        at=_first_quarter,
         lasts=_remaining_time,
         host=_random_host,
     ),
@@ -525,4 +584,24 @@ FAULT_KINDS: Final = {
     ),
     "volume-full": FaultKind(1, VolumeFull, lasts=0.0, host=_random_host),
     "timeout-changes": FaultKind(1, TimeoutChanges, at=_early_start, lasts=_remaining_time),
+    "impairment": FaultKind(
+        8,
+        lambda broken, **others: Impairment(component=broken[0], failure=broken[1], **others),
+        at=_first_quarter,
+        lasts=_duration_of_dependency_fault,
+        broken=tuple((x, failure) for x, failures in FAILURES.items() for failure in failures),
+        host=lambda draw: draw.rng.randint(ALL_HOSTS, draw.hosts),
+    ),
+    "deadlock": FaultKind(
+        1,
+        HypervisorHang,
+        at=_first_quarter,
+        lasts=_duration_of_dependency_fault,
+        is_killable=True,
+        host=_random_host,
+    ),
+    "storage-loss": FaultKind(
+        1, PathLoss, at=_first_quarter, lasts=_duration_of_dependency_fault, host=_random_host
+    ),
+    "host-recovery": FaultKind(1, HostRecovery, lasts=0.0, fences=_coin_flip, host=_random_host),
 }

@@ -314,6 +314,14 @@ class Maintenance(Fault):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HostRecovery(Fault):
+    """An operator runs `vmpool host recover`, which restarts libvirtd or, with `fences`, fences."""
+
+    host: int
+    fences: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Protection(Fault):
     """An operator toggles high availability, and changes the restart priorities of VMs."""
 
@@ -382,7 +390,7 @@ class TransferTrouble(HypervisorTrouble):
 
 # The schedule entries that need the pool state: workloads, operator actions, and a fault that waits
 # for a merge.
-Action = Maintenance | Protection | TimeoutChanges | DiskUse | CopyUse | MergeCrash
+Action = Maintenance | HostRecovery | Protection | TimeoutChanges | DiskUse | CopyUse | MergeCrash
 RunAction = Callable[[Action], Coroutine[None, None, None]]
 
 

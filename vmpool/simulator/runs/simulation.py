@@ -17,13 +17,16 @@ from typing import Any, Final
 import structlog
 
 from pool_master.core.ha.planner import RESTART
+from pool_master.core.rules.storage.merges import FAILURES_TOLERATED
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
+from shared.settings.definitions import STORAGE_LOSS_DELAY
 from vmpool.simulator.checks.client_consistency import ConsistencyResult
 from vmpool.simulator.checks.coverage import POOL, Situation
 from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.checks.invariants import Checks, Violation
 from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
+from vmpool.simulator.checks.overdue_restarts import RestartChecks
 from vmpool.simulator.checks.responses import check_responses
 from vmpool.simulator.checks.san import SanChecks
 from vmpool.simulator.checks.vm_replication import ReplicationChecks, ReservedVms
@@ -33,14 +36,19 @@ from vmpool.simulator.clients.operator import Operator
 from vmpool.simulator.clients.replication_client import MINIMAL_MEMORY, ReplicationClient
 from vmpool.simulator.clients.san_setup import LUN_ID, populate_san
 from vmpool.simulator.clients.transfer_client import TransferClient
+from vmpool.simulator.faults.dependencies import Impairment
 from vmpool.simulator.faults.draw import draw_faults
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.merging import crash_next_merge
+from vmpool.simulator.faults.san import PathLoss
 from vmpool.simulator.faults.schedule import (
     Action,
     CopyUse,
     DiskUse,
+    HostRecovery,
+    HypervisorHang,
     MergeCrash,
+    PowerCut,
     Protection,
     TimeoutChanges,
     run_schedule,
@@ -48,7 +56,7 @@ from vmpool.simulator.faults.schedule import (
 from vmpool.simulator.runs.fence_devices import add_fence_devices
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, INSTALLED_TIMES
 from vmpool.simulator.world.cluster import Cluster
-from vmpool.simulator.world.config import S_PER_HOUR, SimulationConfig
+from vmpool.simulator.world.config import DEGRADED_TIME_SCALE, S_PER_HOUR, SimulationConfig
 from vmpool.simulator.world.port import ConnectionDropped
 from vmpool.simulator.world.processes import SimulationLoop, run_world
 from vmpool.simulator.world.timeline import Timeline
@@ -66,6 +74,13 @@ HEALTHY_POLL_INTERVAL_S: Final = 1.0
 READY_DELAY_S: Final = 4.0
 READY_TIMEOUT_S: Final = 30.0
 CLIENTS: Final = 3
+# The shortest delay that a pool accepts, so that path losses can outlast it.
+STORAGE_LOSS_DELAY_S: Final = 60
+# Restarts must be on time during these entries of a schedule. Any other fault may delay them.
+TOLERATED_FAULTS: Final = (
+    *(Impairment, HypervisorHang, PathLoss, PowerCut),
+    *(HostRecovery, DiskUse, CopyUse),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,6 +163,8 @@ class Simulation:
         self.config = config
         self.began_at = loop.time()
         self.duration_s = config.duration_s(seed)
+        # An operation may wait for as long as its host is degraded.
+        self._degraded_scale = DEGRADED_TIME_SCALE if config.has_degraded_hosts(seed) else 1
         self.faults = draw_faults(seed, config)
         self.cluster = self.create_cluster()
         self.checks = Checks(self.cluster)
@@ -160,12 +177,14 @@ class Simulation:
         ]
         for client in self.clients:
             client.pause_s *= config.time_scale(seed)
+            client.task_polls_max *= self._degraded_scale
             if config.starts_protected(seed):
                 client.priority = RESTART
             if config.operations:
                 client.pause_s = S_PER_HOUR * CLIENTS / config.operations
         self.replication_clients: list[ReplicationClient] = []
         self.disk_clients = [DiskClient(self.cluster, self.checks, "disks", vms_max=config.vms)]
+        self._slow_down(self.disk_clients[0])
         self.disk_checks = DiskChecks(self.cluster, self.checks)
         self.san_checks = SanChecks(self.cluster, self.checks)
         self.replication_checks = ReplicationChecks(self.cluster, self.checks)
@@ -176,6 +195,11 @@ class Simulation:
         self.operator = Operator(self.cluster, self.checks, timeout_s=config.ha_timeout_s(seed))
         self.watcher = Watcher(self.cluster, self.checks)
         self.recovered_s = 0.0
+
+    def _slow_down(self, client: DiskClient) -> None:
+        """Spread a disk client's operations over the long run of a seed with degraded hosts."""
+        client.pause_s *= self._degraded_scale
+        client.task_polls_max *= self._degraded_scale
 
     def _on_callback_error(self, _loop: object, context: dict[str, Any]) -> None:
         # An exception in a callback, which includes the checks, is a bug. Exceptions in tasks are
@@ -237,6 +261,9 @@ class Simulation:
         await wait_until_ready(self.checks)
         if self.config.has_san(self.seed):
             await populate_san(self.clients, self.seed)
+        if self.config.has_degraded_hosts(self.seed):
+            delay = STORAGE_LOSS_DELAY.key, str(STORAGE_LOSS_DELAY_S)
+            await session.call("pool.add_to_other_config", self.checks.pool.record.ref, *delay)
         if self.config.starts_protected(self.seed):
             await session.call("pool.enable_ha", [], self.operator.ha_configuration)
 
@@ -288,6 +315,8 @@ class Simulation:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(run_schedule(self.cluster, self.faults, self._run_action))
+                if self.config.has_degraded_hosts(self.seed):
+                    group.create_task(self._check_restarts())
                 client_tasks = [group.create_task(x.run(until=until)) for x in self.clients]
                 recovered = group.create_task(self._wait_for_recovery(until, client_tasks))
                 await recovered
@@ -298,6 +327,18 @@ class Simulation:
         self.checks.check_masters(full=True)
         self._stop_if_violated()
 
+    async def _check_restarts(self) -> None:
+        """Check during the fault phase that no protected VM stays down beside a healthy host."""
+        restart_checks, began_at = RestartChecks(self.cluster, self.checks), self.loop.time()
+        others = [x for x in self.faults if not isinstance(x, TOLERATED_FAULTS)]
+        # In an installed pool, a master and a nats-server fail with their host.
+        cuts = {(x.at, x.lasts) for x in self.faults if isinstance(x, PowerCut)}
+        others = [x for x in others if (x.at, x.lasts) not in cuts]
+        while (now := self.loop.time() - began_at) < self.duration_s:
+            is_disturbed = any(x.at <= now <= x.at + x.lasts + CHECK_INTERVAL_S for x in others)
+            restart_checks.poll(is_disturbed=is_disturbed)
+            await asyncio.sleep(CHECK_INTERVAL_S)
+
     async def _run_action(self, action: Action) -> None:
         if isinstance(action, DiskUse):
             await self._use_disks(action)
@@ -305,9 +346,12 @@ class Simulation:
             self.replication_clients.append(
                 ReplicationClient(self.cluster, self.checks, self.replication_checks)
             )
+            self.replication_clients[-1].task_polls_max *= self._degraded_scale
             await self.replication_clients[-1].use_replication(lasts=action.lasts)
         elif isinstance(action, MergeCrash):
             await crash_next_merge(self.cluster, lambda: self.checks.pool, action)
+        elif isinstance(action, HostRecovery):
+            await self.operator.recover(action)
         elif isinstance(action, Protection):
             await self.operator.change_protection(action)
         elif isinstance(action, TimeoutChanges):
@@ -323,6 +367,7 @@ class Simulation:
             name, vms_max = f"transfers{len(self.disk_clients)}", self.config.vms
             using.append(TransferClient(self.cluster, self.checks, name, vms_max=vms_max))
             self.disk_clients += using[1:]
+            self._slow_down(using[-1])
         async with asyncio.TaskGroup() as group:
             for client in using:
                 client.excluded = self.replication_checks
@@ -339,7 +384,7 @@ class Simulation:
         """
         await asyncio.sleep(until - self.loop.time())
         timeout_s = recovery_timeout_s(self.checks)
-        deadline = self.loop.time() + timeout_s
+        deadline = self.loop.time() + timeout_s + self._merge_backoff_s()
         healthy_since, merging = None, self.disk_checks.merge_tasks()
         while True:
             # A VM's images are merged one after another, so each new merge restarts the timeout.
@@ -348,7 +393,7 @@ class Simulation:
             merging = merges
             problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()
             problems += self.replication_checks.recovery_problems()
-            problems += self.san_checks.recovery_problems()
+            problems += self.san_checks.recovery_problems() + _host_problems(self.checks.pool)
             # The pool considers a rebooting machine live until the HA timeout has expired.
             problems += [f"{x.name} is off" for x in self.cluster.machines if x.outage is not None]
             clients = (*self.clients, *self.disk_clients, *self.replication_clients)
@@ -371,6 +416,12 @@ class Simulation:
                 return
             await asyncio.sleep(0.5)
 
+    def _merge_backoff_s(self) -> float:
+        """Return a bound for the backoff of merges that have failed throughout a long fault."""
+        retries = (x.merge_retry for x in self.checks.pool.vdis.values())
+        has_failed = any(x is not None and x.failures > FAILURES_TOLERATED for x in retries)
+        return self.duration_s if has_failed and self.config.has_degraded_hosts(self.seed) else 0.0
+
     async def _check_new_vm_starts(self) -> None:
         """Check that a new VM starts in the recovered pool."""
         client = self.clients[0]
@@ -381,6 +432,15 @@ class Simulation:
                 await client.operate("VM.start", vm, False, False)
         except (Refused, ConnectionDropped, TimeoutError) as error:
             self.checks.fail("liveness", f"a new VM does not start: {error!r}")
+
+
+def _host_problems(pool: Pool) -> list[str]:
+    """Describe the conditions that have not ended, and the fencing that has not happened yet."""
+    hosts = pool.hosts.values()
+    return [
+        *(f"{x.name_label} still has {y}" for x in hosts for y in x.reported_conditions),
+        *(f"{x.name_label} is still being fenced" for x in hosts if x.is_fencing_requested),
+    ]
 
 
 def recovery_timeout_s(checks: Checks) -> float:

@@ -74,6 +74,10 @@ FENCE_DEVICES: Final = ("fence-devices",)
 # In some seeds, the disks are on a SAN, which has these faults.
 SAN: Final = ("san",)
 SAN_FAULTS: Final = ("late-write", "path-loss", "controller-failover", "lvm-stall", "volume-full")
+# In some seeds, the dependencies of live hosts are broken for minutes, and an operator recovers hosts.
+DEGRADED_HOSTS: Final = ("degraded-hosts",)
+DEPENDENCY_FAULTS: Final = ("impairment", "deadlock", "storage-loss")
+HOST_RECOVERY: Final = ("host-recovery",)
 # Swarm testing enables a random half of the kinds for each seed. Some bugs need several faults of
 # one kind, which is rare if all kinds are enabled.
 SWARM: Final = "swarm"
@@ -100,9 +104,17 @@ KINDS: Final = (
     *LOCKS,
     *SAN,
     *SAN_FAULTS,
+    *DEGRADED_HOSTS,
+    *DEPENDENCY_FAULTS,
+    *HOST_RECOVERY,
 )
 INSTALLED_MACHINES: Final = 3
 RESERVATIONS_SHARE: Final = 0.75
+DEGRADED_SHARE: Final = 0.2
+DEGRADED_SAN_SHARE: Final = 0.4
+# A run with degraded hosts is long enough for a condition to begin, for the agent to restart
+# libvirtd or for the delay after a storage loss to pass, and for an overdue restart to be noticed.
+DEGRADED_TIME_SCALE: Final = 6
 # The run and the faults of an installed or real pool are lengthened by their own length for each
 # such period of the HA timeout, so that failovers still happen.
 TIME_SCALE_PERIOD_S: Final = 20.0
@@ -172,13 +184,24 @@ class SimulationConfig:
         is_new = not (self.log or self.is_populated)
         return fits and is_new and seed % 5 in {2, 4} and INSTALLED_POOL[0] in self.kinds_of(seed)
 
+    def has_degraded_hosts(self, seed: int) -> bool:
+        """Return whether a seed has a long run with faults of its hosts' dependencies.
+
+        One new pool in five has, provided that the kind "degraded-hosts" is enabled.
+        """
+        is_new = not (self.log or self.is_populated)
+        is_drawn = random.Random(f"degraded hosts/{seed}").random() < DEGRADED_SHARE
+        return is_new and is_drawn and DEGRADED_HOSTS[0] in self.kinds_of(seed)
+
     def has_installed_times(self, seed: int) -> bool:
         """Return whether a seed uses the lease times of production, which obey the HA timeout.
 
-        All installed and real pools, and half of the other seeds, do. In the rest, hosts self-fence
-        as soon as their lease expires, so that a short run has many failovers.
+        All installed and real pools, those with degraded hosts, and half of the other seeds do. In
+        the rest, hosts self-fence as soon as their lease expires, so that a short run has many
+        failovers.
         """
-        return bool(self.log) or self.is_installed(seed) or seed % 16 >= 8
+        is_long = bool(self.log) or self.is_installed(seed) or self.has_degraded_hosts(seed)
+        return is_long or seed % 16 >= 8
 
     def has_fence_devices(self, seed: int) -> bool:
         """Return whether a seed's hosts have fence devices.
@@ -192,9 +215,14 @@ class SimulationConfig:
         """Return whether a seed's pool has an SR on a SAN.
 
         Without `uses_san`, one new pool in eleven has one, provided that the kind "san" is enabled.
+        So do two in five of the other pools with degraded hosts.
         """
         is_new = not (self.log or self.is_populated)
-        return self.uses_san or (is_new and seed % 11 == 10 and SAN[0] in self.kinds_of(seed))
+        is_drawn = seed % 11 == 10 or (
+            self.has_degraded_hosts(seed)
+            and random.Random(f"degraded san/{seed}").random() < DEGRADED_SAN_SHARE
+        )
+        return self.uses_san or (is_new and is_drawn and SAN[0] in self.kinds_of(seed))
 
     def has_reservations(self, seed: int) -> bool:
         """Return whether a seed's LUN has persistent reservations, as three in four do."""
@@ -204,9 +232,10 @@ class SimulationConfig:
         """Return whether HA protects every VM from the start.
 
         That is the case with `is_protected`, and in six of seven installed pools and new pools with
-        a SAN.
+        a SAN or with degraded hosts.
         """
         is_usual = self.is_installed(seed) or (self.has_san(seed) and not self.log)
+        is_usual |= self.has_degraded_hosts(seed)
         return self.is_protected or (is_usual and seed % 7 != 5)
 
     def ha_timeout_s(self, seed: int) -> int:
@@ -223,8 +252,10 @@ class SimulationConfig:
     def time_scale(self, seed: int) -> float:
         """Return the factor by which a seed's faults are lengthened to suit its HA timeout.
 
-        The factor is 1 unless the seed simulates an installed or a real pool.
+        The factor is 1 unless the seed simulates an installed or a real pool, or degraded hosts.
         """
+        if self.has_degraded_hosts(seed):
+            return DEGRADED_TIME_SCALE
         is_scaled = self.log or self.is_installed(seed)
         return 1.0 + self.ha_timeout_s(seed) / TIME_SCALE_PERIOD_S if is_scaled else 1.0
 

@@ -49,6 +49,16 @@ class SimulatedDaemon:
 
         return end
 
+    @property
+    def is_hung(self) -> bool:
+        """Whether calls block now."""
+        return bool(self._hangs)
+
+    @property
+    def holds_starts(self) -> bool:
+        """Whether the daemon cannot be killed, and may still execute a start that it has received."""
+        return bool(self._received) and not all(self._hangs.values())
+
     def forget_requests(self) -> None:
         """Drop the requests that were received, because the host has lost its power."""
         self._received = []
