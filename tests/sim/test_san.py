@@ -16,7 +16,7 @@ from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.runs.incident import Incident, save_incident
 from vmpool.simulator.runs.incident_run import run_seed
 from vmpool.simulator.runs.simulation import simulate, suppress_logging
-from vmpool.simulator.scenarios.player import _ScenarioRun
+from vmpool.simulator.scenarios.player import ScenarioRun
 from vmpool.simulator.scenarios.reader import read_scenario
 from vmpool.simulator.world.config import SAN, SAN_FAULTS, SimulationConfig
 from vmpool.simulator.world.processes import SimulationLoop, run_world
@@ -36,7 +36,7 @@ def san_pool(*, has_reservations: bool = True) -> Incident:
     scenario = read_scenario(POOL.format(reservations=str(has_reservations).lower()), "pool.toml")
 
     async def run(loop: SimulationLoop) -> Incident:
-        played = _ScenarioRun(loop, scenario, recovers=False)
+        played = ScenarioRun(loop, scenario, recovers=False)
         assert (await played.run(0.0)).is_passed
         return Incident(decode_pool(encode_pool(played.checks.pool)))
 
@@ -77,7 +77,7 @@ def test_a_merge_is_refused_if_its_disk_has_been_unplugged() -> None:
     scenario = read_scenario(POOL.format(reservations="true"), "pool.toml")
 
     async def run(loop: SimulationLoop) -> None:
-        played = _ScenarioRun(loop, scenario, recovers=False)
+        played = ScenarioRun(loop, scenario, recovers=False)
         assert (await played.run(0.0)).is_passed
         cluster = played.cluster
         hypervisor = cluster.hypervisor_of(next(x for x in cluster.hosts if x.name == "host2"))

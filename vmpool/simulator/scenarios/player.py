@@ -109,13 +109,13 @@ def play(scenario: Scenario, *, recovers: bool = True) -> ScenarioResult:
     began = time.perf_counter()
 
     async def run(loop: SimulationLoop) -> ScenarioResult:
-        return await _ScenarioRun(loop, scenario, recovers=recovers).run(began)
+        return await ScenarioRun(loop, scenario, recovers=recovers).run(began)
 
     with suppress_logging():
         return run_world(run)
 
 
-class _ScenarioRun:
+class ScenarioRun:
     """One run of a scenario. Step times are relative to `zero`, when the pool became ready."""
 
     def __init__(self, loop: SimulationLoop, scenario: Scenario, *, recovers: bool) -> None:
@@ -132,7 +132,7 @@ class _ScenarioRun:
         self.names = ReferenceNames()
         self.expectations = Expectations(self.cluster, self.checks, self.names)
         self.runner = ActionRunner(
-            self.cluster, vm_uuid=self._vm_uuid, leader=lambda: self.checks.pool.master
+            self.cluster, vm_uuid=self.vm_uuid, leader=lambda: self.checks.pool.master
         )
         self.session = Session(self.cluster, random.Random(f"operator/{scenario.pool.seed}"))
         self.watcher = Watcher(self.cluster, self.checks)
@@ -140,11 +140,13 @@ class _ScenarioRun:
         self.call_tasks: list[asyncio.Task[None]] = []
         self.clients: dict[str, Session] = {}
 
-    def _vm_uuid(self, name: str) -> str:
+    def vm_uuid(self, name: str) -> str:
+        """Return the UUID of the named VM, or "" if it does not exist."""
         vm = self.checks.vm(self.names.refs.get(name, ""))
         return vm.uuid if vm is not None else ""
 
     async def run(self, began: float) -> ScenarioResult:
+        """Run the scenario, and return its result. `began` is the `perf_counter` at its start."""
         if self.scenario.real_pool is None:
             self.cluster.start_all()
         await self._run_until_violation()
@@ -193,8 +195,7 @@ class _ScenarioRun:
         self.expectations.begin()
         self.checks.observer.timeline.mark(POOL, "faults begin")
         async with self._watch_events():
-            for step in self.scenario.steps:
-                await self._run_step(step)
+            await self.run_steps()
             if real_pool is not None:
                 self.outages = self.failover.outages(real_pool.pool)
             if self.recovers:
@@ -228,7 +229,7 @@ class _ScenarioRun:
         if spec.san:
             self.names.bind(SAN_SR, await create_san_sr(self.session))
         for vm in self.scenario.vms:
-            await self._create_vm(vm)
+            await self.create_vm(vm)
         if spec.ha:
             await call(
                 "pool.enable_ha", [], {TIMEOUT_KEY: str(spec.timeout)} if spec.timeout else {}
@@ -242,7 +243,8 @@ class _ScenarioRun:
                 str(spec.tolerate),
             )
 
-    async def _create_vm(self, vm: VmSpec) -> None:
+    async def create_vm(self, vm: VmSpec) -> None:
+        """Create a VM, with a disk if the pool has a SAN, and start it if it has a host."""
         memory = str(vm.memory_mib * MIB)
         record = {
             **NEW_VM,
@@ -267,6 +269,11 @@ class _ScenarioRun:
             await self.session.call("VM.add_to_other_config", ref, VM_BALANCE.key, "on")
 
     # --- steps
+
+    async def run_steps(self) -> None:
+        """Perform the steps. A subclass can drive the pool in another way."""
+        for step in self.scenario.steps:
+            await self._run_step(step)
 
     async def _run_step(self, step: Step) -> None:
         if step.at is not None:

@@ -1,0 +1,59 @@
+"""Runs the fault matrix in the simulator, and optionally writes its table into a page."""
+
+import argparse
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from bench.faults.matrix.cells import CELLS, FAULTS, Cell, Variant
+from bench.faults.matrix.procedure import CellResult
+from bench.faults.matrix.simulated import simulate_cell
+from bench.faults.page import END, split_at_markers
+
+BEGIN: Final = "<!-- written by `python -m bench.faults.matrix --page` -->\n"
+
+
+def main() -> int:
+    """Run the selected cells, and return 1 if any has failed."""
+    parser = argparse.ArgumentParser(prog="python -m bench.faults.matrix", description=__doc__)
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--only", default="", help="run the cells whose name contains this text")
+    selection.add_argument("--page", type=Path, help="write the table into this Markdown file")
+    options = parser.parse_args()
+    cells = [cell for name, cell in CELLS.items() if options.only in name]
+    if not cells:
+        parser.error(f'no cell matches "{options.only}"; a name is like "{next(iter(CELLS))}"')
+    results: dict[Cell, CellResult] = {}
+    for cell in cells:
+        result = results[cell] = simulate_cell(cell)
+        print(f"{cell}: {_format_result(result)}", *result.problems, sep="\n  ", flush=True)
+    if options.page:
+        before, after = split_at_markers(options.page, BEGIN)
+        options.page.write_text(f"{before}{BEGIN}\n{format_table(results)}\n{END}{after}")
+    return int(any(result.problems for result in results.values()))
+
+
+def format_table(results: Mapping[Cell, CellResult]) -> str:
+    """Return a summary and the Markdown table for the results of all cells."""
+    rows = [
+        ["Fault", "Alert", *(variant.capitalize() for variant in Variant)],
+        ["---", "---", *["--:"] * len(Variant)],
+        *(
+            [f"`{x.name}`", f"`{x.alert}`", *(_format_result(results[Cell(x, y)]) for y in Variant)]
+            for x in FAULTS
+        ),
+    ]
+    passed = sum(not result.problems for result in results.values())
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return f"{passed} of {len(results)} cells passed in the simulator.\n\n{table}"
+
+
+def _format_result(result: CellResult) -> str:
+    times = (result.alert_s, result.restart_s, result.recovery_s)
+    text = " / ".join("-" if seconds is None else f"{seconds:.0f}" for seconds in times)
+    return "**failed**" if result.problems else text
+
+
+if __name__ == "__main__":
+    sys.exit(main())
