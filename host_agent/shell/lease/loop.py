@@ -24,6 +24,7 @@ import asyncio
 import functools
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, cast
 
@@ -354,6 +355,24 @@ class LeaseKeeper:
                     return
                 await anyio.sleep(self._heartbeat_s / 4)
 
+    async def report_conditions(self, conditions: tuple[HostCondition, ...]) -> None:
+        """Send conditions to the leader once, without requesting a lease."""
+        request = LeaseRequest(
+            host=self._host,
+            journal=self._journal.state.journal,
+            epoch=self._journal.state.epoch,
+            peer_address=self._peers.address,
+            machine=self._machine,
+            time_us=self._wall_clock_us(),
+            protocol=PROTOCOL_VERSION,
+            conditions=conditions,
+            is_report_only=True,
+        )
+        with suppress(BusUnavailable):
+            await self._bus.request(
+                self._topic, encode(request), timeout_s=LEASE_REQUEST_TIMEOUT_S_MIN
+            )
+
     async def _request_lease(
         self, sent_at: float, arriving: str = "", *, returns: bool = False
     ) -> LeaseReply | None:
@@ -610,7 +629,9 @@ class LeaseKeeper:
             await anyio.sleep(LEASE_REPORT_INTERVAL_S)
             now = self._clock()
             records = await self.fencing.share_heartbeats.exchange(self.guard, self._run_id, now)
-            await self._apply_heartbeats(records, NO_PROMISE, now=now)
+            # Write access to one share must not suffice to stop running guests on other storage.
+            if self.must_fence():
+                await self._apply_heartbeats(records, NO_PROMISE, now=now)
 
     async def _apply_heartbeats(
         self, records: list[HeartbeatRecord], promise: Promise, *, now: float
