@@ -17,7 +17,8 @@ from pool_master.shell.http.calls import Call, Failure
 from vmpool.simulator.checks.log_checks import Acknowledgement, LogChecks
 from vmpool.simulator.world.port import ConnectionDropped, World
 
-ATTEMPTS_MAX: Final = 300
+# About 400 s, which is longer than any outage of the masters that a seed draws.
+ATTEMPTS_MAX: Final = 1_000
 RETRY_DELAY_S: Final = 1.0
 TASK_POLLS_MAX: Final = 200
 MIB: Final = 1 << 20
