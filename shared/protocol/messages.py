@@ -399,7 +399,8 @@ class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
 
     `observation` is the domain's state afterwards, or None if there is no domain. For a storage
     command, `storage` is the result and `vm_uuid` is the UUID of the disk or SR. `remark` has
-    sentences for the user about a partial success.
+    sentences for the user about a partial success. With `leaves_domain`, the guest was stopped
+    without the hypervisor, so its domain must still be removed.
     """
 
     command_id: str
@@ -409,6 +410,7 @@ class CommandSucceeded(Struct, frozen=True, kw_only=True, omit_defaults=True, ta
     observation: DomainObservation | None = None
     storage: StorageObservation | None = None
     remark: str = ""
+    leaves_domain: bool = False
 
 
 class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

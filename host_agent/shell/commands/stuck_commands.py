@@ -212,10 +212,9 @@ def _must_kill(pending: PendingCommand) -> bool:
 def _outcome(pending: PendingCommand, stopped: DomainObservation) -> CommandOutcome:
     """Return the outcome of a command whose guest is gone."""
     command = pending.command
-    if isinstance(command.action, DestroyDomain):
-        return success_report(command)
-    if isinstance(command.action, ShutdownDomain):
-        return success_report(command, stopped)
+    if isinstance(command.action, DestroyDomain | ShutdownDomain):
+        seen = stopped if isinstance(command.action, ShutdownDomain) else None
+        return replace(success_report(command, seen), leaves_domain=True)
     error: XenApiError = TaskCancelled(command.task)
     if not pending.is_cancelled:
         error = VmBadPowerState(

@@ -24,6 +24,7 @@ from pool_master.core.rules.domains import (
     events_after_failure,
     is_domain_active,
     is_halted,
+    stale_domain_event,
     translate_error,
 )
 from pool_master.core.state import arguments as args
@@ -115,6 +116,8 @@ def decide_vm_result(
         events += postpone_if_locked(pool, operation, end, context)
     if result.observation is not None and _ended_before_start_was_logged(vm, result.observation):
         events += mark_stale(pool, operation.host, result.observation, context)
+    elif isinstance(result, CommandSucceeded) and result.leaves_domain:
+        events.append(stale_domain_event(operation, vm))
     return events
 
 
