@@ -27,8 +27,6 @@ DAY_S: Final = 86_400
 class Machine(MachineWithClock, MachineWithDisk):
     """A machine with a disk and a clock of its own."""
 
-    packages = (*MachineWithDisk.packages, "nftables")
-
 
 @pytest.fixture(scope="module")
 def machines(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Machine]]:
