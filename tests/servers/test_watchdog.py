@@ -43,7 +43,8 @@ def test_softdog_is_used_if_the_hardware_is_missing_or_systemd_has_it(
     pool = disposable_pool
     without_hardware, with_systemd = pool.servers
     for server in pool.servers:
-        server.run("modprobe --remove iTCO_wdt")  # The chipset has a second watchdog.
+        # The chipset has a second watchdog, whose driver can be unloaded once it is stopped.
+        server.run("for each in /dev/watchdog?; do printf V >$each; done; rmmod iTCO_wdt")
     without_hardware.run("modprobe --remove i6300esb")
     with_systemd.run(
         "echo RuntimeWatchdogSec=60 >>/etc/systemd/system.conf; systemctl daemon-reexec"
