@@ -39,7 +39,7 @@ GUESTS: Final = (
 
 
 class Impact(Enum):
-    """What a fault does to the guests that run on its host."""
+    """The effect of a fault on the guests that run on its host."""
 
     NONE = auto()
     # They may pause, and must continue afterwards. Their writes cannot be fenced.

@@ -5,7 +5,7 @@ from typing import Protocol
 
 
 class DaemonState(Enum):
-    """What a daemon is doing, as far as that decides whether a restart can help."""
+    """The state of a daemon, which determines whether a restart can help."""
 
     RESPONDS = auto()
     # It does not respond, but computes, waits for a CPU, or waits for I/O.

@@ -138,7 +138,7 @@ def _is_or_may_become_guest(process: ProcessStat, vm_uuid: str) -> bool:
 
 
 class GuestFate(Enum):
-    """What the process table shows about a guest."""
+    """The state of a guest according to the process table."""
 
     MAY_RUN = auto()
     # It has received SIGKILL, but a thread has not ended, for example because a write is pending.
