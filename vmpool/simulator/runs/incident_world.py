@@ -152,6 +152,12 @@ def restore_state(cluster: Cluster, pool: Pool) -> None:
     """
     ended_at = datetime_from_us(pool.time_us) + timedelta(seconds=1)
     cluster.beginning = ended_at - timedelta(seconds=cluster.loop.time())
+    restore_hosts(cluster, pool)
+    _begin_log(cluster, _simulated_state(cluster, pool))
+
+
+def restore_hosts(cluster: Cluster, pool: Pool) -> None:
+    """Give the hosts of a cluster the hardware, guests and disks of a pool's hosts."""
     for simulated, host in zip(cluster.hosts, pool.hosts.values(), strict=True):
         described = simulated.description = _describe(pool, host)
         # Guests get the CPU flags of this machine, which decide where they can migrate.
@@ -171,7 +177,6 @@ def restore_state(cluster: Cluster, pool: Pool) -> None:
         if not vm.is_control_domain:
             _restore_guest(cluster, pool, vm)
     restore_san(cluster, pool)
-    _begin_log(cluster, _simulated_state(cluster, pool))
 
 
 def _simulated_state(cluster: Cluster, real: Pool) -> Pool:

@@ -10,7 +10,7 @@ import errno
 import random
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -27,7 +27,7 @@ from host_agent.shell.lease.cloned_host import report_clone
 from host_agent.shell.ports.hypervisor import HostDescription, Hypervisor, HypervisorUnavailable
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.power import Power
-from host_agent.shell.request_router import RequestRouter
+from host_agent.shell.request_router import RequestHandler, RequestRouter
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
@@ -50,6 +50,7 @@ from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.http import transfer_routes
 from pool_master.shell.transfers.vms import send_tar
 from shared.hardware.host_conditions import HostCondition
+from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
 from shared.protocol.codec import datetime_to_us
 from shared.protocol.machine import Hardware, MachineIdentity
@@ -240,7 +241,14 @@ class Cluster:
             their power separately.
         origin: The savepoint at which the event log begins, or None for a new pool.
         lock_times_s: How long each shared directory retains the disk locks of a failed host.
+        connect_host: Opens the NATS connection of an agent's process.
+        extra_handlers: Returns further handlers for the masters' requests to a host.
+        savepoints: Stands in for the subprocess that saves savepoints. If it is None, the masters
+            save them on their event loops.
     """
+
+    savepoints: Callable[[], Awaitable[None]] | None = None
+    extra_handlers: Callable[[Host], Sequence[RequestHandler]] | None = None
 
     def __init__(
         self,
@@ -288,6 +296,7 @@ class Cluster:
         self.lock_times_s: dict[str, float] = {}
         self.boots = GuestBoots(self.fabric, self._poll_guest_agents)
         self.timings = self._draw_timings(seed)
+        self.connect_host: Callable[[Host, Process], Awaitable[Bus]] = self._connect_to_broker
         names = named or tuple((f"host{n}", host_uuid(n)) for n in range(1, hosts + 1))
         self.hosts = [self._create_host(number, *name) for number, name in enumerate(names, 1)]
         self.masters = [self._create_master(number) for number in range(1, masters + 1)]
@@ -441,6 +450,7 @@ class Cluster:
             sources=sources,
             alerts=NoAlertChannels(),
             send_to_pool=send_to_no_pool,
+            savepoints=self.savepoints,
         )
         self._run_master(node, process, parts)
 
@@ -467,9 +477,12 @@ class Cluster:
         process.on_death.append(host.initiator.end_agent_tools)
         self._supervise(process, self._run_agent(host, process, self.hypervisor_of(host)))
 
+    async def _connect_to_broker(self, host: Host, process: Process) -> Bus:
+        return HostBus(self.broker, host.name, process, topics=self.topics, uuid=host.uuid)
+
     async def _run_agent(self, host: Host, process: Process, hypervisor: Hypervisor) -> None:
         config = AgentConfig(
-            pool=POOL,
+            pool=self.topics.pool,
             nats_urls=("memory",),
             host_uuid=host.uuid,
             heartbeat_s=self.lease_times.heartbeat_s,
@@ -477,7 +490,7 @@ class Cluster:
         # Agents start at different times, so that they do not renew their leases at the same
         # moment.
         await asyncio.sleep(host.number * 0.37 % config.heartbeat_s)
-        bus = HostBus(self.broker, host.name, process, topics=self.topics, uuid=host.uuid)
+        bus = await self.connect_host(host, process)
         if host.is_copy:
             request = LeaseRequest(
                 host=host.uuid, machine=host.identity, is_copy=True, protocol=PROTOCOL_VERSION
@@ -537,7 +550,8 @@ class Cluster:
         async def probe_port(request: ProbePort) -> PortProbeResult:
             return self.boots.probe_port(host.name, request)
 
-        return RequestRouter(agent.transfers.handle, agent.supervisor.restart, probe_port)
+        handlers = agent.transfers.handle, agent.supervisor.restart, probe_port
+        return RequestRouter(*handlers, *(self.extra_handlers(host) if self.extra_handlers else ()))
 
     def _poll_guest_agents(self, name: str) -> None:
         """Make a host query its guest agents now.

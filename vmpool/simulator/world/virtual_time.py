@@ -89,9 +89,15 @@ class _NoSelector(selectors.BaseSelector):
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop on virtual time."""
+    """An event loop on virtual time.
+
+    Attributes:
+        runner: If it is set, it runs each callback that has an owner. Benchmarks use it to measure
+            CPU time.
+    """
 
     def __init__(self) -> None:
+        self.runner: Callable[[Event], None] | None = None
         self._now_s = STARTS_AT_S
         self._soon: deque[Event] = deque()
         self._timers: list[tuple[float, int, Event]] = []
@@ -188,7 +194,10 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
                 owner.held.append(event)
                 continue
             try:
-                event.context.run(event.callback, *event.args)
+                if self.runner is None or owner is None:
+                    event.context.run(event.callback, *event.args)
+                else:
+                    self.runner(event)
             except (SystemExit, KeyboardInterrupt):
                 raise
             except BaseException as error:  # noqa: BLE001 - as every loop does
