@@ -13,6 +13,7 @@ class BenchmarkResult:
 
     Attributes:
         floor: the baseline, in the same unit as `value`. It is usually measured in the same run.
+            It is 0 if there is no baseline.
         floor_name: a description of the baseline.
         goal: the value that must be reached, if there is one.
         is_time: True if lower is better; False if the value is a rate.
@@ -21,14 +22,16 @@ class BenchmarkResult:
     name: str
     value: float
     unit: str
-    floor_name: str
-    floor: float
+    floor_name: str = ""
+    floor: float = 0.0
     goal: float | None = None
     is_time: bool = True
 
     @property
-    def ratio(self) -> float:
-        """The factor by which the value is worse than the baseline."""
+    def ratio(self) -> float | None:
+        """The factor by which the value is worse than the baseline; None if there is no baseline."""
+        if not self.floor:
+            return None
         return self.value / self.floor if self.is_time else self.floor / self.value
 
     @property
@@ -67,8 +70,8 @@ def results_table(results: Sequence[BenchmarkResult]) -> Table:
         table.add_row(
             result.name,
             f"{result.value:,.4g} {result.unit}",
-            f"{result.floor:,.4g} ({result.floor_name})",
-            f"{result.ratio:.2f}",
+            f"{result.floor:,.4g} ({result.floor_name})" if result.floor else "",
+            f"{result.ratio:.2f}" if result.floor else "",
             goal,
         )
     return table

@@ -273,7 +273,7 @@ class RunningCluster:
     def leader(self) -> str:
         """Return the name of the master that responds as the leader, or "" if there is none."""
         for name, address in self.addresses.items():
-            if self.parts[name].is_running and _probe_role(address) == "leader":
+            if self.parts[name].is_running and probe_role(address) == "leader":
                 return name
         return ""
 
@@ -333,7 +333,7 @@ class RunningCluster:
     def standbys(self) -> list[str]:
         """Return the names of the masters that respond with HOST_IS_SLAVE."""
         return [
-            name for name, address in self.addresses.items() if _probe_role(address) == "standby"
+            name for name, address in self.addresses.items() if probe_role(address) == "standby"
         ]
 
     @contextmanager
@@ -373,7 +373,7 @@ def are_hosts_live(xenapi: Any) -> bool:
     return all(record["live"] for record in xenapi.host_metrics.get_all_records().values())
 
 
-def _probe_role(address: str) -> str:
+def probe_role(address: str) -> str:
     """Return "leader" for the leader, "standby" for a standby master, and otherwise ""."""
     status, description = _try_login(address)
     if status == "Success":

@@ -24,7 +24,7 @@ from pool_master.core.apply.record import apply_record
 from pool_master.core.log import events as ev
 from pool_master.core.log.codec import event_from_bytes, event_to_plain, events_of
 from pool_master.core.log.context import Context
-from pool_master.core.log.hash_chain import unseal
+from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, hash_of, seal, unseal
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.schema.default_records import PLAIN_VM
 from pool_master.core.state.pool import Pool
@@ -38,7 +38,7 @@ from vmpool.simulator.clients.disk_client import add_vbd, create_vdi
 from vmpool.simulator.runs.generated_pool import ACTOR
 from vmpool.simulator.runs.simulation import suppress_logging
 from vmpool.simulator.world.candidacy import INSTALLED_TIMES
-from vmpool.simulator.world.cluster import Cluster
+from vmpool.simulator.world.cluster import START_TIME, Cluster, host_uuid
 from vmpool.simulator.world.processes import SimulationLoop, run_world
 
 GIB: Final = 1 << 30
@@ -54,6 +54,7 @@ HOST_MEMORY_MIN_GIB: Final = 160
 SIZES: Final = {2: 20, 4: 35, 8: 25, 16: 14, 32: 5, 64: 1}
 EVENTS_PER_RECORD: Final = 200
 SETTLE_DELAY_S: Final = 15.0
+CREATION_S_MAX: Final = 120.0
 PROTOTYPE_NAME: Final = "vm#####"
 # UUIDs, which are also the ends of references, and MAC addresses.
 _IDENTIFIER: Final = re.compile(
@@ -64,13 +65,30 @@ _VM_EVENTS: Final = ("VmCreated", "VmStarted", "Vdi", "Vbd", "Vif")
 
 
 def realistic_pool(hosts: int, vms: int) -> Pool:
-    """Return the state of a realistic pool. 100 hosts and 5,000 VMs take about a minute."""
-    return _build(hosts, vms).pool
+    """Return the state of a realistic pool. 100 hosts and 5,000 VMs take minutes."""
+    return realistic_log([host_uuid(number) for number in range(1, hosts + 1)], vms).pool
 
 
-def realistic_log(hosts: int, vms: int) -> list[list[ev.RecordedEvent]]:
-    """Return the event log of the same pool, as the events of each log record."""
-    return _build(hosts, vms).records
+def realistic_log(host_uuids: Sequence[str], vms: int, *, now: datetime = START_TIME) -> "PoolLog":
+    """Return the event log and the state of a realistic pool that is created at about `now`."""
+    rng = random.Random(1)
+    sizes = rng.choices(list(SIZES), list(SIZES.values()), k=vms)
+    memory = max(HOST_MEMORY_MIN_GIB, int(sum(sizes) / MEMORY_UTILIZATION / len(host_uuids))) * GIB
+    with suppress_logging():
+        prototypes = run_world(
+            lambda loop: _create_prototypes(loop, host_uuids, memory=memory, now=now)
+        )
+    log = PoolLog(prototypes.time_us)
+    log.append(prototypes.empty_pool)
+    log.append([ev.TaskDestroyed(task=task) for task in log.pool.tasks])
+    _copy_vms(log, prototypes, sizes=sizes, rng=rng)
+    _protect_vms(log)
+    return log
+
+
+def vm_name(number: int) -> str:
+    """Return the name of a VM. The numbers begin at 0."""
+    return f"vm{number:05}"
 
 
 def guests_of(pool: Pool) -> list[Vm]:
@@ -102,8 +120,11 @@ class _Prototypes:
     time_us: int
 
 
-class _Log:
-    """An event log and the state that it produces. All events have the same time."""
+class PoolLog:
+    """An event log and the state that it produces. All events have the same time.
+
+    `records` has the events of each log record.
+    """
 
     def __init__(self, time_us: int) -> None:
         self.pool, self.time_us = Pool(), time_us
@@ -119,6 +140,18 @@ class _Log:
             apply_record(self.pool, record)
             self.records.append(record)
 
+    def sealed_records(self) -> list[bytes]:
+        """Return the log records as the log store holds them."""
+        sealed, previous = [], GENESIS_HASH
+        for events in self.records:
+            plain, first = [event_to_plain(recorded) for recorded in events], events[0].sequence
+            record = UnsealedRecord(
+                term=1, first_sequence=first, previous_hash=previous, events=plain
+            )
+            sealed.append(seal(record))
+            previous = hash_of(sealed[-1])
+        return sealed
+
     def call(self, name: str, *values: Any) -> list[Any]:
         """Decide an API call, append its events, and return them."""
         method, now = method_table()[name][1], datetime_from_us(self.time_us)
@@ -129,22 +162,13 @@ class _Log:
         return list(events)
 
 
-def _build(hosts: int, vms: int) -> _Log:
-    rng = random.Random(1)
-    sizes = rng.choices(list(SIZES), list(SIZES.values()), k=vms)
-    memory = max(HOST_MEMORY_MIN_GIB, int(sum(sizes) / MEMORY_UTILIZATION / hosts)) * GIB
-    with suppress_logging():
-        prototypes = run_world(lambda loop: _create_prototypes(loop, hosts, memory))
-    log = _Log(prototypes.time_us)
-    log.append(prototypes.empty_pool)
-    log.append([ev.TaskDestroyed(task=task) for task in log.pool.tasks])
-    _copy_vms(log, prototypes, sizes=sizes, rng=rng)
-    _protect_vms(log)
-    return log
-
-
-async def _create_prototypes(loop: SimulationLoop, hosts: int, memory: int) -> _Prototypes:
-    cluster = Cluster(loop, 1, hosts=hosts, masters=1, lease_times=INSTALLED_TIMES)
+async def _create_prototypes(
+    loop: SimulationLoop, host_uuids: Sequence[str], *, memory: int, now: datetime
+) -> _Prototypes:
+    named = tuple((f"host{number}", each) for number, each in enumerate(host_uuids, 1))
+    cluster = Cluster(loop, 1, named=named, masters=1, lease_times=INSTALLED_TIMES)
+    # The log must not end in the future.
+    cluster.beginning = now - timedelta(seconds=loop.time() + CREATION_S_MAX)
     events: list[ev.Event] = []
 
     def collect(subject: str, data: bytes) -> None:
@@ -199,7 +223,9 @@ async def _create_vm(session: Session, size: int, *, sr: str, networks: Sequence
     return vm
 
 
-def _copy_vms(log: _Log, prototypes: _Prototypes, *, sizes: list[int], rng: random.Random) -> None:
+def _copy_vms(
+    log: PoolLog, prototypes: _Prototypes, *, sizes: list[int], rng: random.Random
+) -> None:
     """Add a VM of each of `sizes` to the host that has the most free memory."""
     shared = {x: x for event in prototypes.empty_pool for x in _IDENTIFIER.findall(_pack(event))}
     packed = {size: [_pack(event) for event in events] for size, events in prototypes.vms.items()}
@@ -219,7 +245,7 @@ def _copy_vms(log: _Log, prototypes: _Prototypes, *, sizes: list[int], rng: rand
         own = host, rng.choice(prototypes.srs), *rng.sample(prototypes.networks, 2)
         renamed = {_uuid_in(old): _uuid_in(new) for old, new in zip(originals, own, strict=True)}
         # The names have the same length, so the encoding stays valid.
-        names = PROTOTYPE_NAME.encode(), b"vm%05d" % number
+        names = PROTOTYPE_NAME.encode(), vm_name(number).encode()
         copies = (_IDENTIFIER.sub(rename, data).replace(*names) for data in packed[size])
         log.append([event_from_bytes(data, sequence=1, term=1).event for data in copies])
 
@@ -238,7 +264,7 @@ def _new_identifier(old: bytes, rng: random.Random) -> bytes:
     return str(uuid.UUID(bytes=rng.randbytes(16))).encode()
 
 
-def _protect_vms(log: _Log) -> None:
+def _protect_vms(log: PoolLog) -> None:
     """Add restart priorities, restore points, groups and dependencies, and enable HA."""
     pool, guests = log.pool.record.ref, guests_of(log.pool)
     schedule = {"target": "/backups", "time": "02:00", "keep_daily": str(RESTORE_POINTS)}
