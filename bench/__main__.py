@@ -1,4 +1,4 @@
-"""Runs all benchmarks, and prints each result with its baseline and goal.
+"""Runs the benchmarks except bench.scale, and prints each result with its baseline and goal.
 
 Usage: python -m bench [--json FILE]
 """
@@ -45,12 +45,12 @@ def main() -> None:
         console.print("append…")
         results.append(append.measure_append(data / "log"))
         console.print("replay, memory…")
-        results += [in_memory.measure_replay(), in_memory.measure_memory_per_vm()]
+        results += [*in_memory.measure_replay(), in_memory.measure_memory_per_vm()]
         console.print("operations on simulated hosts…")
         results += operations.measure_starts(data / "simulated", append_ms=results[0].value)
         console.print("commands…")
         results += commands.measure_commands(data / "commands")
-        console.print("a pool of 10,000 VMs…")
+        console.print("a large pool…")
         results += large_pool.measure_large_pool(data / "large")
         console.print("disk import and export…")
         results += disks.measure_disks(data / "disks")

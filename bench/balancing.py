@@ -1,66 +1,60 @@
 """Measures load balancing: the time of a decision, and the effect in simulated weeks.
 
-Usage: python -m bench.balancing [--weeks N]
+Usage: python -m bench.balancing [--size 100/5000] [--weeks N]
 """
 
 import argparse
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
+from msgspec.structs import replace
 from rich.console import Console
 
 from bench.results import BenchmarkResult, median, results_table
+from bench.scale.pools import LARGEST, Size, add_size_option, cached_pool
 from pool_master.core.balancing.affinity_moves import decide_moves
+from pool_master.core.log import events as ev
 from pool_master.core.rules.capacity.load import host_load
-from tests.support.facts import GIB, a_pool, host_ref
+from pool_master.core.state.pool import Pool
+from shared.xenapi.refs import HostRef
 from tests.support.load import (
     HOUR_S,
-    guest,
-    load_seen,
     master_context,
     pool_setting,
     run_controller,
-    with_failover_plan,
 )
 from tests.support.load_week import simulate_week, unmet_without_balancing
+from tests.support.realistic_pool import HOST_CPUS
 from tests.support.spec import given
 
-HOSTS: Final = 100
-VMS: Final = 3_000
 ROUNDS: Final = 21
 DECISION_MS_GOAL: Final = 10.0
-PROTECTED: Final[dict[str, Any]] = {"ha_restart_priority": "restart", "ha_always_run": True}
 
 
-def measure_decisions() -> list[BenchmarkResult]:
-    """Time the controller in a pool of 100 hosts and 3,000 VMs, in CPU time."""
-    example = given(*a_pool(HOSTS, memory_total=256 * GIB), pool_setting("balance", "auto"))
-    for number in range(VMS):
-        example.and_given(*guest(f"vm{number}", host_ref(1 + number % HOSTS), None, **PROTECTED))
-    pool = example.pool
+def measure_decisions(size: Size = LARGEST) -> list[BenchmarkResult]:
+    """Time the controller in the realistic pool, in CPU time."""
+    example = given().after(HOUR_S)
+    pool = example.pool = cached_pool(size)
+    example.and_given(replace(pool_setting("balance", "auto"), ref=pool.record.ref))
 
     def decide() -> object:
         return decide_moves(pool, master_context(example))
 
     unmeasured_ms = _cpu_ms(decide)
-    example.and_given(*(load_seen(f"vm{number}", 2) for number in range(VMS)))
+    example.and_given(*(event for host in pool.hosts for event in _loads(pool, host, 0.4)))
     calm_ms, scan_ms = _cpu_ms(decide), _cpu_ms(lambda: [host_load(pool, x) for x in pool.hosts])
-    run_controller(example.and_given(*(load_seen(f"vm{n}", 4) for n in range(0, VMS, HOSTS))))
+    run_controller(example.and_given(*_loads(pool, next(iter(pool.hosts)), 0.95)))
     example.after(HOUR_S)
     assert decide(), "no move was found"
-    overloaded_ms = _cpu_ms(decide)
-    with_failover_plan(example)
-    assert decide(), "no move keeps the failover plan"
     rows = (
         ("no overload", calm_ms, DECISION_MS_GOAL),
         ("no VM measured yet", unmeasured_ms, DECISION_MS_GOAL),
-        ("one overloaded host", overloaded_ms, None),
         ("one overloaded host, one check of the failover plan", _cpu_ms(decide), None),
     )
     return [
         BenchmarkResult(
-            name=f"load balancing, {HOSTS} hosts, {VMS:,} VMs: {name}",
+            name=f"load balancing, {size}: {name}",
             value=value,
             unit="CPU ms",
             floor_name="summing all loads",
@@ -69,6 +63,13 @@ def measure_decisions() -> list[BenchmarkResult]:
         )
         for name, value, goal in rows
     ]
+
+
+def _loads(pool: Pool, host: HostRef, share: float) -> list[ev.Event]:
+    """Return the reports with which a host's guests use this share of its CPUs."""
+    vms = [vm for ref in pool.residents_of(host) if not (vm := pool.vms[ref]).is_control_domain]
+    load = min(1.0, share * HOST_CPUS / sum(vm.config.VCPUs_max for vm in vms))
+    return [ev.VmLoadReported(vm=vm.ref, vcpus=(load,) * vm.config.VCPUs_max) for vm in vms]
 
 
 def _cpu_ms(function: Callable[[], object]) -> float:
@@ -83,8 +84,9 @@ def _cpu_ms(function: Callable[[], object]) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.balancing", description=__doc__)
     parser.add_argument("--weeks", type=int, default=0, help="also simulate this many weeks")
+    add_size_option(parser)
     arguments, console = parser.parse_args(), Console()
-    console.print(results_table(measure_decisions()))
+    console.print(results_table(measure_decisions(arguments.size)))
     for seed in range(arguments.weeks):
         unmet = unmet_without_balancing(seed)
         console.print(

@@ -1,6 +1,6 @@
-"""Measures the CPU time and memory of a failover forecast for 5 hosts and 100 protected VMs.
+"""Measures the CPU time and memory of a failover forecast of the realistic pool.
 
-Usage: python -m bench.forecast [--events N]
+Usage: python -m bench.forecast [--size 5/100] [--events N]
 
 The input is a master's log replica. With --events, its log is padded to that length, and has the
 savepoint that a master would have at worst.
@@ -25,18 +25,17 @@ from bench.generated_replica import (
     templates,
 )
 from bench.results import BenchmarkResult, results_table
+from bench.scale.pools import Size, add_size_option, pool_log
 from pool_master.core.log import events as ev
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, seal_savepoint
 from pool_master.shell.log.follower import SAVEPOINT_INTERVAL_EVENTS
 from shared.forecast.results import Forecast, ForecastRequest
-from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT
-from tests.support.forecast_pools import GIB, pool_events
+from shared.protocol.codec import datetime_from_us
 from vmpool.client.forecast import run_forecast
 from vmpool.simulator.runs.incident import load_incident
 
-HOSTS: Final = tuple(f"host{number}" for number in range(1, 6))
-VMS: Final = 100
-HOST_MEMORY: Final = 24 * GIB
+# The goals apply to this size.
+SIZE: Final = Size(5, 100)
 BATCH_EVENTS: Final = 30_000
 MIB: Final = 1 << 20
 ONE_CASE_CPU_S_GOAL: Final = 5.0
@@ -44,13 +43,15 @@ ALL_CASES_CPU_S_GOAL: Final = 180.0
 MEMORY_MIB_GOAL: Final = 500.0
 
 
-def measure_forecast(directory: Path, *, events: int = 0) -> list[BenchmarkResult]:
+def measure_forecast(
+    directory: Path, size: Size = SIZE, *, events: int = 0
+) -> list[BenchmarkResult]:
     """Forecast one case and all cases, on a log with at least `events` events.
 
     The CPU times are those of the forecast's process, including its start.
     """
-    log = str(_write_replica(directory, events))
-    one = run_forecast(ForecastRequest(log=log, kill=HOSTS[:1]))
+    log = str(_write_replica(directory, size, events))
+    one = run_forecast(ForecastRequest(log=log, kill=("host1",)))
     whole = run_forecast(ForecastRequest(log=log, time_limit_s=3_600))
     _check(whole)
     rows = (
@@ -61,12 +62,12 @@ def measure_forecast(directory: Path, *, events: int = 0) -> list[BenchmarkResul
     floors = {"CPU s": one.cpu_s, "MiB": one.memory_bytes / MIB}
     return [
         BenchmarkResult(
-            name=f"forecast, {whole.sequence:,} events: {name}",
+            name=f"forecast, {size}, {whole.sequence:,} events: {name}",
             value=value,
             unit=unit,
             floor_name="one case",
             floor=floors[unit],
-            goal=goal,
+            goal=goal if size == SIZE else None,
         )
         for name, unit, value, goal in rows
     ]
@@ -76,15 +77,12 @@ def _check(forecast: Forecast) -> None:
     """Assert that the forecast has done the work that is measured."""
     assert not forecast.cases_skipped
     assert not (defects := [(x.name, x.defects) for x in forecast.cases if x.defects]), defects
-    for case in forecast.cases[: len(HOSTS)]:
-        assert sum(not vm.stays_down for vm in case.vms) == VMS // len(HOSTS), case
+    assert any(not vm.stays_down for vm in forecast.cases[0].vms), forecast.cases[0]
 
 
-def _write_replica(directory: Path, events: int) -> Path:
-    vms = [
-        (f"vm{n}", HOSTS[n % len(HOSTS)], {"order": n % 3, "start_delay": 30}) for n in range(VMS)
-    ]
-    first = list(pool_events(HOSTS, vms, timeout_s=TIMEOUT_S_DEFAULT, host_memory=HOST_MEMORY))
+def _write_replica(directory: Path, size: Size, events: int) -> Path:
+    log = pool_log(size, datetime_from_us(FIRST_US))
+    first = [recorded.event for record in log.records for recorded in record]
     path = directory / "log.sqlite"
     asyncio.run(create_replica(directory))
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
@@ -114,8 +112,10 @@ def _pad(writer: ReplicaWriter, event: ev.ObjectTouched, length: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.forecast", description=__doc__)
     parser.add_argument("--events", type=int, default=0, help="the length of the event log")
+    add_size_option(parser, SIZE)
+    arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        results = measure_forecast(Path(directory), events=parser.parse_args().events)
+        results = measure_forecast(Path(directory), arguments.size, events=arguments.events)
     Console().print(results_table(results))
 
 

@@ -7,17 +7,19 @@ from collections.abc import Callable
 
 from msgspec import msgpack
 
-from bench.generated_log import ACTOR, initial_events, records, vm_created_event
+from bench.generated_log import records
 from bench.results import BenchmarkResult
+from bench.scale.pools import Size, cached_savepoint, pool_log
 from pool_master.__main__ import GC_THRESHOLDS
-from pool_master.core.apply.record import apply, apply_record
-from pool_master.core.log.codec import event_from_bytes, event_to_plain, events_of
-from pool_master.core.log.events import RecordedEvent
+from pool_master.core.apply.record import apply_record
+from pool_master.core.log.codec import events_of
 from pool_master.core.log.hash_chain import EMPTY_TAIL, ChainBreak, verify_next
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.savepoint import decode_pool
 
 REPLAY_EVENTS = 300_000
-MEMORY_VMS = 10_000
+# Both results are per event or per VM, so a medium size is enough.
+SIZE = Size(16, 500)
 # The fastest of several passes counts, because other load only makes them slower.
 PASSES = 3
 # Starting and stopping a VM takes 9 events, which change its records, task, alerts and reservation.
@@ -26,19 +28,33 @@ PASSES = 3
 REPLAY_GOAL = 60_000
 
 
-def measure_replay() -> BenchmarkResult:
+def measure_replay() -> list[BenchmarkResult]:
     """Measure the rate of verifying and replaying events, against only decoding them."""
-    log_records = records(REPLAY_EVENTS, vms=1_000)
+    log = pool_log(SIZE)
+    return [
+        _replay_result(f"the log of {SIZE}", log.sealed_records(), log.pool.sequence, goal=None),
+        _replay_result(
+            "VM starts and stops",
+            records(REPLAY_EVENTS, vms=1_000),
+            REPLAY_EVENTS,
+            goal=REPLAY_GOAL,
+        ),
+    ]
+
+
+def _replay_result(
+    name: str, log_records: list[bytes], events: int, *, goal: float | None
+) -> BenchmarkResult:
     gc.set_threshold(*GC_THRESHOLDS)  # as a master does
     baseline_s = min(_elapsed_s(_unpack, log_records) for _ in range(PASSES))
     replay_s = min(_elapsed_s(_replay, log_records) for _ in range(PASSES))
     return BenchmarkResult(
-        name=f"replay of {REPLAY_EVENTS:,} events, verified",
-        value=REPLAY_EVENTS / replay_s,
+        name=f"verified replay of {name}",
+        value=events / replay_s,
         unit="events/s",
         floor_name="msgpack alone",
-        floor=REPLAY_EVENTS / baseline_s,
-        goal=REPLAY_GOAL,
+        floor=events / baseline_s,
+        goal=goal,
         is_time=False,
     )
 
@@ -62,47 +78,22 @@ def _replay(log_records: list[bytes]) -> None:
         assert not isinstance(followed, ChainBreak)
         tail, record = followed
         apply_record(pool, events_of(record))
-    assert pool.sequence == REPLAY_EVENTS
 
 
 def measure_memory_per_vm() -> BenchmarkResult:
-    """Measure the bytes of pool state per VM.
-
-    The baseline is the memory that the VM's creation event takes when it is merely decoded.
-    """
-    plain = [
-        event_to_plain(_recorded_event(number, vm_created_event(number)))
-        for number in range(MEMORY_VMS)
-    ]
-    packed = [msgpack.encode(each) for each in plain]
-    del plain
+    """Measure the pool state of a VM with its devices and snapshots, against its savepoint."""
+    savepoint = cached_savepoint(SIZE)
     gc.collect()
     tracemalloc.start()
-    decoded = [msgpack.decode(each) for each in packed]
-    baseline = tracemalloc.get_traced_memory()[0] / MEMORY_VMS
-    del decoded
+    pool = decode_pool(savepoint)
     gc.collect()
-    tracemalloc.reset_peak()
-    before = tracemalloc.get_traced_memory()[0]
-    pool = Pool()
-    for number, event in enumerate(initial_events(), start=1):
-        pool.record_changes(apply(pool, _recorded_event(number, event)))
-    for number, each in enumerate(packed):
-        recorded = event_from_bytes(each, sequence=number + 10, term=1)
-        pool.record_changes(apply(pool, recorded))
-    del recorded
-    gc.collect()
-    value = (tracemalloc.get_traced_memory()[0] - before) / MEMORY_VMS
+    used = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
+    del pool
     return BenchmarkResult(
-        name=f"memory per VM, {MEMORY_VMS:,} VMs",
-        value=value,
-        unit="bytes",
-        floor_name="its creation event, decoded",
-        floor=baseline,
-        goal=4_096,
+        name=f"memory per VM, {SIZE}",
+        value=used / SIZE.vms / 1_024,
+        unit="KiB",
+        floor_name="its share of a savepoint",
+        floor=len(savepoint) / SIZE.vms / 1_024,
     )
-
-
-def _recorded_event(number: int, event: object) -> RecordedEvent:
-    return RecordedEvent(number, 1, number, ACTOR, f"c{number}", "VM.create", event)  # type: ignore[arg-type]

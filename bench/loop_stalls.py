@@ -1,6 +1,6 @@
 """Measures stalls of a master's event loop during pool growth and savepoint creation.
 
-Usage: python -m bench.loop_stalls [--vms 100000]
+Usage: python -m bench.loop_stalls [--size 100/5000]
 
 A stall is the CPU time between two iterations of the event loop. It excludes the time of other
 processes. Measure on an idle machine all the same, because other processes evict the CPU caches,
@@ -20,17 +20,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from bench.generated_log import ACTOR, initial_events, life_cycle, records, vm_created_event
+from bench.generated_log import ACTOR
+from bench.scale.pools import add_size_option, pool_log, replica_records, write_replica
 from pool_master.__main__ import GC_THRESHOLDS
 from pool_master.core.apply.record import apply_record
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import RecordedEvent
-from pool_master.core.log.hash_chain import unseal
 from pool_master.core.state.pool import Pool
-from pool_master.shell.archive.records import replica_record
-from pool_master.shell.leader.savepoints import NoStream, savepoint_runner
-from pool_master.shell.log.follower import REPLICA_BATCH_RECORDS_MAX, Follower
-from pool_master.shell.log.replica import LogReplica
+from pool_master.shell.leader.savepoints import savepoint_runner
+from tests.support.realistic_pool import PoolLog, guests_of
 
 
 class StallMonitor:
@@ -81,41 +79,30 @@ def apply_events(pool: Pool, events: list[ev.Event]) -> None:
     apply_record(pool, recorded)
 
 
-async def load_generated_pool(replica_file: Path, vms: int) -> Pool:
-    """Write a log replica that creates `vms` VMs, and return the pool state loaded from it."""
-    replica = await LogReplica.open(replica_file)
-    log = [
-        replica_record(position, unseal(data), data)
-        for position, data in enumerate(records(len(initial_events()) + vms, vms), 1)
-    ]
-    for first in range(0, len(log), REPLICA_BATCH_RECORDS_MAX):
-        await replica.append(log[first : first + REPLICA_BATCH_RECORDS_MAX], [])
-    follower = Follower(NoStream(), replica)
-    await follower.load_replica()
-    await replica.close()
-    return follower.pool
-
-
-async def measure_growth(vms: int) -> None:
-    """Print the longest stalls while `vms` VMs are added to an empty pool."""
+async def measure_growth(log: PoolLog) -> None:
+    """Print the longest stalls while the log is applied to an empty pool."""
     pool = Pool()
-    apply_events(pool, initial_events())
+    gc.freeze()  # A master does not hold the log in memory.
     with StallMonitor() as stalls:
-        for number in range(vms):
-            apply_events(pool, [vm_created_event(number)])
+        for events in log.records:
+            apply_record(pool, events)
             await asyncio.sleep(0)
     print(json.dumps({"growing": stalls.summary}), flush=True)
 
 
-async def measure_savepoint(replica_file: Path, vms: int) -> None:
-    """Print the longest stalls while a savepoint is written and VMs start and stop."""
-    pool = await load_generated_pool(replica_file, vms)
+async def measure_savepoint(replica_file: Path, log: PoolLog) -> None:
+    """Print the longest stalls while a savepoint is written and VMs are edited."""
+    await write_replica(replica_file, replica_records(log))
+    pool, vms = log.pool, guests_of(log.pool)
     gc.freeze()  # as a master does when it becomes the leader
     began = time.monotonic()
     with StallMonitor() as stalls:
         savepoint_task = asyncio.create_task(savepoint_runner(replica_file)())
         for number in itertools.count():
-            apply_events(pool, life_cycle(number % vms, 1 + number // vms))
+            ref, field = vms[number % len(vms)].ref, "name_description"
+            apply_events(
+                pool, [ev.FieldSet(object_class="VM", ref=ref, field=field, value=str(number))]
+            )
             await asyncio.sleep(0)
             if savepoint_task.done():
                 break
@@ -123,17 +110,18 @@ async def measure_savepoint(replica_file: Path, vms: int) -> None:
     print(json.dumps({"saving": stalls.summary, "took_s": took_s, "changes": number}), flush=True)
 
 
-async def measure(replica_file: Path, vms: int) -> None:
-    await measure_growth(vms)
-    await measure_savepoint(replica_file, vms)
+async def measure(replica_file: Path, log: PoolLog) -> None:
+    await measure_growth(log)
+    await measure_savepoint(replica_file, log)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.loop_stalls", description=__doc__)
-    parser.add_argument("--vms", type=int, default=100_000)
+    add_size_option(parser)
+    log = pool_log(parser.parse_args().size)
     gc.set_threshold(*GC_THRESHOLDS)  # as a master does
     with TemporaryDirectory() as directory:
-        asyncio.run(measure(Path(directory) / "log.sqlite", parser.parse_args().vms))
+        asyncio.run(measure(Path(directory) / "log.sqlite", log))
 
 
 if __name__ == "__main__":

@@ -20,8 +20,8 @@ from tempfile import TemporaryDirectory
 
 from bench.generated_log import ACTOR, initial_events
 from bench.generated_replica import FIRST_US, RECORD_EVENTS, life_cycle
-from bench.large_pool import process_cpu_s
 from bench.long_log import print_json
+from bench.scale.cluster import process_cpu_s
 from pool_master.core.log.codec import event_to_plain
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, hash_of, seal

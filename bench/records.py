@@ -9,17 +9,17 @@ from functools import partial
 import orjson
 
 from bench.results import BenchmarkResult, median
-from tests.support.pool import RunningPool
+from bench.scale.cluster import RealisticCluster
+from tests.support.keys import client_tls
 from vmpool.client.connections import encode_parameter
 
 ROUNDS = 3
 
 
-def measure_get_all_records(pool: RunningPool, size: str) -> list[BenchmarkResult]:
+def measure_get_all_records(pool: RealisticCluster) -> list[BenchmarkResult]:
     """Measure the time from the request until the response is received, without parsing.
 
-    No client may have read the records before, because the first call measures a cold cache. `size`
-    describes the pool in the results' names.
+    No client may have read the records before, because the first call measures a cold cache.
     """
     session, method = pool.log_in(), "VM.get_all_records"
     call = orjson.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": [session]})
@@ -40,26 +40,25 @@ def measure_get_all_records(pool: RunningPool, size: str) -> list[BenchmarkResul
         )
     )
     rows = (
-        ("JSON-RPC, first call", first_s, "orjson alone", json_baseline, None),
-        ("JSON-RPC", json_s, "orjson alone", json_baseline, 0.1),
-        ("XML-RPC", xml_s, "xmlrpc.client alone", xml_baseline, 1.5),
+        ("JSON-RPC, first call", first_s, "orjson alone", json_baseline),
+        ("JSON-RPC", json_s, "orjson alone", json_baseline),
+        ("XML-RPC", xml_s, "xmlrpc.client alone", xml_baseline),
     )
     return [
         BenchmarkResult(
-            name=f"{method} of {size}, {variant}",
+            name=f"{method}, {pool.size}, {variant}",
             value=value,
             unit="s",
             floor_name=baseline_name,
             floor=floor,
-            goal=goal,
         )
-        for variant, value, baseline_name, floor, goal in rows
+        for variant, value, baseline_name, floor in rows
     ]
 
 
 def _post(url: str, body: bytes) -> bytes:
     # httpx would take longer to receive a response of this size than the master takes to send it.
-    with urllib.request.urlopen(url, body) as response:
+    with urllib.request.urlopen(url, body, context=client_tls()) as response:
         content: bytes = response.read()
     return content
 

@@ -1,4 +1,4 @@
-"""Measures the load time and responsiveness of the web UI in a pool with 10,000 VMs.
+"""Measures the load time and responsiveness of the web UI in the realistic pool.
 
 Run it with `python -m bench.ui.speed`; it requires Chromium. The UI counts as usable once it has
 shown the VM list and the result of a search. Responsiveness is the CPU time of the browser's
@@ -9,11 +9,11 @@ another commit. It loads the two versions alternately from the same pool.
 """
 
 import argparse
+import itertools
 import json
 import statistics
 import subprocess
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
@@ -21,20 +21,18 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from zipfile import ZipFile
 
+from bench.scale.cluster import RealisticCluster, running_realistic_pool
+from bench.scale.pools import Size, add_size_option
 from pool_master.shell.server.web_ui import UI_DIRECTORY
 from tests.support.browser import new_context, running_browser
-from tests.support.pool import RunningPool, polling_in_background, running_pool
-from tests.support.vms import vm_record
+from tests.support.pool import polling_in_background
+from tests.support.realistic_pool import vm_name
 
-VMS = 10_000
-CLIENTS = 8
 ROUNDS = 5
 COMPARISON_ROUNDS = 11
 CHANGES_PER_S = 20
 SETTLE_DELAY_MS = 10_000
 SEARCH = "Search VMs and hosts"
-UNUSED: dict[str, Any] = {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
-DRIVE = {"VDI": "", "userdevice": "0", "empty": True, "type": "CD", "mode": "RO", "bootable": False}
 LONG_TASK_MS = 50
 # Records when the first VM or the dashboard is shown, and when a search has found a VM. Each time
 # is taken in the following frame.
@@ -57,13 +55,15 @@ TIMING_SCRIPT = """(session, name, onUsable = () => {}) => {
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--against", metavar="COMMIT", help="compare with this commit's web UI")
-    parser.add_argument("--vms", type=int, default=VMS, help="the number of VMs in a comparison")
+    add_size_option(parser)
     arguments = parser.parse_args()
     if arguments.against:
-        compare(arguments.against, arguments.vms)
+        compare(arguments.against, arguments.size)
         return
-    with TemporaryDirectory() as directory, running_pool(Path(directory)) as pool:
-        create_vms(pool, VMS)
+    with (
+        TemporaryDirectory() as directory,
+        running_realistic_pool(Path(directory), arguments.size, masters=1) as pool,
+    ):
         session = pool.log_in()
         with running_browser() as browser:
             for view in ("", "hosts", "vms"):
@@ -76,17 +76,19 @@ def main() -> None:
             measure_responsiveness(browser, pool, session)
 
 
-def compare(commit: str, count: int) -> None:
-    """Print the median load times of this web UI and that of `commit`, with `count` VMs."""
+def compare(commit: str, size: Size) -> None:
+    """Print the median load times of this web UI and that of `commit`."""
     archive = subprocess.check_output(
         ["git", "archive", "--format=zip", f"{commit}:pool_master/ui"]
     )
-    with TemporaryDirectory() as directory, running_pool(Path(directory)) as pool:
+    with (
+        TemporaryDirectory() as directory,
+        running_realistic_pool(Path(directory), size, masters=1) as pool,
+    ):
         baseline = Path(directory) / "baseline"
         with ZipFile(BytesIO(archive)) as files:
             files.extractall(baseline)
-        create_vms(pool, count)
-        script = f"({TIMING_SCRIPT})({json.dumps(pool.log_in())}, 'vm{count - 1}', alert)"
+        script = f"({TIMING_SCRIPT})({json.dumps(pool.log_in())}, '{vm_name(size.vms - 1)}', alert)"
         with running_browser() as browser:
             for view in ("", "vms"):
                 url = f"{pool.server}/ui/#view={view}"
@@ -130,24 +132,13 @@ def measure_version(browser: Any, url: str, script: str, ui: Path) -> dict[str, 
     return times
 
 
-def create_vms(pool: RunningPool, count: int) -> None:
-    """Create `count` halted VMs, each with an empty CD drive."""
-
-    def create(first: int) -> None:
-        with pool.session() as xenapi:
-            for number in range(first, count, CLIENTS):
-                vm = xenapi.VM.create(vm_record(f"vm{number}"))
-                xenapi.VBD.create({"VM": vm, **DRIVE, **UNUSED})
-
-    with ThreadPoolExecutor(CLIENTS) as threads:
-        list(threads.map(create, range(CLIENTS)))
-
-
 @contextmanager
-def open_view(browser: Any, pool: RunningPool, session: str, view: str) -> Iterator[Any]:
+def open_view(browser: Any, pool: RealisticCluster, session: str, view: str) -> Iterator[Any]:
     """Open a view in a fresh browser context, and yield the page once it is usable."""
     context = new_context(browser)
-    context.add_init_script(f"({TIMING_SCRIPT})({json.dumps(session)}, 'vm4711')")
+    context.add_init_script(
+        f"({TIMING_SCRIPT})({json.dumps(session)}, '{vm_name(pool.size.vms - 1)}')"
+    )
     page = context.new_page()
     page.goto(f"{pool.server}/ui/#view={view}")
     page.wait_for_function("() => seen.usable")
@@ -155,7 +146,7 @@ def open_view(browser: Any, pool: RunningPool, session: str, view: str) -> Itera
     context.close()
 
 
-def measure_load(browser: Any, pool: RunningPool, session: str, view: str) -> dict[str, float]:
+def measure_load(browser: Any, pool: RealisticCluster, session: str, view: str) -> dict[str, float]:
     """Load a view, and return the milliseconds until it is "shown" and "usable".
 
     These two words are the keys of the result. `session` is the reference of an API session.
@@ -165,10 +156,10 @@ def measure_load(browser: Any, pool: RunningPool, session: str, view: str) -> di
         return seen
 
 
-def measure_devices_tab(browser: Any, pool: RunningPool, session: str) -> float:
+def measure_devices_tab(browser: Any, pool: RealisticCluster, session: str) -> float:
     """Return the milliseconds from navigation until the last VM's devices are shown."""
     with pool.session() as xenapi:
-        (vm,) = xenapi.VM.get_by_name_label(f"vm{VMS - 1}")
+        (vm,) = xenapi.VM.get_by_name_label(vm_name(pool.size.vms - 1))
         uuid = xenapi.VM.get_uuid(vm)
     context = new_context(browser)
     context.add_init_script(f'sessionStorage.setItem("vmpool.session", "{session}")')
@@ -180,20 +171,21 @@ def measure_devices_tab(browser: Any, pool: RunningPool, session: str) -> float:
     return seen
 
 
-def measure_responsiveness(browser: Any, pool: RunningPool, session: str) -> None:
+def measure_responsiveness(browser: Any, pool: RealisticCluster, session: str) -> None:
     """Interact with the VM list while VMs change, and print each step's longest task."""
     with pool.session() as xenapi, open_view(browser, pool, session, "vms") as page:
-        vms, changes = xenapi.VM.get_all(), iter(range(VMS))
+        changes = itertools.count()
 
         def change() -> None:
             number = next(changes)
-            xenapi.VM.set_name_description(vms[number], f"change {number}")
+            (vm,) = xenapi.VM.get_by_name_label(vm_name(number % pool.size.vms))
+            xenapi.VM.set_name_description(vm, f"change {number}")
 
         page.get_by_label(SEARCH).fill("")
         page.wait_for_timeout(SETTLE_DELAY_MS)
         steps: dict[str, Callable[[], object]] = {
             "scroll": lambda: scroll(page),
-            "search": lambda: page.get_by_label(SEARCH).press_sequentially("vm47"),
+            "search": lambda: page.get_by_label(SEARCH).press_sequentially("vm00"),
             "clear the search": lambda: page.get_by_label(SEARCH).fill(""),
             "sort": lambda: page.get_by_role("button", name="Memory", exact=True).click(),
             "select": lambda: page.get_by_label("Select all listed VMs").check(),
