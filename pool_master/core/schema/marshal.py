@@ -105,12 +105,12 @@ def cached_record_builder(fields: Iterable[Field]) -> CachedRecordBuilder:
     build = record_builder(fields)
 
     def build_cached(pool: Any, record: Any) -> WireRecord:
-        found: WireRecord | None = pool.wire_records.get(record.ref)
+        cache = pool.wire_cache(record.ref)
+        found: WireRecord | None = None if cache is None else cache.get(record.ref)
         if found is None:
             found = WireRecord(build(pool, record))
-            # A fork has no stamps, so its tentative records are never cached.
-            if record.ref in pool.stamps and len(pool.wire_records) < CACHED_RECORDS_MAX:
-                pool.wire_records[record.ref] = found
+            if cache is not None and len(cache) < CACHED_RECORDS_MAX:
+                cache[record.ref] = found
         return found
 
     return build_cached

@@ -10,12 +10,13 @@ the leader changes.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from dataclasses import field as attribute
 from operator import attrgetter
 from types import UnionType
-from typing import Any, Final, NamedTuple, TypeVar, get_args, get_type_hints
+from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
 from msgspec import Struct
 
@@ -251,6 +252,9 @@ class Pool:
     # The wire records last sent to clients, by reference. An entry is removed when its object
     # changes.
     wire_records: dict[str, Any] = attribute(default_factory=dict, repr=False, compare=False)
+    # The open views of this pool by their `id`, and for a view the pool that it shows.
+    views: dict[int, "Pool"] = attribute(default_factory=dict, repr=False, compare=False)
+    origin: "Pool | None" = attribute(default=None, repr=False, compare=False)
     tables: dict[str, Records[str, Any]] = attribute(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -277,6 +281,34 @@ class Pool:
             **{name: getattr(self, name).fork() for name in TABLE_TYPES},
         )
 
+    @contextmanager
+    def view(self) -> Iterator["Pool"]:
+        """Provide the current state, which stays the same while further events are applied.
+
+        Opening a view takes constant time. While it is open, each commit saves the entries that it
+        replaces, so close it soon. A view has stamps, but no tombstones. Only read it.
+
+        An iterator over a view's table is invalid after a commit, so copy the keys first, as in
+        `list(view.vms)`. Their order is that of the table only until the first commit.
+        """
+        view = self.fork()
+        view.stamps, view.origin = cast("Table[str, Stamp]", self.stamps.fork()), self
+        self.views[id(view)] = view
+        try:
+            yield view
+        finally:
+            del self.views[id(view)]
+
+    def wire_cache(self, ref: str) -> dict[str, Any] | None:
+        """Return the cache for an object's wire record; None if the record must not be cached.
+
+        Only an object's latest committed state is cached. A fork has no stamps, and therefore
+        caches nothing.
+        """
+        current, stamp = self.origin or self, self.stamps.get(ref)
+        is_latest = stamp is not None and stamp is current.stamps.get(ref)
+        return current.wire_records if is_latest else None
+
     def merge_fork(self, fork: "Pool") -> None:
         """Apply a fork's changes to this pool. The fork must not be used afterwards.
 
@@ -286,6 +318,8 @@ class Pool:
         for name in (*TABLE_TYPES, "host_usage"):
             table = getattr(fork, name)
             assert isinstance(table, Fork)
+            for view in self.views.values():
+                getattr(view, name).preserve(table.changed_keys())
             table.merge()
         self.sequence, self.time_us, self.term = fork.sequence, fork.time_us, fork.term
         self.master, self.master_address = fork.master, fork.master_address
@@ -500,7 +534,10 @@ class Pool:
         pop_stamp, add_tombstone = stamps.pop, self.tombstones.append
         wire_records = self.wire_records
         count_before = len(stamps)
-        for object_class, ref in dict.fromkeys(touched):
+        touched = dict.fromkeys(touched)
+        for view in self.views.values():
+            cast("Fork[str, Stamp]", view.stamps).preserve(ref for _, ref in touched)
+        for object_class, ref in touched:
             old = pop_stamp(ref, None)
             if wire_records:
                 wire_records.pop(ref, None)

@@ -20,7 +20,7 @@ def vms_where(pool: Pool, is_wanted: Callable[[Vm], object]) -> list[Vm]:
     """
     cached = pool.selections.get(is_wanted)
     # A fork has no stamps, so its changes are unknown.
-    if cached is None or not pool.stamps or _has_new_match(pool, cached, is_wanted):
+    if cached is None or not pool.stamps or pool.origin or _has_new_match(pool, cached, is_wanted):
         candidates: Iterable[Vm] = pool.vms.values()
     else:
         candidates = [pool.vms[ref] for ref in cached.refs if ref in pool.vms]

@@ -5,6 +5,9 @@ then merge or discard that state, depending on whether the log accepts the batch
 forks to try changes without copying the pool. Records are immutable, so forks share them. Only
 `merge` writes a fork's changes to its base.
 
+A fork also serves as a view of the past: if it saves each entry with `preserve` before the base
+changes it, the fork's content stays the same (`Pool.view`).
+
 Iteration is in insertion order, in forks too, so that the same log gives the same order on every
 master.
 
@@ -211,7 +214,10 @@ class _Items(ItemsView[K, V]):
 
 
 class Fork(MutableMapping[K, V], Generic[K, V]):
-    """A copy-on-write view of a table that stores only its changes. The base must not change."""
+    """A copy-on-write fork of a table, which stores only its changes.
+
+    The base must not change, except for the keys that were passed to `preserve`.
+    """
 
     __slots__ = ("_base", "_changes", "_length", "_reinserted")
 
@@ -228,6 +234,17 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         twin._length = self._length
         twin._reinserted = dict(self._reinserted)
         return twin
+
+    def changed_keys(self) -> Iterable[K]:
+        """Return the keys that `merge` would write."""
+        return self._changes.keys()
+
+    def preserve(self, keys: Iterable[K]) -> None:
+        """Save the entries of these keys, or their absence, because the base is about to change."""
+        base, changes = self._base, self._changes
+        for key in keys:
+            if key not in changes:
+                changes[key] = base.get(key, _DELETED)
 
     def merge(self) -> None:
         """Write the changes to the base, keeping the fork's order. The fork must not be used afterwards."""
@@ -274,6 +291,9 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         return key in self._base if value is None else value is not _DELETED
 
     def __iter__(self) -> Iterator[K]:
+        return self._merged_keys() if self._changes else iter(self._base)
+
+    def _merged_keys(self) -> Iterator[K]:
         changes, reinserted = self._changes, self._reinserted
         for key in self._base:
             if key not in reinserted and changes.get(key) is not _DELETED:

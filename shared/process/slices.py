@@ -1,0 +1,40 @@
+"""Divides long computations into slices, between which the event loop runs its other tasks.
+
+A slice is a number of items and not a duration, so a simulation takes the same steps on every
+machine. Choose a size that takes about 5 ms: several computations may each run one slice before a
+lease renewal gets its turn.
+
+The pool can change between two slices. `Pool.view` provides a state that does not.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from itertools import islice
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def in_slices(items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
+    """Return the items in lists of at most `size`, and yield to the event loop after each full one.
+
+    Items are taken on demand, so the work of a generator is sliced too. Fewer than `size` items
+    are handled without yielding. `items` must not be a live iterator over a dict that can change.
+    """
+    return _Slices(items, size)
+
+
+class _Slices(AsyncIterator[list[T]]):
+    """Not an asynchronous generator, because the event loop would have to finalize an unfinished one."""
+
+    def __init__(self, items: Iterable[T], size: int) -> None:
+        self._items, self._size, self._is_pause_due = iter(items), size, False
+
+    async def __anext__(self) -> list[T]:
+        if self._is_pause_due:
+            await asyncio.sleep(0)
+        batch = list(islice(self._items, self._size))
+        if not batch:
+            raise StopAsyncIteration
+        self._is_pause_due = len(batch) == self._size
+        return batch
