@@ -19,6 +19,7 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.api.event_from import sequence_of
 from pool_master.core.log import events as ev
 from pool_master.core.schema.marshal import to_wire
+from pool_master.core.schema.streaming import collect, finish
 from pool_master.shell.http.calls import Call, Success
 from pool_master.shell.http.jsonrpc import JsonRequest, encode_response
 from pool_master.shell.log.replica import LogReplica
@@ -134,7 +135,8 @@ class ProcessChecks(LogChecks):
         _, message = method_table()[method]
         assert message.evaluate is not None
         assert message.request is not None
-        value = to_wire(message.evaluate(self.pool, message.request()), message.returns)
+        result = finish(collect(message.evaluate(self.pool, message.request())))
+        value = to_wire(result, message.returns)
         request = JsonRequest(
             call=Call(method=method, parameters=[]), request_id=1, is_version_2=False
         )

@@ -161,6 +161,10 @@ CALLS: Final = Quota(
 EVENT_WAITS: Final = Quota(
     resource="calls that wait for events", total_max=4_000, per_user_max=1_000, reserved=200
 )
+# Each holds up to about 15 MiB. A read above the limit waits for a slot.
+LARGE_READS: Final = Quota(
+    resource="concurrent large reads", total_max=32, per_user_max=8, reserved=4
+)
 # Password strength is checked in one thread, so a long queue would delay every new password.
 PASSWORD_CHANGES: Final = Quota(
     resource="password changes", total_max=32, per_user_max=2, reserved=2

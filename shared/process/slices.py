@@ -8,7 +8,7 @@ The pool can change between two slices. `Pool.view` provides a state that does n
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Generator, Iterable
 from itertools import islice
 from typing import TypeVar
 
@@ -22,6 +22,28 @@ def in_slices(items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
     are handled without yielding. `items` must not be a live iterator over a dict that can change.
     """
     return _Slices(items, size)
+
+
+class Pacer:
+    """Lets any number of tasks take turns, so that the loop runs only one slice per iteration."""
+
+    def __init__(self) -> None:
+        self._turn = asyncio.Lock()
+
+    async def wait(self) -> None:
+        """Wait for a turn. Return immediately if no task has had one in this iteration."""
+        await self._turn.acquire()
+        asyncio.get_running_loop().call_soon(self._turn.release)
+
+    async def run(self, steps: Generator[None, None, T]) -> T:
+        """Run a generator, wait for a turn wherever it yields, and return its result."""
+        while True:
+            try:
+                next(steps)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            await self.wait()
 
 
 class _Slices(AsyncIterator[list[T]]):

@@ -23,6 +23,7 @@ from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.reconciler.host_death import decide_lease_lost
 from pool_master.core.reconciler.reports import decide_report, decide_unsendable_command
 from pool_master.core.schema.datamodel import ApiMethod
+from pool_master.core.schema.streaming import collect, finish
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -188,7 +189,7 @@ class Example:
         message, request = bind(method, *arguments)
         assert message.evaluate is not None
         try:
-            return message.evaluate(self.pool, request)
+            return finish(collect(message.evaluate(self.pool, request)))
         except XenApiError as refusal:
             assert_documented(method, refusal.wire_code)
             raise

@@ -5,7 +5,7 @@ an ordinary `ApiMethod`, so the documentation, roles, CLI and listMethods need n
 """
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -41,6 +41,12 @@ from pool_master.core.schema.marshal import (
 )
 from pool_master.core.schema.query_language import parse_query, text_of
 from pool_master.core.schema.ranges import validate_keys, with_ranges
+from pool_master.core.schema.streaming import (
+    RECORDS_PER_PART,
+    VALUES_PER_PART,
+    in_parts,
+    record_cost,
+)
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.table import Records, Table
 from shared.settings.definitions import MIGRATION_NETWORK, NEEDS, settings_of
@@ -200,35 +206,40 @@ def _listings(model: ClassModel) -> list[ApiMethod]:
     build = cached_record_builder(model.fields)
     refs, records = set_of(ref_to(model.name)), map_of(ref_to(model.name), record_of(model.name))
     where = (Parameter(name="expr", type=STRING),)
+    size = RECORDS_PER_PART // record_cost(model.name)
+
+    def records_of(pool: Pool, selected: Collection[str]) -> Any:
+        table = table_of(pool, model)
+        return in_parts(
+            selected, size, lambda part: {x: build(pool, table[x]) for x in part}, is_map=True
+        )
+
     return [
         _query_method(
             "get_all",
             f"Return a list of all the {model.name}s known to the system.",
-            lambda pool, _request: list(table_of(pool, model)),
+            lambda pool, _request: in_parts(table_of(pool, model), VALUES_PER_PART, list),
             refs,
         ),
         _query_method(
             "get_all_records",
             f"Return a map of {model.name} references to records for all {model.name}s.",
-            lambda pool, _request: {
-                ref: build(pool, record) for ref, record in table_of(pool, model).items()
-            },
+            lambda pool, _request: records_of(pool, table_of(pool, model)),
             records,
         ),
         _query_method(
             "get_all_records_where",
             "Return a map of references to records for the objects that match the expression.",
-            lambda pool, request: {
-                ref: build(pool, record)
-                for ref, record in _matching_records(pool, model, request.expr)
-            },
+            lambda pool, request: _matches(
+                pool, model, request.expr, functools.partial(records_of, pool)
+            ),
             records,
             where,
         ),
         _query_method(
             "get_all_where",
             "Return references to the objects that match the expression.",
-            lambda pool, request: [ref for ref, _ in _matching_records(pool, model, request.expr)],
+            lambda pool, request: _matches(pool, model, request.expr),
             refs,
             where,
         ),
@@ -245,25 +256,33 @@ def _ref_by_uuid(pool: Pool, model: ClassModel, uuid: str) -> str:
     return ref
 
 
-def _refs_by_label(pool: Pool, model: ClassModel, label: str) -> list[str]:
-    field = model.field("name_label")
+def _refs_by_label(pool: Pool, model: ClassModel, label: str) -> Any:
+    field, table = model.field("name_label"), table_of(pool, model)
     assert field is not None
-    return [
-        ref
-        for ref, record in table_of(pool, model).items()
-        if field_value(pool, record, field) == label
-    ]
-
-
-def _matching_records(pool: Pool, model: ClassModel, expression: str) -> Iterator[tuple[str, Any]]:
-    """Yield (reference, record) for each record that matches a query expression."""
-    fields = {field.name: field for field in model.fields}
-    matches = parse_query(expression, fields)
-    return (
-        (ref, record)
-        for ref, record in table_of(pool, model).items()
-        if matches(_LazyFieldTexts(pool, record, fields))
+    return in_parts(
+        table,
+        VALUES_PER_PART,
+        lambda refs: [ref for ref in refs if field_value(pool, table[ref], field) == label],
     )
+
+
+def _matches(
+    pool: Pool,
+    model: ClassModel,
+    expression: str,
+    records_of: Callable[[list[str]], Any] | None = None,
+) -> Any:
+    """Return the references that match a query expression, or the map that `records_of` makes."""
+    fields, table = {field.name: field for field in model.fields}, table_of(pool, model)
+    matches = parse_query(expression, fields)
+
+    def select(refs: list[str]) -> Any:
+        found = [ref for ref in refs if matches(_LazyFieldTexts(pool, table[ref], fields))]
+        return found if records_of is None else records_of(found)
+
+    # An expression may read any field, so a part costs as much as the same number of records.
+    size = RECORDS_PER_PART // record_cost(model.name)
+    return in_parts(table, size, select, is_map=records_of is not None)
 
 
 class _LazyFieldTexts(dict[str, Any]):

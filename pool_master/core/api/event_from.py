@@ -9,13 +9,16 @@ role, a fingerprint of the user's grants (visibility.py).
 """
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from itertools import chain, islice, takewhile
+from typing import Final, cast
 
 from pool_master.core.api.accessors import table_of
 from pool_master.core.api.classes import CLASSES
-from pool_master.core.state.pool import Pool, Stamp
+from pool_master.core.schema.streaming import batches
+from pool_master.core.state.pool import Pool, Stamp, Tombstone
+from pool_master.core.state.table import Fork
 from shared.xenapi.enums import EventOperation
 from shared.xenapi.errors import (
     EventFromTokenParseFailure,
@@ -26,6 +29,8 @@ from shared.xenapi.errors import (
 TOKEN: Final = re.compile(r"(\d{1,20}),(\d{1,20})")
 # The smallest fingerprint. A smaller second number in a token counts as no fingerprint.
 FINGERPRINT_MIN: Final = 10**19
+# The changed or deleted objects that are examined in one step.
+CANDIDATES_MAX: Final = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,56 +116,125 @@ def changes_since(pool: Pool, subscription: Subscription, since: int) -> list[Ch
 
     With -1, every subscribed object is returned as an add. A number that the event log has not
     reached counts as -1, because the token is then from another pool or from log records that were
-    lost.
+    lost. The leader calls this only if `is_recent`.
     """
     if since > pool.sequence:
         since = -1
-    changes = []
-    for ref, stamp in _latest_first(pool, subscription):
-        if stamp.changed <= since:
-            break
-        if subscription.covers(stamp.object_class, ref):
-            is_new = stamp.created > since
-            operation = EventOperation.ADD if is_new else EventOperation.MOD
-            changes.append(Change(stamp.changed, stamp.object_class, operation, ref))
+    changes = _updates(_changed_stamps(pool, subscription, since), subscription, since)
     changes.reverse()
     changes.sort(key=lambda change: (change.operation is EventOperation.MOD, change.sequence))
-    if since >= 0:
-        changes += _deletions(pool, subscription, since)
-    return changes
+    return changes + _deletions(pool, _tombstones_since(pool, since), subscription, since)
 
 
-def _latest_first(pool: Pool, subscription: Subscription) -> Iterable[tuple[str, Stamp]]:
-    """Return (reference, stamp) of the candidate objects, most recently changed first.
+def is_recent(pool: Pool, subscription: Subscription, since: int) -> bool:
+    """Return whether `changes_since` examines few enough objects to run in one step."""
+    if since > pool.sequence:
+        since = -1
+    current = pool.origin or pool
+    excess = islice(_stamps_since(current, since), CANDIDATES_MAX, None)
+    has_few_stamps = subscription.names_only_objects or next(excess, None) is None
+    tombstones = current.tombstones
+    return has_few_stamps and (
+        since < 0
+        or len(tombstones) <= CANDIDATES_MAX
+        or tombstones[-CANDIDATES_MAX].destroyed <= since
+    )
+
+
+def change_batches(pool: Pool, subscription: Subscription, since: int) -> Iterator[list[Change]]:
+    """Return the changes of `changes_since` in batches, each of which is quick to find.
+
+    `pool` must be a view. Unless `is_recent`, its tables are scanned, and the adds and the mods are
+    each ordered by class instead of by sequence number. A batch may be empty.
+    """
+    if is_recent(pool, subscription, since):
+        return iter([changes_since(pool, subscription, since)])
+    if since > pool.sequence:
+        since = -1
+    # Copied now, because later deletions displace the oldest ones.
+    tombstones = _tombstones_since(pool, since)
+    return chain(
+        _scan_tables(pool, subscription, since),
+        (_deletions(pool, x, subscription, since) for x in batches(tombstones, CANDIDATES_MAX)),
+    )
+
+
+def _scan_tables(pool: Pool, subscription: Subscription, since: int) -> Iterator[list[Change]]:
+    """Yield the adds and then the mods among all objects of the subscribed classes."""
+    stamps, modified = pool.stamps, list[str]()
+    names = subscription.classes | {name for name, _ in subscription.objects}
+    for name, table in pool.tables.items():
+        if subscription.is_everything or name.lower() in names:
+            for refs in batches(table, CANDIDATES_MAX):
+                changed = [(x, s) for x in refs if (s := stamps.get(x)) and s.changed > since]
+                modified += [ref for ref, stamp in changed if stamp.created <= since]
+                yield _updates((x for x in changed if x[1].created > since), subscription, since)
+    for refs in batches(modified, CANDIDATES_MAX):
+        yield _updates(((ref, stamps[ref]) for ref in refs), subscription, since)
+
+
+def _updates(
+    changed: Iterable[tuple[str, Stamp]], subscription: Subscription, since: int
+) -> list[Change]:
+    """Return an add or a mod for each subscribed object among these (reference, stamp) pairs."""
+    return [
+        Change(
+            stamp.changed,
+            stamp.object_class,
+            EventOperation.ADD if stamp.created > since else EventOperation.MOD,
+            ref,
+        )
+        for ref, stamp in changed
+        if subscription.covers(stamp.object_class, ref)
+    ]
+
+
+def _changed_stamps(
+    pool: Pool, subscription: Subscription, since: int
+) -> Iterable[tuple[str, Stamp]]:
+    """Return (reference, stamp) of the candidates that changed after `since`, the latest first.
 
     The candidates are all objects, unless the subscription includes only single objects.
     """
-    if not subscription.names_only_objects:
-        return reversed(pool.stamps.items())
-    refs = dict.fromkeys(ref for _, ref in sorted(subscription.objects))
-    named = [(ref, pool.stamps[ref]) for ref in refs if ref in pool.stamps]
-    return sorted(named, key=lambda item: item[1].changed, reverse=True)
+    latest = _stamps_since(pool.origin or pool, since)
+    if subscription.names_only_objects:
+        refs = dict.fromkeys(ref for _, ref in sorted(subscription.objects))
+    elif isinstance(stamps := cast("object", pool.stamps), Fork):
+        # A view also has the objects that have been deleted since it was opened.
+        refs = dict.fromkeys([*(ref for ref, _ in latest), *stamps.changed_keys()])
+    else:
+        return latest
+    found = [(x, stamp) for x in refs if (stamp := pool.stamps.get(x)) and stamp.changed > since]
+    return sorted(found, key=lambda item: item[1].changed, reverse=True)
 
 
-def _deletions(pool: Pool, subscription: Subscription, since: int) -> list[Change]:
-    """Return the deletions after sequence number `since` that the client must see, oldest first.
+def _stamps_since(pool: Pool, since: int) -> Iterator[tuple[str, Stamp]]:
+    return takewhile(lambda item: item[1].changed > since, reversed(pool.stamps.items()))
 
-    Objects that were created after `since`, or that exist again, are omitted.
+
+def _tombstones_since(pool: Pool, since: int) -> list[Tombstone]:
+    """Return the tombstones after `since`, oldest first, including those that follow a view."""
+    if since < 0:
+        return []
+    tombstones = reversed((pool.origin or pool).tombstones)
+    return [*takewhile(lambda tombstone: tombstone.destroyed > since, tombstones)][::-1]
+
+
+def _deletions(
+    pool: Pool, tombstones: list[Tombstone], subscription: Subscription, since: int
+) -> list[Change]:
+    """Return the deletions that a client with a token for `since` must see.
+
+    An object that was created and destroyed between two calls is omitted, because the client never
+    saw it. So is an object that exists again under its old reference, such as a host that has
+    rejoined. The client receives its current state instead.
     """
-    deletions = []
-    for tombstone in reversed(pool.tombstones):
-        if tombstone.destroyed <= since:
-            break
-        # Skip an object that was created and destroyed between two calls, because the client never
-        # saw it. Also skip an object that exists again under its old reference, such as a host that
-        # has rejoined. The client receives its current state instead.
-        is_known = tombstone.created <= since and tombstone.ref not in pool.stamps
-        if is_known and subscription.covers(tombstone.object_class, tombstone.ref):
-            change = Change(
-                tombstone.destroyed, tombstone.object_class, EventOperation.DEL, tombstone.ref
-            )
-            deletions.append(change)
-    return deletions[::-1]
+    return [
+        Change(gone.destroyed, gone.object_class, EventOperation.DEL, gone.ref)
+        for gone in tombstones
+        if gone.created <= since and gone.destroyed <= pool.sequence
+        if gone.ref not in pool.stamps and subscription.covers(gone.object_class, gone.ref)
+    ]
 
 
 def valid_ref_counts(pool: Pool) -> dict[str, int]:

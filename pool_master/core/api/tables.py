@@ -5,68 +5,120 @@ per object.
 """
 
 import functools
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from pool_master.core.api.accounts.session import EventGetTables
 from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.api.event_from import token_of
 from pool_master.core.schema.marshal import column_builder
+from pool_master.core.schema.streaming import (
+    RECORDS_PER_PART,
+    VALUES_PER_PART,
+    Member,
+    Part,
+    Streamed,
+    batches,
+    collect,
+    finish,
+    in_parts,
+    list_part,
+    map_part,
+    map_with,
+    record_cost,
+)
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
+from pool_master.core.state.table import Records
 from shared.xenapi.errors import EventSubscriptionParseFailure
 
 _CLASSES: Final = {name.lower(): name for name in TABLE_OF_CLASS}
 Column = Callable[[Any, Iterable[Any]], list[Any]]
+# Returns a wire value without hidden objects, which may be streamed.
+Redact = Callable[[Any], Any]
+# A stored value is quick to read, but may have 256 KiB.
+_STORED_ROWS_PER_PART: Final = 200
 
 
 def tables_of(
-    pool: Pool, request: EventGetTables, visible: Container[str] | None = None
-) -> dict[str, Any]:
+    pool: Pool,
+    request: EventGetTables,
+    visible: Container[str] | None = None,
+    *,
+    redact: Redact | None = None,
+    fingerprint: int = 0,
+) -> Any:
     """Return the result of event.get_tables: the tables by class, and an event.from token.
 
-    If `visible` is given, only the objects with those references are included.
+    A large result is streamed. For a user with scoped roles, `visible` has the references of the
+    objects to include, `redact` is applied to every value, and `fingerprint` is for the token.
 
     Raises:
         EventSubscriptionParseFailure: a requested class does not exist.
     """
-    return {
-        "tables": {
-            name: _table(pool, name, fields, request.refs, visible)
-            for name, fields in request.fields.items()
-        },
-        "token": token_of(pool.sequence),
-    }
+    cost = 0
+    for name in request.fields:
+        if name.lower() not in _CLASSES:
+            raise EventSubscriptionParseFailure(name)
+        object_class = _CLASSES[name.lower()]
+        cost += 1 + len(request.refs or pool.tables[object_class]) * record_cost(object_class)
+
+    def table(name: str, fields: tuple[str, ...]) -> Iterator[Part]:
+        object_class = _CLASSES[name.lower()]
+        records = yield from _select(pool.tables[object_class], request.refs, visible)
+        yield from _column_parts(pool, object_class, records, fields=fields, redact=redact)
+
+    parts = (Member(name, Streamed(True, table(name, x))) for name, x in request.fields.items())
+    tables = Streamed(True, parts)
+    is_small = cost <= RECORDS_PER_PART and redact is None
+    token = token_of(pool.sequence, fingerprint)
+    return map_with({"tables": finish(collect(tables)) if is_small else tables, "token": token})
 
 
-def _table(
-    pool: Pool,
-    name: str,
-    fields: tuple[str, ...],
-    refs: tuple[str, ...],
-    visible: Container[str] | None,
-) -> dict[str, list[Any]]:
-    """Return one class's columns by field name, plus the column `ref`.
+def _select(
+    table: Records[str, Any], refs: tuple[str, ...], visible: Container[str] | None
+) -> Generator[Part, None, list[Any]]:
+    """Return the visible records with these references, or all if `refs` is empty.
 
-    Empty `fields` or `refs` select all. Unknown fields and references are skipped. Unless `visible`
-    is None, only the objects with those references are included.
-
-    Raises:
-        EventSubscriptionParseFailure: the class `name` does not exist.
+    Unknown references are skipped. Only empty parts are yielded.
     """
-    object_class = _CLASSES.get(name.lower())
-    if object_class is None:
-        raise EventSubscriptionParseFailure(name)
-    table = pool.tables[object_class]
-    records = [table[ref] for ref in refs if ref in table] if refs else list(table.values())
-    if visible is not None:
-        records = [record for record in records if record.ref in visible]
+    records: list[Any] = []
+    for batch in batches(refs or table, VALUES_PER_PART):
+        records += filter(None, [table.get(x) for x in batch if visible is None or x in visible])
+        yield {}
+    return records
+
+
+def _column_parts(
+    pool: Pool,
+    object_class: str,
+    records: list[Any],
+    *,
+    fields: tuple[str, ...],
+    redact: Redact | None,
+) -> Iterator[Part]:
+    """Yield the column `ref` and those of `fields`, or of all fields. Unknown ones are skipped."""
     columns = _columns(object_class)
-    found = {
-        field: columns[field](pool, records) for field in fields or columns if field in columns
-    }
-    return {"ref": [record.ref for record in records], **found}
+    for name in dict.fromkeys(("ref", *(fields or columns))):
+        if name in columns:
+            build, size = columns[name]
+            values = in_parts(records, size, functools.partial(build, pool))
+            if redact is not None:
+                parts = values.parts if isinstance(values, Streamed) else [values]
+                values = Streamed(False, _redact_column(parts, redact))
+            yield map_part(name, values)
+
+
+def _redact_column(parts: Iterable[Any], redact: Redact) -> Iterator[Part]:
+    """Redact each value separately, because a column must keep its length."""
+    return (list_part(redact(value)) for part in parts for value in part)
 
 
 @functools.cache
-def _columns(object_class: str) -> Mapping[str, Column]:
-    return {field.name: column_builder(field) for field in CLASS_BY_NAME[object_class].fields}
+def _columns(object_class: str) -> Mapping[str, tuple[Column, int]]:
+    """Return the builder of each column, and the number of rows in one of its parts."""
+    derived_size = RECORDS_PER_PART // record_cost(object_class)
+    columns = {
+        field.name: (column_builder(field), derived_size if field.derive else _STORED_ROWS_PER_PART)
+        for field in CLASS_BY_NAME[object_class].fields
+    }
+    return {"ref": (lambda _pool, records: [x.ref for x in records], VALUES_PER_PART), **columns}

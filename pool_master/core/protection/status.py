@@ -7,7 +7,7 @@ module decides that a replica is overdue, and the decision is recorded in the ev
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 from pool_master.core.apply.backup import vm_backup_ref
 from pool_master.core.log import events as ev
@@ -23,6 +23,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
 from pool_master.core.rules.replica_queries import is_unchanged
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
+from pool_master.core.schema.streaming import in_parts
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
@@ -37,7 +38,10 @@ from shared.alerts import catalog
 from shared.backup.restore_points import RestorePoint, last_usable
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.xenapi.enums import MessageClass, Quiescence
+from shared.xenapi.refs import VmRef
 from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
+
+_VMS_PER_PART: Final = 100
 
 
 class CopyStatus(NamedTuple):
@@ -61,15 +65,19 @@ class CopyStatus(NamedTuple):
     quiescence: Quiescence = Quiescence.UNKNOWN
 
 
-@call(query, returns=set_of(map_of(STRING, STRING)))
-def get_all_protection_statuses(pool: Pool) -> list[dict[str, str]]:
+@call(query, returns=set_of(map_of(STRING, STRING)), has_async=False)
+def get_all_protection_statuses(pool: Pool) -> Any:
     """vmpool extension: return the location, time and status of all replicas and backups.
 
     A VM without replicas or backups has one entry without a `location`. XenAPI reference 6.9.
     """
+    return in_parts(pool.vms, _VMS_PER_PART, partial(_statuses_of, pool))
+
+
+def _statuses_of(pool: Pool, refs: list[VmRef]) -> list[dict[str, str]]:
     return [
         {"name_label": vm.config.name_label, "uuid": vm.uuid, **copy}
-        for vm in pool.vms.values()
+        for vm in (pool.vms[ref] for ref in refs)
         if not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
         for copy in [_as_map(each) for each in copy_statuses(pool, vm)] or [{}]
     ]

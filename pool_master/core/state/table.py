@@ -17,7 +17,7 @@ existing entries, and new entries go to many small dicts and lists.
 """
 
 from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, ValuesView
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import Any, Final, Generic, TypeVar, cast
 
 from msgspec import Struct
@@ -236,7 +236,7 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         return twin
 
     def changed_keys(self) -> Iterable[K]:
-        """Return the keys that `merge` would write."""
+        """Return the keys that `merge` would write, or that were passed to `preserve`."""
         return self._changes.keys()
 
     def preserve(self, keys: Iterable[K]) -> None:
@@ -294,13 +294,14 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         return self._merged_keys() if self._changes else iter(self._base)
 
     def _merged_keys(self) -> Iterator[K]:
-        changes, reinserted = self._changes, self._reinserted
-        for key in self._base:
-            if key not in reinserted and changes.get(key) is not _DELETED:
-                yield key
-        for key, value in changes.items():
-            if (key not in self._base or key in reinserted) and value is not _DELETED:
-                yield key
+        base, changes, reinserted = self._base, self._changes, self._reinserted
+        absent = {key for key, value in changes.items() if value is _DELETED or key in reinserted}
+        added = [
+            key
+            for key, value in changes.items()
+            if (key not in base or key in reinserted) and value is not _DELETED
+        ]
+        return chain(filterfalse(absent.__contains__, base), added)
 
     def __len__(self) -> int:
         return self._length

@@ -6,12 +6,14 @@ deleting them releases it.
 """
 
 from collections import defaultdict
-from typing import Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.storage.disks import layers_of, vbds_of_vdi
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
+from pool_master.core.schema.streaming import Part, Streamed, batches, collect, finish
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, Vdi
 from shared.xenapi.refs import NULL_VM, VdiRef, VmRef
@@ -19,40 +21,60 @@ from shared.xenapi.refs import NULL_VM, VdiRef, VmRef
 # A VM that needs an image, and whether it needs it only through a snapshot.
 ImageUser = tuple[VmRef, bool]
 SHARED: Final = "images that several VMs share"
+_VDIS_PER_PART: Final = 200
 
 
-@call(query, returns=set_of(map_of(STRING, STRING)))
-def get_usage(pool: Pool, self: Sr) -> list[dict[str, str]]:
+@call(query, returns=set_of(map_of(STRING, STRING)), has_async=False)
+def get_usage(pool: Pool, self: Sr) -> Any:
     """vmpool extension: return the used space of the SR by VM, largest first.
 
     Each entry has `name_label`, the reference `VM`, and the bytes that its `disks` and its
     `snapshots` occupy. `VM` is null for a disk without a VM. It is also null for ISOs and for
     images that several VMs share, which have the key `is_shared`.
     """
-    needs: defaultdict[VdiRef, set[ImageUser]] = defaultdict(set)
-    for vdi in pool.vdis.values():
-        if vdi.managed:
-            for layer in layers_of(pool, vdi):
-                needs[layer.ref] |= _users_of(pool, vdi)
+    usage = Streamed(False, _usage_parts(pool, self))
+    return usage if len(pool.vdis) > _VDIS_PER_PART else finish(collect(usage))
+
+
+def _usage_parts(pool: Pool, sr: Sr) -> Iterator[Part]:
+    # A disk's layers are in the disk's SR.
+    refs = pool.linked_refs("SR.VDIs", sr.ref)
+    needs: dict[VdiRef, tuple[ImageUser, ...]] = {}
+    for batch in batches(refs, _VDIS_PER_PART):
+        for vdi in (pool.vdis[VdiRef(ref)] for ref in batch):
+            users = _users_of(pool, vdi) if vdi.managed else set()
+            for layer in layers_of(pool, vdi) if users else ():
+                needs[layer.ref] = _merge_users(needs.get(layer.ref, ()), users)
+        yield []
     bytes_of: defaultdict[tuple[VmRef, str, bool], list[int]] = defaultdict(lambda: [0, 0])
-    for vdi in pool.vdis.values():
-        if self.ref == vdi.config.SR and vdi.physical_utilisation:
-            owner = _owner_of(pool, vdi, {vm for vm, _ in needs[vdi.ref]})
-            is_snapshot = bool(needs[vdi.ref]) and all(
-                is_via_snapshot for _, is_via_snapshot in needs[vdi.ref]
-            )
-            bytes_of[owner][is_snapshot] += vdi.physical_utilisation
+    for batch in batches(refs, _VDIS_PER_PART):
+        for vdi in (pool.vdis[VdiRef(ref)] for ref in batch):
+            if vdi.physical_utilisation:
+                needed_by = needs.get(vdi.ref, ())
+                owner = _owner_of(pool, vdi, {vm for vm, _ in needed_by})
+                is_snapshot = bool(needed_by) and all(is_via for _, is_via in needed_by)
+                bytes_of[owner][is_snapshot] += vdi.physical_utilisation
+        yield []
     found = sorted(bytes_of.items(), key=lambda entry: (-sum(entry[1]), entry[0]))
-    return [
-        {
-            "VM": vm,
-            "name_label": name,
-            "disks": str(disks),
-            "snapshots": str(snapshots),
-            **({"is_shared": "true"} if is_shared else {}),
-        }
-        for (vm, name, is_shared), (disks, snapshots) in found
-    ]
+    for entries in batches(found, _VDIS_PER_PART):
+        yield [
+            {
+                "VM": vm,
+                "name_label": name,
+                "disks": str(disks),
+                "snapshots": str(snapshots),
+                **({"is_shared": "true"} if is_shared else {}),
+            }
+            for (vm, name, is_shared), (disks, snapshots) in entries
+        ]
+
+
+def _merge_users(known: tuple[ImageUser, ...], more: set[ImageUser]) -> tuple[ImageUser, ...]:
+    """Return enough of both to tell whether several VMs need an image, and whether any directly.
+
+    A template's image can have thousands of users.
+    """
+    return tuple(sorted({*known, *more}, key=lambda user: (user[1], user[0]))[:3])
 
 
 def _users_of(pool: Pool, vdi: Vdi) -> set[ImageUser]:

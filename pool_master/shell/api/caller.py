@@ -18,6 +18,7 @@ from pool_master.core.schema.datamodel import ApiMethod, ClassModel, Decider
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from pool_master.core.state.with_changes import with_changes
+from pool_master.shell.api.large_reads import Read
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.election.transfer import LeadershipTransfer
 from pool_master.shell.hosts.failure_detector import FailureDetector
@@ -116,6 +117,7 @@ class Caller:
         api_method: the definition of the method.
         values: the parameters as received, without the session.
         subjects: the digests of the user's subjects at the start of the call.
+        read: the call's access to views of the pool; None for the resumption of an `Async.` call.
     """
 
     session: Session
@@ -126,6 +128,7 @@ class Caller:
     values: list[Any]
     command_id: str
     subjects: Mapping[SubjectRef, str] = field(default_factory=dict)
+    read: Read | None = None
 
     @property
     def actor(self) -> Actor:

@@ -8,7 +8,7 @@ that conflicts with a running operation waits for that operation and is then ret
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -22,6 +22,7 @@ from pool_master.core.rules.access.revocation import subject_digests
 from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.schema.datamodel import ApiMethod, Audit, ClassModel, MethodKind
 from pool_master.core.schema.marshal import to_wire
+from pool_master.core.schema.streaming import collect
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.access_audit import AccessAudit
 from pool_master.shell.api.async_calls import (
@@ -37,6 +38,7 @@ from pool_master.shell.api.caller import (
     restricted_view_of,
 )
 from pool_master.shell.api.event_calls import long_poll_timeout_s
+from pool_master.shell.api.large_reads import LargeReads, Read
 from pool_master.shell.api.leader import LEADER_POLL_INTERVAL_S, LeaderTracker
 from pool_master.shell.api.merge_cancellation import cancel_merges_for
 from pool_master.shell.api.outcomes import has_succeeded, outcome_of, result_of
@@ -52,6 +54,7 @@ from pool_master.shell.api.task_decisions import task_decision
 from pool_master.shell.http.calls import Call, Failure, Health, Success
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.peers import Peer
+from pool_master.shell.http.streaming import divide
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.log.writer import Proposal, ProposalDropped
 from pool_master.shell.process.metrics import Metrics
@@ -116,6 +119,7 @@ class Api:
         # not complete them.
         self.transfers: dict[int, str] = {}
         self.call_slots = SlotPool(CALLS)
+        self.reads = LargeReads()
         self._wait_slots = SlotPool(EVENT_WAITS)
         self._shell_calls = shell_calls
         self._sources = sources
@@ -205,7 +209,15 @@ class Api:
     async def call(self, call: Call, peer: Peer) -> Success | Failure:
         """Execute one call and record its duration. Every error is returned as a `Failure`."""
         with self.metrics.calls.labels(*self._metric_labels(call.method)).time():
-            return await outcome_of(call.method, self._execute(call, peer))
+            return await outcome_of(call.method, self._execute_whole(call, peer))
+
+    async def _execute_whole(self, call: Call, peer: Peer) -> Any:
+        """Execute a call, and collect a streamed result unless the transport accepts one."""
+        if call.resources is not None:
+            return await self._execute(call, peer, call.resources)
+        with ExitStack() as resources:
+            result = await self._execute(call, peer, resources)
+            return await self.reads.pacer.run(collect(result))
 
     def _metric_labels(self, method: str) -> tuple[str, str]:
         """Return the class and the method of a call as metric labels.
@@ -225,7 +237,7 @@ class Api:
         name = method.removeprefix(ASYNC_PREFIX)
         return self._aliases.get(name, name)
 
-    async def _execute(self, call: Call, peer: Peer) -> Any:
+    async def _execute(self, call: Call, peer: Peer, resources: ExitStack) -> Any:
         """Resolve and execute a call, and record its denial, if any.
 
         The `system` methods and `session.login_with_password` need no session and have no call
@@ -257,8 +269,9 @@ class Api:
                 now_us = services.writer.now_us()
                 values = await services.chap_passwords.hide(name, caller.values, now_us)
                 caller = replace(caller, values=values)
+            read = Read(self.reads, caller.session.quota_owner, resources)
             # The ID has a digest of the parameters, from which a password could be guessed.
-            caller = replace(caller, command_id=self._command_id(call, caller))
+            caller = replace(caller, command_id=self._command_id(call, caller), read=read)
             return await self._execute_as(caller, services, poll_deadline)
         except XenApiError as error:
             if known_session is not None:
@@ -390,7 +403,15 @@ class Api:
         if not is_async:
             if caller.api_method.queries_hosts:
                 return await self._shell_calls.execute(caller, services)
-            return caller.api_method.evaluate(services.writer.pool, request)
+            assert caller.read is not None
+            evaluate = caller.api_method.evaluate
+
+            def compute(pool: Pool) -> Any:
+                result = evaluate(pool, request)
+                # A large value is redacted in parts, which need a view too.
+                return divide(result) if caller.session.grants else result
+
+            return await caller.read.evaluate(services.writer.pool, compute)
 
         def decide(pool: Pool, _request: Any, context: Context) -> list[ev.Event]:
             assert caller.api_method.evaluate is not None

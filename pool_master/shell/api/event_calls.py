@@ -9,10 +9,11 @@ is waiting for.
 """
 
 import asyncio
+from asyncio import FIRST_COMPLETED
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pool_master.core.api.accounts.session import (
     EventClasses,
@@ -28,7 +29,9 @@ from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.api.event_from import (
     Change,
     Subscription,
+    change_batches,
     changes_since,
+    is_recent,
     parse_subscription,
     sequence_of,
     token_of,
@@ -45,9 +48,18 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.access.rights import Rights
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.marshal import assert_storable
+from pool_master.core.schema.streaming import (
+    RECORDS_PER_PART,
+    Part,
+    Streamed,
+    list_part,
+    map_with,
+    record_cost,
+)
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
 from pool_master.shell.api.caller import Caller, LeaderServices, restricted_view_of
-from pool_master.shell.api.redaction import visible_log_entries
+from pool_master.shell.api.large_reads import Read
+from pool_master.shell.api.redaction import objects_in_scope, redact_in_parts, visible_log_entries
 from pool_master.shell.api.visibility_cache import VisibilityCache
 from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.http.calls import LONG_POLL_METHODS, Call, WireInt
@@ -67,6 +79,16 @@ BATCH_DELAY_S: Final = 0.05
 
 # The fields that a client has requested, by lower-case class name.
 Fields = Mapping[str, tuple[str, ...]]
+HasChanges = Callable[[], Awaitable[bool]]
+
+
+class _Poll(NamedTuple):
+    """The parameters of `event.from`, or their equivalents for `event.next`."""
+
+    subscription: Subscription
+    token: str
+    timeout_s: float
+    fields: Fields
 
 
 def long_poll_timeout_s(call: Call) -> float | None:
@@ -99,151 +121,191 @@ class EventCalls:
         """
         match request:
             case EventFrom():
-                return await self._event_from(caller.session, request, services)
+                return await self._event_from(caller, request, services)
             case EventGetTables():
-                return self._get_tables(caller.session, request, services.writer.pool)
+                return await self._get_tables(caller, request, services.writer.pool)
             case EventInject():
                 return await self._inject(caller, request, services)
             case EventClasses():
-                return self._update_registration(caller, request, services)
+                return await self._update_registration(caller, request, services)
             case EventGetLog() | EventGetReasons():
-                return await self._query_log(caller.session, request, services)
+                return await self._query_log(caller, request, services)
             case EventGetProof():
                 return await self._audit.prove(request.sequence, services.writer)
             case _:
                 is_next = caller.api_method.name == "next"
                 pool = services.writer.pool
-                return (
-                    await self._event_next(caller.session, services) if is_next else pool.sequence
-                )
+                return await self._event_next(caller, services) if is_next else pool.sequence
 
     async def _query_log(
-        self, session: Session, request: EventGetLog | EventGetReasons, services: LeaderServices
+        self, caller: Caller, request: EventGetLog | EventGetReasons, services: LeaderServices
     ) -> list[dict[str, str]]:
         """Return the audit log entries for `event.get_log` or `event.get_reasons`.
 
         The first method selects entries by a filter, among those that the user may see. The second
         returns the events that explain an object's current state.
         """
-        writer = services.writer
+        writer, read = services.writer, _read_of(caller)
         if isinstance(request, EventGetLog):
-            if rights := restricted_view_of(session, writer.pool):
-                visible = self._visibility.current(rights)
+            if user := restricted_view_of(caller.session, writer.pool):
+                async with read.brief_view(writer.pool) as view:
+                    rights, visible = await self._rights_in(view, user, read)
+                    own_refs = await read.pacer.run(objects_in_scope(rights, visible))
                 return await visible_log_entries(
-                    self._audit, request.filter, rights, visible, services
+                    self._audit, request.filter, user, visible, own_refs=own_refs, services=services
                 )
             return await self._audit.find(request.filter, services.changes, writer)
+        await read.pacer.wait()
         reasons = reasons_of(writer.pool, request.ref, services.heartbeats.statuses())
         sequence = writer.pool.sequence
         await self._audit.wait_for_replica(writer.tail.position)
         return await self._audit.explain(reasons, sequence)
 
     async def _event_from(
-        self, session: Session, request: EventFrom, services: LeaderServices
-    ) -> dict[str, Any]:
+        self, caller: Caller, request: EventFrom, services: LeaderServices
+    ) -> Any:
         """Execute `event.from`, limited to the objects that the user may see."""
         timeout_s = min(max(request.timeout, 0.0), EVENT_FROM_TIMEOUT_MAX_S)
-        subscription, pool = parse_subscription(request.classes), services.writer.pool
-        changes = await self._wait_for_changes(
-            session, subscription, request.token, services, timeout_s
+        subscription = parse_subscription(request.classes)
+        batch = await self._next_batch(
+            caller, _Poll(subscription, request.token, timeout_s, request.fields), services
         )
-        rights = self._cached_view(session, pool)
-        if rights is None:
-            return _build_batch(pool, changes, request.fields)
-        counts = Counter(name.lower() for name in self._visibility.current(rights).classes.values())
-        return {
-            "events": [_event_record(pool, change, request.fields, rights) for change in changes],
-            "valid_ref_counts": {name: WireInt(counts[name]) for name in valid_ref_counts(pool)},
-            "token": self._issue_token(session, pool),
-        }
+        return map_with(batch)
 
-    def _get_tables(self, session: Session, request: EventGetTables, pool: Pool) -> dict[str, Any]:
+    async def _get_tables(self, caller: Caller, request: EventGetTables, pool: Pool) -> Any:
         """Execute `event.get_tables`: return the visible objects' fields, and an event token.
 
         Each class is returned as a table, with one list of values per field.
         """
-        rights = self._cached_view(session, pool)
-        if rights is None:
-            return tables_of(pool, request)
-        unredacted = tables_of(pool, request, self._visibility.current(rights).classes)["tables"]
-        tables = {
-            name: {field: [*map(rights.redact, column)] for field, column in table.items()}
-            for name, table in unredacted.items()
-        }
-        return {"tables": tables, "token": self._issue_token(session, pool)}
-
-    def _cached_view(self, session: Session, pool: Pool) -> Rights | None:
-        """Return the user's scoped rights with the cached visible objects; None if all are visible.
-
-        The cache keeps redaction fast for records with many references: an SR lists thousands of
-        disks.
-        """
-        rights = restricted_view_of(session, pool)
-        return rights and Rights(
-            pool, rights.user, rights.grants, self._visibility.current(rights).classes
+        user, read = restricted_view_of(caller.session, pool), _read_of(caller)
+        if user is None:
+            return await read.evaluate(pool, lambda state: tables_of(state, request))
+        await read.admit()
+        rights, visible = await self._rights_in(read.hold(pool), user, read)
+        self._visibility.remember(rights, visible)
+        return tables_of(
+            rights.pool,
+            request,
+            visible.classes,
+            redact=partial(redact_in_parts, rights),
+            fingerprint=_token_fingerprint(caller.session, pool),
         )
 
-    def _issue_token(self, session: Session, pool: Pool) -> str:
-        """Return the event token for the current state.
+    async def _rights_in(
+        self, view: Pool, user: Rights, read: Read
+    ) -> tuple[Rights, VisibleObjects]:
+        """Return the user's scoped rights in a view that was just opened, and the visible objects.
 
-        If objects are hidden from the user, the currently visible ones are cached for that token.
+        The rights know those objects, which keeps redaction fast for records with many references:
+        an SR lists thousands of disks.
         """
-        if rights := restricted_view_of(session, pool):
-            self._visibility.remember(rights)
-        return token_of(pool.sequence, _token_fingerprint(session, pool))
+        visible = await self._visibility.current(Rights(view, user.user, user.grants), read.pacer)
+        return Rights(view, user.user, user.grants, visible.classes), visible
+
+    async def _next_batch(
+        self, caller: Caller, poll: _Poll, services: LeaderServices
+    ) -> dict[str, Any]:
+        """Wait for changes that the user may see, and return the members of `event.from`'s result.
+
+        The events may be streamed. There are none after a timeout.
+        """
+        pool, read = services.writer.pool, _read_of(caller)
+        since = sequence_of(poll.token, _token_fingerprint(caller.session, pool))
+        if user := restricted_view_of(caller.session, pool):
+            before = await self._visibility.at_sequence(
+                user, since, writer=services.writer, read=read
+            )
+            return await self._next_scoped_batch(caller, poll, services, user=user, before=before)
+
+        async def has_changes() -> bool:
+            nonlocal since
+            await read.pacer.wait()
+            subscription = poll.subscription
+            if not is_recent(pool, subscription, since) or changes_since(pool, subscription, since):
+                return True
+            since = pool.sequence
+            return False
+
+        await self._wait_for_changes(caller.session, poll, has_changes, services)
+        batch: dict[str, Any] = {}
+
+        def compute(state: Pool) -> Any:
+            batch.update(_batch_members(state, poll.subscription, since, poll.fields))
+            return batch["events"]
+
+        await read.evaluate(pool, compute)
+        return batch
+
+    async def _next_scoped_batch(
+        self,
+        caller: Caller,
+        poll: _Poll,
+        services: LeaderServices,
+        *,
+        user: Rights,
+        before: VisibleObjects,
+    ) -> dict[str, Any]:
+        """Do the work of `_next_batch` for a user who could see the objects `before` at the token."""
+        pool, read = services.writer.pool, _read_of(caller)
+
+        async def has_changes() -> bool:
+            nonlocal before
+            async with read.brief_view(pool) as view:
+                await read.pacer.wait()
+                rights, now = await self._rights_in(view, user, read)
+                for changes in visible_changes(rights, poll.subscription, before, now):
+                    if changes:
+                        return True
+                    await read.pacer.wait()
+            before = now
+            return False
+
+        await self._wait_for_changes(caller.session, poll, has_changes, services)
+        await read.admit()
+        rights, now = await self._rights_in(read.hold(pool), user, read)
+        self._visibility.remember(rights, now)
+        await read.pacer.wait()
+        counts = {name.lower(): count for name, count in Counter(now.classes.values()).items()}
+        changes = visible_changes(rights, poll.subscription, before, now)
+        return {
+            "events": Streamed(False, _redacted_parts(rights, changes, poll.fields)),
+            "valid_ref_counts": {x: WireInt(counts.get(x, 0)) for x in valid_ref_counts(pool)},
+            "token": token_of(now.sequence, _token_fingerprint(caller.session, pool)),
+        }
 
     async def _wait_for_changes(
-        self,
-        session: Session,
-        subscription: Subscription,
-        token: str,
-        services: LeaderServices,
-        timeout_s: float,
-    ) -> list[Change]:
-        """Return the changes visible to the user since `token`, waiting up to `timeout_s`.
+        self, session: Session, poll: _Poll, has_changes: HasChanges, services: LeaderServices
+    ) -> None:
+        """Wait until `has_changes` returns True, or the poll's timeout expires.
 
-        The list is empty after a timeout. Changes that end the wait are returned after
-        BATCH_DELAY_S, unless the subscription names only single objects.
+        Changes that end the wait are followed by BATCH_DELAY_S, unless the subscription names only
+        single objects.
         """
-        pool = services.writer.pool
-        since = sequence_of(token, _token_fingerprint(session, pool))
-        find: Callable[[], list[Change]] = partial(changes_since, pool, subscription, since)
-        if rights := restricted_view_of(session, pool):
-            before = await self._visibility.at_sequence(rights, since, services.writer)
-            find = self._change_finder(rights, subscription, before)
-        if not find():
-            has_changed = await self._wait_until_changed(session, find, services, timeout_s)
-            if has_changed and not subscription.names_only_objects:
-                await asyncio.sleep(BATCH_DELAY_S)
-        return find()
-
-    def _change_finder(
-        self, user: Rights, subscription: Subscription, before: VisibleObjects
-    ) -> Callable[[], list[Change]]:
-        """Return a function that finds the changes visible to a user since `before`.
-
-        Whenever the function finds no changes, its next call starts from the state that it has just
-        checked.
-        """
-
-        def find() -> list[Change]:
-            nonlocal before
-            rights = Rights(user.pool, user.user, user.grants)
-            visible = self._visibility.current(rights)
-            changes = visible_changes(rights, subscription, before, visible)
-            before = before if changes else visible
-            return changes
-
-        return find
+        if poll.timeout_s <= 0:
+            return
+        # Register before checking for changes, so that no change in between is missed.
+        change = services.changes.next_change(ANY)
+        try:
+            if await has_changes():
+                return
+            has_changed = await self._wait_until_changed(
+                session, has_changes, services, change=change, timeout_s=poll.timeout_s
+            )
+        finally:
+            change.cancel()
+        if has_changed and not poll.subscription.names_only_objects:
+            await asyncio.sleep(BATCH_DELAY_S)
 
     async def _wait_until_changed(
         self,
         session: Session,
-        find: Callable[[], list[Change]],
+        has_changes: HasChanges,
         services: LeaderServices,
+        *,
+        change: "asyncio.Future[None]",
         timeout_s: float,
     ) -> bool:
-        """Wait until `find` returns changes. Return False if the timeout expires first.
+        """Check `has_changes` after `change` and each later commit. Return False after the timeout.
 
         Raises:
             SessionInvalid: the session has ended.
@@ -252,19 +314,18 @@ class EventCalls:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         session_end = asyncio.create_task(self._sessions.logout_event(session.ref).wait())
-        # Register each wait before checking for changes, so that no change in between is missed.
-        change = services.changes.next_change(ANY)
         try:
             while (remaining_s := deadline - loop.time()) > 0:
                 either: set[asyncio.Future[Any]] = {session_end, change}
-                await asyncio.wait(either, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
+                if not services.changes.has_ended:
+                    await asyncio.wait(either, timeout=remaining_s, return_when=FIRST_COMPLETED)
                 if session_end.done():
                     raise SessionInvalid(session.ref)
                 if services.changes.has_ended:
                     raise HostStillBooting()
                 change.cancel()
                 change = services.changes.next_change(ANY)
-                if find():
+                if await has_changes():
                     return True
         finally:
             session_end.cancel()
@@ -294,16 +355,21 @@ class EventCalls:
 
     # --- event.register and event.next, the older interface without tokens
 
-    def _update_registration(
+    async def _update_registration(
         self, caller: Caller, request: EventClasses, services: LeaderServices
     ) -> None:
         """Execute `event.register` or `event.unregister`."""
         parse_subscription(request.classes)
+        pool, read = services.writer.pool, _read_of(caller)
+        sequence = pool.sequence
+        if user := restricted_view_of(caller.session, pool):
+            async with read.brief_view(pool) as view:
+                self._visibility.remember(*await self._rights_in(view, user, read))
+                sequence = view.sequence
         current = self._sessions.event_registration(caller.session.ref)
         classes = current.classes if current else ()
-        token = (
-            current.token if current else self._issue_token(caller.session, services.writer.pool)
-        )
+        fingerprint = _token_fingerprint(caller.session, pool)
+        token = current.token if current else token_of(sequence, fingerprint)
         if caller.api_method.name == "register":
             classes = tuple(dict.fromkeys((*classes, *request.classes)))
             assert_storable(classes, "classes")
@@ -312,7 +378,7 @@ class EventCalls:
         registration = EventRegistration(classes, token) if classes else None
         self._sessions.set_event_registration(caller.session.ref, registration)
 
-    async def _event_next(self, session: Session, services: LeaderServices) -> list[dict[str, Any]]:
+    async def _event_next(self, caller: Caller, services: LeaderServices) -> Any:
         """Execute `event.next`, and advance the session's position past the returned events.
 
         The list is empty if nothing changes within EVENT_NEXT_TIMEOUT_S.
@@ -320,20 +386,22 @@ class EventCalls:
         Raises:
             SessionNotRegistered: the session is not registered for any class.
         """
+        session = caller.session
         registration = self._sessions.event_registration(session.ref)
         if registration is None:
             raise SessionNotRegistered(session.ref)
         subscription = parse_subscription(registration.classes)
-        changes = await self._wait_for_changes(
-            session, subscription, registration.token, services, EVENT_NEXT_TIMEOUT_S
-        )
-        pool = services.writer.pool
-        rights = self._cached_view(session, pool)
-        events = [_event_record(pool, change, rights=rights) for change in changes]
+        poll = _Poll(subscription, registration.token, EVENT_NEXT_TIMEOUT_S, EMPTY_MAP)
+        batch = await self._next_batch(caller, poll, services)
         self._sessions.set_event_registration(
-            session.ref, EventRegistration(registration.classes, self._issue_token(session, pool))
+            session.ref, EventRegistration(registration.classes, batch["token"])
         )
-        return events
+        return batch["events"]
+
+
+def _read_of(caller: Caller) -> Read:
+    assert caller.read is not None, "the methods of the class `event` have no Async form"
+    return caller.read
 
 
 def _token_fingerprint(session: Session, pool: Pool) -> int:
@@ -350,29 +418,57 @@ def _token_fingerprint(session: Session, pool: Pool) -> int:
 
 def event_batch(
     pool: Pool, subscription: Subscription, since: int, fields: Fields = EMPTY_MAP
-) -> dict[str, Any]:
+) -> Any:
     """Return the unredacted result of `event.from` for the changes after sequence `since`.
 
-    `fields` limits the records of some classes to the named fields.
+    A large result is streamed. `fields` limits the records of some classes to the named fields.
     """
-    return _build_batch(pool, changes_since(pool, subscription, since), fields)
+    return map_with(_batch_members(pool, subscription, since, fields))
 
 
-def _build_batch(pool: Pool, changes: list[Change], fields: Fields) -> dict[str, Any]:
-    """Return the unredacted result of `event.from` for these changes."""
-    return {
-        "events": [_event_record(pool, change, fields) for change in changes],
-        "valid_ref_counts": {
-            name: WireInt(count) for name, count in valid_ref_counts(pool).items()
-        },
-        "token": token_of(pool.sequence),
-    }
-
-
-def _event_record(
-    pool: Pool, change: Change, fields: Fields = EMPTY_MAP, rights: Rights | None = None
+def _batch_members(
+    pool: Pool, subscription: Subscription, since: int, fields: Fields
 ) -> dict[str, Any]:
-    """Return a change as a XenAPI event record, redacted if `rights` is given."""
+    """Return the members of `event_batch`, of which `events` may be streamed."""
+    found = change_batches(pool, subscription, since)
+    events: Any = Streamed(False, _event_parts(pool, found, fields))
+    if is_recent(pool, subscription, since):
+        changes = next(found)
+        events = Streamed(False, _event_parts(pool, [changes], fields))
+        if sum(record_cost(change.object_class) for change in changes) <= RECORDS_PER_PART:
+            events = [_event_record(pool, change, fields) for change in changes]
+    counts = {name: WireInt(count) for name, count in valid_ref_counts(pool).items()}
+    return {"events": events, "valid_ref_counts": counts, "token": token_of(pool.sequence)}
+
+
+def _event_parts(pool: Pool, found: Iterable[list[Change]], fields: Fields) -> Iterator[Part]:
+    """Yield the unredacted event records for these batches of changes."""
+    for changes in found:
+        part, cost = list[Any](), 0
+        for change in changes:
+            part.append(_event_record(pool, change, fields))
+            cost += record_cost(change.object_class)
+            if cost >= RECORDS_PER_PART:
+                yield part
+                part, cost = [], 0
+        yield part
+
+
+def _redacted_parts(
+    rights: Rights, found: Iterable[list[Change]], fields: Fields
+) -> Iterator[Part]:
+    """Yield the event records for these batches of changes, with redacted snapshots."""
+    for changes in found:
+        yield []
+        for change in changes:
+            event = _event_record(rights.pool, change, fields)
+            if "snapshot" in event:
+                event["snapshot"] = redact_in_parts(rights, event["snapshot"])
+            yield list_part(map_with(event))
+
+
+def _event_record(pool: Pool, change: Change, fields: Fields) -> dict[str, Any]:
+    """Return a change as a XenAPI event record."""
     event: dict[str, Any] = {
         "id": change.sequence,
         "timestamp": "0.0",
@@ -385,7 +481,6 @@ def _event_record(
         record = pool.tables[change.object_class][change.ref]
         snapshot = RECORD_BUILDERS[change.object_class](pool, record)
         names = fields.get(event["class"])
-        snapshot = snapshot.select_fields(names) if names else snapshot
-        event["snapshot"] = rights.redact(snapshot) if rights else snapshot
+        event["snapshot"] = snapshot.select_fields(names) if names else snapshot
         event["obj_uuid"] = record.uuid
     return event

@@ -5,9 +5,18 @@ from typing import Any
 
 from pool_master.core.api.guards.visibility import VisibleObjects
 from pool_master.core.rules.access.rights import PUBLIC, Rights, ids_in
+from pool_master.core.schema.streaming import (
+    VALUES_PER_PART,
+    Member,
+    Part,
+    Steps,
+    Streamed,
+    batches,
+)
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import Caller, LeaderServices, restricted_view_of
 from pool_master.shell.audit.queries import AuditLog, AuditScope
+from pool_master.shell.http.streaming import divide
 from shared.xenapi.errors import ReportedError, UuidInvalid, XenApiError
 from shared.xenapi.refs import NULL
 
@@ -35,10 +44,34 @@ async def redact_result(caller: Caller, call: Awaitable[Any], pool: Callable[[],
     # still name it, and the columns of a table must keep their length.
     if rights is None or caller.model.name == "event":
         return value
+    if isinstance(value, Streamed):
+        assert caller.read is not None
+        assert caller.read.pool is not None
+        return redact_in_parts(Rights(caller.read.pool, rights.user, rights.grants), value)
     redacted = rights.redact(value)
     if caller.api_method.name == "get_by_uuid" and redacted == NULL:
         raise UuidInvalid(caller.model.name, caller.values[0])
     return redacted
+
+
+def redact_in_parts(rights: Rights, value: Any) -> Any:
+    """Return `rights.redact(value)`, which is streamed if the value is streamed or large."""
+    return _redact_divided(rights, divide(value))
+
+
+def _redact_divided(rights: Rights, value: Any) -> Any:
+    if not isinstance(value, Streamed):
+        return rights.redact(value)
+
+    def redact_part(part: Part) -> Any:
+        if not isinstance(part, Member):
+            return rights.redact(part)
+        # This drops or masks the key exactly as in a plain map.
+        for key in rights.redact({part.key: None}):
+            return Member(key, _redact_divided(rights, part.value))
+        return {}
+
+    return Streamed(value.is_map, map(redact_part, value.parts))
 
 
 def redact_error(rights: Rights | None, error: XenApiError, user_input: Any) -> XenApiError:
@@ -53,29 +86,34 @@ def redact_error(rights: Rights | None, error: XenApiError, user_input: Any) -> 
     return error if redacted == [*error.description] else ReportedError(*redacted)
 
 
+def objects_in_scope(rights: Rights, visible: VisibleObjects) -> Steps[dict[str, None]]:
+    """Compute the references of the visible objects that are neither public nor shared by all."""
+    tables, classes, found = rights.pool.tables, visible.classes, dict[str, None]()
+    for refs in batches(classes, VALUES_PER_PART):
+        private = (ref for ref in refs if classes[ref] not in PUBLIC)
+        found |= {x: None for x in private if not rights.is_common(tables[classes[x]][x])}
+        yield
+    return found
+
+
 async def visible_log_entries(
     audit: AuditLog,
     log_filter: Mapping[str, str],
     user: Rights,
     visible: VisibleObjects,
+    *,
+    own_refs: dict[str, None],
     services: LeaderServices,
 ) -> list[dict[str, str]]:
     """Execute `event.get_log` for a user whose scoped roles hide some objects.
 
     An entry is returned only if it matches `log_filter`, refers to no hidden object, and refers to
-    an object in `visible` that is specific to the user's scope. Objects that are public or shared
-    by all users do not count. Entries name only objects that the user can see now.
+    one of `own_refs` (see `objects_in_scope`). Entries name only objects that the user can see now.
     """
     vm = log_filter.get("vm", "")
     if vm and user.pool.uuids.get(("VM", vm), vm) not in visible.classes:
         # The events of a shared disk must not reveal which hidden or deleted VMs have used it.
         log_filter = {**log_filter, "vm": NULL}
-    tables = user.pool.tables
-    own_refs = {
-        ref: None
-        for ref, name in visible.classes.items()
-        if name not in PUBLIC and not user.is_common(tables[name][ref])
-    }
 
     def filter_entries(entries: list[dict[str, str]]) -> list[dict[str, str]]:
         rights = Rights(user.pool, user.user, user.grants)

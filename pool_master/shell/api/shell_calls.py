@@ -204,7 +204,10 @@ class ShellCalls:
             raise OperationNotAllowed(
                 "this session shows a past state of the pool and is read-only"
             )
-        return await self._audit.past.query_at(position, lambda pool: evaluate(pool, request))
+        past, read = self._audit.past, caller.read
+        assert read is not None
+        await read.admit()  # The state can change as soon as the query has returned.
+        return await past.query_at(position, lambda pool: evaluate(read.hold(pool), request))
 
     async def check_new_sr(self, caller: Caller, services: LeaderServices) -> None:
         """Raise a XenApiError if a call of SR.create would erase a LUN that any host uses."""

@@ -13,9 +13,11 @@ from pool_master.core.api.guards.visibility import (
     visible_objects,
 )
 from pool_master.core.rules.access.rights import Rights
+from pool_master.shell.api.large_reads import Read
 from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.writer import Writer
 from shared.process.cache import evict_oldest
+from shared.process.slices import Pacer
 from shared.xenapi.errors import EventsLost, InvalidValue
 
 ENTRIES_MAX: Final = 5_000
@@ -32,21 +34,21 @@ class VisibilityCache:
         self._audit = audit
         self._entries: OrderedDict[tuple[int, int], VisibleObjects] = OrderedDict()
 
-    def current(self, rights: Rights) -> VisibleObjects:
-        """Return the objects that the user can see in the current pool state."""
+    async def current(self, rights: Rights, pacer: Pacer) -> VisibleObjects:
+        """Return the objects that the user can see in `rights.pool`, a view that was just opened."""
         key = grants_fingerprint(rights.user, rights.grants), _LATEST
-        earlier = self._entries.pop(key, None)
-        is_current = earlier is not None and earlier.sequence == rights.pool.sequence
-        self._entries[key] = visible = (
-            earlier if earlier and is_current else visible_objects(rights, earlier)
-        )
+        visible = earlier = self._entries.get(key)
+        if visible is None or visible.sequence != rights.pool.sequence:
+            visible = await pacer.run(visible_objects(rights, earlier))
+        self._entries[key] = visible
+        self._entries.move_to_end(key)
         self._evict(is_new=earlier is None or earlier.classes is not visible.classes)
         return visible
 
-    def remember(self, rights: Rights) -> None:
-        """Cache the currently visible objects for the event token that the user is given."""
-        key = grants_fingerprint(rights.user, rights.grants), rights.pool.sequence
-        self._entries[key] = self.current(rights)
+    def remember(self, rights: Rights, visible: VisibleObjects) -> None:
+        """Cache the visible objects for the event token that the user is given."""
+        key = grants_fingerprint(rights.user, rights.grants), visible.sequence
+        self._entries[key] = visible
         self._entries.move_to_end(key)
 
     def _evict(self, *, is_new: bool) -> None:
@@ -63,7 +65,9 @@ class VisibilityCache:
         """Return the number of cached objects, counting each shared map once."""
         return sum({id(x.classes): len(x.classes) for x in self._entries.values()}.values())
 
-    async def at_sequence(self, rights: Rights, sequence: int, writer: Writer) -> VisibleObjects:
+    async def at_sequence(
+        self, rights: Rights, sequence: int, *, writer: Writer, read: Read
+    ) -> VisibleObjects:
         """Return the objects that the user could see after the event with this sequence number.
 
         The result is empty if `sequence` is not positive, or is beyond the end of the event log.
@@ -73,15 +77,18 @@ class VisibilityCache:
         """
         if not 0 < sequence <= writer.pool.sequence:
             return VisibleObjects(-1, {})
-        if sequence == writer.pool.sequence:
-            return self.current(rights)
         if cached := self._entries.get((grants_fingerprint(rights.user, rights.grants), sequence)):
             return cached
+        async with read.brief_view(writer.pool) as view:
+            if sequence == view.sequence:
+                return await self.current(Rights(view, rights.user, rights.grants), read.pacer)
         try:
             position = await self._audit.position_of(str(sequence), writer)
         except InvalidValue as error:
             raise EventsLost() from error
-        visible = await self._audit.past.query_at(
-            position, lambda pool: visible_objects(Rights(pool, rights.user, rights.grants))
-        )
-        return VisibleObjects(sequence, visible.classes)
+        async with self._audit.past.state_at(position) as past:
+            steps = visible_objects(Rights(past, rights.user, rights.grants))
+            visible = VisibleObjects(sequence, (await read.pacer.run(steps)).classes)
+        self.remember(rights, visible)
+        self._evict(is_new=True)
+        return visible

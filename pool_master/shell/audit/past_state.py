@@ -5,7 +5,8 @@ state of the last query is cached, because successive queries are usually for ne
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
 from pool_master.core.apply.record import apply_record
@@ -28,9 +29,15 @@ class PoolHistory:
 
     async def query_at(self, position: int, query: Callable[[Pool], Result]) -> Result:
         """Return the result of `query` on the pool state after the record at `position`."""
+        async with self.state_at(position) as pool:
+            return query(pool)
+
+    @asynccontextmanager
+    async def state_at(self, position: int) -> AsyncIterator[Pool]:
+        """Provide the pool state after the record at `position`, which no other query changes."""
         async with self._lock:
             await self._replay_to(position)
-            return query(self._pool)
+            yield self._pool
 
     async def _replay_to(self, position: int) -> None:
         """Bring the cached state to `position`, starting from a savepoint if that is closer."""

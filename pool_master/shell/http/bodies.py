@@ -20,8 +20,8 @@ SMALL_BODY_BYTES: Final = 32 * 1024
 # When the total, or the share of one user (or address, without a user), has reached its limit,
 # further large requests and responses are rejected. A buffer can live for hours, while its call
 # waits or until its client reads it.
-BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
-BUFFERED_BYTES_PER_OWNER_MAX: Final = 256 * 1024 * 1024
+BUFFERED_BYTES_MAX: Final = 256 * 1024 * 1024
+BUFFERED_BYTES_PER_OWNER_MAX: Final = 128 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,10 +1,11 @@
 """The types that the transports and the API exchange: calls and their results.
 
 XML-RPC and JSON-RPC both produce a `Call`, and encode a `Success` or a `Failure`. The value in a
-`Success` must not be modified afterwards, because a large value is encoded in another thread.
+`Success` must not be modified afterwards, because a large value is encoded in slices.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, TypeAlias
@@ -41,6 +42,8 @@ class Call:
         command_id: set by the master itself when it must know in advance which references the call
             will create; otherwise "".
         key: the idempotency key with which the client can safely retry the call, or "".
+        resources: if set, the result may be `Streamed`, and is valid until the transport closes
+            this stack.
     """
 
     method: str
@@ -48,6 +51,7 @@ class Call:
     parameters: list[JsonLike] = field(repr=False)
     command_id: str = ""
     key: str = ""
+    resources: ExitStack | None = field(default=None, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,7 @@ from pool_master.shell.http.calls import (
     WireInt,
     format_datetime,
 )
+from pool_master.shell.http.streaming import Syntax
 
 RequestId: TypeAlias = "str | int | float | None"
 
@@ -164,13 +165,16 @@ _OPTIONS: Final = (
 )
 
 
-def _dumps(message: dict[str, Any]) -> bytes:
+def _dumps(message: Any) -> bytes:
     try:
         return orjson.dumps(message, default=_encode_special, option=_OPTIONS)
     except TypeError:
         # One unencodable string or integer must not fail the whole response. Other errors are
         # raised again.
         return orjson.dumps(_sanitize(message), default=_encode_special, option=_OPTIONS)
+
+
+SYNTAX: Final = Syntax(_dumps, (b"[", b"]"), (b"{", b"}"), b",")
 
 
 def _sanitize(value: Any) -> Any:

@@ -40,6 +40,7 @@ from pool_master.shell.http.calls import (
     format_datetime,
     parse_datetime,
 )
+from pool_master.shell.http.streaming import Syntax
 from shared.xenapi.refs import REF_PREFIX
 
 # Characters that XML does not allow, as themselves and as character references.
@@ -313,6 +314,13 @@ def value_text(value: WireValue) -> str:
     _write(value, pieces.append)
     return "".join(pieces)
 
+
+SYNTAX: Final = Syntax(
+    lambda value: value_text(value).encode(),
+    (b"<value><array><data>", b"</data></array></value>"),
+    (b"<value><struct>", b"</struct></value>"),
+    b"",
+)
 
 _Put: TypeAlias = Callable[[str], object]
 

@@ -13,9 +13,10 @@ Malformed input is reported as follows:
 """
 
 import asyncio
-import gzip
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
@@ -29,9 +30,9 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from pool_master.core.schema.streaming import Streamed
 from pool_master.shell.http import jsonrpc, xmlrpc
 from pool_master.shell.http.bodies import (
-    SMALL_BODY_BYTES,
     BodyLimits,
     BufferAccount,
     RequestRejected,
@@ -56,10 +57,12 @@ from pool_master.shell.http.responses import (
     make_response,
     text_response,
 )
+from pool_master.shell.http.streaming import PLACEHOLDER, divide, sliced_response
 from pool_master.shell.server.deduplication import ConnectionCalls
 from pool_master.shell.server.protocol import CONSOLE_PATH, HttpLimits
 from pool_master.shell.server.web_ui import UI_PATH, web_ui_routes
 from shared.network.local_requests import may_come_from_web_page
+from shared.process.slices import Pacer
 from shared.xenapi.errors import (
     HostStillBooting,
     InternalError,
@@ -104,12 +107,7 @@ class ApiPort(Protocol):
         ...
 
 
-# XML responses above these limits are encoded in a thread, so that they do not delay other
-# requests.
-LARGE_RESPONSE_RECORDS: Final = 200
-LARGE_RESPONSE_MEMBERS: Final = 10_000
-# A large response consists mostly of repeated field names. Fast compression reduces it to a tenth.
-COMPRESSED_BYTES_MIN: Final = 100_000
+_RESOURCES: Final = "vmpool.resources"
 _LEADERLESS: Final = Failure(HostStillBooting().description)
 _OVERVIEW: Final = """vmpool: a pool of virtual machines, managed through XenAPI.
 
@@ -149,6 +147,7 @@ def make_app(
             to the web UI, and gives other clients a list of the endpoints.
     """
     endpoints = _Endpoints(api, limits, registry, extra_metrics)
+    xml_rpc, json_rpc = _CallEndpoint(endpoints.xml_rpc), _CallEndpoint(endpoints.json_rpc)
     any_path = "/{path:path}"
     root: list[BaseRoute] = [
         Route("/", endpoints.overview, methods=["GET"]),
@@ -160,10 +159,10 @@ def make_app(
     return Starlette(
         routes=[
             # The routes for calls come first, because each route that is tried takes time.
-            Route("/", endpoints.xml_rpc, methods=["POST"]),
-            Route("/RPC2", endpoints.xml_rpc, methods=["POST"]),
-            Route("/jsonrpc", endpoints.json_rpc, methods=["POST"]),
-            Route("/json", endpoints.json_rpc, methods=["POST"]),
+            Route("/", xml_rpc, methods=["POST"]),
+            Route("/RPC2", xml_rpc, methods=["POST"]),
+            Route("/jsonrpc", json_rpc, methods=["POST"]),
+            Route("/json", json_rpc, methods=["POST"]),
             Route("/health", endpoints.health, methods=["GET"]),
             Route("/metrics", endpoints.metrics, methods=["GET"]),
             *web_ui_routes(lambda: api.health().masters),
@@ -171,7 +170,7 @@ def make_app(
             *extra_routes,
             Route(any_path, endpoints.options, methods=["OPTIONS"]),
             # Some clients append to the path that they were given.
-            Route(any_path, endpoints.xml_rpc, methods=["POST"]),
+            Route(any_path, xml_rpc, methods=["POST"]),
             *root,
         ],
         exception_handlers={RequestRejected: _handle_rejection},
@@ -190,6 +189,18 @@ class LocalRootApp:
         await self.app(scope, receive, send)
 
 
+@dataclass(frozen=True, slots=True)
+class _CallEndpoint:
+    """Runs a call's handler, and keeps the result's resources until the response has been sent."""
+
+    handle: Callable[[Request], Awaitable[Response]]
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        with ExitStack() as scope[_RESOURCES]:
+            response = await self.handle(Request(scope, receive))
+            await response(scope, receive, send)
+
+
 async def _handle_rejection(_request: Request, error: Exception) -> Response:
     assert isinstance(error, RequestRejected)
     return text_response(str(error), status=error.status, close_connection=True)
@@ -204,6 +215,7 @@ class _Endpoints:
     registry: CollectorRegistry
     extra_metrics: MetricsSource
     parse_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    pacer: Pacer = field(default_factory=Pacer)
 
     async def xml_rpc(self, request: Request) -> Response:
         """Execute the XML-RPC call in the request, and return the encoded result.
@@ -227,11 +239,8 @@ class _Endpoints:
         except xmlrpc.XmlRpcError as error:
             return make_response(xmlrpc.encode_fault(str(error)), "text/xml")
         outcome = await self._execute_once(call, request, body)
-        try:
-            content = await _encode_xml(call.method, outcome)
-        except TypeError:
-            content = xmlrpc.encode_response(call.method, _encoding_failure(call))
-        return _call_response(request, content, "text/xml")
+        encode = partial(xmlrpc.encode_response, call.method)
+        return await self._respond(request, call, outcome, encode=encode, is_json=False)
 
     async def json_rpc(self, request: Request) -> Response:
         """Execute a JSON-RPC call, and return the encoded result.
@@ -249,21 +258,45 @@ class _Endpoints:
         except jsonrpc.JsonRpcError as error:
             return make_response(error.response, "application/json")
         outcome = await self._execute_once(rpc_request.call, request, body)
-        try:
-            content = jsonrpc.encode_response(rpc_request, outcome)
-        except TypeError:
-            content = jsonrpc.encode_response(rpc_request, _encoding_failure(rpc_request.call))
-        is_compressed = (
-            len(content) >= COMPRESSED_BYTES_MIN
+        encode = partial(jsonrpc.encode_response, rpc_request)
+        return await self._respond(request, rpc_request.call, outcome, encode=encode, is_json=True)
+
+    async def _respond(
+        self,
+        request: Request,
+        call: Call,
+        outcome: Success | Failure,
+        *,
+        encode: Callable[[Success | Failure], bytes],
+        is_json: bool,
+    ) -> Response:
+        """Return the response for a call's outcome, which `encode` encodes if it is small.
+
+        Raises:
+            RequestRejected: too much data is already buffered for clients.
+        """
+        syntax = jsonrpc.SYNTAX if is_json else xmlrpc.SYNTAX
+        content_type = "application/json" if is_json else "text/xml"
+        may_compress = (
+            is_json
             and "gzip" in request.headers.get("accept-encoding", "")
             and not isinstance(peer_of(request.scope), LocalRoot)
         )
-        if is_compressed:
-            content = await asyncio.to_thread(gzip.compress, content, 1)
-        response = _call_response(request, content, "application/json")
-        if is_compressed:
-            response.headers["Content-Encoding"] = "gzip"
-        return response
+        try:
+            value = divide(outcome.value) if isinstance(outcome, Success) else None
+            if isinstance(value, Streamed):
+                pieces = syntax.encode_within(encode(Success(PLACEHOLDER)), value)
+            else:
+                pieces = iter([encode(outcome)])
+            return await sliced_response(
+                request, pieces, content_type, pacer=self.pacer, may_compress=may_compress
+            )
+        except RequestRejected:
+            raise
+        except Exception:  # A bug in vmpool. The details go to the service log only.
+            log.exception("api.result_not_serializable", method=call.method)
+            error = InternalError(f"the result of {call.method} cannot be encoded")
+            return make_response(encode(Failure(error.description)), content_type)
 
     async def _read_body(self, request: Request) -> bytes:
         """Read the body of a call, within the limits for size and time.
@@ -338,7 +371,8 @@ class _Endpoints:
             RequestRejected: a long poll was cancelled or has found no leader.
         """
         peer = peer_of(request.scope)
-        call = replace(call, key=request.headers.get(IDEMPOTENCY_KEY_HEADER, ""))
+        key = request.headers.get(IDEMPOTENCY_KEY_HEADER, "")
+        call = replace(call, key=key, resources=request.scope[_RESOURCES])
         try:
             if call.method in LONG_POLL_METHODS:
                 return await self._long_poll(call, peer, request)
@@ -432,50 +466,3 @@ def _closes_connection(request: Request) -> bool:
 
 async def _wait_for_event(event: asyncio.Event) -> None:
     await event.wait()
-
-
-def _call_response(request: Request, content: bytes, content_type: str) -> Response:
-    """Return the HTTP response for a call, and count a large one against the buffer limits.
-
-    Raises:
-        RequestRejected: too much data is already buffered for clients.
-    """
-    account: BufferAccount = request.scope["state"]["body"]
-    if len(content) > SMALL_BODY_BYTES:
-        account.grow(len(content))
-    return make_response(content, content_type)
-
-
-async def _encode_xml(method: str, outcome: Success | Failure) -> bytes:
-    """Encode an XML-RPC response, in a thread if it is large."""
-    if isinstance(outcome, Success) and _is_large(outcome.value):
-        return await asyncio.to_thread(xmlrpc.encode_response, method, outcome)
-    return xmlrpc.encode_response(method, outcome)
-
-
-def _is_large(value: object) -> bool:
-    """Return whether a result has many records, or many members within a few records."""
-    records = [*_members(value)]
-    for batch in records:
-        if isinstance(batch, list):
-            records = [*records, *batch]
-    if len(records) > LARGE_RESPONSE_RECORDS:
-        return True
-    fields = [field for record in records for field in _members(record)]
-    return sum(len(x) for x in fields if isinstance(x, dict | list)) > LARGE_RESPONSE_MEMBERS
-
-
-def _members(value: object) -> Iterable[object]:
-    match value:
-        case dict():
-            return value.values()
-        case list():
-            return value
-        case _:
-            return ()
-
-
-def _encoding_failure(call: Call) -> Failure:
-    """Log that a call's result cannot be encoded, and return an INTERNAL_ERROR failure."""
-    log.exception("api.result_not_serializable", method=call.method)
-    return Failure(InternalError(f"the result of {call.method} cannot be encoded").description)

@@ -5,13 +5,20 @@ The visible objects that refer to it are then reported as modified.
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from pool_master.core.api.classes import RECORD_BUILDERS
-from pool_master.core.api.event_from import FINGERPRINT_MIN, Change, Subscription, changes_since
+from pool_master.core.api.event_from import (
+    CANDIDATES_MAX,
+    FINGERPRINT_MIN,
+    Change,
+    Subscription,
+    change_batches,
+)
 from pool_master.core.rules.access.rights import Rights, ids_in
-from pool_master.core.state.pool import TOMBSTONES_MAX
+from pool_master.core.schema.streaming import RECORDS_PER_PART, Steps, batches, record_cost
+from pool_master.core.state.pool import TOMBSTONES_MAX, Pool
 from pool_master.core.state.subject import Grant
 from shared.xenapi.enums import EventOperation
 
@@ -20,16 +27,19 @@ _EVERYTHING: Final = Subscription(True, frozenset(), frozenset())
 _SCOPE_CLASSES: Final = ("VM", "VDI")
 # Objects of these classes refer to a VM, and remain when it is deleted.
 _CLASSES_OUTLIVING_VMS: Final = ("message", "VM_backup", "task")
+_ROLES_PER_STEP: Final = 500
+# More differences than this are not applied one by one.
+_DIFFERENCES_MAX: Final = 10_000
 
 
 class VisibleObjects(NamedTuple):
     """The objects that a user can see after the event `sequence`.
 
-    `classes` maps the reference of each object to its class name.
+    `classes` maps the reference of each object to its class name, and must not be modified.
     """
 
     sequence: int
-    classes: Mapping[str, str]
+    classes: dict[str, str]
 
 
 def grants_fingerprint(user: str, grants: tuple[Grant, ...]) -> int:
@@ -42,111 +52,123 @@ def grants_fingerprint(user: str, grants: tuple[Grant, ...]) -> int:
     return FINGERPRINT_MIN + int.from_bytes(digest[:7], "big")
 
 
-def visible_objects(rights: Rights, earlier: VisibleObjects | None = None) -> VisibleObjects:
-    """Return the objects that the user can see now.
+def visible_objects(rights: Rights, earlier: VisibleObjects | None = None) -> Steps[VisibleObjects]:
+    """Compute the objects that the user can see in `rights.pool`, which must be a view.
 
     If an `earlier` result is given, it is updated incrementally where possible.
     """
     pool = rights.pool
-    classes = None if earlier is None else _update_incrementally(rights, earlier)
+    classes = None if earlier is None else (yield from _update_incrementally(rights, earlier))
     if classes is None:
-        classes = {
-            ref: name
-            for name, table in pool.tables.items()
-            for ref, record in table.items()
-            if rights.role_for(name, record)
-        }
+        classes = yield from _visibility_changes(rights, {}, _objects_of(pool, pool.tables))
     return VisibleObjects(pool.sequence, classes)
 
 
-def _update_incrementally(rights: Rights, earlier: VisibleObjects) -> Mapping[str, str] | None:
-    """Return the visible objects, with their classes, from the changes since `earlier`.
+def _objects_of(pool: Pool, class_names: Iterable[str]) -> Iterator[tuple[str, str]]:
+    return ((ref, name) for name in class_names for ref in list(pool.tables[name]))
+
+
+def _update_incrementally(rights: Rights, earlier: VisibleObjects) -> Steps[dict[str, str] | None]:
+    """Compute the visible objects, with their classes, from the changes since `earlier`.
 
     The result is None if a full scan is needed, because changes may have been missed or the
     visibility of unchanged objects may differ.
     """
     pool, classes = rights.pool, earlier.classes
-    is_full = len(pool.tombstones) == TOMBSTONES_MAX
-    if earlier.sequence > pool.sequence or (
-        is_full and pool.tombstones[0].destroyed > earlier.sequence
-    ):
+    tombstones = (pool.origin or pool).tombstones
+    is_full = len(tombstones) == TOMBSTONES_MAX
+    if earlier.sequence > pool.sequence or (is_full and tombstones[0].destroyed > earlier.sequence):
         return None
-    changes = changes_since(pool, _EVERYTHING, earlier.sequence)
-    differing = _visibility_changes(
-        rights, classes, {each.ref: each.object_class for each in changes}
-    )
+    differing: dict[str, str] = {}
+    for changes in change_batches(pool, _EVERYTHING, earlier.sequence):
+        changed = ((each.ref, each.object_class) for each in changes)
+        differing |= yield from _visibility_changes(rights, classes, changed)
+        yield
     if not differing:
         return classes
+    if len(differing) > _DIFFERENCES_MAX:
+        return None
     scope_refs = [ref for ref, name in differing.items() if name in _SCOPE_CLASSES]
     appeared = [ref for ref in scope_refs if ref not in classes]
     if any(pool.stamps[ref].created <= earlier.sequence for ref in appeared):
         return None
     # If a VM or disk has disappeared, other objects may disappear with it. A new VM may have the
     # UUID of a deleted one, and so make that VM's objects visible.
-    recheck = dict(classes) if len(appeared) < len(scope_refs) else {}
+    if len(appeared) < len(scope_refs):
+        differing |= yield from _visibility_changes(rights, classes, classes.items())
     if any(ref in pool.vms and not pool.tables["VM"][ref].is_a_snapshot for ref in appeared):
-        recheck |= {ref: name for name in _CLASSES_OUTLIVING_VMS for ref in pool.tables[name]}
-    differing |= _visibility_changes(rights, classes, recheck)
-    both = {**classes, **differing}
-    return {ref: name for ref, name in both.items() if (ref in classes) != (ref in differing)}
+        outliving = _objects_of(pool, _CLASSES_OUTLIVING_VMS)
+        differing |= yield from _visibility_changes(rights, classes, outliving)
+    updated = classes.copy()
+    for ref, name in differing.items():
+        if updated.pop(ref, None) is None:
+            updated[ref] = name
+    return updated
 
 
 def _visibility_changes(
-    rights: Rights, visible: Mapping[str, str], candidates: Mapping[str, str]
-) -> dict[str, str]:
-    """Return the `candidates` (class by reference) whose visibility differs from `visible`."""
-    tables = rights.pool.tables
-    return {
-        ref: name
-        for ref, name in candidates.items()
-        if (ref in tables[name] and bool(rights.role_for(name, tables[name][ref])))
-        != (ref in visible)
-    }
+    rights: Rights, visible: Mapping[str, str], candidates: Iterable[tuple[str, str]]
+) -> Steps[dict[str, str]]:
+    """Compute the `candidates` (reference, class) whose visibility differs from `visible`."""
+    tables, found = rights.pool.tables, dict[str, str]()
+    for number, (ref, name) in enumerate(candidates, 1):
+        record = tables[name].get(ref)
+        if (record is not None and bool(rights.role_for(name, record))) != (ref in visible):
+            found[ref] = name
+        if number % _ROLES_PER_STEP == 0:
+            yield
+    return found
 
 
 def visible_changes(
     rights: Rights, subscription: Subscription, before: VisibleObjects, now: VisibleObjects
-) -> list[Change]:
-    """Return the changes that the user sees between two states, in the order add, mod, del.
+) -> Iterator[list[Change]]:
+    """Yield the changes that the user sees between two states, in the order add, mod, del.
 
-    `now` must belong to the current state of `rights.pool`. An object that has become visible
-    counts as added, and one that has become hidden as deleted. The objects that refer to them count
-    as modified.
+    `now` must belong to the state of `rights.pool`, which must be a view. An object that has become
+    visible counts as added, and one that has become hidden as deleted. The objects that refer to
+    them count as modified. Each batch is quick to find, and may be empty.
     """
     pool, old, new = rights.pool, before.classes, now.classes
-    appeared = [] if old is new else [ref for ref in new if ref not in old]
-    disappeared = [] if old is new else [ref for ref in old if ref not in new]
-    changed = changes_since(pool, subscription, before.sequence) if old else []
-    modified = {each.ref: each.sequence for each in changed if each.ref in old and each.ref in new}
-    moved = [
-        x
-        for x in (*appeared, *disappeared)
-        if x in pool.stamps and pool.stamps[x].created <= before.sequence
-    ]
-    modified |= dict.fromkeys(_referrers(rights, moved, before, now), now.sequence)
-    changes = [
-        *(Change(now.sequence, new[ref], EventOperation.ADD, ref) for ref in appeared),
-        *(Change(at, new[ref], EventOperation.MOD, ref) for ref, at in modified.items()),
-        *(Change(now.sequence, old[ref], EventOperation.DEL, ref) for ref in disappeared),
-    ]
-    return [each for each in changes if subscription.covers(each.object_class, each.ref)]
+    moved: set[str] = set()  # The IDs of the existing objects that entered or left the scope.
+
+    def only_in(
+        one: Mapping[str, str], other: Mapping[str, str], operation: EventOperation
+    ) -> Iterator[list[Change]]:
+        for refs in () if old is new else batches(one, CANDIDATES_MAX):
+            yield [Change(now.sequence, one[x], operation, x) for x in refs if x not in other]
+
+    def subscribed(changes: Iterable[Change]) -> list[Change]:
+        return [each for each in changes if subscription.covers(each.object_class, each.ref)]
+
+    for added in only_in(new, old, EventOperation.ADD):
+        moved.update(_ids_of_existing(pool, added, before.sequence))
+        yield subscribed(added)
+    for deleted in only_in(old, new, EventOperation.DEL):
+        moved.update(_ids_of_existing(pool, deleted, before.sequence))
+        yield []
+    referrers: set[str] = set()
+    for refs in batches(new, RECORDS_PER_PART) if moved else ():
+        found = [x for x in refs if x in old and subscription.covers(new[x], x)]
+        for ref in found:
+            referrers.update([ref] if _refers_to(pool, new[ref], ref, moved) else ())
+            if record_cost(new[ref]) > 1:
+                yield []
+        yield [Change(now.sequence, new[x], EventOperation.MOD, x) for x in found if x in referrers]
+    for changes in change_batches(pool, subscription, before.sequence) if old else ():
+        kept = (x for x in changes if x.ref in old and x.ref in new and x.ref not in referrers)
+        yield [Change(x.sequence, new[x.ref], EventOperation.MOD, x.ref) for x in kept]
+    yield from map(subscribed, only_in(old, new, EventOperation.DEL))
 
 
-def _referrers(
-    rights: Rights, moved: list[str], before: VisibleObjects, now: VisibleObjects
-) -> list[str]:
-    """Return the objects that are visible in both states and refer to an object in `moved`.
+def _ids_of_existing(pool: Pool, changes: list[Change], sequence: int) -> Iterator[str]:
+    """Yield the IDs of these objects, if they existed at `sequence` and still do."""
+    for change in changes:
+        if (stamp := pool.stamps.get(change.ref)) and stamp.created <= sequence:
+            yield from ids_in((change.ref, pool.tables[stamp.object_class][change.ref].uuid))
 
-    `moved` lists the existing objects that have entered or left the user's scope.
-    """
-    if not moved:
-        return []
-    pool = rights.pool
-    records = [pool.tables[pool.stamps[ref].object_class][ref] for ref in moved]
-    uuids = frozenset(ids_in([(record.ref, record.uuid) for record in records]))
-    return [
-        ref
-        for ref, name in now.classes.items()
-        if ref in before.classes
-        and not uuids.isdisjoint(ids_in(RECORD_BUILDERS[name](pool, pool.tables[name][ref])))
-    ]
+
+def _refers_to(pool: Pool, class_name: str, ref: str, ids: set[str]) -> bool:
+    """Return whether an object's wire record contains one of these UUIDs."""
+    record = RECORD_BUILDERS[class_name](pool, pool.tables[class_name][ref])
+    return not ids.isdisjoint(ids_in(record))

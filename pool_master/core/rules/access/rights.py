@@ -37,6 +37,7 @@ PUBLIC: Final = frozenset(
 )
 _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _NO_UUID: Final = "00000000-0000-0000-0000-000000000000"
+_CACHED_IDS_MAX: Final = 10_000
 
 
 def ids_in(value: Any) -> Iterator[str]:
@@ -218,6 +219,8 @@ class Rights:
             return text not in self._seen
         uuid = text.removeprefix(REF_PREFIX)
         if uuid not in self._hidden:
+            if len(self._hidden) >= _CACHED_IDS_MAX:
+                self._hidden.clear()
             found = self.object_of(uuid)
             self._hidden[uuid] = found is not None and self.role_for(*found) is None
         return self._hidden[uuid]
@@ -229,7 +232,7 @@ class Rights:
         UUIDs are replaced by zeros.
         """
         if isinstance(value, str):
-            if len(value) < len(_NO_UUID):
+            if len(value) < len(_NO_UUID) or (self._seen is not None and value in self._seen):
                 return value
             if self._is_hidden_ref(value, known):
                 return NULL

@@ -1,0 +1,92 @@
+"""Admits the calls that read a large part of the pool, and gives each a consistent view (ADR 120).
+
+A large read holds a view and some buffers until its client has received the response. Their number
+is therefore limited, in total and per user. Further reads wait for a slot, and hold nothing
+meanwhile. All reads take turns, so that their number does not lengthen the event loop's steps.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from pool_master.core.schema.streaming import Streamed
+from pool_master.core.state.pool import Pool
+from shared.limits.quotas import LARGE_READS, SlotPool
+from shared.process.slices import Pacer
+
+SLOT_TIMEOUT_S: Final = 30.0
+
+
+class LargeReads:
+    """The slots for large reads, and the pacer that all reads share."""
+
+    def __init__(self) -> None:
+        self.pacer = Pacer()
+        self.slots = SlotPool(LARGE_READS)
+        self._released = asyncio.Event()
+        # Only the first in each user's queue is woken when a slot is released.
+        self._queues = WeakValueDictionary[str, asyncio.Lock]()
+
+    async def admit(self, owner: str, resources: ExitStack) -> None:
+        """Wait for a slot, which is released when `resources` is closed.
+
+        Raises:
+            ServerBusy: no slot has become free within SLOT_TIMEOUT_S.
+        """
+        if self.slots.refusal(owner):
+            queue = self._queues.setdefault(owner, asyncio.Lock())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SLOT_TIMEOUT_S), queue:
+                    while self.slots.refusal(owner):
+                        await self._released.wait()
+        self.slots.acquire(owner)
+        resources.callback(self._release, owner)
+
+    def _release(self, owner: str) -> None:
+        self.slots.release(owner)
+        self._released.set()
+        self._released.clear()
+
+    @asynccontextmanager
+    async def view(self, owner: str, pool: Pool) -> AsyncIterator[Pool]:
+        """Wait for a slot, and provide a view of the pool while the block runs."""
+        with ExitStack() as resources:
+            await self.admit(owner, resources)
+            yield resources.enter_context(pool.view())
+
+
+class Read:
+    """One call's access to the pool for a large result.
+
+    `resources` must be closed when the result has been sent. `pool` is the view from which the
+    result is computed, or None if the call has none.
+    """
+
+    def __init__(self, reads: LargeReads, owner: str, resources: ExitStack) -> None:
+        self._reads, self._owner, self._resources = reads, owner, resources
+        self.pacer = reads.pacer
+        self.pool: Pool | None = None
+
+    async def evaluate(self, pool: Pool, compute: Callable[[Pool], Any]) -> Any:
+        """Wait for a turn, and return `compute(pool)`. A streamed result is based on a view."""
+        await self.pacer.wait()
+        if not isinstance(result := compute(pool), Streamed):
+            return result
+        del result
+        await self.admit()
+        return compute(self.hold(pool))
+
+    async def admit(self) -> None:
+        """Wait for the slot that `hold` requires; raise ServerBusy if none becomes free."""
+        await self._reads.admit(self._owner, self._resources)
+
+    def hold(self, pool: Pool) -> Pool:
+        """Return a view of the pool that stays open until the result has been sent."""
+        self.pool = self._resources.enter_context(pool.view())
+        return self.pool
+
+    def brief_view(self, pool: Pool) -> AbstractAsyncContextManager[Pool]:
+        """Return `LargeReads.view` for this call's user, for work that precedes `admit`."""
+        return self._reads.view(self._owner, pool)
