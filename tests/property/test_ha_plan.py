@@ -5,9 +5,10 @@ small pools.
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import combinations, product
+from random import Random
 from unittest.mock import patch
 
-from hypothesis import given
+from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from pool_master.core.ha import planner as ha_plan
@@ -19,8 +20,10 @@ from pool_master.core.rules.scheduling.scheduler import (
     HostCapacity,
     place_all,
     place_all_or_most,
+    violates_strict_group,
 )
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef
+from tests.support.failover_plans import without_exhaustive_simulation
 
 HOSTS_MAX = 4
 sizes = st.integers(1, 6)
@@ -31,6 +34,11 @@ TIES = (
     GroupRule(VmGroupRef("app"), is_apart=False),
     GroupRule(VmGroupRef("db"), is_apart=False, is_strict=True),
 )
+MORE_TIES = (
+    GroupRule(VmGroupRef("ntp"), is_strict=True),
+    GroupRule(VmGroupRef("cache"), is_apart=False, is_strict=True),
+)
+ONE_BYTE = Guest(VmRef("byte"), 1, frozenset())
 ties = st.lists(st.sampled_from(TIES), max_size=2, unique=True).map(tuple)
 
 
@@ -81,7 +89,7 @@ def packings(guests: tuple[Guest, ...], room: HostCapacity) -> Iterator[dict[VmR
 
 def is_kept(places: Mapping[VmRef, HostRef], guests: tuple[Guest, ...], room: HostCapacity) -> bool:
     """Whether these places break no strict rule."""
-    for tie in TIES:
+    for tie in (*TIES, *MORE_TIES):
         there = [places[x.vm] for x in guests if x.vm in places and tie in x.ties]
         before = [host for host, count in room.members.get(tie.group, {}).items() if count]
         if tie.is_apart:
@@ -110,16 +118,50 @@ def test_the_planner_never_promises_what_cannot_be_kept(layout: Layout, failures
             assert bears_all_at_once(layout, fewer)
 
 
-@given(layout=layouts(), failures=st.integers(1, 3))
+def random_layout(rng: Random) -> Layout:
+    """Return unequal, nearly full hosts with mixed VMs. Some group members are not protected."""
+    hosts = [HostRef(f"h{n}") for n in range(rng.randint(3, 5))]
+    room, guests = HostCapacity({}), dict.fromkeys(hosts, tuple[Guest, ...]())
+    for host in hosts:
+        room.add(host, rng.choice((-1, 0, 1, 2, 3, 8)), 1, rng.choice((0, 0, 100)))
+    needs, tie_share = rng.sample(range(1, 7), rng.randint(1, 3)), rng.choice((0, 0.15, 0.3))
+    for number in range(rng.randint(2, 7)):
+        own = tuple(tie for tie in (*TIES, *MORE_TIES) if rng.random() < tie_share)
+        eligible = frozenset(rng.sample(hosts, len(hosts) - (rng.random() < 0.15)))
+        preferred = tuple(rng.sample(hosts, rng.randint(0, 1)))
+        guest = Guest(VmRef(f"vm{number}"), rng.choice(needs), eligible, 0, preferred, own)
+        allowed = [x for x in hosts if not violates_strict_group(own, room.members, x)]
+        home = rng.choice(allowed if allowed and rng.random() < 0.9 else hosts)
+        # A migrating VM counts in its groups on the destination.
+        room.assign(replace(guest, need=0), home if rng.random() < 0.9 else rng.choice(hosts))
+        guests[home] += (guest,) * (rng.random() < 0.85)
+    return Layout(room.without(hosts[: rng.random() < 0.15]), guests)
+
+
+def with_least_memory_for_a_plan(layout: Layout, failures: int, rng: Random) -> Layout | None:
+    """Add memory to random hosts until the planner reports a plan, which is then barely true."""
+    for _ in range(60):
+        if plan_exists(layout, failures):
+            return layout
+        layout = replace(layout, capacity=layout.capacity.without())
+        layout.capacity.assign(ONE_BYTE, rng.choice(list(layout.capacity.memory)), -1)
+    return None
+
+
+@settings(max_examples=min(8 * settings().max_examples, 20_000))
+@given(seed=st.integers(0, 2**32), failures=st.sampled_from((1, 2, 2, 3)))
 def test_the_bound_of_large_pools_never_promises_what_a_full_play_would_not(
-    layout: Layout, failures: int
+    seed: int, failures: int
 ) -> None:
-    placed = layout.with_all_placed()
-    if placed is None or not any(placed.guests.values()) or failures >= len(placed.guests):
-        return
-    if ha_plan.SlotBound.of(placed).holds(placed, failures):
-        assert ha_plan._survives(placed, failures)
-        assert bears_all_at_once(placed, failures)
+    rng = Random(seed)
+    with without_exhaustive_simulation():
+        layout = with_least_memory_for_a_plan(random_layout(rng), failures, rng)
+    event(f"has a plan: {layout is not None}")
+    if layout is not None:
+        # The backtracking search gives up early in a large pool, so the plan must not rely on it.
+        with patch.object(planner, "SEARCH_STEPS_MAX", 0):
+            assert ha_plan._survives(layout, failures)
+        assert bears_all_at_once(layout, failures)
 
 
 @given(layout=layouts())

@@ -5,9 +5,12 @@ The leader's real decisions run on the result. Hosts are simulated only by compl
 starts.
 """
 
+from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Final
 
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +22,7 @@ from shared.xenapi.refs import HostRef, VmGroupRef, VmRef, derive
 from tests.support import spec
 from tests.support.controllers import alerts
 from tests.support.facts import GIB, MIB, POOL, a_pool, host_ref, live_host, vm_created
+from tests.support.failover_plans import without_exhaustive_simulation
 from tests.unit.pool_master.core.ha.restarts import (
     POOL_ON,
     failed_there,
@@ -99,6 +103,13 @@ failures = st.builds(
 )
 
 
+@pytest.fixture(scope="module", params=["simulation", "bound"])
+def _each_kind_of_proof(request: pytest.FixtureRequest) -> Iterator[None]:
+    with without_exhaustive_simulation() if request.param == "bound" else nullcontext():
+        yield
+
+
+@pytest.mark.usefixtures("_each_kind_of_proof")
 @settings(max_examples=min(settings().max_examples, 3_000))  # Each takes about 50 ms.
 @given(
     host_gibs=st.lists(st.sampled_from((12, 8, 16, 10)), min_size=3, max_size=5),

@@ -14,10 +14,10 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final
 
+from pool_master.core.ha.plan_bound import PlanBound
 from pool_master.core.ha.planner import (
     SIMULATION_STEPS_MAX,
     Layout,
-    SlotBound,
     guest_of,
     layout_of,
     max_failures,
@@ -94,8 +94,8 @@ class Headroom:
         return max_failures(self._layout, remaining_failures(self._pool))
 
     @cached_property
-    def _bound(self) -> SlotBound:
-        return SlotBound.of(self._layout)
+    def _bound(self) -> PlanBound:
+        return PlanBound(self._layout.guests)
 
     def admit(self, vm: Vm, hosts: Sequence[HostRef]) -> HostRef:
         """Reserve the VM's capacity on the first of `hosts` that keeps the failover plan intact.
@@ -134,10 +134,12 @@ class Headroom:
     def _has_plan(self, layout: Layout) -> bool:
         if not self._failures or not any(layout.guests.values()):
             return True
-        self._steps -= len(layout.guests)
-        if self._bound.holds(layout, self._failures):
+        before = self._bound.steps
+        unproven = self._bound.unproven_hosts(layout.capacity, self._failures)
+        self._steps -= self._bound.steps - before
+        if not unproven:
             return True
-        if (steps := simulation_steps(layout, self._failures)) > SIMULATION_STEPS_MAX:
+        if (steps := simulation_steps(layout, self._failures, unproven)) > SIMULATION_STEPS_MAX:
             return False
         self._steps -= steps
         return plan_exists(layout, self._failures)

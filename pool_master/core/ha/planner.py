@@ -2,8 +2,8 @@
 
 A plan for n failures exists if the restart algorithm can place every protected VM whichever n hosts
 fail, simultaneously or one after another in any order. For small pools, all cases are simulated.
-For large pools, a sufficient condition (`SlotBound`) is used, which can miss a plan but never
-reports one that does not exist.
+For large pools, a sufficient condition (plan_bound.py) is used, which can miss a plan but never
+reports one that does not exist. For one failure, the hosts that it leaves unproven are simulated.
 
 The planner is conservative. Each VM counts with the memory that a start reserves for it, and only
 on the hosts on which it could boot now. Of the conditions of hosts, only those that block a start
@@ -14,13 +14,14 @@ subject to self-fencing and are restarted, but no capacity is reserved for them.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from math import comb, factorial
 from operator import attrgetter
 from typing import Final
 
+from pool_master.core.ha.plan_bound import PlanBound
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import (
@@ -41,6 +42,7 @@ from pool_master.core.rules.scheduling.scheduler import (
     HostCapacity,
     place_all,
     place_all_or_most,
+    place_greedily,
 )
 from pool_master.core.rules.storage.disks import disks_of, srs_of_vm, vdi_in
 from pool_master.core.state.pool import Pool
@@ -53,8 +55,10 @@ BEST_EFFORT: Final = "best-effort"
 PRIORITIES: Final = (RESTART, BEST_EFFORT, "")
 ALIVE: Final = (PowerState.RUNNING, PowerState.PAUSED)
 
-# The maximum number of VM placements in an exhaustive simulation of host failures.
+# The maximum number of VM placements in a simulation of host failures.
 SIMULATION_STEPS_MAX: Final = 30_000
+# In a large pool, a placement counts as one more step for this many hosts that it compares.
+HOSTS_PER_STEP: Final = 8
 # The order among VMs of equal size. It makes the result independent of when they reached their
 # hosts.
 _BY_VM: Final = attrgetter("vm")
@@ -266,7 +270,7 @@ def plan_exists(layout: Layout, failures: int) -> bool:
     The result is cached, because every decision needs it and the simulation is slow. The layout
     must therefore not be modified afterwards.
 
-    The result is False if the pool is too large to simulate and `SlotBound` does not hold, even
+    The result is False if the pool is too large to simulate and `PlanBound` does not hold, even
     though a plan may exist.
     """
     placed = layout.with_all_placed()
@@ -277,14 +281,15 @@ def plan_exists(layout: Layout, failures: int) -> bool:
     has_guests = any(placed.guests.values())
     if failures > len(placed.guests) or (has_guests and failures == len(placed.guests)):
         return False
-    return (
-        not has_guests
-        or SlotBound.of(placed).holds(placed, failures)
-        or (
-            simulation_steps(placed, failures) <= SIMULATION_STEPS_MAX
-            and _survives(placed, failures)
-        )
-    )
+    unproven = PlanBound(placed.guests).unproven_hosts(placed.capacity, failures)
+    if not unproven:
+        return True
+    if simulation_steps(placed, failures, unproven) > SIMULATION_STEPS_MAX:
+        return False
+    if _exhaustive_steps(placed, failures) <= SIMULATION_STEPS_MAX:
+        return _survives(placed, failures)
+    cases = (placed.without_hosts([host]) for host in unproven)
+    return all(place_greedily(sorted(x.unplaced, key=_BY_VM), x.capacity) for x in cases)
 
 
 def max_failures(layout: Layout, at_most: int | None = None) -> int:
@@ -296,59 +301,19 @@ def max_failures(layout: Layout, at_most: int | None = None) -> int:
     return found
 
 
-@dataclass(frozen=True, slots=True)
-class SlotBound:
-    """A sufficient condition for a plan: all VMs fit even if each is as large as the largest.
+def simulation_steps(layout: Layout, failures: int, unproven: Sequence[HostRef]) -> int:
+    """Return the cost of the simulation that decides about a plan if hosts are `unproven`.
 
-    The check counts free slots of that size on the hosts that can boot every protected VM. A
-    restarted VM takes at most one slot wherever it is placed, so successive failures are covered
-    too. Slots on hosts that a strict anti-affinity group may rule out do not count. The condition
-    fails if a strict affinity group ties a protected VM to other VMs.
-
-    The fields depend only on the protected VMs, so one instance can check many states of free
-    memory.
+    In a large pool, only single failures of those hosts are simulated, without backtracking.
     """
-
-    slot_size: int
-    hosts: frozenset[HostRef]
-    strict: Mapping[GroupRule, list[HostRef]]  # the host of each protected VM, by strict group
-
-    @classmethod
-    def of(cls, layout: Layout) -> "SlotBound":
-        """Return the condition for a layout that has protected VMs, all of which have a host."""
-        all_guests = [guest for own in layout.guests.values() for guest in own]
-        strict: dict[GroupRule, list[HostRef]] = {}
-        for host, host_guests in layout.guests.items():
-            for tie in (tie for guest in host_guests for tie in guest.ties if tie.is_strict):
-                strict.setdefault(tie, []).append(host)
-        return cls(
-            slot_size=max(guest.need for guest in all_guests),
-            hosts=frozenset.intersection(*(guest.may_boot_on for guest in all_guests)),
-            strict=strict,
-        )
-
-    def holds(self, layout: Layout, failures: int) -> bool:
-        """Return whether enough slots remain after the worst case of `failures` host failures."""
-        barred = 0
-        for tie, homes in self.strict.items():
-            members = layout.capacity.members.get(tie.group, {})
-            if tie.is_apart:
-                barred += sum(members.values())
-            elif len(homes) > 1 or any(n and host not in homes for host, n in members.items()):
-                return False
-        slots = {
-            host: max(0, free_memory) // self.slot_size
-            for host, free_memory in layout.capacity.memory.items()
-            if host in self.hosts
-        }
-        costs = sorted(
-            (len(host_guests) + slots.get(host, 0) for host, host_guests in layout.guests.items()),
-            reverse=True,
-        )
-        return sum(costs[:failures]) <= sum(sorted(slots.values(), reverse=True)[barred:])
+    steps = _exhaustive_steps(layout, failures)
+    if steps <= SIMULATION_STEPS_MAX or failures > 1:
+        return steps
+    placements = sum(len(layout.guests[host]) for host in unproven)
+    return placements * (1 + len(layout.guests) // HOSTS_PER_STEP)
 
 
-def simulation_steps(layout: Layout, failures: int) -> int:
+def _exhaustive_steps(layout: Layout, failures: int) -> int:
     """Return the maximum number of VM placements needed to simulate all cases of host failure.
 
     Far above SIMULATION_STEPS_MAX, the result is only a lower bound.

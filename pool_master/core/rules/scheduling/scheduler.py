@@ -13,7 +13,8 @@ It works on plain values, not on the pool's records. The rules, in order of prio
 Only the first rule is mandatory. The others are relaxed if guests would otherwise not fit.
 """
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -96,7 +97,8 @@ class HostCapacity:
         memory: the free bytes per host; negative if the host is overcommitted.
         cpu_total: the CPU capacity per host, in percent of one CPU.
         cpu_used: the CPU usage per host, in the same unit.
-        members: the number of VMs of each group on each host.
+        members: the number of VMs of each group on each host. Copies share a group's counts, so
+            a change replaces them.
         score: ranks the hosts, highest first. A lower band of CPU load wins; then more free memory.
         bands: the number of load bands into which a host's CPU capacity is divided.
     """
@@ -126,13 +128,15 @@ class HostCapacity:
             dict(self.memory),
             self.cpu_total,
             dict(self.cpu_used),
-            {group: dict(mates) for group, mates in self.members.items()},
+            dict(self.members),
             dict(self.score),
             self.bands,
         )
         for host in hosts:
-            for by_host in (copy.memory, copy.score, *copy.members.values()):
-                by_host.pop(host, None)
+            copy.memory.pop(host, None)
+            copy.score.pop(host, None)
+            for group in [group for group, mates in copy.members.items() if host in mates]:
+                copy.members[group] = {x: n for x, n in copy.members[group].items() if x != host}
         return copy
 
     def assign(self, guest: Guest, host: HostRef, count: int = 1) -> None:
@@ -144,8 +148,8 @@ class HostCapacity:
         else:
             self.score[host] = self.memory[host]
         for tie in guest.ties:
-            mates = self.members.setdefault(tie.group, {})
-            mates[host] = mates.get(host, 0) + count
+            mates = self.members.get(tie.group, {})
+            self.members[tie.group] = {**mates, host: mates.get(host, 0) + count}
 
     def can_place(self, guest: Guest, host: HostRef) -> bool:
         """Return whether the host is eligible, has enough memory, and violates no strict group."""
@@ -218,24 +222,73 @@ class HostCapacity:
 def place_all(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignments | None:
     """Return a host for every guest, or None if no complete placement is found.
 
-    Guests are placed greedily, biggest first. If that fails, host preferences and non-strict groups
-    are ignored, and then a backtracking search runs for a limited number of steps. As a last
-    resort, all of this is repeated without avoiding impaired hosts. `capacity` is not changed.
+    If `place_greedily` fails, a backtracking search runs for a limited number of steps. As a last
+    resort, both are repeated without avoiding impaired hosts. `capacity` is not changed.
     """
-    as_given = biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
-    assignments, unplaced = place_most(biggest_first, capacity)
-    if not unplaced:
-        return assignments
-    if any(guest.preferred or guest.ties for guest in biggest_first):
-        biggest_first = [_without_preferences(guest) for guest in biggest_first]
-        assignments, unplaced = place_most(biggest_first, capacity)
-        if not unplaced:
-            return assignments
-    found = _Search(biggest_first, capacity.without()).run()
+    as_given = sorted(guests, key=lambda guest: guest.need, reverse=True)
+    found = place_greedily(as_given, capacity)
+    if found is None:
+        found = _Search([_without_preferences(x) for x in as_given], capacity.without()).run()
     if found is None and any(guest.impaired for guest in as_given):
         # The search is limited, and must not miss the placement on which the failover plan relies.
         return place_all((replace(guest, impaired=()) for guest in as_given), capacity)
     return found
+
+
+def place_greedily(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignments | None:
+    """Return a host for every guest without backtracking, or None. `capacity` is not changed.
+
+    Guests are placed biggest first. If that fails, host preferences and non-strict groups are
+    ignored, and guests that must share a host are placed as one.
+    """
+    biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
+    assignments, unplaced = place_most(biggest_first, capacity)
+    if unplaced and any(guest.preferred or guest.ties for guest in biggest_first):
+        units = colocated_units(map(_without_preferences, biggest_first))
+        merged = sorted(map(merge_guests, units), key=lambda guest: guest.need, reverse=True)
+        hosts, unplaced = place_most(merged, capacity)
+        if not unplaced:
+            return {guest.vm: hosts[unit[0].vm] for unit in units for guest in unit}
+    return None if unplaced else assignments
+
+
+def colocated_units(guests: Iterable[Guest]) -> list[list[Guest]]:
+    """Partition the guests into the lists that strict affinity groups tie together, transitively."""
+    units: list[list[Guest]] = []
+    unit_of: dict[GroupRule, int] = {}
+    for guest in guests:
+        ties = [tie for tie in guest.ties if tie.is_strict and not tie.is_apart]
+        first, *others = sorted({unit_of[x] for x in ties if x in unit_of}) or [len(units)]
+        if first == len(units):
+            units.append([])
+        for other in others:
+            units[first] += units[other]
+            units[other] = []
+            unit_of = {tie: first if n == other else n for tie, n in unit_of.items()}
+        units[first].append(guest)
+        unit_of.update(dict.fromkeys(ties, first))
+    return [unit for unit in units if unit]
+
+
+def merge_guests(unit: Sequence[Guest]) -> Guest:
+    """Return one guest, named after the first, that stands for guests which must share a host.
+
+    It has no eligible host if a strict anti-affinity group contains two of them.
+    """
+    if len(unit) == 1:
+        return unit[0]
+    ties = Counter(tie for guest in unit for tie in guest.ties)
+    is_possible = not any(n > 1 and tie.is_apart and tie.is_strict for tie, n in ties.items())
+    eligible = frozenset.intersection(*(guest.may_boot_on for guest in unit))
+    return Guest(
+        vm=unit[0].vm,
+        need=sum(guest.need for guest in unit),
+        may_boot_on=eligible if is_possible else frozenset(),
+        cpu=sum(guest.cpu for guest in unit),
+        ties=tuple(ties),
+        avoided=frozenset.union(*(guest.avoided for guest in unit)),
+        impaired=tuple(dict.fromkeys(hosts for guest in unit for hosts in guest.impaired)),
+    )
 
 
 def _without_preferences(guest: Guest) -> Guest:

@@ -1,0 +1,96 @@
+"""Large pools get a failover plan up to nearly the memory usage that really fits."""
+
+import random
+from dataclasses import replace
+from typing import Final
+
+import pytest
+
+from pool_master.core.ha.plan_bound import KINDS_MAX, PlanBound
+from pool_master.core.ha.planner import Layout, plan_exists
+from pool_master.core.rules.scheduling.scheduler import GroupRule, Guest, HostCapacity
+from shared.xenapi.refs import HostRef, VmGroupRef, VmRef
+
+# The percentage of VMs of each size in GiB.
+SIZES: Final = {2: 20, 4: 35, 8: 25, 16: 14, 32: 5, 64: 1}
+EQUAL: Final = (512,)
+UNEQUAL: Final = (256, 512, 768)
+MARGIN_PERCENT: Final = 15
+
+
+def filled(
+    hosts: int, percent: int, *, gibs: tuple[int, ...], largest: int, pairs: tuple[int, int]
+) -> Layout:
+    """Return a pool with this memory usage, and `pairs` strict anti-affinity and affinity pairs."""
+    memory = {HostRef(f"h{n}"): gibs[n % len(gibs)] for n in range(hosts)}
+    capacity, anywhere = HostCapacity(dict(memory)), frozenset(memory)
+    guests = dict.fromkeys(memory, tuple[Guest, ...]())
+    sizes = random.Random(1).choices(list(SIZES), list(SIZES.values()), k=100 * hosts)
+    left = sum(memory.values()) * percent // 100
+    for number, size in enumerate([largest, *sizes]):
+        pair = number // 2
+        rule = GroupRule(VmGroupRef(f"pair{pair}"), is_apart=pair < pairs[0], is_strict=True)
+        guest = Guest(VmRef(f"vm{number}"), size, anywhere, ties=(rule,) * (pair < sum(pairs)))
+        if left > 0 and (host := capacity.choose(guest)):
+            capacity.assign(guest, host)
+            guests[host] += (guest,)
+            left -= size
+    return Layout(capacity, guests)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "failures", "gibs", "largest", "pairs", "percent"),
+    [
+        (12, 2, EQUAL, 64, (0, 0), 70),
+        (16, 2, EQUAL, 128, (0, 0), 65),
+        (16, 2, EQUAL, 64, (8, 0), 75),
+        (16, 2, EQUAL, 64, (8, 8), 73),
+        (18, 2, UNEQUAL, 64, (8, 8), 70),
+        (32, 1, EQUAL, 64, (16, 0), 85),
+        (32, 1, UNEQUAL, 128, (16, 8), 75),
+        (32, 4, EQUAL, 64, (16, 0), 75),
+    ],
+)
+def test_a_plan_exists_within_15_points_of_the_usage_that_fits(
+    *,
+    hosts: int,
+    failures: int,
+    gibs: tuple[int, ...],
+    largest: int,
+    pairs: tuple[int, int],
+    percent: int,
+) -> None:
+    planned, too_full = (
+        filled(hosts, x, gibs=gibs, largest=largest, pairs=pairs)
+        for x in (percent, percent + MARGIN_PERCENT)
+    )
+    assert plan_exists(planned, failures)
+    by_size = sorted(too_full.guests, key=lambda x: -max(g.need for g in too_full.guests[x]))
+    by_load = sorted(too_full.guests, key=lambda x: -sum(g.need for g in too_full.guests[x]))
+    cases = (too_full.without_hosts(order[:failures]) for order in (by_size, by_load))
+    assert not all(case.with_all_placed() for case in cases)
+
+
+def with_pinned_vm(layout: Layout, name: str, hosts: list[HostRef]) -> Layout:
+    """Return the layout with a small VM on the first of `hosts`, which can run only on these."""
+    pinned = Guest(VmRef(name), 2, frozenset(hosts))
+    return replace(layout, guests={**layout.guests, hosts[0]: (*layout.guests[hosts[0]], pinned)})
+
+
+def test_vms_with_a_single_failover_host_leave_a_large_pool_its_plan() -> None:
+    layout = filled(32, 70, gibs=EQUAL, largest=64, pairs=(0, 0))
+    hosts = list(layout.guests)
+    layout = with_pinned_vm(with_pinned_vm(layout, "a", hosts[:2]), "b", hosts[2:4])
+    assert plan_exists(layout, 1)
+    assert not plan_exists(layout, 2)
+
+
+def test_the_work_of_a_check_is_limited_however_different_the_vms_are() -> None:
+    layout = filled(32, 10, gibs=EQUAL, largest=64, pairs=(0, 0))
+    hosts, rng = list(layout.guests), random.Random(1)
+    for number in range(2 * KINDS_MAX):
+        layout = with_pinned_vm(layout, f"pinned{number}", rng.sample(hosts, 16))
+    bound = PlanBound(layout.guests)
+    assert bound.unproven_hosts(layout.capacity, 1)
+    assert bound.steps <= KINDS_MAX * len(hosts)
+    assert plan_exists(layout, 1)
