@@ -26,9 +26,9 @@ from pool_master.core.rules.replica_queries import is_replica, replica_reserve_e
 from pool_master.core.rules.scheduling.dependencies import is_running, is_vm_ready
 from pool_master.core.rules.storage.sr_access import access_of
 from pool_master.core.state.alert import Alert
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.host import Host, is_emulating
 from pool_master.core.state.pool import Pool, stale_key
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import Pbd, Sr, Vdi
 from pool_master.core.state.vm import Vm

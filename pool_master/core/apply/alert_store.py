@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
 from pool_master.core.rules.alerts import active_alert, alerts_of
 from pool_master.core.state.alert import (
@@ -185,7 +185,7 @@ def _(pool: Pool, event: AlertRaised, recorded: ev.RecordedEvent) -> Touched:
     return _put_alert(pool, alert)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: AlertsResolved, recorded: ev.RecordedEvent) -> Touched:
     alerts = (pool.alerts[ref] for ref in event.messages if ref in pool.alerts)
     return _resolve(pool, alerts, datetime_from_us(recorded.time_us))

@@ -20,19 +20,17 @@ class EventHandler(NamedTuple):
 
     `target` describes the record that is passed to the function: its XenAPI class, and the event
     field that holds its reference. It is None if the function takes no record.
-    `is_placement_neutral` is true if the event leaves the cached placement results valid.
     """
 
     function: Function
     target: tuple[str, str] | None
-    is_placement_neutral: bool
 
 
 # One function for each event type. It changes the state and returns every object that it touched.
 EVENT_HANDLERS: Final[dict[type[Event], EventHandler]] = {}
 
 
-def applies(function: Function, *, is_placement_neutral: bool = False) -> Function:
+def applies(function: Function) -> Function:
     """Register a function as the handler of an event type, or of each event type in a union.
 
     The annotation of the function's second parameter selects the types. The function is returned
@@ -42,18 +40,9 @@ def applies(function: Function, *, is_placement_neutral: bool = False) -> Functi
     for kind in get_args(event) or (event,):
         assert kind not in EVENT_HANDLERS, f"{kind.__name__} has two handlers"
         EVENT_HANDLERS[kind] = EventHandler(
-            function, _target_field(kind, *records) if records else None, is_placement_neutral
+            function, _target_field(kind, *records) if records else None
         )
     return function
-
-
-def applies_placement_neutral(function: Function) -> Function:
-    """Register a handler like `applies`, for events that do not change where VMs can boot.
-
-    Every other event invalidates the cached placement results (`Pool.placement_version`). Omitting
-    this decorator on a new event therefore costs time, not correctness.
-    """
-    return applies(function, is_placement_neutral=True)
 
 
 def _target_field(kind: type[Event], record: type) -> tuple[str, str]:

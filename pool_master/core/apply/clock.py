@@ -17,7 +17,7 @@ from typing import Any, Final, get_args
 
 from msgspec import Struct
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.log.clock_events import ClockStatusChanged, ClockStepped
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.rules.clock import retention_suspension_reason
@@ -129,7 +129,7 @@ def _(pool: Pool, event: ClockStepped, recorded: RecordedEvent) -> Touched:
     return touched + _put_status(pool, status)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ClockStatusChanged, _recorded: RecordedEvent) -> Touched:
     is_new = pool.pools and event.status != pool.record.clock
     return _put_status(pool, event.status) if is_new else []

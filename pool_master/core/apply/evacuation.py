@@ -5,7 +5,7 @@ The migrations of an evacuation start and end like any other operation.
 
 from datetime import datetime
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.apply.operation_task import begin_task
 from pool_master.core.log import events as ev
 from pool_master.core.state.ejection import Ejection
@@ -32,7 +32,7 @@ def _(pool: Pool, event: ev.EvacuationAccepted, recorded: ev.RecordedEvent) -> T
     return [*touched, ("host", event.host)]
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.EvacuationForced, _recorded: ev.RecordedEvent) -> Touched:
     if isinstance(evacuation := pool.operations.get(event.task), Evacuation):
         pool.operations[event.task] = with_changes(evacuation, is_forced=True)
@@ -133,7 +133,7 @@ def _record_failed_return(pool: Pool, operation: Operation, recorded: ev.Recorde
         pool.put(with_changes(host, evacuated={**host.evacuated, operation.vm: failed}))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.FailbackEnded, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     away = {vm: place for vm, place in host.evacuated.items() if vm not in event.vms}
     return pool.put(with_changes(host, evacuated=away))

@@ -4,7 +4,7 @@ A VM_guest_metrics record exists for as long as the guest does. It is empty unti
 first report.
 """
 
-from pool_master.core.apply.applies import applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
 from pool_master.core.log.live_events import (
     VmBecameReady,
@@ -14,7 +14,6 @@ from pool_master.core.log.live_events import (
     VmWatchdogExpired,
     VmWokeUp,
 )
-from pool_master.core.rules.capacity.placement import adjust_committed_cpu, cpu_used
 from pool_master.core.state.guest_alerts import VmGuestAlertsChanged
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.vm import Vm, VmGuestMetrics
@@ -27,7 +26,7 @@ _PURPOSE = "VM_guest_metrics"
 BOOT_TIME_S_MAX = 900.0
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmGuestInfoReported, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     """Update the VM's guest metrics. The first report after a start gives its boot time."""
     touched: Touched = []
@@ -49,7 +48,7 @@ def _(pool: Pool, event: ev.VmGuestInfoReported, recorded: ev.RecordedEvent, vm:
     return touched + pool.put(metrics)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: VmBecameReady, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     boot_s = _boot_time_s(vm, recorded) or vm.port_boot_s
     pool.put(with_changes(vm, ready_incarnation=event.incarnation, port_boot_s=boot_s))
@@ -62,7 +61,7 @@ def _boot_time_s(vm: Vm, recorded: ev.RecordedEvent) -> float:
     return elapsed_s if 0.0 < elapsed_s <= BOOT_TIME_S_MAX else 0.0
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool,
     event: VmGuestAgentUnresponsive | VmGuestAgentResponsive,
@@ -73,21 +72,20 @@ def _(
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: VmFellAsleep | VmWokeUp, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     incarnation = vm.incarnation if isinstance(event, VmFellAsleep) else 0
     pool.put(with_changes(vm, sleeping_incarnation=incarnation))
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(_pool: Pool, _event: VmWatchdogExpired, _recorded: ev.RecordedEvent) -> Touched:
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: VmGuestAlertsChanged, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
-    # The VM counts as touched, so that `vms_where` sees the change.
     return pool.put(with_changes(vm, guest_alerts=event.alerts))
 
 
@@ -106,17 +104,15 @@ def ensure_guest_metrics(pool: Pool, vm: Vm, recorded: ev.RecordedEvent) -> tupl
     return with_changes(vm, guest_metrics=ref), pool.put(metrics)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmLoadReported, recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     """Record the VM's CPU load, as measured by its host."""
     metrics = pool.vm_metrics.get(vm.metrics)
     if metrics is None:
         return []
-    now, before = datetime_from_us(recorded.time_us), cpu_used(pool, vm)
+    now = datetime_from_us(recorded.time_us)
     seen = with_changes(metrics, load=event.vcpus, load_host=vm.resident_on, last_updated=now)
-    touched = pool.put(seen)
-    adjust_committed_cpu(pool, vm, cpu_used(pool, vm) - before)
-    return touched
+    return pool.put(seen)
 
 
 def drop_guest_metrics(pool: Pool, vm: Vm) -> tuple[Vm, Touched]:

@@ -5,7 +5,7 @@ The HA events cover its settings, the failover plan and forecast, fence devices 
 
 from typing import Final
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.apply.host import mark_host_confirmed, touched_by_liveness
 from pool_master.core.apply.sr_access import reset_access_since
 from pool_master.core.log import events as ev
@@ -90,13 +90,13 @@ def _(pool: Pool, event: ev.HaDisabled, _recorded: ev.RecordedEvent) -> Touched:
     )
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.HaRestartsSuspended, recorded: ev.RecordedEvent) -> Touched:
     until = datetime_from_us(event.until_us)
     return _update_pool_record(pool, event.pool, ha_restarts_held_until=until)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: HaPaused, _recorded: ev.RecordedEvent) -> Touched:
     until = datetime_from_us(event.until_us)
     return _update_pool_record(
@@ -104,12 +104,12 @@ def _(pool: Pool, event: HaPaused, _recorded: ev.RecordedEvent) -> Touched:
     )
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: RestartStormProtectionChanged, _recorded: ev.RecordedEvent) -> Touched:
     return _update_pool_record(pool, event.pool, ha_awaited_hosts=event.hosts)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.FailoverPlanned, _recorded: ev.RecordedEvent) -> Touched:
     plan_exists_for, is_overcommitted = event.plan_exists_for, event.is_overcommitted
     return _update_pool_record(
@@ -117,7 +117,7 @@ def _(pool: Pool, event: ev.FailoverPlanned, _recorded: ev.RecordedEvent) -> Tou
     )
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool, _event: FailoverForecastRequested, recorded: ev.RecordedEvent, record: PoolRecord
 ) -> Touched:
@@ -126,7 +126,7 @@ def _(
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool,
     event: FailoverForecastCompleted | FailoverForecastFailed,
@@ -158,19 +158,19 @@ def _(pool: Pool, event: HostBootAccepted, _recorded: ev.RecordedEvent, host: Ho
     return pool.put(with_changes(host, machine=event.machine, reported_conditions=()))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: FenceDeviceVerified, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     pool.put(with_changes(host, trusted_fence_device=event.fingerprint, failed_fence_device=""))
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, _event: FenceDeviceRemoved, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     pool.put(with_changes(host, trusted_fence_device="", failed_fence_device=""))
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: FenceDeviceFailed, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     miswired = host.miswired_fence_devices
     if event.is_miswired and event.fingerprint not in miswired:
@@ -180,25 +180,25 @@ def _(pool: Pool, event: FenceDeviceFailed, _recorded: ev.RecordedEvent, host: H
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: VmDowntimeChanged, _recorded: ev.RecordedEvent, vm: Vm) -> Touched:
     pool.put(with_changes(vm, downtime=event.downtime))
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(_pool: Pool, _event: VmStoppedForStorageLoss, _recorded: ev.RecordedEvent) -> Touched:
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: VmStopForStorageLossFailed, recorded: ev.RecordedEvent) -> Touched:
     lost = [condition.subject for condition in storage_losses(pool, event.host)]
     reset_access_since(pool, event.host, recorded, sr_uuids=lost)
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmRestartScheduled, recorded: ev.RecordedEvent) -> Touched:
     if event.keeps_attempts and (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(due, obstacle=event.obstacle)
@@ -216,14 +216,14 @@ def _(pool: Pool, event: ev.VmRestartScheduled, recorded: ev.RecordedEvent) -> T
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmRestartMemoryReserved, _recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(due, host=event.host)
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmRestartAttempted, recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(
@@ -236,14 +236,14 @@ def _(pool: Pool, event: ev.VmRestartAttempted, recorded: ev.RecordedEvent) -> T
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: VmRestartWaitLimited, _recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(due, waits_until=datetime_from_us(event.until_us))
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmRestartPostponed, recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         is_first = due.locked_since == EPOCH
@@ -260,13 +260,13 @@ def _(pool: Pool, event: ev.VmRestartPostponed, recorded: ev.RecordedEvent) -> T
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmRestartEnded, _recorded: ev.RecordedEvent) -> Touched:
     pool.restarts.pop(event.vm, None)
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.VmRestartAbandoned, _recorded: ev.RecordedEvent) -> Touched:
     if (due := pool.restarts.get(event.vm)) is not None:
         pool.restarts[event.vm] = with_changes(due, is_abandoned=True)
@@ -307,14 +307,14 @@ def _(
     return touched
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.StaleDomainFound, recorded: ev.RecordedEvent) -> Touched:
     stale = StaleDomain(event.host, event.vm_uuid, event.incarnation, found=recorded.sequence)
     pool.stale_domains[stale.key] = stale
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool,
     event: ev.StaleDomainRemoved | ev.StaleDomainRemovalFailed,

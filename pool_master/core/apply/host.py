@@ -3,7 +3,7 @@
 from datetime import timedelta
 from typing import Any, Final
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.apply.control_domain import (
     add_control_domain,
     drop_control_domain,
@@ -28,14 +28,13 @@ from pool_master.core.log.ha_events import (
     HostUnresponsive,
     HostWatchdogChanged,
 )
-from pool_master.core.rules.capacity.placement import invalidate_committed
 from pool_master.core.rules.host_conditions import Effect, conditions_of, effect_of
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
 from pool_master.core.rules.storage.sr_access import storage_losses
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
 from pool_master.core.state.host import Host, HostCpu, HostMetrics, RecordedCondition
-from pool_master.core.state.pool import UNKNOWN_USAGE, Pool, Touched
+from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.hardware.host_conditions import Failure
@@ -96,7 +95,6 @@ def _(pool: Pool, event: ev.HostForgotten, _recorded: ev.RecordedEvent, gone: Ho
     touched = forget_usb_devices(pool, gone.ref)
     touched += pool.drop("host", gone.ref) + drop_control_domain(pool, gone.ref)
     pool.residents.pop(gone.ref, None)
-    pool.host_usage[gone.ref] = UNKNOWN_USAGE
     mark_host_confirmed(pool, gone.ref)
     forget_host_access(pool, gone.ref)
     for stale in list(pool.stale_domains.values()):
@@ -164,7 +162,7 @@ def _pop_lost_count(pool: Pool, uuid: str) -> int:
     return record.forgotten_hosts[uuid]
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool, event: ev.HostReportsRecorded, _recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
@@ -172,7 +170,7 @@ def _(
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.HostAgentStarted, recorded: ev.RecordedEvent, host: Host) -> Touched:
     is_same = event.journal == host.journal
     is_other = not is_same and host.journal != ""
@@ -194,7 +192,7 @@ def _xenserver_time(time_s: int) -> str:
     return f"{time_s}."
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool, event: ev.HostFreeMemoryReported, recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
@@ -285,7 +283,7 @@ def _(
     return [*touched, *touched_by_liveness(pool, host.ref), *update_master_host(pool)]
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool, event: HostUnresponsive | HostResponsive, recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
@@ -356,20 +354,20 @@ def touched_by_liveness(pool: Pool, host: HostRef) -> Touched:
     return touched
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool, _event: ev.HostFencingRequested, _recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
     return pool.put(with_changes(host, is_fencing_requested=True))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: HostDeathConfirmed, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     pool.put(with_changes(host, presumed_dead_at=EPOCH))
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool, event: FencingExemptionsChanged, _recorded: ev.RecordedEvent, host: Host
 ) -> Touched:
@@ -378,7 +376,7 @@ def _(
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: HostAdmitted, _recorded: ev.RecordedEvent, host: Host) -> Touched:
     pool.put(with_changes(host, is_provisional=event.is_provisional))
     return []
@@ -424,10 +422,8 @@ def _(
     if event.object_class in {"SR", "network"} and event.field == "name_label":
         # The texts of conditions contain these names.
         touched += [("host", ref) for ref in pool.hosts if conditions_of(pool, ref)]
-    if isinstance(record, Vm):
-        invalidate_committed(pool, record)
-        if event.field == "is_a_template" and not value:
-            touched += _record_install_time(pool, record, recorded)
+    if isinstance(record, Vm) and event.field == "is_a_template" and not value:
+        touched += _record_install_time(pool, record, recorded)
     return touched
 
 

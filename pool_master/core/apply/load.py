@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from pool_master.core.apply.applies import applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.ha_events import HostLoadChanged
 from pool_master.core.rules.capacity.load import MINUTE_US
@@ -20,7 +20,7 @@ MEASUREMENT_WAIT_US: Final = round(2 * LOAD_WINDOW_S * 1_000_000) + MINUTE_US
 NEW_LEADER_WAIT_US: Final = 2 * MINUTE_US
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: HostLoadChanged, recorded: RecordedEvent, host: Host) -> Touched:
     changed_us = host.busy_changed_us if event.is_busy == host.is_busy else recorded.time_us
     return pool.put(

@@ -1,6 +1,6 @@
 """Applies events about scheduled snapshots, starts and stops."""
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.apply.operation_task import begin_task
 from pool_master.core.log import schedule_events as cev
 from pool_master.core.log.events import RecordedEvent
@@ -27,7 +27,7 @@ def _(pool: Pool, event: cev.VmssDestroyed, _recorded: RecordedEvent) -> Touched
     return pool.drop("VMSS", event.vmss)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: cev.SnapshotRunAccepted, recorded: RecordedEvent) -> Touched:
     now = datetime_from_us(recorded.time_us)
     pool.operations[event.task] = SnapshotRun(task=event.task, vmss=event.vmss, advanced_at=now)
@@ -37,14 +37,14 @@ def _(pool: Pool, event: cev.SnapshotRunAccepted, recorded: RecordedEvent) -> To
     return touched
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: cev.SnapshotRunVmAdvanced, _recorded: RecordedEvent) -> Touched:
     if isinstance(run := pool.operations.get(event.task), SnapshotRun):
         pool.operations[event.task] = with_changes(run, current_vm=event.current_vm)
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: cev.SnapshotRunVmFinished, recorded: RecordedEvent) -> Touched:
     if isinstance(run := pool.operations.get(event.task), SnapshotRun):
         pool.operations[event.task] = with_changes(
@@ -64,7 +64,7 @@ def _(
     return pool.put(with_changes(snapshot, taken_by=event.vmss))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: cev.PowerScheduleAdvanced, _recorded: RecordedEvent) -> Touched:
     if event.order is None:
         pool.power_schedules.pop(event.vm, None)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Container, Iterable
 from typing import Any
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.rules.storage.sr_access import storage_losses
@@ -28,7 +28,7 @@ def _(pool: Pool, event: aev.SrKeyIssued, _recorded: RecordedEvent) -> Touched:
     return touched
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: aev.SrRegistrationEnded, _recorded: RecordedEvent) -> Touched:
     return _update(pool, event, lambda _: {"is_registering": False})
 
@@ -48,12 +48,12 @@ def _(pool: Pool, event: aev.SrHostLeft, _recorded: RecordedEvent) -> Touched:
     return touched
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: aev.VolumesActivated, _recorded: RecordedEvent) -> Touched:
     return _update(pool, event, lambda access: {"volumes": access.volumes | event.volumes})
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: aev.VolumesDeactivated, _recorded: RecordedEvent) -> Touched:
     gone = frozenset(event.volumes)
 
@@ -63,12 +63,12 @@ def _(pool: Pool, event: aev.VolumesDeactivated, _recorded: RecordedEvent) -> To
     return _update(pool, event, changes)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: aev.SrMetadataLocked, _recorded: RecordedEvent) -> Touched:
     return _update(pool, event, lambda _: {"holds_lock": True, "frees": event.frees})
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: aev.SrMetadataUnlocked, _recorded: RecordedEvent) -> Touched:
     return _update(pool, event, lambda _: {"holds_lock": False, "frees": ()})
 

@@ -1,6 +1,6 @@
 """Applies events about subjects and login settings. Login events do not change the state."""
 
-from pool_master.core.apply.applies import applies, applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.state.directory import DirectoryConfig
@@ -84,6 +84,6 @@ def _set_directory(pool: Pool, config: DirectoryConfig | None) -> Touched:
     return [*touched, *(("host", host) for host in pool.hosts)]
 
 
-@applies_placement_neutral
+@applies
 def _(_pool: Pool, _event: sev.SignInEvent, _recorded: RecordedEvent) -> Touched:
     return []

@@ -2,7 +2,7 @@
 
 from typing import assert_never
 
-from pool_master.core.apply.applies import applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.apply.evacuation import (
     begin_evacuation_move,
     end_evacuation,
@@ -47,7 +47,7 @@ from shared.xenapi.refs import (
 CANCELLABLE = frozenset(operations_with(Trait.CANCELLABLE))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.RecordedEvent) -> Touched:
     old = pool.operations.get(event.task)
     if not isinstance(old, Operation):
@@ -66,7 +66,7 @@ def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.RecordedEvent) -> T
     return touched if vm is None else touched + put_vm(pool, with_reservation(pool, vm))
 
 
-@applies_placement_neutral
+@applies
 def _(
     pool: Pool, event: ev.OperationProgressed, _recorded: ev.RecordedEvent, task: Task
 ) -> Touched:
@@ -76,7 +76,7 @@ def _(
     return pool.put(with_changes(task, progress=event.progress, name_description=remark))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.MigrationProgressed, recorded: ev.RecordedEvent, task: Task) -> Touched:
     if task.is_finished:
         return []
@@ -106,7 +106,7 @@ _NEW_OPERATION = Operation(
 )
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> Touched:
     is_cancellable = event.operation in CANCELLABLE and not isinstance(
         event.arguments, args.Adoption
@@ -163,7 +163,7 @@ def _held_vdis(operation: Operation) -> Touched:
     return [("VDI", ref) for ref in vdis_held(operation)]
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.CancelRequested, _recorded: ev.RecordedEvent, task: Task) -> Touched:
     if task.is_finished:
         return []
@@ -174,7 +174,7 @@ def _(pool: Pool, event: ev.CancelRequested, _recorded: ev.RecordedEvent, task: 
     return pool.put(with_changes(task, status=TaskStatus.CANCELLING, is_cancellable=False))
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.TaskSucceeded | ev.TaskFailed, recorded: ev.RecordedEvent) -> Touched:
     task = pool.tasks.get(event.task)
     if task is None or task.is_finished:
@@ -257,7 +257,7 @@ def _end_vm_operation(
     return [*_held_vdis(operation), *put_vm(pool, vm), *touched_hosts]
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.TaskCreated, recorded: ev.RecordedEvent) -> Touched:
     task = Task(
         ref=event.task,
@@ -275,7 +275,7 @@ def _(pool: Pool, event: ev.TaskCreated, recorded: ev.RecordedEvent) -> Touched:
     return pool.put(task)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.TaskUpdated, _recorded: ev.RecordedEvent, task: Task) -> Touched:
     updated = with_changes(
         task,
@@ -288,7 +288,7 @@ def _(pool: Pool, event: ev.TaskUpdated, _recorded: ev.RecordedEvent, task: Task
     return pool.put(updated)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: ev.TaskDestroyed, _recorded: ev.RecordedEvent) -> Touched:
     gone = pool.tasks.get(event.task)
     if gone is None or gone.subtask_of == NULL_TASK:

@@ -1,6 +1,6 @@
 """Applies events about the validation of the pool."""
 
-from pool_master.core.apply.applies import applies_placement_neutral
+from pool_master.core.apply.applies import applies
 from pool_master.core.apply.operation_task import begin_task
 from pool_master.core.log import events as ev
 from pool_master.core.log import validation_events as vev
@@ -10,7 +10,7 @@ from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: vev.ValidationAccepted, recorded: ev.RecordedEvent) -> Touched:
     pool.operations[event.task] = Validation(
         task=event.task,
@@ -23,20 +23,20 @@ def _(pool: Pool, event: vev.ValidationAccepted, recorded: ev.RecordedEvent) -> 
     return begin_task(pool, event, recorded, is_cancellable=True)
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: vev.ValidationAttempted, _recorded: ev.RecordedEvent) -> Touched:
     if isinstance(validation := pool.operations.get(event.task), Validation):
         pool.operations[event.task] = with_changes(validation, attempts=validation.attempts + 1)
     return []
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: vev.ValidationCompleted, _recorded: ev.RecordedEvent) -> Touched:
     _change_state(pool, report=event.report)
     return [("pool", ref) for ref in pool.pools]
 
 
-@applies_placement_neutral
+@applies
 def _(pool: Pool, event: vev.ValidationCleanupScheduled, _recorded: ev.RecordedEvent) -> Touched:
     _change_state(pool, cleanup_due=event.due, cleanup_failures=event.failures)
     return []

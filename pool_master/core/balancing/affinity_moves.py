@@ -55,8 +55,8 @@ from pool_master.core.rules.scheduling.affinity import (
     preferred_hosts,
 )
 from pool_master.core.rules.scheduling.scheduler import GroupRule, count_violations
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_to_us
 from shared.settings.definitions import FAILBACK_DELAY

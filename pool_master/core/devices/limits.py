@@ -35,8 +35,8 @@ from pool_master.core.rules.device_operations import domain_error
 from pool_master.core.schema.datamodel import ApiMethod
 from pool_master.core.state import arguments as args
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.task import DEVICE_LIMITS, DeviceOperation
 from pool_master.core.state.vm import PendingLimits, Vm
 from pool_master.core.state.with_changes import with_changes

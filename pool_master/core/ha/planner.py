@@ -43,10 +43,11 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_all_or_most,
 )
 from pool_master.core.rules.storage.disks import disks_of, srs_of_vm, vdi_in
+from pool_master.core.state.derived import cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState
-from shared.xenapi.refs import NULL_HOST, HostRef, PbdRef, SrRef, VifRef, VmGroupRef
+from shared.xenapi.refs import NULL_HOST, HostRef, PbdRef, SrRef, VifRef, VmGroupRef, VmRef
 
 RESTART: Final = "restart"
 BEST_EFFORT: Final = "best-effort"
@@ -155,20 +156,20 @@ class Layout:
 def guest_of(pool: Pool, vm: Vm) -> Guest:
     """Return the VM in the form that the planner and the scheduler take as input.
 
-    The result is cached until the VM or `Pool.placement_version` changes, because every start needs
-    it for all protected VMs. CPU demand is the number of VCPUs, so that changes in load do not
-    invalidate a plan.
+    CPU demand is the number of VCPUs, so that changes in load do not invalidate a plan.
     """
-    needed, hosts = memory_needed(vm), (vm.resident_on, vm.scheduled_to_be_resident_on)
-    config, known_hosts, shape, guest = pool.planner_cache.get(vm.ref, (None, None, None, None))
-    is_same = config is vm.config and known_hosts == hosts and shape is pool.placement_version
-    if not (is_same and isinstance(guest, Guest) and guest.need == needed):
-        guest = _restart_candidate(pool, vm, needed)
-        ties = (*guest.ties, *_internal_network_rules(pool, vm))
-        guest = replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
-        pool.planner_cache[vm.ref] = (vm.config, hosts, pool.placement_version, guest)
-    assert isinstance(guest, Guest)
-    return guest
+    return _stored_guest(pool, vm.ref) if pool.vms.get(vm.ref) is vm else _guest(pool, vm)
+
+
+@cached
+def _stored_guest(pool: Pool, vm: VmRef) -> Guest:
+    return _guest(pool, pool.vms[vm])
+
+
+def _guest(pool: Pool, vm: Vm) -> Guest:
+    guest = _restart_candidate(pool, vm, memory_needed(vm))
+    ties = (*guest.ties, *_internal_network_rules(pool, vm))
+    return replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
 
 
 def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:

@@ -20,9 +20,9 @@ from typing import Final
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.access.scopes import granted_selectors, selectors_of
 from pool_master.core.rules.scheduling.dependencies import dependencies_of, start_order
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.replication import FailoverRequest
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from shared.limits.ranges import DELAY_RANGE
 from shared.xenapi.jobs import (

@@ -25,10 +25,10 @@ from pool_master.core.rules.capacity.placement import (
     possible_hosts,
 )
 from pool_master.core.rules.managed_state import is_test_vm, is_validation
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.shutdown import hard_shutdown
 from shared.protocol.codec import datetime_to_us

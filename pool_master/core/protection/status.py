@@ -24,12 +24,12 @@ from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
 from pool_master.core.rules.replica_queries import is_unchanged
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
 )
 from pool_master.core.state.protection.replication import AnyReplication
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.working_snapshots import is_in_backup_schedule

@@ -35,9 +35,9 @@ from pool_master.core.recovery.overdue_returns import (
 )
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.ha.downtime import Downtime
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.alerts import catalog
@@ -104,8 +104,6 @@ def is_down(pool: Pool, vm: Vm) -> bool:
 
 
 def _is_watched(vm: Vm) -> bool:
-    # A new downtime does not update the VM's change stamp, so `vms_where` must already have
-    # selected the VM.
     return vm.config.ha_restart_priority == RESTART or vm.downtime is not None
 
 

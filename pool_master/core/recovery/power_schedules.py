@@ -41,9 +41,9 @@ from pool_master.core.rules.scheduling.wait_limits import (
 )
 from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.schedule import PowerScheduleState
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import start

@@ -16,12 +16,13 @@ from dataclasses import dataclass, fields
 from dataclasses import field as attribute
 from operator import attrgetter
 from types import UnionType
-from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hints
+from typing import Any, Final, TypeVar, cast, get_args, get_type_hints
 
 from msgspec import Struct
 
 from pool_master.core.schema.datamodel import REF_CLASSES
 from pool_master.core.state.alert import Alert
+from pool_master.core.state.cache import Cache, ObservedTable, Reader
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.foreign_keys import FOREIGN_KEYS, NO_CASCADE
@@ -38,7 +39,7 @@ from pool_master.core.state.table import UNSPLIT_ENTRIES_MAX, Fork, Records, Tab
 from pool_master.core.state.task import DeviceOperation, Operation, Task
 from pool_master.core.state.usb import Pusb, UsbGroup, Vusb
 from pool_master.core.state.validation import Validation
-from pool_master.core.state.vm import Console, Vm, VmConfig, VmGuestMetrics, VmMetrics
+from pool_master.core.state.vm import Console, Vm, VmGuestMetrics, VmMetrics
 from pool_master.core.state.vm_group import VmGroup
 from pool_master.core.state.vtpm import Vtpm
 from shared.xenapi.refs import (
@@ -137,45 +138,6 @@ def stale_key(host: HostRef, vm_uuid: str, incarnation: int | str) -> str:
     return f"{host}/{vm_uuid}/{incarnation}"
 
 
-class HostUsage(NamedTuple):
-    """The total memory (bytes) and CPU load (percent of one CPU) committed to a host's VMs."""
-
-    memory: int
-    cpu: int
-
-
-class Selection(NamedTuple):
-    """A cached result of `selection.vms_where`: the matching VMs, in order, at an event sequence."""
-
-    sequence: int
-    refs: dict[VmRef, None]
-
-
-class NeedsNode(NamedTuple):
-    """A VM in the graph of `needs` settings (rules/scheduling/dependency_graph.py).
-
-    `needed` is empty for a VM in a cycle. `order` is its position in the start order.
-    `chain_wait_s` is its own `ready-wait-s` plus the `chain_wait_s` of each VM that it needs.
-    """
-
-    needed: tuple[VmRef, ...]
-    order: tuple[bool, int, int]
-    chain_wait_s: int
-
-
-# The fields of a VM on which the nodes depend.
-_NEEDS_INPUTS: Final = attrgetter("config.order", "config.is_a_template", "config.other_config")
-
-# Marks an entry of `Pool.host_usage` as stale, so that the next read recomputes it. It is stored
-# instead of deleting the entry, so that merging a fork also invalidates a total that its base has
-# computed in the meantime.
-UNKNOWN_USAGE: Final = HostUsage(-1, 0)
-
-# The VM's config, its current and scheduled host, and `Pool.placement_version`, followed by the
-# cached planner input that is valid for them.
-PlannerCacheEntry = tuple[VmConfig, tuple[HostRef, HostRef], object, Any]
-
-
 @dataclass(slots=True)
 class Pool:
     """All records of a pool at one position of its event log, with indexes and caches."""
@@ -228,27 +190,8 @@ class Pool:
     uuids: Records[tuple[str, str], str] = attribute(default_factory=Table)
     stamps: Table[str, Stamp] = attribute(default_factory=Table)
     tombstones: deque[Tombstone] = attribute(default_factory=lambda: deque(maxlen=TOMBSTONES_MAX))
-    # The remaining attributes are caches. `host_usage` has the totals of each host's resident VMs.
-    # Every event that affects a total updates it, or sets it to UNKNOWN_USAGE. Read it only through
-    # rules/capacity/placement.py.
-    host_usage: Records[HostRef, HostUsage] = attribute(
-        default_factory=Table, repr=False, compare=False
-    )
-    # A token that is replaced at each event that may change where VMs can boot.
-    placement_version: object = attribute(default_factory=object, repr=False, compare=False)
-    planner_cache: dict[VmRef, PlannerCacheEntry] = attribute(
-        default_factory=dict, repr=False, compare=False
-    )
-    # The memory reserved for restarts on each host, preceded by the event sequence at which it was
-    # computed. Read it only through rules/capacity/placement.py.
-    restart_reservations: tuple[int, dict[HostRef, int]] | None = attribute(
-        default=None, repr=False, compare=False
-    )
-    # Forks share this cache, so a change replaces it and never clears it. Read it only through
-    # `dependency_graph.node_of`.
-    needs: dict[VmRef, NeedsNode] = attribute(default_factory=dict, repr=False, compare=False)
-    # The results of `selection.vms_where`, by predicate.
-    selections: dict[object, Selection] = attribute(default_factory=dict, repr=False, compare=False)
+    # The remaining attributes are caches. This one has all indexes and results of `derived.py`.
+    cache: Cache = attribute(init=False, repr=False, compare=False)
     # The wire records last sent to clients, by reference. An entry is removed when its object
     # changes.
     wire_records: dict[str, Any] = attribute(default_factory=dict, repr=False, compare=False)
@@ -258,28 +201,27 @@ class Pool:
     tables: dict[str, Records[str, Any]] = attribute(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        """Index the tables by XenAPI class."""
+        """Index the tables by XenAPI class, and create an empty cache."""
         self.tables = {name: getattr(self, table) for name, table in TABLE_OF_CLASS.items()}
+        self.cache = Cache({name: getattr(self, name) for name in TABLE_TYPES}, _ObservedPool)
 
     def fork(self) -> "Pool":
         """Return a copy-on-write fork to which events can be applied tentatively.
 
         The fork has no stamps, because only events in the log count as changes. It has no
-        tombstones either, and shares the planner cache with this pool.
+        tombstones either, and uses the cached results of this pool that its changes do not affect.
         """
-        return Pool(
+        fork = Pool(
             sequence=self.sequence,
             time_us=self.time_us,
             term=self.term,
             master=self.master,
             master_address=self.master_address,
             master_url=self.master_url,
-            placement_version=self.placement_version,
-            planner_cache=self.planner_cache,
-            needs=self.needs,
-            host_usage=self.host_usage.fork(),
             **{name: getattr(self, name).fork() for name in TABLE_TYPES},
         )
+        fork.cache = self.cache.fork(fork.cache.tables)
+        return fork
 
     @contextmanager
     def view(self) -> Iterator["Pool"]:
@@ -315,7 +257,7 @@ class Pool:
         Only `core/apply` may call this. Stamps and tombstones are not updated (see
         `record_changes`).
         """
-        for name in (*TABLE_TYPES, "host_usage"):
+        for name in TABLE_TYPES:
             table = getattr(fork, name)
             assert isinstance(table, Fork)
             for view in self.views.values():
@@ -323,11 +265,7 @@ class Pool:
             table.merge()
         self.sequence, self.time_us, self.term = fork.sequence, fork.time_us, fork.term
         self.master, self.master_address = fork.master, fork.master_address
-        self.master_url, self.placement_version, self.needs = (
-            fork.master_url,
-            fork.placement_version,
-            fork.needs,
-        )
+        self.master_url = fork.master_url
 
     @property
     def record(self) -> PoolRecord:
@@ -362,8 +300,7 @@ class Pool:
     def put(self, record: Any) -> Touched:
         """Insert or replace an API object, and update the indexes.
 
-        The UUID is indexed only for a new object. A change of a VM may discard the cached `needs`
-        graph.
+        The UUID is indexed only for a new object.
 
         Returns:
             The object, and the objects whose reverse fields have changed as a result
@@ -375,21 +312,9 @@ class Pool:
         table[ref] = record
         if old is None:
             self.uuids[name, record.uuid] = ref
-        if name == "VM":
-            self.invalidate_needs(old, record)
         if owners is None or owners(record) == (no_owners if old is None else owners(old)):
             return [(name, ref)]
         return [(name, ref), *self._relink(name, ref, old, record)]
-
-    def invalidate_needs(self, old: Vm | None, new: Vm) -> None:
-        """Discard the cached graph of `needs` settings if this change of a VM can affect it.
-
-        `old` is None for a new VM, which always discards it.
-        """
-        if old is None or (
-            old.config is not new.config and _NEEDS_INPUTS(old) != _NEEDS_INPUTS(new)
-        ):
-            self.needs = {}
 
     def drop(self, name: str, ref: str, *, is_replaced: bool = False) -> Touched:
         """Delete an API object of class `name`, with its metrics and dependent objects.
@@ -405,8 +330,6 @@ class Pool:
         if deleted is None:
             return []
         self.uuids.pop((name, deleted.uuid), None)
-        if name == "VM":
-            self.needs = {}
         touched: Touched = [(name, ref)]
         if name in _CLASSES_WITH_METRICS:
             touched += self.drop(f"{name}_metrics", deleted.metrics)
@@ -534,6 +457,7 @@ class Pool:
         pop_stamp, add_tombstone = stamps.pop, self.tombstones.append
         wire_records = self.wire_records
         count_before = len(stamps)
+        self.cache.note_changes()
         touched = dict.fromkeys(touched)
         for view in self.views.values():
             cast("Fork[str, Stamp]", view.stamps).preserve(ref for _, ref in touched)
@@ -555,6 +479,21 @@ class Pool:
             table = getattr(self, name)
             if table.is_too_large:
                 table.split()
+
+
+class _ObservedPool(Pool):
+    """The pool as a cached function sees it: only its tables, which record each read."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self.cache = cast("Cache", reader)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "tables":
+            return {kind: getattr(self, table) for kind, table in TABLE_OF_CLASS.items()}
+        assert name in TABLE_TYPES, f"a cached function must not read Pool.{name}"
+        setattr(self, name, table := ObservedTable(self._reader, name))
+        return table
 
 
 def _table_types() -> dict[str, Any]:

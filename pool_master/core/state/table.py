@@ -26,6 +26,8 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _DELETED: Final = object()
+# A write to a table: the table's name, the key, and whether the key was inserted.
+Change = tuple[str, Any, bool]
 
 UNSPLIT_ENTRIES_MAX: Final = 40_000  # A single dict is faster, and copied in 2 ms at this size.
 PART_ENTRIES_MAX: Final = 1_024  # entries in one of the lists that keep a split table's order
@@ -42,7 +44,7 @@ class _Entry(Struct, gc=False):
 class Table(dict[K, V]):
     """An insertion-ordered dict of records that can be forked, and split when it grows large."""
 
-    __slots__ = ("_length", "_parts", "_shards", "_swept")
+    __slots__ = ("_length", "_parts", "_shards", "_swept", "log", "name")
 
     # These hold the entries added after a split. `_shards` finds an entry by key. `_parts` lists
     # the entries in insertion order, including deleted ones until they are swept. `_swept` is the
@@ -51,6 +53,32 @@ class Table(dict[K, V]):
     _parts: list[list[_Entry]]
     _swept: int
     _length: int
+
+    # The methods of dict would not log their writes.
+    setdefault = MutableMapping.setdefault
+    update = MutableMapping.update
+    popitem = MutableMapping.popitem
+    clear = MutableMapping.clear
+
+    def __init__(self, entries: Iterable[tuple[K, V]] | dict[K, V] = ()) -> None:
+        super().__init__(entries)
+        # The pool's cache sets these, and every write is then appended to the log.
+        self.name = ""
+        self.log: list[Change] | None = None
+
+    def __setitem__(self, key: K, value: V) -> None:
+        if self.log is not None:
+            self.log.append((self.name, key, key not in self))
+        _first_set(self, key, value)
+
+    def __delitem__(self, key: K) -> None:
+        self.pop(key)
+
+    def pop(self, key: K, *default: Any) -> Any:  # type: ignore[override]
+        """Remove the key and return its value, or the default."""
+        if self.log is not None and key in self:
+            self.log.append((self.name, key, False))
+        return _first_pop(self, key, *default)
 
     def fork(self) -> "Fork[K, V]":
         """Return a copy-on-write fork in constant time. The table must not change meanwhile."""
@@ -82,16 +110,9 @@ class SplitTable(Table[K, V]):
     __slots__ = ()
 
     # The methods of dict would see only the entries from before the split.
-    setdefault = MutableMapping.setdefault
-    update = MutableMapping.update
     keys = MutableMapping.keys  # type: ignore[assignment]
     __eq__ = MutableMapping.__eq__
     __hash__ = None  # type: ignore[assignment]
-
-    def clear(self) -> None:
-        """Remove all entries."""
-        super().clear()
-        self.split()
 
     def __getitem__(self, key: K) -> Any:
         value = _first_get(self, key, _DELETED)
@@ -109,6 +130,8 @@ class SplitTable(Table[K, V]):
         return key in self._shards[hash(key) & _SHARD_MASK] or _first_has(self, key)
 
     def __setitem__(self, key: K, value: V) -> None:
+        if self.log is not None:
+            self.log.append((self.name, key, key not in self))
         if _first_has(self, key):
             _first_set(self, key, value)
             return
@@ -125,14 +148,13 @@ class SplitTable(Table[K, V]):
             self._sweep()
             self._parts.append([])
 
-    def __delitem__(self, key: K) -> None:
-        self.pop(key)
-
-    def pop(self, key: K, *default: Any) -> Any:
+    def pop(self, key: K, *default: Any) -> Any:  # type: ignore[override]
         """Remove the key and return its value, or the default.
 
         Raises KeyError if the key is missing and no default is given.
         """
+        if self.log is not None and key in self:
+            self.log.append((self.name, key, False))
         value = _first_pop(self, key, _DELETED)
         if value is not _DELETED:
             return value
@@ -219,13 +241,15 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
     The base must not change, except for the keys that were passed to `preserve`.
     """
 
-    __slots__ = ("_base", "_changes", "_length", "_reinserted")
+    __slots__ = ("_base", "_changes", "_length", "_reinserted", "log", "name")
 
     def __init__(self, base: dict[K, V]) -> None:
         self._base = base
         self._changes: dict[K, object] = {}
         self._length = len(base)
         self._reinserted: dict[K, None] = {}  # Keys of the base that were deleted and set again.
+        self.name = ""
+        self.log: list[Change] | None = None  # As in `Table`.
 
     def fork(self) -> "Fork[K, V]":
         """Return an independent fork of the same base, with a copy of this fork's changes."""
@@ -271,7 +295,10 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         return default if value is _DELETED else value
 
     def __setitem__(self, key: K, value: V) -> None:
-        if key not in self:
+        is_new = key not in self
+        if self.log is not None:
+            self.log.append((self.name, key, is_new))
+        if is_new:
             self._length += 1
             if self._changes.pop(key, None) is _DELETED:
                 # As in a dict, a key that was deleted and set again comes last.
@@ -281,6 +308,8 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
     def __delitem__(self, key: K) -> None:
         if key not in self:
             raise KeyError(key)
+        if self.log is not None:
+            self.log.append((self.name, key, False))
         self._length -= 1
         self._changes.pop(key, None)
         if key in self._base:

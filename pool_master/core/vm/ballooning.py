@@ -14,8 +14,8 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.capacity.balloons import balloon_share, balloon_target, is_dynamic
 from pool_master.core.state import arguments as args
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.operations import accept
 from shared.xenapi.enums import PowerState, VmOperation

@@ -23,10 +23,10 @@ from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.networks.vifs import is_internal, traffic_filter, vifs_of
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.guest_alerts import GuestAlerts, VmGuestAlertsChanged
 from pool_master.core.state.network import Network, Vif
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm, VmGuestMetrics
 from pool_master.core.state.with_changes import with_changes
 from shared.alerts import catalog

@@ -20,8 +20,8 @@ from pool_master.core.rules.scheduling.dependencies import (
 )
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
 from shared.limits.names import is_guest_address

@@ -16,9 +16,9 @@ from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
 from shared.schedules.time_zones import is_zone_name, zone_error, zone_or_utc

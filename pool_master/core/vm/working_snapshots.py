@@ -20,12 +20,12 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.managed_state import assert_pool_operator, is_test_vm, set_state
 from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
 from pool_master.core.schema.datamodel import command, operation
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord, BackupSchedule
 from pool_master.core.state.protection.host_replication import (
     PendingDeletion,
 )
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import created_vm

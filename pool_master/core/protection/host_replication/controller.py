@@ -46,6 +46,7 @@ from pool_master.core.rules.replica_queries import (
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vdi, vdi_in
 from pool_master.core.rules.storage.merges import cancel_blocking_merges
 from pool_master.core.rules.storage.own_disks import own_disks
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
@@ -55,7 +56,6 @@ from pool_master.core.state.protection.host_replication import (
     Replication,
     StoppedReplication,
 )
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import Sr, StorageTask, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes

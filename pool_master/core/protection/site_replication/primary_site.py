@@ -33,9 +33,9 @@ from pool_master.core.rules.managed_state import assert_replicable, set_state
 from pool_master.core.rules.replica_queries import is_unchanged
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.replication import FailoverRequest, SiteReplication
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.alerts import catalog

@@ -38,8 +38,8 @@ from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.rules.storage.own_disks import has_own_disk
 from pool_master.core.schema.datamodel import StringMap, command, operation, query, record_of
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import StorageTask, Vbd
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes

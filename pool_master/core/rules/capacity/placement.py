@@ -15,7 +15,7 @@ ranks the hosts, but never excludes one.
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from pool_master.core.rules.capacity.impairments import (
     excluded_hosts,
@@ -55,9 +55,10 @@ from pool_master.core.rules.storage.disks import (
     persistent_disk_error,
     srs_of_vm,
 )
+from pool_master.core.state.derived import cached
 from pool_master.core.state.host import HARDWARE_VERSIONS, RecordedCondition
 from pool_master.core.state.network import Vif
-from pool_master.core.state.pool import UNKNOWN_USAGE, HostUsage, Pool
+from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
 from pool_master.core.state.with_changes import with_changes
 from shared.settings.definitions import ALLOWED_HOSTS
@@ -142,17 +143,18 @@ def cpu_used(pool: Pool, vm: Vm) -> int:
     return round(100 * sum(load)) if load else 100 * vm.config.VCPUs_max
 
 
-def committed_resources(pool: Pool, host: HostRef) -> HostUsage:
-    """Return the total memory and CPU usage of the VMs that reside on, or are scheduled to, a host.
+class HostUsage(NamedTuple):
+    """The total memory (bytes) and CPU load (percent of one CPU) committed to a host's VMs."""
 
-    The result is cached in the pool until a change invalidates it.
-    """
-    totals = pool.host_usage.get(host, UNKNOWN_USAGE)
-    if totals is UNKNOWN_USAGE:
-        vms = [pool.vms[ref] for ref in pool.residents_of(host)]
-        totals = HostUsage(sum(map(memory_needed, vms)), sum(cpu_used(pool, vm) for vm in vms))
-        pool.host_usage[host] = totals
-    return totals
+    memory: int
+    cpu: int
+
+
+@cached
+def committed_resources(pool: Pool, host: HostRef) -> HostUsage:
+    """Return the total memory and CPU usage of the VMs that reside on, or are scheduled to, a host."""
+    vms = [pool.vms[ref] for ref in pool.residents_of(host)]
+    return HostUsage(sum(map(memory_needed, vms)), sum(cpu_used(pool, vm) for vm in vms))
 
 
 def committed_memory(pool: Pool, host: HostRef) -> int:
@@ -160,51 +162,19 @@ def committed_memory(pool: Pool, host: HostRef) -> int:
     return committed_resources(pool, host).memory
 
 
-def invalidate_committed(pool: Pool, vm: Vm) -> None:
-    """Invalidate the cached `committed_resources` of the VM's current and scheduled hosts."""
-    for host in (vm.resident_on, vm.scheduled_to_be_resident_on):
-        if host != NULL_HOST:
-            pool.host_usage[host] = UNKNOWN_USAGE
-
-
-def adjust_committed_cpu(pool: Pool, vm: Vm, delta: int) -> None:
-    """Add `delta` (percent of one CPU) to the cached CPU usage of the VM's hosts."""
-    for host in dict.fromkeys((vm.resident_on, vm.scheduled_to_be_resident_on)):
-        if host != NULL_HOST:
-            _adjust_cache(pool, host, 0, delta)
-
-
-def adjust_committed_for_vm(pool: Pool, host: HostRef, vm: Vm, sign: int) -> None:
-    """Update a host's cached `committed_resources` for a VM that arrives (`sign` 1) or leaves (-1)."""
-    if pool.host_usage.get(host, UNKNOWN_USAGE) is UNKNOWN_USAGE:
-        pool.host_usage[host] = UNKNOWN_USAGE  # See `_adjust_cache`.
-    else:
-        _adjust_cache(pool, host, sign * memory_needed(vm), sign * cpu_used(pool, vm))
-
-
-def _adjust_cache(pool: Pool, host: HostRef, memory: int, cpu: int) -> None:
-    """Add to a host's cached memory and CPU totals, unless they are unknown."""
-    totals = pool.host_usage.get(host, UNKNOWN_USAGE)
-    if totals is not UNKNOWN_USAGE:
-        totals = HostUsage(totals.memory + memory, totals.cpu + cpu)
-    # Store UNKNOWN too: `pool` may be a fork, and any total that its base has cached in the
-    # meantime is then outdated.
-    pool.host_usage[host] = totals
+@cached
+def _restart_reservations(pool: Pool) -> dict[HostRef, int]:
+    totals: dict[HostRef, int] = {}
+    for restart in pool.restarts.values():
+        vm = None if restart.host == NULL_HOST else pool.vms.get(restart.vm)
+        if vm is not None and reserved_host(pool, vm) != NULL_HOST:
+            totals[restart.host] = totals.get(restart.host, 0) + memory_needed(vm)
+    return totals
 
 
 def memory_reserved(pool: Pool, host: HostRef, *, without: Vm | None = None) -> int:
-    """Return the bytes reserved on a host for pending restarts of VMs other than `without`.
-
-    The totals are cached in the pool until the next event.
-    """
-    if pool.restart_reservations is None or pool.restart_reservations[0] != pool.sequence:
-        totals: dict[HostRef, int] = {}
-        for restart in pool.restarts.values():
-            vm = None if restart.host == NULL_HOST else pool.vms.get(restart.vm)
-            if vm is not None and reserved_host(pool, vm) != NULL_HOST:
-                totals[restart.host] = totals.get(restart.host, 0) + memory_needed(vm)
-        pool.restart_reservations = pool.sequence, totals
-    total = pool.restart_reservations[1].get(host, 0)
+    """Return the bytes reserved on a host for pending restarts of VMs other than `without`."""
+    total = _restart_reservations(pool).get(host, 0) if pool.restarts else 0
     own = pool.vms.get(without.ref) if total and without is not None else None
     return total - memory_needed(own) if own and reserved_host(pool, own) == host else total
 

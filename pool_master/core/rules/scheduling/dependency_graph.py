@@ -1,14 +1,15 @@
 """The graph of the `needs` settings of all VMs, evaluated in time linear in its size.
 
 Any VM administrator can build a graph with thousands of VMs, and one decision asks about each of
-them. A VM is therefore evaluated once, after the VMs that it needs, and the result is cached in
-`Pool.needs`. The pool discards that cache when a setting changes. Nothing here is recursive.
+them. A VM is therefore evaluated once, after the VMs that it needs, and the graph is cached until a
+setting changes. Nothing here is recursive.
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
-from pool_master.core.state.pool import NeedsNode, Pool
+from pool_master.core.state.derived import Index, cached
+from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import NEEDS, NEEDS_MAX, READY_WAIT
 from shared.xenapi.refs import VmRef
@@ -17,11 +18,36 @@ from shared.xenapi.refs import VmRef
 CHAIN_WAIT_MAX_S: Final = 86_400
 
 
+class NeedsNode(NamedTuple):
+    """A VM in the graph of `needs` settings.
+
+    `needed` is empty for a VM in a cycle. `order` is its position in the start order.
+    `chain_wait_s` is its own `ready-wait-s` plus the `chain_wait_s` of each VM that it needs.
+    """
+
+    needed: tuple[VmRef, ...]
+    order: tuple[bool, int, int]
+    chain_wait_s: int
+
+
+_DEPENDENTS: Final = Index[Vm]("vms", lambda vm: NEEDS.key in vm.config.other_config)
+
+
 def node_of(pool: Pool, ref: VmRef) -> NeedsNode:
-    """Return the VM's node in the dependency graph, evaluating and caching it if necessary."""
-    if ref not in pool.needs:
-        _evaluate_from(pool, ref)
-    return pool.needs[ref]
+    """Return the VM's node in the dependency graph."""
+    if NEEDS.key in pool.vms[ref].config.other_config:
+        return _graph(pool)[ref]
+    return _own_node(pool, ref)
+
+
+@cached
+def _graph(pool: Pool) -> dict[VmRef, NeedsNode]:
+    """Return the nodes of all VMs with a `needs` setting, and of the VMs that they need."""
+    nodes: dict[VmRef, NeedsNode] = {}
+    for ref in _DEPENDENTS.refs(pool):
+        if ref not in nodes:
+            _evaluate_from(pool, ref, nodes)
+    return nodes
 
 
 def is_guest(vm: Vm) -> bool:
@@ -44,13 +70,14 @@ def depends_on(pool: Pool, start: VmRef, target: VmRef, visited: set[VmRef]) -> 
     return False
 
 
+@cached
 def _parse_needs(pool: Pool, ref: VmRef) -> tuple[VmRef, ...]:
     uuids = dict.fromkeys(NEEDS.value_in(pool.vms[ref].config.other_config)[:NEEDS_MAX])
     return tuple(vm.ref for vm in map(pool.vm_of_uuid, uuids) if vm is not None and is_guest(vm))
 
 
-def _evaluate_from(pool: Pool, root: VmRef) -> None:
-    """Cache the nodes of all VMs that `root` reaches.
+def _evaluate_from(pool: Pool, root: VmRef, nodes: dict[VmRef, NeedsNode]) -> None:
+    """Add the nodes of all VMs that `root` reaches to `nodes`.
 
     This is Gabow's path-based search for strongly connected components. `unfinished` holds the
     visited VMs without a node, and `starts` the positions in it at which a component may begin.
@@ -65,7 +92,7 @@ def _evaluate_from(pool: Pool, root: VmRef) -> None:
         edges[ref], position[ref] = _parse_needs(pool, ref), len(unfinished)
         unfinished.append(ref)
         starts.append(position[ref])
-        path.append((ref, (each for each in edges[ref] if each not in pool.needs)))
+        path.append((ref, (each for each in edges[ref] if each not in nodes)))
 
     visit(root)
     while path:
@@ -77,8 +104,9 @@ def _evaluate_from(pool: Pool, root: VmRef) -> None:
                 component = unfinished[starts.pop() :]
                 del unfinished[position[ref] :]
                 is_cycle = len(component) > 1 or ref in edges[ref]
+                needs = () if is_cycle else edges[ref]
                 for member in component:
-                    pool.needs[member] = _build_node(pool, member, () if is_cycle else edges[ref])
+                    nodes[member] = _build_node(pool, member, {x: nodes[x] for x in needs})
         elif needed in position:
             while starts[-1] > position[needed]:
                 starts.pop()
@@ -86,11 +114,18 @@ def _evaluate_from(pool: Pool, root: VmRef) -> None:
             visit(needed)
 
 
-def _build_node(pool: Pool, ref: VmRef, needed: tuple[VmRef, ...]) -> NeedsNode:
+@cached
+def _own_node(pool: Pool, ref: VmRef) -> NeedsNode:
+    """Return the node that the VM would have if it needed no other VM."""
     config = pool.vms[ref].config
-    order, wait_s = (config.order < 0, config.order, 0), READY_WAIT.value_in(config.other_config)
-    if nodes := [pool.needs[each] for each in needed]:
+    wait_s = min(READY_WAIT.value_in(config.other_config), CHAIN_WAIT_MAX_S)
+    return NeedsNode((), (config.order < 0, config.order, 0), wait_s)
+
+
+def _build_node(pool: Pool, ref: VmRef, needed: dict[VmRef, NeedsNode]) -> NeedsNode:
+    _, order, wait_s = _own_node(pool, ref)
+    if nodes := needed.values():
         is_negative, number, depth = max(node.order for node in nodes)
         order = max(order, (is_negative, number, depth + 1))
         wait_s += sum(node.chain_wait_s for node in nodes)
-    return NeedsNode(needed, order, min(wait_s, CHAIN_WAIT_MAX_S))
+    return NeedsNode(tuple(needed), order, min(wait_s, CHAIN_WAIT_MAX_S))

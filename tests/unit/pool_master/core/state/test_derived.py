@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.log import events as ev
-from pool_master.core.state.selection import vms_where
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.vm import Vm
 from pool_master.shell.leader.reconcile_loop import CONTROLLERS
 from shared.xenapi.refs import VmRef
