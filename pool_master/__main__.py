@@ -2,7 +2,7 @@
 
 Exit codes:
 
-- 0: stopped by a signal.
+- 0: stopped by a signal, or `--prepare-update` has succeeded.
 - 1: internal error; a traceback is printed.
 - 2: invalid configuration.
 - 3: the event log is damaged, has lost records or has an unsupported format.
@@ -53,7 +53,7 @@ from pool_master.shell.leader.channels import read_channels
 from pool_master.shell.leader.credentials import BACKUPS, SITES, CredentialStore, PoolSecrets
 from pool_master.shell.leader.log_check import LogCheck
 from pool_master.shell.leader.master import Master, MasterParts
-from pool_master.shell.leader.savepoints import savepoint_runner
+from pool_master.shell.leader.savepoints import NICE, prepare_update, savepoint_runner
 from pool_master.shell.log.follower import HistoryBroken, assert_readable_format
 from pool_master.shell.log.integrity.checkpoint_loop import (
     CheckpointDestinations,
@@ -65,7 +65,7 @@ from pool_master.shell.log.restore_guard import restore_marker_key, wait_for_com
 from pool_master.shell.log.stream import JetStreamLog
 from pool_master.shell.metrics.http import metrics_routes
 from pool_master.shell.metrics.logs import log_routes
-from pool_master.shell.metrics.prometheus import render_latest_metrics
+from pool_master.shell.metrics.prometheus import LatestMetrics
 from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.tls import read_certificate_info, server_context
 from pool_master.shell.server.app import make_app
@@ -129,15 +129,31 @@ def main() -> None:
         type=Path,
         help="configuration file in TOML; see docs/reference/configuration.md",
     )
+    parser.add_argument(
+        "--prepare-update",
+        action="store_true",
+        help="write a savepoint for this version if necessary, and exit; run this as the master's "
+        "user while the previous version is still running",
+    )
     arguments = parser.parse_args()
     reset_priority_on_fork()
     log_as_json()
     try:
         config = load_config(arguments.config)
-        sys.exit(_run(config))
+        sys.exit(_prepare_update(config) if arguments.prepare_update else _run(config))
     except ConfigError as error:
         print(f"vmpool-master: {error}", file=sys.stderr)  # noqa: T201 - the service has not started
         sys.exit(EXIT_CONFIG)
+
+
+def _prepare_update(config: MasterConfig) -> int:
+    os.nice(NICE)
+    try:
+        event_loop.run(prepare_update(_replica_path(config)))
+    except (HistoryBroken, OSError) as error:
+        log.critical("master.update_not_prepared", why=str(error))
+        return EXIT_BROKEN_HISTORY if isinstance(error, HistoryBroken) else EXIT_UNAVAILABLE
+    return 0
 
 
 def _run(config: MasterConfig) -> int:
@@ -244,6 +260,8 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 secrets=_secrets(bus, topics),
                 savepoints=_savepoint_runner(config),
                 on_leading=partial(_on_leading, config, url),
+                collect_garbage=_collect_garbage,
+                measures_loop_lag=True,
                 # After a hang of this length, another master has taken over.
                 leader_tasks=(partial(exit_on_hang, config.authority_s),),
                 host_ca=partial(_host_ca, config),
@@ -301,7 +319,8 @@ def _background_tasks(
     """Return the factories of the background tasks that every master runs.
 
     The tasks sign checkpoints, verify the event log against the checkpoints and the log replica,
-    update the audit index, and write the state of the periodic jobs to a file.
+    update the audit index, free the cached past state, and
+    write the state of the periodic jobs to a file.
     """
     log_check = LogCheck(
         parts.event_log,
@@ -314,7 +333,10 @@ def _background_tasks(
     def periodic_jobs(jobs: PeriodicJobs) -> AbstractAsyncContextManager[None]:
         write_job_states = jobs.runner(jobs.write_states, Path(config.data_dir))
         update_index = jobs.runner(audit.feed.maintain)
-        return in_background(jobs.runner(log_check.check), update_index, write_job_states)
+        expire_past = jobs.runner(audit.past.expire)
+        return in_background(
+            jobs.runner(log_check.check), update_index, expire_past, write_job_states
+        )
 
     return partial(checkpoints.run_in_background, period_s=config.checkpoint_s), periodic_jobs
 
@@ -356,7 +378,7 @@ def build_application(
         api,
         HttpLimits(body_bytes_max=config.body_bytes_max),
         registry=api.metrics.registry,
-        extra_metrics=lambda: render_latest_metrics(api, host_queries),
+        extra_metrics=LatestMetrics(api, host_queries).render,
         console=ConsoleApp(ConsoleAccess(api, transfers.bus, transfers.topics)),
         extra_routes=[
             *transfer_routes(transfers, send_tar),
@@ -608,6 +630,12 @@ def _on_leading(config: MasterConfig, url: str) -> None:
     # master for 100 ms with 100,000 VMs.
     gc.freeze()
     _write_ready_file(config, url)
+
+
+def _collect_garbage() -> None:
+    """Run a full garbage collection, which includes the objects that `_on_leading` has frozen."""
+    gc.unfreeze()
+    gc.collect()
 
 
 def _write_ready_file(config: MasterConfig, url: str) -> None:

@@ -223,6 +223,14 @@ MASTER_DEGRADED: Final = _MASTERS.condition(
     resolved_by=(MASTER_RECOVERED,),
     link=Link.HOST_SYSTEM,
 )
+MASTER_OVERLOADED: Final = _MASTERS.condition(
+    "MASTER_OVERLOADED",
+    WARNING,
+    "The leader has stalled for a second or longer three times within ten minutes. A standby "
+    "master takes over after a stall of 3 s.",
+    remedy="Check whether the leader's machine lacks CPU time or memory.",
+    until="a leader has not stalled for ten minutes",
+)
 MASTER_DISK_LOW: Final = _MASTERS.condition(
     "MASTER_DISK_LOW",
     WARNING,

@@ -24,6 +24,15 @@ def in_slices(items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
     return _Slices(items, size)
 
 
+async def run_in_slices(steps: Iterable[object], size: int) -> None:
+    """Run a generator to its end, and yield to the event loop after every `size` of its items.
+
+    A generator whose steps differ in cost can yield several items for an expensive step.
+    """
+    async for _ in in_slices(steps, size):
+        pass
+
+
 class _Slices(AsyncIterator[list[T]]):
     """Not an asynchronous generator, because the event loop would have to finalize an unfinished one."""
 

@@ -8,10 +8,12 @@ The digest covers both the content and the hash of the log record at which the s
 because an undetected bit flip would stay in the pool's state permanently.
 
 Records are encoded and decoded one at a time. Converting a large pool in one step would take
-several times its memory.
+several times its memory. A running master uses `load_savepoint`, which can be paused, because
+decoding a large pool takes seconds.
 """
 
 import hashlib
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -22,6 +24,8 @@ from pool_master.core.state.table import Table
 from shared.protocol.codec import DecodeError, decode, encode
 
 DIGEST_BYTES: Final = 32
+# Hashing this many bytes takes about as long as decoding one record.
+DIGEST_STEP_BYTES: Final = 4_096
 # Increase this whenever a record changes so that old savepoints decode incorrectly, or old events
 # are applied differently. Otherwise, masters that start from a savepoint would have a different
 # state from those that replay the log. tests/golden/replay.py detects such changes.
@@ -38,7 +42,9 @@ def seal_savepoint(pool: Pool, record_hash: bytes) -> bytes:
     The pool must be in the state immediately after that record.
     """
     data = encode_pool(pool)
-    return _digest(data, record_hash) + data
+    digest = hashlib.sha256(record_hash)
+    digest.update(data)
+    return digest.digest() + data
 
 
 def open_savepoint(sealed: bytes, record_hash: bytes) -> Pool:
@@ -48,14 +54,20 @@ def open_savepoint(sealed: bytes, record_hash: bytes) -> Pool:
         DecodeError, LookupError, TypeError: the savepoint is damaged, was taken at another record,
             or has another schema.
     """
-    digest, data = sealed[:DIGEST_BYTES], sealed[DIGEST_BYTES:]
-    if digest != _digest(data, record_hash):
+    pool = Pool()
+    deque(load_savepoint(pool, sealed, record_hash), maxlen=0)
+    return pool
+
+
+def load_savepoint(pool: Pool, sealed: bytes, record_hash: bytes) -> Iterator[None]:
+    """Fill an empty pool as `open_savepoint` does, and yield after each few microseconds of work."""
+    digest, data = hashlib.sha256(record_hash), memoryview(sealed)[DIGEST_BYTES:]
+    for start in range(0, len(data), DIGEST_STEP_BYTES):
+        digest.update(data[start : start + DIGEST_STEP_BYTES])
+        yield
+    if digest.digest() != sealed[:DIGEST_BYTES]:
         raise DecodeError("the savepoint is damaged or belongs to another log record")
-    return decode_pool(data)
-
-
-def _digest(data: bytes, record_hash: bytes) -> bytes:
-    return hashlib.sha256(record_hash + data).digest()
+    yield from _load_pool(pool, Raw(data))
 
 
 def encode_pool(pool: Pool) -> bytes:
@@ -83,18 +95,44 @@ def decode_pool(data: bytes) -> Pool:
     Raises:
         DecodeError, LookupError, TypeError: the data is not a savepoint of this schema.
     """
-    parts = decode(data, dict[str, Raw])
-    scalars: dict[str, Any] = {name: decode(parts[name], object) for name in SCALARS}
-    pool = Pool(**scalars)
+    pool = Pool()
+    deque(_load_pool(pool, Raw(data)), maxlen=0)
+    return pool
+
+
+def _load_pool(pool: Pool, data: Raw) -> Iterator[None]:
+    """Fill an empty pool, and yield after each row."""
+    parts, strings = decode(data, dict[str, Raw]), _SharedStrings()
+    for name in SCALARS:
+        setattr(pool, name, decode(parts[name], object))
     for name, record_type in TABLE_TYPES.items():
         table: Table[str, Any] = getattr(pool, name)
         for key, record in _decode_rows(parts, name, tuple.__class_getitem__((_KEY, record_type))):
-            table[key] = record
+            # The table's key becomes the same object as the record's reference.
+            strings.share(getattr(record, "ref", None))
+            table[strings.share(key)] = strings.share(record)
+            yield
     for ref, object_class, created, changed in _decode_rows(parts, "stamps"):
-        pool.stamps[ref] = Stamp(object_class, created, changed)
-    pool.tombstones.extend(Tombstone(*gone) for gone in _decode_rows(parts, "tombstones"))
+        pool.stamps[strings[ref]] = Stamp(strings[object_class], created, changed)
+        yield
+    for gone in _decode_rows(parts, "tombstones"):
+        pool.tombstones.append(Tombstone(*gone))
+        yield
     pool.split_large_tables()
-    return pool
+
+
+class _SharedStrings(dict[str, str]):
+    """Maps equal strings to one object. Copies of references would take a quarter of the memory."""
+
+    def __missing__(self, text: str) -> str:
+        self[text] = text
+        return text
+
+    def share(self, value: Any) -> Any:
+        """Return the shared form of a string or of a tuple's strings, and any other value as it is."""
+        if type(value) is tuple:
+            return tuple([self[x] if type(x) is str else x for x in value])
+        return self[value] if type(value) is str else value
 
 
 def _decode_rows(parts: dict[str, Raw], name: str, row_type: Any = list[Any]) -> Iterator[Any]:

@@ -1,19 +1,30 @@
 """Reconstructs the pool state at an earlier position by replaying the log replica.
 
 Queries run one at a time and replay in small batches, so that they do not block the leader. The
-state of the last query is cached, because successive queries are usually for nearby positions.
+state of the last query is cached, because successive queries are usually for nearby positions. It
+takes as much memory as the current state, so it is discarded when no query has used it for a while.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
 from pool_master.core.apply.record import apply_record
-from pool_master.core.state.pool import Pool
-from pool_master.shell.log.follower import decode_events, open_if_usable
+from pool_master.core.state.pool import SPLITTABLE_TABLES, Pool
+from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA
+from pool_master.shell.archive.records import ReplicaRecord
+from pool_master.shell.log.follower import (
+    SLICE_EVENTS,
+    SLICE_SAVEPOINT_ROWS,
+    decode_events,
+    open_if_usable,
+)
 from pool_master.shell.log.replica import LogReplica
+from shared.process.periodic_jobs import periodic
+from shared.process.slices import run_in_slices
 
 REPLAY_BATCH_RECORDS: Final = 50
+EXPIRY_INTERVAL_S: Final = 300.0
 Result = TypeVar("Result")
 
 
@@ -25,19 +36,39 @@ class PoolHistory:
         self._lock = asyncio.Lock()
         self._position = 0
         self._pool = Pool()
+        self._was_used = False
 
     async def query_at(self, position: int, query: Callable[[Pool], Result]) -> Result:
         """Return the result of `query` on the pool state after the record at `position`."""
         async with self._lock:
+            self._was_used = True
             await self._replay_to(position)
             return query(self._pool)
+
+    @periodic("expiry of the cached past state", every_s=EXPIRY_INTERVAL_S)
+    async def expire(self) -> None:
+        """Discard the cached state if no query has used it since the previous call."""
+        async with self._lock:
+            if not self._was_used:
+                await self._discard()
+            self._was_used = False
+
+    async def _discard(self) -> None:
+        """Return to the empty state, and free the old one table by table."""
+        tables = [getattr(self._pool, name) for name in SPLITTABLE_TABLES]
+        self._position, self._pool = 0, Pool()
+        while tables:
+            if len(tables.pop()) > SLICE_SAVEPOINT_ROWS:
+                await asyncio.sleep(0)
 
     async def _replay_to(self, position: int) -> None:
         """Bring the cached state to `position`, starting from a savepoint if that is closer."""
         if position < self._position:
-            self._position, self._pool = 0, Pool()
+            await self._discard()
         savepoint = await self._replica.latest_savepoint(before=position + 1)
-        if savepoint is not None and savepoint.position > self._position:
+        is_usable = savepoint is not None and savepoint.schema == SAVEPOINT_SCHEMA
+        if savepoint is not None and is_usable and savepoint.position > self._position:
+            await self._discard()
             opened = await open_if_usable(savepoint, self._replica)
             if opened is not None:
                 self._position, self._pool = savepoint.position, opened[0]
@@ -47,6 +78,11 @@ class PoolHistory:
                 after=self._position, limit=min(left, REPLAY_BATCH_RECORDS)
             )
             assert records, "the log replica must have all records up to the requested position"
-            for record in records:
-                apply_record(self._pool, decode_events(record.data))
-                self._position = record.position
+            await run_in_slices(self._apply(records), SLICE_EVENTS)
+
+    def _apply(self, records: list[ReplicaRecord]) -> Iterator[object]:
+        """Apply each record, and then yield an item for each of its events."""
+        for record in records:
+            touched = apply_record(self._pool, decode_events(record.data))
+            self._position = record.position
+            yield from touched

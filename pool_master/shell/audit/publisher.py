@@ -41,6 +41,8 @@ from shared.messaging.topics import Topics
 log = structlog.get_logger(__name__)
 
 READ_BATCH_RECORDS: Final = 100
+# A batch from the log ends with the record that reaches this number, because it is decoded in one step.
+READ_BATCH_EVENTS_MAX: Final = 5_000
 BUFFERED_RECORDS_MAX: Final = 1_000
 # Encoding this many events blocks the event loop for 4 ms.
 EVENTS_PER_YIELD: Final = 50
@@ -189,7 +191,12 @@ class EventPublisher:
             commits = list(self._recent_commits)[:READ_BATCH_RECORDS]
             return [(commit.position, commit.events) for commit in commits]
         stored = await self._log.read(after=self._published_position, limit=READ_BATCH_RECORDS)
-        return [(each.sequence, decode_events(each.data)) for each in stored]
+        records, count = list[tuple[int, Sequence[RecordedEvent]]](), 0
+        for each in stored:
+            records.append((each.sequence, decode_events(each.data)))
+            if (count := count + len(records[-1][1])) >= READ_BATCH_EVENTS_MAX:
+                break
+        return records
 
     def _message_for(self, recorded: RecordedEvent) -> OutgoingMessage:
         """Return the NATS message for an event; an oversized event is sent without its details."""

@@ -4,7 +4,7 @@ The size of a metrics response is limited, because an attacker may have stolen t
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from pool_master.core.state.host import Host
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.messaging.topics import Topics
+from shared.process.slices import in_slices, run_in_slices
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.requests.metrics import (
     ARCHIVE_ROWS,
@@ -28,6 +29,9 @@ REQUEST_TIMEOUT_S: Final = 5.0
 # Twice the number that a host retains, because it adds rows while they are being read.
 ROWS_MAX: Final = 2 * max(ARCHIVE_ROWS.values())
 BYTES_MAX: Final = 128 * 1024 * 1024
+# Tables are merged in slices of SLICE_STEPS times STEP_VALUES values.
+STEP_VALUES: Final = 1_000
+SLICE_STEPS: Final = 20
 
 
 class HostQueries:
@@ -54,7 +58,7 @@ class HostQueries:
             parts.append(part)
             if has_more:
                 request = replace(request, after_s=part.rows[-1].at_s)
-        return merge_tables(parts)
+        return await merge_tables(parts)
 
     async def query(
         self,
@@ -96,12 +100,12 @@ class HostQueries:
             *(self.read_metrics(host, request) for host, request in queries), return_exceptions=True
         )
         parts = []
-        for (host, _), result in zip(queries, results, strict=True):
+        async for (((host, _), result),) in in_slices(zip(queries, results, strict=True), 1):
             if isinstance(result, MetricRows):
                 parts.append(_with_host_uuid(result, host.uuid))
             elif not isinstance(result, CannotContactHost):
                 raise result
-        return merge_tables(parts)
+        return await merge_tables(parts)
 
 
 def _with_host_uuid(table: MetricRows, host_uuid: str) -> MetricRows:
@@ -110,7 +114,7 @@ def _with_host_uuid(table: MetricRows, host_uuid: str) -> MetricRows:
     return MetricRows(columns=tuple(columns), rows=table.rows)
 
 
-def merge_tables(parts: list[MetricRows]) -> MetricRows:
+async def merge_tables(parts: list[MetricRows]) -> MetricRows:
     """Merge metrics tables into one with all their columns and one row per time.
 
     The rows are sorted oldest first. A missing value is None, and a later table's value wins over
@@ -119,17 +123,32 @@ def merge_tables(parts: list[MetricRows]) -> MetricRows:
     if len(parts) == 1:
         return parts[0]
     indexes: dict[Column, int] = {}
-    for part in parts:
-        for column in part.columns:
-            indexes.setdefault(column, len(indexes))
     rows: dict[int, list[float | None]] = {}
-    for part in parts:
-        part_indexes = [indexes[column] for column in part.columns]
-        for row in part.rows:
-            values = rows.setdefault(row.at_s, [None] * len(indexes))
-            for index, value in zip(part_indexes, row.values, strict=True):
-                if value is not None:
-                    values[index] = value
-    return MetricRows(
-        columns=tuple(indexes), rows=tuple(Row(at_s, tuple(rows[at_s])) for at_s in sorted(rows))
-    )
+    merged: list[Row] = []
+
+    def merge() -> Iterator[object]:
+        for part in parts:
+            for column in part.columns:
+                indexes.setdefault(column, len(indexes))
+            yield from _steps(10 * len(part.columns))
+        for part in parts:
+            part_indexes = [indexes[column] for column in part.columns]
+            for row in part.rows:
+                if row.at_s not in rows:
+                    rows[row.at_s] = [None] * len(indexes)
+                values = rows[row.at_s]
+                for index, value in zip(part_indexes, row.values, strict=True):
+                    if value is not None:
+                        values[index] = value
+                yield from _steps(len(row.values))
+        for at_s in sorted(rows):
+            merged.append(Row(at_s, tuple(rows.pop(at_s))))
+            yield from _steps(len(indexes))
+
+    await run_in_slices(merge(), SLICE_STEPS)
+    return MetricRows(columns=tuple(indexes), rows=tuple(merged))
+
+
+def _steps(values: int) -> range:
+    """Return the items that a generator yields after it has copied this many values."""
+    return range(1 + values // STEP_VALUES)

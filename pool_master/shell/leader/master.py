@@ -63,6 +63,7 @@ from pool_master.shell.leader.floods import report_floods
 from pool_master.shell.leader.frame_filter import FrameFilterSync
 from pool_master.shell.leader.guest_alerts import check_addresses, check_filesystems
 from pool_master.shell.leader.log_check import report_foreign_records, report_log_damage
+from pool_master.shell.leader.loop_lag import LoopLag
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.outgoing import OutgoingVms, SendRequest, send_to_masters
 from pool_master.shell.leader.readiness import probe_readiness
@@ -132,6 +133,10 @@ class MasterParts:
     # Saves a savepoint in another process. If it is None, the follower saves savepoints itself.
     savepoints: Callable[[], Awaitable[None]] | None = None
     on_leading: Callable[[], None] = lambda: None
+    # Frees the state of an earlier term, which is part of reference cycles.
+    collect_garbage: Callable[[], None] = lambda: None
+    # Simulations do not measure the lag, because the probes would slow them down.
+    measures_loop_lag: bool = False
     # Additional services that run only while this master leads.
     leader_tasks: tuple[Callable[[], Awaitable[None]], ...] = ()
     # Additional periodic jobs that run only while this master leads.
@@ -214,12 +219,13 @@ class Master:
         while not self._is_stopping.is_set():
             try:
                 await self._campaign_and_lead()
-                if self._is_stepping_down.is_set():
-                    await self._reload()
+                is_stale = self._is_stepping_down.is_set()
             except* (Deposed, LogConflict, LogUnavailable) as group:
                 log.warning("master.deposed", why=str(group.exceptions[0]))
-                if not self._is_stopping.is_set():
-                    await self._reload()
+                is_stale = not self._is_stopping.is_set()
+            # The exception refers to the old state, so the reload must not be in its handler.
+            if is_stale:
+                await self._reload()
 
     async def _load(self) -> None:
         """Load the state from the log, retrying indefinitely; return early if stopped."""
@@ -251,7 +257,9 @@ class Master:
         await self._follower.flush_batch()
         parts = self._parts
         self._follower = Follower(self._log, parts.replica, parts.savepoints)
+        parts.collect_garbage()
         await self._load()
+        parts.collect_garbage()  # API calls may still have been using the old state.
 
     async def _campaign_and_lead(self) -> None:
         """Campaign, lead for one term, and release the leader key if it is still held."""
@@ -467,7 +475,9 @@ class Master:
         hosts = HostQueries(parts.bus, parts.topics)
         jobs = self.jobs
         parts.flooding.clear()  # The previous leader has reported these.
+        lag = LoopLag(writer, parts.metrics)
         return [
+            *((lag.measure, jobs.runner(lag.report)) if parts.measures_loop_lag else ()),
             jobs.runner(expire_tasks, writer),
             jobs.runner(parts.secrets.chap.delete_unused, writer),
             jobs.runner(run_backup_schedules, writer, {}),

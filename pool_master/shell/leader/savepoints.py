@@ -6,6 +6,9 @@ as much memory as the master's state.
 
 `python -m pool_master.shell.leader.savepoints REPLICA RETAINED` writes one savepoint, and archives
 all but the last RETAINED records. If RETAINED is 0, it archives nothing.
+
+A version with a new savepoint schema must replay the whole log, which can take hours. The package
+therefore runs `prepare_update` with the new version while the old master is still serving.
 """
 
 import asyncio
@@ -18,6 +21,7 @@ from typing import Final
 
 import structlog
 
+from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA
 from pool_master.shell.leader.archiving import archive_old_records
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.replica import LogReplica
@@ -60,13 +64,34 @@ async def save_savepoint(replica_path: Path, *, retained: int = 0) -> None:
     replica = await LogReplica.open(replica_path)
     try:
         follower = Follower(NoStream(), replica)
-        await follower.load_replica()
+        await follower.load_replica(saves_progress=True)
         await follower.save_savepoint()
         del follower
         if retained:
             await archive_old_records(replica, retained=retained)
     finally:
         await replica.close()
+
+
+async def prepare_update(replica_path: Path) -> None:
+    """Write a savepoint with this version's schema if the newest one has another schema.
+
+    A master of another version may be running. An interrupted call loses about a minute of work.
+
+    Raises:
+        HistoryBroken, LogReplicaError: the log replica cannot be read or written.
+    """
+    if not await asyncio.to_thread(replica_path.exists):
+        return
+    replica = await LogReplica.open(replica_path)
+    try:
+        newest = await replica.latest_savepoint()
+    finally:
+        await replica.close()
+    if newest is not None and newest.schema != SAVEPOINT_SCHEMA:
+        log.info("savepoints.replaying_log", events=newest.sequence)
+        del newest
+        await save_savepoint(replica_path)
 
 
 def savepoint_runner(replica_path: Path, *, retained: int = 0) -> Callable[[], Awaitable[None]]:

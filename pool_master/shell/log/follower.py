@@ -21,7 +21,7 @@ refuses to run until an operator has restored the stream from a replica.
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -44,7 +44,7 @@ from pool_master.core.log.hash_chain import (
     verify_next,
 )
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, open_savepoint, seal_savepoint
+from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, load_savepoint, seal_savepoint
 from pool_master.shell.archive.records import ReplicaRecord, replica_record
 from pool_master.shell.log.debounce import debounce
 from pool_master.shell.log.foreign_messages import ForeignRecords
@@ -61,6 +61,7 @@ from pool_master.shell.log.write_ahead import replay_write_ahead, restore_lost_t
 from pool_master.shell.log.writer import Commit
 from shared.messaging.bus import StoredMessage
 from shared.process.event_loop import loop_time
+from shared.process.slices import run_in_slices
 from shared.protocol.codec import DecodeError
 from shared.xenapi.refs import NULL
 
@@ -68,7 +69,13 @@ log = structlog.get_logger(__name__)
 
 READ_BATCH_RECORDS: Final = 500
 REPLICA_BATCH_RECORDS_MAX: Final = 200
+# A batch ends with the record that reaches this number, because its index rows are built in one step.
+REPLICA_BATCH_EVENTS_MAX: Final = 2_000
+SLICE_EVENTS: Final = 100
+SLICE_SAVEPOINT_ROWS: Final = 1_000
 SAVEPOINT_INTERVAL_EVENTS: Final = 20_000
+# About a minute of replay.
+PROGRESS_INTERVAL_EVENTS: Final = 1_000_000
 RESTORE_COMMAND: Final = "vmpool log restore --from-replica"
 # An isolated nats-server that was the stream's leader may respond with stale state for this long.
 # 10 s were measured, and its election timeouts allow at most twice that.
@@ -165,8 +172,10 @@ class Follower:
         if await replay_write_ahead(self._log, [self._replica], self.tail) != self.tail:
             await self.catch_up()
 
-    async def load_replica(self) -> None:
+    async def load_replica(self, *, saves_progress: bool = False) -> None:
         """Rebuild the pool state from the log replica alone, using its newest usable savepoint.
+
+        With `saves_progress`, a long replay saves savepoints, from which the next one can continue.
 
         Raises:
             HistoryBroken: the replica is damaged, or has an unsupported format.
@@ -179,7 +188,7 @@ class Follower:
         while savepoint is not None and not await self._load_savepoint(savepoint):
             savepoint = await self._replica.latest_savepoint(before=savepoint.position)
         try:
-            await self._replay_replica()
+            await self._replay_replica(saves_progress=saves_progress)
         except UnsupportedLogFormat:
             raise
         except HistoryBroken as broken:
@@ -189,14 +198,19 @@ class Follower:
                 f"the log replica is damaged: {broken}; to rebuild it, see {Runbook.REPLICA_DAMAGED}"
             ) from broken
 
-    async def _replay_replica(self) -> None:
+    async def _replay_replica(self, *, saves_progress: bool) -> None:
         replica_tail = await self._replica.tail()
         while replica_tail is not None and self.tail.position < replica_tail.position:
             records = await self._replica.records(
                 after=self.tail.position, limit=READ_BATCH_RECORDS
             )
-            for record in records:
-                self._verify_and_apply(record.position, record.data)
+            events = (
+                x for each in records for x in self._verify_and_apply(each.position, each.data)[0]
+            )
+            await run_in_slices(events, SLICE_EVENTS)
+            unsaved = self.pool.sequence - self._savepoint_sequence
+            if saves_progress and unsaved >= PROGRESS_INTERVAL_EVENTS:
+                await self.save_savepoint()
 
     async def _check_replica(self) -> None:
         """Compare the replica's last record with the stream; empty the replica if it is corrupt.
@@ -280,18 +294,23 @@ class Follower:
         """
         count = 0
         while records := await self._log.read(after=self.tail.position, limit=READ_BATCH_RECORDS):
-            for stored in records:
-                before = self.tail
-                events, touched = self._verify_and_apply(stored.sequence, stored.data)
-                assert self.tail.position == before.position + 1
-                if not events:
-                    log.error("follower.foreign_record", position=stored.sequence)
-                self._queue_for_replica(stored.sequence, stored.data, events, touched)
+            await run_in_slices(self._follow(records), SLICE_EVENTS)
             count += len(records)
             if len(self._pending) >= REPLICA_BATCH_RECORDS_MAX:
                 await self.flush_batch()
             await asyncio.sleep(0)  # Leases and health checks must be served during a long replay.
         return count
+
+    def _follow(self, records: list[StoredMessage]) -> Iterator[RecordedEvent]:
+        """Apply each record and queue it for the replica, and then yield its events."""
+        for stored in records:
+            before = self.tail
+            events, touched = self._verify_and_apply(stored.sequence, stored.data)
+            assert self.tail.position == before.position + 1
+            if not events:
+                log.error("follower.foreign_record", position=stored.sequence)
+            self._queue_for_replica(stored.sequence, stored.data, events, touched)
+            yield from events
 
     def _verify_and_apply(
         self, position: int, data: bytes
@@ -374,10 +393,10 @@ class Follower:
             await self._write_batch()
 
     async def _write_batch(self) -> None:
-        batch = [
-            self._pending.popleft()
-            for _ in range(min(len(self._pending), REPLICA_BATCH_RECORDS_MAX))
-        ]
+        batch, events_left = list[_PendingRecord](), REPLICA_BATCH_EVENTS_MAX
+        while self._pending and len(batch) < REPLICA_BATCH_RECORDS_MAX and events_left > 0:
+            batch.append(self._pending.popleft())
+            events_left -= len(batch[-1].events)
         if not batch:
             return
         records, rows = [], []
@@ -429,11 +448,12 @@ async def open_if_usable(
     if savepoint.schema != SAVEPOINT_SCHEMA or not has_record:
         return None
     try:
-        head = unseal(found[0].data).head
-        return open_savepoint(savepoint.data, head.hash), head
+        pool, head = Pool(), unseal(found[0].data).head
+        await run_in_slices(load_savepoint(pool, savepoint.data, head.hash), SLICE_SAVEPOINT_ROWS)
     except (DecodeError, LookupError, TypeError) as error:
         log.warning("follower.savepoint_ignored", position=savepoint.position, why=str(error))
         return None
+    return pool, head
 
 
 def decode_events(data: bytes) -> "list[RecordedEvent]":

@@ -507,8 +507,8 @@ class LogReplica:
                 "INSERT OR REPLACE INTO savepoints VALUES (?, ?, ?, ?)",
                 (savepoint.position, savepoint.sequence, savepoint.schema, savepoint.data),
             )
-            stored = connection.execute("SELECT position FROM savepoints")
-            retained = json.dumps(savepoints_to_keep(position for (position,) in stored))
+            schemas = dict(connection.execute("SELECT position, schema FROM savepoints"))
+            retained = json.dumps(savepoints_to_keep(schemas, savepoint.schema))
             connection.execute(
                 "DELETE FROM savepoints WHERE position NOT IN (SELECT value FROM json_each(?))",
                 (retained,),
@@ -616,18 +616,20 @@ def _run_transaction(
     return result
 
 
-def savepoints_to_keep(positions: Iterable[int]) -> list[int]:
-    """Return the positions of the savepoints to retain.
+def savepoints_to_keep(schemas: Mapping[int, int], schema: int) -> list[int]:
+    """Return the positions of the savepoints to retain, given the schema of each by position.
 
     These are the newest RECENT_SAVEPOINTS, for startup, and up to OLD_SAVEPOINTS_MAX widely spaced
-    older ones, for queries about the past.
+    older ones, for queries about the past. Only savepoints with `schema` count. Of the others, the
+    newest is retained for the version before or after an update.
     """
-    ordered = sorted(positions)
+    ordered = sorted(position for position, each in schemas.items() if each == schema)
+    others = sorted(position for position, each in schemas.items() if each != schema)
     retained = [0]
     for position in ordered[:-RECENT_SAVEPOINTS]:
         if (position - retained[-1]) * OLD_SAVEPOINTS_MAX > ordered[-1]:
             retained.append(position)
-    return [*retained[1:], *ordered[-RECENT_SAVEPOINTS:]]
+    return [*retained[1:], *ordered[-RECENT_SAVEPOINTS:], *others[-1:]]
 
 
 def _initialize_database(connection: sqlite3.Connection, *, is_synced: bool) -> None:

@@ -30,8 +30,11 @@ from pool_master.shell.log.integrity.checkpoints import Checkpoint, HistoryCompa
 from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.stream import EventLog, LogDamaged
 from shared.messaging.bus import StoredMessage
+from shared.process.slices import in_slices
 
 BATCH_RECORDS_MAX: Final = 256
+# The largest record takes about 20 ms.
+SLICE_RECORDS: Final = 8
 # How often a read is retried if the responding nats-server lags behind the stream's leader.
 READ_RETRIES_MAX: Final = 100
 READ_RETRY_DELAY_S: Final = 0.1
@@ -361,8 +364,8 @@ async def _walk_stream(log: EventLog, walk: _Walk, stored: list[StoredMessage]) 
     If `stored` is empty, the walk ends, unless the stream reports further records. In that case the
     call waits briefly, so that the caller can read again.
     """
-    for message in stored:
-        if walk.verify_record(message.sequence, message.data) is None:
+    async for messages in in_slices(stored, SLICE_RECORDS):
+        if any(walk.verify_record(x.sequence, x.data) is None for x in messages):
             return
     if not stored:
         try:
@@ -403,15 +406,16 @@ async def _walk_replica(replica: LogReplica, walk: _Walk, *, limit: int) -> None
     except LogReplicaError as error:
         walk.end(f"SQLite cannot read the log replica: {error}")
         return
-    for row in rows:
-        before = walk.tail
-        expected = walk.verify_record(row.position, row.data)
-        if expected is None:
-            return
-        if expected != row:
-            walk.tail = before
-            walk.end("the row's columns do not match the record that it contains")
-            return
+    async for some in in_slices(rows, SLICE_RECORDS):
+        for row in some:
+            before = walk.tail
+            expected = walk.verify_record(row.position, row.data)
+            if expected is None:
+                return
+            if expected != row:
+                walk.tail = before
+                walk.end("the row's columns do not match the record that it contains")
+                return
     if not rows:
         walk.end()
 

@@ -55,6 +55,9 @@ log = structlog.get_logger(__name__)
 
 INBOX_PROPOSALS_MAX: Final = 10_000
 BATCH_PROPOSALS_MAX: Final = 500
+# No further proposal is decided after this time, because leases wait meanwhile. The limit is not a
+# number of proposals, because their costs differ by a factor of a thousand.
+BATCH_DECISIONS_S_MAX: Final = 0.03
 CAPACITY_POLL_INTERVAL_S: Final = 0.01
 BATCH_EVENTS_MAX: Final = 2_000
 # nats-server accepts messages of up to 8 MiB.
@@ -311,6 +314,8 @@ class Writer:
                     batch.append(self._inbox.get_nowait())
                 await self._commit(batch)
                 batch = []
+                if not self._inbox.empty():
+                    await asyncio.sleep(0)  # A batch without events has not yielded.
         finally:
             self.is_open = False
             self._abandon(batch)
@@ -362,7 +367,7 @@ class Writer:
         _resolve(decided, refused)
 
     def _decide(self, batch: list[Proposal]) -> _Decisions:
-        """Decide as many proposals as fit into one record, and put the others back in the queue.
+        """Decide as many proposals as fit into one record and one step, and requeue the others.
 
         Each proposal is charged to its user's rate limit, and refused if it exceeds that. A pending
         clock step is added to the transaction too.
@@ -370,8 +375,9 @@ class Writer:
         transaction = Transaction(self.pool, term=self.term, now_us=self._clock.now_us())
         self._record_step(transaction, self._clock.take_first_step())
         decisions, bytes_left = _Decisions(transaction), RECORD_BYTES_MAX
+        deadline = loop_time() + BATCH_DECISIONS_S_MAX
         for number, proposal in enumerate(batch):
-            if len(transaction.recorded) >= BATCH_EVENTS_MAX:
+            if len(transaction.recorded) >= BATCH_EVENTS_MAX or (number and loop_time() > deadline):
                 self._requeue(batch[number:])
                 break
             try:

@@ -7,7 +7,8 @@ them.
 import asyncio
 import ssl
 import time
-from dataclasses import dataclass
+from contextlib import nullcontext
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -38,6 +39,7 @@ from pool_master.shell.metrics.rrd import (
     xport_xml,
 )
 from shared.limits.ranges import QUERY_SECONDS_RANGE
+from shared.process.slices import in_slices
 from shared.protocol.requests.metrics import ARCHIVE_ROWS, Consolidation, ReadMetrics
 from shared.xenapi.errors import (
     InvalidValue,
@@ -55,6 +57,7 @@ VMS_PARAMETER: Final = "vms"
 _ABBREVIATED: Final = {"AVE": Consolidation.AVERAGE.name}
 # The limit for VMs times rows in one response, which is built in memory.
 VM_ROWS_MAX: Final = 120_000
+SLICE_VALUES: Final = 10_000
 
 
 def metrics_routes(
@@ -72,6 +75,8 @@ def metrics_routes(
 @dataclass(frozen=True, slots=True)
 class _RrdHandlers:
     hosts: HostQueries
+    # Large responses are built one at a time, which limits their memory and the loop's lag.
+    _building: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def updates(self, requester: Requester, request: Request) -> Response:
         """Handle /rrd_updates, which returns the recent rows of one archive.
@@ -83,16 +88,23 @@ class _RrdHandlers:
             _parse_metrics_query(request, int(time.time())),
         )
         queries = _queries_by_host(pool, request, query, _visible_vm_uuids(requester))
-        metrics = await self.hosts.read_all_metrics(queries)
-        export = Export(
-            metrics=metrics,
-            hosts=frozenset(host.uuid for host in pool.hosts.values()),
-            step_s=query.step_s,
-            start_s=query.after_s + 1,
-            consolidation=query.consolidation,
+        is_large = (
+            len(queries) > 1
+            and queries[0][1].vm_uuids != ()
+            and not request.query_params.get("vm_uuid")
         )
         encode = xport_json if bool_parameter(request, "json") else xport_xml
-        return _xml_or_json_response(request, await asyncio.to_thread(encode, export))
+        async with self._building if is_large else nullcontext():
+            export = Export(
+                metrics=await self.hosts.read_all_metrics(queries),
+                hosts=frozenset(host.uuid for host in pool.hosts.values()),
+                step_s=query.step_s,
+                start_s=query.after_s + 1,
+                consolidation=query.consolidation,
+            )
+            rows = 1 + SLICE_VALUES // (1 + len(export.metrics.columns))
+            pieces = [x async for some in in_slices(encode(export), rows) for x in some]
+        return _xml_or_json_response(request, b"".join(pieces))
 
     async def host(self, requester: Requester, request: Request) -> Response:
         """Handle /host_rrd, which returns all archives of a host."""
@@ -125,7 +137,8 @@ class _RrdHandlers:
                     for host, query in requests
                 )
         write = rrd_json if bool_parameter(request, "json") else rrd_xml
-        return _xml_or_json_response(request, await asyncio.to_thread(write, archives))
+        async with self._building:
+            return _xml_or_json_response(request, await asyncio.to_thread(write, archives))
 
 
 def _visible_vm_uuids(requester: Requester) -> tuple[str, ...] | None:

@@ -1,11 +1,18 @@
-"""Exports the latest metrics of all hosts and VMs to Prometheus, at the leader's /metrics."""
+"""Exports the latest metrics of all hosts and VMs to Prometheus, at the leader's /metrics.
 
+A large pool has hundreds of thousands of series, which take seconds to render. They are therefore
+rendered in slices, and concurrent requests share one result.
+"""
+
+import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from datetime import datetime
+from typing import Final
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from pool_master.core.hosts.metric_definitions import (
@@ -18,10 +25,15 @@ from pool_master.core.protection.status import copy_statuses
 from pool_master.core.rules.capacity.placement import allocatable_memory, committed_memory
 from pool_master.core.rules.host_conditions import conditions_of, effect_of
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.hosts.queries import HostQueries
+from shared.process.slices import in_slices
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.protocol.requests.metrics import MetricRows, ReadMetrics
+from shared.protocol.requests.metrics import MetricRows, ReadMetrics, Row
+
+SLICE_SERIES: Final = 500
+SLICE_VMS: Final = 200
 
 
 class SampleCollector(Collector):
@@ -65,10 +77,11 @@ class SampleCollector(Collector):
 
 
 class ReplicaCollector(Collector):
-    """A Prometheus collector for the age, size and status of VM replicas and backups."""
+    """A Prometheus collector for the age, size and status of the copies of `vms`, or of all VMs."""
 
-    def __init__(self, pool: Pool, now: datetime) -> None:
+    def __init__(self, pool: Pool, now: datetime, *, vms: Iterable[Vm] | None = None) -> None:
         self._pool = pool
+        self._vms = pool.vms.values() if vms is None else vms
         self._now = now
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
@@ -98,7 +111,7 @@ class ReplicaCollector(Collector):
             "1 if a replica or backup is configured but has no usable restore point, otherwise 0",
             labels=labels,
         )
-        for vm in self._pool.vms.values():
+        for vm in self._vms:
             for copy in copy_statuses(self._pool, vm):
                 label_values = (vm.config.name_label, vm.uuid, copy.location)
                 missing.add_metric(label_values, copy.snapshot_time == EPOCH)
@@ -173,29 +186,80 @@ class ConditionCollector(Collector):
 def metrics_registry(pool: Pool, samples: MetricRows, now: datetime = EPOCH) -> CollectorRegistry:
     """Return a Prometheus registry with the latest `samples` and the metrics of the pool's state.
 
-    `now` is the time from which the age of replicas and backups is computed.
+    `now` is the time from which the age of replicas and backups is computed. The registry lists a
+    family several times if the pool needs several slices.
     """
     registry = CollectorRegistry()
-    registry.register(SampleCollector(pool, samples))
-    registry.register(CapacityCollector(pool))
-    registry.register(ReplicaCollector(pool, now))
-    registry.register(AlertCollector(pool))
-    registry.register(ConditionCollector(pool))
+    for collector in _collectors(pool, samples, now):
+        registry.register(collector)
     return registry
 
 
-async def render_latest_metrics(api: Api, host_queries: HostQueries) -> bytes:
-    """Query all live hosts, and return their latest metrics in Prometheus text format.
+def _collectors(pool: Pool, samples: MetricRows, now: datetime) -> Iterator[Collector]:
+    """Yield at least one collector of each type, each for one slice of the series."""
+    for start in range(0, max(1, len(samples.columns)), SLICE_SERIES):
+        part = slice(start, start + SLICE_SERIES)
+        rows = tuple(Row(row.at_s, row.values[part]) for row in samples.rows[-1:])
+        yield SampleCollector(pool, MetricRows(columns=samples.columns[part], rows=rows))
+    yield CapacityCollector(pool)
+    refs = list(pool.vms)
+    for start in range(0, max(1, len(refs)), SLICE_VMS):
+        yield ReplicaCollector(
+            pool, now, vms=[pool.vms[x] for x in refs[start : start + SLICE_VMS]]
+        )
+    yield AlertCollector(pool)
+    yield ConditionCollector(pool)
 
-    The result is empty unless this master is the leader.
-    """
-    services = api.leader.services
-    if services is None:
-        return b""
-    pool = services.writer.pool
-    hosts = [host for host in pool.hosts.values() if pool.host_metrics[host.metrics].live]
-    samples = await host_queries.read_all_metrics(
-        (host, ReadMetrics(is_latest=True)) for host in hosts
-    )
-    now = datetime_from_us(services.writer.now_us())
-    return generate_latest(metrics_registry(pool, samples, now))
+
+@dataclass(frozen=True)
+class _Family(Collector):
+    family: Metric
+
+    def collect(self) -> list[Metric]:
+        return [self.family]
+
+
+async def render_metrics(pool: Pool, samples: MetricRows, now: datetime) -> bytes:
+    """Return the metrics of `metrics_registry` in Prometheus text format, from one pool state."""
+    texts: dict[str, list[bytes]] = {}
+    with pool.view() as view:
+        async for (collector,) in in_slices(_collectors(view, samples, now), 1):
+            for family in collector.collect():
+                if family.name not in texts:
+                    texts[family.name] = [generate_latest(_Family(family))]
+                elif family.samples:
+                    # A family's series must be adjacent, and its HELP and TYPE must not be repeated.
+                    texts[family.name].append(generate_latest(_Family(family)).split(b"\n", 2)[2])
+    return b"".join([text for each in texts.values() for text in each])
+
+
+class LatestMetrics:
+    """Renders the latest metrics of the pool, for one request at a time."""
+
+    def __init__(self, api: Api, host_queries: HostQueries) -> None:
+        self._api, self._host_queries = api, host_queries
+        self._lock = asyncio.Lock()
+        self._text, self._count = b"", 0
+
+    async def render(self) -> bytes:
+        """Query all live hosts, and return their latest metrics in Prometheus text format.
+
+        The result is empty unless this master is the leader. A call that has waited for another
+        one returns that call's result.
+        """
+        count = self._count
+        async with self._lock:
+            if self._count == count:
+                self._text, self._count = await self._render(), count + 1
+            return self._text
+
+    async def _render(self) -> bytes:
+        services = self._api.leader.services
+        if services is None:
+            return b""
+        pool = services.writer.pool
+        hosts = [host for host in pool.hosts.values() if pool.host_metrics[host.metrics].live]
+        samples = await self._host_queries.read_all_metrics(
+            (host, ReadMetrics(is_latest=True)) for host in hosts
+        )
+        return await render_metrics(pool, samples, datetime_from_us(services.writer.now_us()))

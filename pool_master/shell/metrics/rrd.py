@@ -4,10 +4,11 @@ Recent rows use the `xport` format, and whole archives use rrdtool's `rrd_docume
 is NaN. JSON has no such number, so it is written as the string "NaN", as in XenServer.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 from xml.etree.ElementTree import Element, SubElement, tostring
+from xml.sax.saxutils import escape
 
 import orjson
 
@@ -58,30 +59,25 @@ class Export:
         }
 
 
-def xport_json(export: Export) -> bytes:
-    """Encode the rows as an `xport` document in JSON, newest first."""
-    rows = [
-        {"t": row.at_s, "values": _with_nan(row.values)} for row in reversed(export.metrics.rows)
-    ]
-    return orjson.dumps({"meta": {**export.meta(), "legend": export.legend()}, "data": rows})
+def xport_json(export: Export) -> Iterator[bytes]:
+    """Yield an `xport` document in JSON, one row at a time and newest first."""
+    yield b'{"meta":%b,"data":[' % orjson.dumps({**export.meta(), "legend": export.legend()})
+    for number, row in enumerate(reversed(export.metrics.rows)):
+        separator = b"," if number else b""
+        yield separator + orjson.dumps({"t": row.at_s, "values": _with_nan(row.values)})
+    yield b"]}"
 
 
-def xport_xml(export: Export) -> bytes:
-    """Encode the rows as an `xport` document in XML, newest first."""
-    root = Element("xport")
-    meta = SubElement(root, "meta")
-    for name, number in export.meta().items():
-        _add_text_element(meta, name, number)
-    legend = SubElement(meta, "legend")
-    for name in export.legend():
-        _add_text_element(legend, "entry", name)
-    data = SubElement(root, "data")
+def xport_xml(export: Export) -> Iterator[bytes]:
+    """Yield an `xport` document in XML, one row at a time and newest first."""
+    meta = "".join(f"<{name}>{number}</{name}>" for name, number in export.meta().items())
+    legend = "".join(f"<entry>{escape(name)}</entry>" for name in export.legend())
+    head = f"<xport><meta>{meta}<legend>{legend}</legend></meta><data>"
+    yield head.encode("ascii", "xmlcharrefreplace")
     for row in reversed(export.metrics.rows):
-        element = SubElement(data, "row")
-        _add_text_element(element, "t", row.at_s)
-        for value in row.values:
-            _add_text_element(element, "v", NAN if value is None else value)
-    return tostring(root)
+        values = "".join([f"<v>{value}</v>" for value in _with_nan(row.values)])
+        yield f"<row><t>{row.at_s}</t>{values}</row>".encode()
+    yield b"</data></xport>"
 
 
 # Archives by their step in seconds and their consolidation function.

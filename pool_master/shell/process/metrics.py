@@ -32,6 +32,12 @@ class Metrics:
             "startup and after losing the leadership",
             registry,
         )
+        self.loop_lag = duration_histogram(
+            "vmpool_loop_lag",
+            "Time by which a timer of the leader's event loop fires late, sampled four times a "
+            "second. A standby master takes over at 3 s",
+            registry,
+        )
         self.log_findings = Gauge(
             "vmpool_log_findings",
             "Number of problems that the last verification found in the event log or the log "

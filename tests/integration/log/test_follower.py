@@ -13,10 +13,11 @@ from pool_master.core.log.hash_chain import (
     unseal,
 )
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.savepoint import encode_pool, open_savepoint
+from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, encode_pool, open_savepoint
 from pool_master.shell.archive.records import replica_record
 from pool_master.shell.audit.past_state import PoolHistory
-from pool_master.shell.leader.savepoints import savepoint_runner
+from pool_master.shell.leader.savepoints import prepare_update, savepoint_runner
+from pool_master.shell.log import follower as follower_module
 from pool_master.shell.log.follower import (
     Follower,
     HistoryBroken,
@@ -174,6 +175,43 @@ async def test_another_process_saves_a_savepoint_that_the_master_starts_from(
         assert saved.position == follower.tail.position
         pool = open_savepoint(saved.data, follower.tail.hash)
         assert encode_pool(pool) == encode_pool(follower.pool)
+
+
+async def test_an_update_replays_the_log_before_the_master_restarts_and_can_be_resumed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    example, applied = an_example(), list[int]()
+    records, apply = records_of(example), Follower._verify_and_apply
+    await follow_and_save(tmp_path, records, len(records) - 2, len(records) - 1)
+    change(tmp_path, f"UPDATE savepoints SET schema = {SAVEPOINT_SCHEMA - 1}")
+    failures = [OSError("power failure")]
+
+    def apply_or_fail(follower: Follower, position: int, data: bytes) -> object:
+        if position == 3 and failures:
+            raise failures.pop()
+        applied.append(position)
+        return apply(follower, position, data)
+
+    async with copy_in(tmp_path) as replica:  # The old master follows the log to its end.
+        old = Follower(MemoryLog(MemoryRecords(records)), replica)
+        await old.load()
+        await old.flush_all()
+    monkeypatch.setattr(Follower, "_verify_and_apply", apply_or_fail)
+    monkeypatch.setattr(follower_module, "READ_BATCH_RECORDS", 1)
+    monkeypatch.setattr(follower_module, "PROGRESS_INTERVAL_EVENTS", 2)
+    with pytest.raises(OSError, match="power failure"):
+        await prepare_update(tmp_path / "log.sqlite")
+    await prepare_update(tmp_path / "log.sqlite")
+    await prepare_update(tmp_path / "log.sqlite")
+    follower, _ = await load(tmp_path, records)
+
+    assert applied == list(range(1, len(records) + 1)), "each record is replayed once"
+    assert encode_pool(follower.pool) == encode_pool(example.pool)
+
+
+async def test_a_master_without_a_log_replica_needs_no_preparation(tmp_path: Path) -> None:
+    await prepare_update(tmp_path / "log.sqlite")
+    assert not await asyncio.to_thread((tmp_path / "log.sqlite").exists)
 
 
 async def test_records_that_a_full_disk_refused_are_copied_later_although_the_caller_was_cancelled() -> (

@@ -76,7 +76,10 @@ async def install(plan: Plan, request: Installation) -> str:
     except SignatureError as error:
         return f"the package {error}"
     except (DeployError, OSError) as error:  # This includes TimeoutError.
-        return str(error) or f"apt-get did not finish within {INSTALL_TIMEOUT_S:.0f} s"
+        return str(error) or (
+            f"apt-get did not finish within {INSTALL_TIMEOUT_S:.0f} s, and continues; resume the "
+            f"update when `systemctl status {UNIT}` shows that it has ended"
+        )
     finally:
         file.unlink(missing_ok=True)
 

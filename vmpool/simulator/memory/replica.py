@@ -142,7 +142,8 @@ class MemoryLogReplica:
             await asyncio.sleep(self._disk.flush_s)
             self._disk.assert_has_space()
             self._disk.savepoints[savepoint.position] = savepoint
-            retained = savepoints_to_keep(self._disk.savepoints)
+            schemas = {at: each.schema for at, each in self._disk.savepoints.items()}
+            retained = savepoints_to_keep(schemas, savepoint.schema)
             self._disk.savepoints = {at: self._disk.savepoints[at] for at in retained}
 
     async def latest_savepoint(self, *, before: int = POSITION_MAX) -> Savepoint | None:

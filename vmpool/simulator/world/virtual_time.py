@@ -204,7 +204,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             heappop(timers)
         if not timers:
             raise StuckError("deadlock: no callback is ready, and no timer is pending")
-        now_s = self._now_s = timers[0][0]
+        now_s = self._now_s = max(self._now_s, timers[0][0])
         while timers and timers[0][0] <= now_s:
             self._soon.append(heappop(timers)[2])
 

@@ -61,8 +61,10 @@ from pool_master.shell.election.registry import LogDamage, MasterEntry, MasterRe
 from pool_master.shell.leader.backups import run_backup_schedules
 from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.leader.log_check import report_log_damage
+from pool_master.shell.leader.loop_lag import LoopLag
 from pool_master.shell.leader.standbys import report_masters
 from pool_master.shell.log.writer import Writer
+from pool_master.shell.process.metrics import Metrics
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType, Kind
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
@@ -488,6 +490,22 @@ def the_log_is_repaired_and_verified() -> Steps:
     yield check(log_damage=damage)  # A new leader does not repeat the alert.
     check(is_log_intact=True)
     assert len(example.pool.alerts) == 2, "only a new alert is sent"
+
+
+@scenario(catalog.MASTER_OVERLOADED)
+def the_leader_stops_stalling() -> Steps:
+    async def lead(writer: Writer, stalls: int, *, since_s: float = 0.0) -> None:
+        lag = LoopLag(writer, Metrics())
+        lag._started_at -= since_s
+        for _ in range(stalls):
+            lag.record(2.0)
+        await lag.report()
+
+    example = given(*a_pool(1))
+    yield run_job(example, partial(lead, stalls=3))
+    yield run_job(example, partial(lead, stalls=0))  # A new leader has not proven itself yet.
+    yield run_job(example, partial(lead, stalls=1, since_s=HOUR_S))
+    run_job(example, partial(lead, stalls=0, since_s=HOUR_S))
 
 
 class Store:

@@ -1,5 +1,6 @@
 """Metrics in XenServer's RRD format."""
 
+import asyncio
 import json
 from xml.etree import ElementTree
 
@@ -19,7 +20,7 @@ OTHER = MetricRows(columns=(Column("v", "cpu0"),), rows=(Row(10, (0.5,)), Row(15
 
 def exported() -> Export:
     return Export(
-        metrics=merge_tables([ONE, OTHER]),
+        metrics=asyncio.run(merge_tables([ONE, OTHER])),
         hosts=frozenset({"h"}),
         step_s=5,
         start_s=1,
@@ -28,7 +29,7 @@ def exported() -> Export:
 
 
 def test_rows_of_several_hosts_join_by_time_the_newest_first() -> None:
-    assert json.loads(xport_json(exported())) == {
+    assert json.loads(b"".join(xport_json(exported()))) == {
         "meta": {
             "start": 5,
             "step": 5,
@@ -46,7 +47,7 @@ def test_rows_of_several_hosts_join_by_time_the_newest_first() -> None:
 
 
 def test_xml_has_the_same_rows_as_json() -> None:
-    root = ElementTree.fromstring(xport_xml(exported()))
+    root = ElementTree.fromstring(b"".join(xport_xml(exported())))
     assert [entry.text for entry in root.iterfind("meta/legend/entry")] == [
         "MAX:host:h:loadavg",
         "MAX:vm:v:cpu0",
