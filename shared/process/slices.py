@@ -24,6 +24,15 @@ def in_slices(items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
     return _Slices(items, size)
 
 
+async def run_in_slices(steps: Iterable[object], size: int) -> None:
+    """Run a generator to its end, and yield to the event loop after every `size` of its items.
+
+    A generator whose steps differ in cost can yield several items for an expensive step.
+    """
+    async for _ in in_slices(steps, size):
+        pass
+
+
 class Pacer:
     """Lets any number of tasks take turns, so that the loop runs only one slice per iteration."""
 
