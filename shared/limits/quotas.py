@@ -163,7 +163,7 @@ EVENT_WAITS: Final = Quota(
 )
 # Each holds up to about 15 MiB. A read above the limit waits for a slot.
 LARGE_READS: Final = Quota(
-    resource="concurrent large reads", total_max=32, per_user_max=8, reserved=4
+    resource="concurrent large reads", total_max=32, per_user_max=6, reserved=4
 )
 # Password strength is checked in one thread, so a long queue would delay every new password.
 PASSWORD_CHANGES: Final = Quota(

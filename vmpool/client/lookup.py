@@ -2,12 +2,13 @@
 
 import difflib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from vmpool.client.errors import ApiError, NotFound
 from vmpool.client.pool_client import REFERENCE_PREFIX, PoolClient
+from vmpool.client.tables import read_tables
 
 if TYPE_CHECKING:
     from shared.settings.values import Setting
@@ -91,7 +92,7 @@ def _search_all_records(
         NotFound: No object matches, or several do. The message suggests similar names.
     """
     try:
-        records: dict[str, Any] = client.call(f"{class_name}.get_all_records")
+        records: dict[str, Any] = _read_candidates(client, class_name, only)
     except ApiError as refusal:
         if refusal.code != "MESSAGE_METHOD_UNKNOWN":
             raise
@@ -113,6 +114,14 @@ def _search_all_records(
     if not records:
         hint = f": the pool has no {class_name} objects"
     raise NotFound(f"there is no {class_name} {text!r}{hint}")
+
+
+def _read_candidates(client: PoolClient, class_name: str, only: Iterable[str]) -> dict[str, Any]:
+    """Return all records of a class. For a numerous class, they have only the fields for a search."""
+    if class_name not in {"VM", "VDI", "VBD", "VIF"}:
+        return dict(client.call(f"{class_name}.get_all_records"))
+    fields = ("uuid", "name_label", "power_state", *only)
+    return read_tables(client, {class_name: fields})[class_name]
 
 
 def _describe_owners(client: PoolClient, disk: dict[str, Any]) -> str:

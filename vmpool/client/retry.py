@@ -11,6 +11,7 @@ from shared.settings.ha_timeout import TIMEOUT_S_MAX
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
+from vmpool.client.tables import read_tables
 
 POLL_INTERVAL_S: Final = 1.0
 # Longer than a lease with the grace period of the longest HA timeout.
@@ -149,7 +150,7 @@ def storage_tasks_on(host: str, client: PoolClient) -> str:
     `host` is the host's reference. The result is "" if there are no such tasks. A task without a
     name is listed by its UUID.
     """
-    srs = client.call("SR.get_all_records").values()
+    srs = read_tables(client, {"sr": ["current_operations"]})["sr"].values()
     tasks = client.call("task.get_all_records")
     sr_tasks = (tasks.get(task, {}) for sr in srs for task in sr["current_operations"])
     on_host = (task for task in sr_tasks if task.get("resident_on") == host)

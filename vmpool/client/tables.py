@@ -1,11 +1,13 @@
 """Reads selected fields of all objects of several classes in one call."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from vmpool.client.pool_client import PoolClient
 
 Records = dict[str, dict[str, Any]]
+# The filter for get_all_records_where that omits snapshots, which are most of a pool's VM records.
+NO_SNAPSHOTS: Final = 'field "is_a_snapshot" = "false"'
 
 
 def read_tables(client: PoolClient, fields: Mapping[str, Iterable[str]]) -> dict[str, Records]:

@@ -11,7 +11,7 @@ restart hosts and masters and would make checks fail without a fault.
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -24,16 +24,18 @@ from pool_master.core.rules.lookup import host_of, network_of, sr_of
 from pool_master.core.rules.managed_state import is_validation
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.schema.datamodel import command, query
+from pool_master.core.state.derived import Index
 from pool_master.core.state.ejection import Ejection
-from pool_master.core.state.pool import Pool
+from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.task import Task
 from pool_master.core.state.validation import Validation
 from pool_master.core.state.with_changes import with_changes
+from shared.backup.managed_state import OwningJob
 from shared.limits.ranges import PROGRESS_RANGE
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH
-from shared.xenapi.enums import Role
+from shared.xenapi.enums import JobPurpose, Role
 from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
 from shared.xenapi.jobs import JobStatus, ValidationJob
 from shared.xenapi.refs import HostRef, NetworkRef, SrRef, TaskRef, VifRef, derive
@@ -146,6 +148,28 @@ def _assert_validating(pool: Pool, task: Task) -> None:
         raise OperationNotAllowed("the task is not a validation that is in progress")
 
 
+# The objects that any job has created, by class.
+_JOB_OBJECTS: Final = {
+    name: Index[Any](TABLE_OF_CLASS[name], lambda record: record.job is not None)
+    for name in ("VM", "VDI", "network")
+}
+
+
+@call(query)
+def get_job_objects(pool: Pool, purpose: JobPurpose, job_id: str) -> dict[str, str]:
+    """vmpool extension: return the class of each VM, disk and network that a job has created.
+
+    These are the objects whose field `job` has this purpose and ID. XenAPI reference 6.10.
+    """
+    job = OwningJob(purpose, job_id)
+    return {
+        record.ref: name
+        for name, index in _JOB_OBJECTS.items()
+        for record in index.find(pool)
+        if record.job == job
+    }
+
+
 @call(query)
 def get_validation_objects(pool: Pool) -> dict[str, str]:
     """vmpool extension: return the class of each object that a validation's cleanup must remove.
@@ -153,10 +177,10 @@ def get_validation_objects(pool: Pool) -> dict[str, str]:
     These are the VMs, disks and networks of all validations, and the unfinished tasks of the last
     validation's workers. A disk or network that another VM uses is left out.
     """
-    vms = [vm.ref for vm in pool.vms.values() if is_validation(vm.job)]
+    vms = [vm.ref for vm in _JOB_OBJECTS["VM"].find(pool) if is_validation(vm.job)]
     disks = [
         vdi.ref
-        for vdi in pool.vdis.values()
+        for vdi in _JOB_OBJECTS["VDI"].find(pool)
         if is_validation(vdi.job)
         if all(vbd.config.VM in vms for vbd in vbds_of_vdi(pool, vdi.ref))
     ]

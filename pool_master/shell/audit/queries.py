@@ -25,6 +25,7 @@ from pool_master.core.log.codec import event_from_bytes, events_of, without_secr
 from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
 from pool_master.core.log.hash_chain import unseal
 from pool_master.core.log.merkle_tree import split_leaf
+from pool_master.core.schema.streaming import batches
 from pool_master.shell.audit.categories import Category, Outcome
 from pool_master.shell.audit.entries import Annotation, full_entry
 from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
@@ -33,8 +34,9 @@ from pool_master.shell.audit.past_state import PoolHistory
 from pool_master.shell.log.changes import ANY, ChangeNotifier
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, split_actor, truncate
 from pool_master.shell.log.integrity.tree_builder import LogTree
-from pool_master.shell.log.replica import AuditQuery, LogReplica, LogReplicaError
+from pool_master.shell.log.replica import AuditQuery, AuditRow, LogReplica, LogReplicaError
 from pool_master.shell.log.writer import Writer
+from shared.process.slices import Pacer
 from shared.protocol.codec import datetime_to_us
 from shared.xenapi.errors import (
     HostStillBooting,
@@ -80,6 +82,9 @@ FILTER_KEYS: Final = (
 
 # How many events are read at most for one response that is restricted to a scope.
 SCOPED_READ_MAX: Final = 10_000
+# Each search holds up to DETAILS_BYTES_MAX. Further ones wait.
+CONCURRENT_SEARCHES_MAX: Final = 4
+ENTRIES_PER_SLICE: Final = 20
 
 Entry = Mapping[str, str]
 # Groups of keys for `AuditIndex.search`.
@@ -113,6 +118,8 @@ class AuditLog:
         self.feed = IndexFeed(replica, AuditIndex(index_path))
         self._tree = tree  # A simulated master has none.
         self.past = PoolHistory(replica)
+        self._pacer = Pacer()
+        self._searches = asyncio.Semaphore(CONCURRENT_SEARCHES_MAX)
 
     async def find(
         self,
@@ -195,11 +202,11 @@ class AuditLog:
         page = replace(query, among=scope.refs, limit=max(query.limit, SETTINGS_READ_MAX))
         for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
             read = await self._find(page, keys, scope.is_visible)
-            found = (
-                scope.filter_visible(read) + found
-                if query.before_sequence
-                else found + scope.filter_visible(read)
-            )
+            visible: list[dict[str, str]] = []
+            for entries in batches(read, ENTRIES_PER_SLICE):
+                await self._pacer.wait()
+                visible += scope.filter_visible(entries)
+            found = visible + found if query.before_sequence else found + visible
             if len(found) >= query.limit or len(read) < page.limit:
                 break
             if query.before_sequence:
@@ -386,17 +393,26 @@ class AuditLog:
         Details beyond a total of DETAILS_BYTES_MAX are replaced with "{}", except for the first
         event.
         """
-        bytes_left = DETAILS_BYTES_MAX
-        entries: list[dict[str, str]] = []
         rows = await (self.feed.search(query, keys) if keys else self._replica.find_events(query))
         if rows:
             with suppress(OSError):  # The periodic job reports the error.
                 await self.feed.catch_up()
+        async with self._searches:
+            return await self._read_entries(rows, is_visible)
+
+    async def _read_entries(
+        self, rows: Sequence[AuditRow], is_visible: Callable[[str], bool]
+    ) -> list[dict[str, str]]:
+        bytes_left = DETAILS_BYTES_MAX
+        entries: list[dict[str, str]] = []
         for position, group in groupby(rows, key=attrgetter("position")):
             records = await self._replica.records(after=position - 1, limit=1)
+            await self._pacer.wait()
             events, wanted = events_of(unseal(records[0].data)), [row.sequence for row in group]
             annotations = await self._annotations(position, events, wanted)
             for sequence, annotation in zip_longest(wanted, annotations):
+                if len(entries) % ENTRIES_PER_SLICE == ENTRIES_PER_SLICE - 1:
+                    await self._pacer.wait()
                 entry = full_entry(events[sequence - events[0].sequence], annotation, is_visible)
                 bytes_left -= len(entry["detail"])
                 entries.append(entry if bytes_left > 0 or not entries else entry | {"detail": "{}"})

@@ -7,8 +7,9 @@ them.
 import asyncio
 import ssl
 import time
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,10 +22,12 @@ from pool_master.shell.api.caller import restricted_view_of
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.requester import Requester
 from pool_master.shell.hosts.queries import HostQueries
+from pool_master.shell.http.bodies import SMALL_BODY_BYTES
 from pool_master.shell.http.parameters import bool_parameter, int_parameter
 from pool_master.shell.http.responses import make_response
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.metrics.leader_only import (
+    Handler,
     leader_routes,
     live_hosts,
     selected_host,
@@ -57,6 +60,8 @@ VMS_PARAMETER: Final = "vms"
 _ABBREVIATED: Final = {"AVE": Consolidation.AVERAGE.name}
 # The limit for VMs times rows in one response, which is built in memory.
 VM_ROWS_MAX: Final = 120_000
+# The same for hosts, which have a column for each CPU.
+HOST_ROWS_MAX: Final = 17_000
 SLICE_VALUES: Final = 10_000
 
 
@@ -65,11 +70,23 @@ def metrics_routes(
 ) -> list[XenServerRoute]:
     """Return the routes for the RRD endpoints. `tls_context` verifies the leader's certificate."""
     handlers = _RrdHandlers(hosts)
+    by_path = {UPDATES_PATH: handlers.updates, HOST_PATH: handlers.host, VM_PATH: handlers.vm}
     return leader_routes(
-        api,
-        tls_context,
-        {UPDATES_PATH: handlers.updates, HOST_PATH: handlers.host, VM_PATH: handlers.vm},
+        api, tls_context, {path: partial(_as_large_read, x) for path, x in by_path.items()}
     )
+
+
+async def _as_large_read(handler: Handler, requester: Requester, request: Request) -> Response:
+    """Run a handler within the quota of large reads, and count its response as buffered."""
+    reads = requester.api.reads
+    with ExitStack() as resources:
+        await reads.admit(requester.session.quota_owner, resources)
+        await reads.pacer.wait()
+        response = await handler(requester, request)
+    if len(response.body) > SMALL_BODY_BYTES:
+        request.scope["state"]["body"].charge_to(requester.session.quota_owner)
+        request.scope["state"]["body"].grow(len(response.body))
+    return response
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,10 +105,14 @@ class _RrdHandlers:
             _parse_metrics_query(request, int(time.time())),
         )
         queries = _queries_by_host(pool, request, query, _visible_vm_uuids(requester))
-        is_large = (
-            len(queries) > 1
-            and queries[0][1].vm_uuids != ()
-            and not request.query_params.get("vm_uuid")
+        host_rows = sum(each.has_host for _, each in queries) * _rows_of(query)
+        if host_rows > HOST_ROWS_MAX:
+            raise OperationNotAllowed(
+                f"{len(queries)} hosts are too many for so long a period: specify a host"
+            )
+        is_large = len(queries) > 1 and (
+            host_rows > HOST_ROWS_MAX // 10
+            or (queries[0][1].vm_uuids != () and not request.query_params.get("vm_uuid"))
         )
         encode = xport_json if bool_parameter(request, "json") else xport_xml
         async with self._building if is_large else nullcontext():
@@ -139,6 +160,11 @@ class _RrdHandlers:
         write = rrd_json if bool_parameter(request, "json") else rrd_xml
         async with self._building:
             return _xml_or_json_response(request, await asyncio.to_thread(write, archives))
+
+
+def _rows_of(query: ReadMetrics) -> int:
+    """Return the number of rows that a query can return."""
+    return min(ARCHIVE_ROWS[query.step_s], (int(time.time()) - query.after_s) // query.step_s + 1)
 
 
 def _visible_vm_uuids(requester: Requester) -> tuple[str, ...] | None:

@@ -28,12 +28,14 @@ from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_all
 from pool_master.core.rules.hardware.vtpms import vtpms_of
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.storage.disks import disks_of
+from pool_master.core.schema.streaming import collect
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.transfers import DiskTransfer, decide_export, decide_import
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.creation import created_vm
 from pool_master.shell.api.caller import restricted_view_of, rights_of
+from pool_master.shell.api.redaction import redact_in_parts
 from pool_master.shell.api.requester import task_of_request
 from pool_master.shell.http.bodies import BufferAccount, RequestRejected
 from pool_master.shell.http.parameters import bool_parameter
@@ -129,9 +131,15 @@ async def _export(path: str, caller: TransferCaller, request: Request, response:
             for vm in vms
             for vtpm in vtpms_of(caller.pool, vm)
         }
-        records = collect_records(caller.pool, [vm.ref for vm in vms], vtpms)
-        if rights := restricted_view_of(caller.session, caller.pool):
-            records = {ref: (name, rights.redact(x)) for ref, (name, x) in records.items()}
+        reads = caller.requester.api.reads
+        async with reads.view(caller.session.quota_owner, caller.pool) as view:
+            refs = [vm_of(view, vm.ref).ref for vm in vms]
+            records = await reads.pacer.run(collect_records(view, refs, vtpms))
+            if rights := restricted_view_of(caller.session, view):
+                for ref, (name, record) in records.items():
+                    await reads.pacer.wait()
+                    redacted = collect(redact_in_parts(rights, record))
+                    records[ref] = name, await reads.pacer.run(redacted)
         export = await asyncio.to_thread(build_export, records)
         if path == EXPORT_METADATA_PATH:
             export = replace(export, disks={})

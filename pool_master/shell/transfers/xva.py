@@ -11,11 +11,13 @@ from typing import Any, Final
 
 from pool_master.core.api.classes import RECORD_BUILDERS
 from pool_master.core.schema.datamodel import EMPTY_MAP
+from pool_master.core.schema.streaming import Steps
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vtpm import Vtpm
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.xva_index import VTPM, WAS_SUSPENDED, Record
 from shared.xenapi.enums import PowerState
+from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.product import PRODUCT
 from shared.xenapi.refs import NULL, VmRef, VtpmRef
 
@@ -37,27 +39,37 @@ class VmExport:
 
 # The class name and the record of each object, by reference.
 RecordsByRef = dict[str, tuple[str, Record]]
+# More records do not fit into the largest index that is imported (INDEX_BYTES_MAX).
+RECORDS_MAX: Final = 10_000
 
 
 def collect_records(
     pool: Pool, vms: Iterable[VmRef], vtpms: Mapping[VtpmRef, tuple[VmRef, str]] = EMPTY_MAP
-) -> RecordsByRef:
-    """Return the records of these VMs, their devices, and their disks, SRs and networks.
+) -> Steps[RecordsByRef]:
+    """Compute the records of these VMs, their devices, and their disks, SRs and networks.
 
     ISO images in CD drives are omitted. A suspended VM is recorded as halted, with the key
     WAS_SUSPENDED.
 
     Args:
         vtpms: the owning VM and the state of each TPM to include.
+
+    Raises:
+        OperationNotAllowed: there are more than RECORDS_MAX records.
     """
     records: RecordsByRef = {}
 
     def add(name: str, ref: str) -> Record:
-        record = RECORD_BUILDERS[name](pool, pool.tables[name][ref])
-        records.setdefault(ref, (name, record))
-        return record
+        if ref not in records:
+            records[ref] = name, RECORD_BUILDERS[name](pool, pool.tables[name][ref])
+        return records[ref][1]
 
     for vm in vms:
+        if len(records) > RECORDS_MAX:
+            raise OperationNotAllowed(
+                f"the export has more than {RECORDS_MAX} objects, and no pool could import it: "
+                "export the VMs one at a time, or use `vmpool pool backup`"
+            )
         record = add("VM", vm)
         if record["power_state"] == PowerState.SUSPENDED:
             # XenServer rejects a suspended VM without its memory image.
@@ -68,6 +80,7 @@ def collect_records(
                 add("SR", add("VDI", device["VDI"])["SR"])
         for vif in record["VIFs"]:
             add("network", add("VIF", vif)["network"])
+        yield
     for vtpm, (owner, contents) in vtpms.items():
         records[vtpm] = "VTPM", _vtpm_record(pool.vtpms[vtpm], owner, contents)
     return records

@@ -269,7 +269,7 @@ def test_unread_responses_count_per_user_and_do_not_block_the_pools_jobs() -> No
         body.grow(size)
 
     hold("eve", "192.0.2.1", BUFFERED_BYTES_MAX // 2)
-    with pytest.raises(RequestRejected, match="256 MiB per user"):
+    with pytest.raises(RequestRejected, match="128 MiB per user"):
         hold("eve", "192.0.2.2", 1)
     hold("bob", "192.0.2.1", BUFFERED_BYTES_MAX // 2)
     hold(POOL, "192.0.2.3", 1)

@@ -71,7 +71,9 @@ export async function loadTables(
     );
     for (let isFirst = true; pending.size > 0; isFirst = false) {
       const urgent = priorityRefs().filter((ref) => pending.has(ref));
-      const batchRefs = urgent.length > 0 ? urgent : [...pending.keys()].slice(0, BATCH_SIZE);
+      const batchRefs = [...urgent];
+      if (urgent.length === 0)
+        for (const ref of pending.keys()) if (batchRefs.push(ref) === BATCH_SIZE) break;
       const classes = [...new Set(batchRefs.map((ref) => pending.get(ref)!))];
       const requested = Object.fromEntries(
         classes.map((name) => [name, REQUESTED_FIELDS[name] ?? []]),

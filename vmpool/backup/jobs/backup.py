@@ -52,6 +52,7 @@ from vmpool.client.exit_codes import EXIT_UNREACHABLE
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Progress
 from vmpool.client.settings import Target
+from vmpool.client.tables import NO_SNAPSHOTS
 
 SEE_ALERTS: Final = "See `vmpool alert list` for the reasons"
 
@@ -247,7 +248,7 @@ class BackupWorker:
         backed_up = {backup.vm for backup in self.target.backups() if backup.task == job.id}
         return {
             ref: vm
-            for ref, vm in api(self.client).VM.get_all_records().items()
+            for ref, vm in api(self.client).VM.get_all_records_where(NO_SNAPSHOTS).items()
             if (ref in refs or vm["uuid"] in uuids) and vm["uuid"] not in backed_up
         }
 

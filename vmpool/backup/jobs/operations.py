@@ -5,6 +5,7 @@ from functools import partial
 from typing import Final
 
 from shared.alerts import catalog
+from shared.backup.managed_state import WorkingSnapshot, decode_state
 from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import JobPurpose, SnapshotPurpose
 from vmpool.backup.errors import BackupError, BackupNotFound
@@ -14,7 +15,6 @@ from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Item, Listing
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.run import copy_vm
-from vmpool.backup.transfer.snapshots import working_snapshot_of
 from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.api import VmRecord, api
 from vmpool.client.errors import NotFound, wrap_os_error
@@ -23,6 +23,7 @@ from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress, Notice, Progress
 from vmpool.client.retry import retry_on_leader_change
+from vmpool.client.tables import NO_SNAPSHOTS, read_tables
 
 LISTED_PROBLEMS_MAX: Final = 10
 
@@ -57,8 +58,8 @@ def back_up(
 
 def has_backup_snapshots(client: PoolClient) -> bool:
     """Return whether any VM has a backup's working snapshot, for any target."""
-    snapshots = api(client).VM.get_all_records_where('field "is_a_snapshot" = "true"')
-    marks = map(working_snapshot_of, snapshots.values())
+    vms = read_tables(client, {"vm": ["working_snapshot"]})["vm"].values()
+    marks = (decode_state(vm["working_snapshot"], WorkingSnapshot) for vm in vms)
     return any(each is not None and each.purpose is SnapshotPurpose.BACKUP for each in marks)
 
 
@@ -181,7 +182,7 @@ def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, VmRecor
     """
     found = {
         ref: vm
-        for ref, vm in api(client).VM.get_all_records().items()
+        for ref, vm in api(client).VM.get_all_records_where(NO_SNAPSHOTS).items()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
         and vm["job"].get("purpose") not in {JobPurpose.BOOT_TEST, JobPurpose.VALIDATION}
         and (not tags or not set(tags).isdisjoint(vm["tags"]))

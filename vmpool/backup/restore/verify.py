@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shared.backup.managed_state import OwningJob, encode_state
+from shared.backup.managed_state import OwningJob
 from shared.settings.definitions import BACKUP_EXPECT, READY_PORT
 from shared.xenapi.enums import JobPurpose
 from vmpool.backup.errors import BackupError, InvalidSetting
@@ -159,24 +159,25 @@ def remove_job_objects(client: PoolClient, job: OwningJob) -> None:
     The VMs' `blocked_operations` are cleared, and running VMs are powered off first. An object that
     is in use is left for the job's next run, so that no user can make the cleanup fail.
     """
-    owner = encode_state(job)
-    for vm, record in api(client).VM.get_all_records().items():
-        if record["job"] != owner:
-            continue
+    found = api(client).pool.get_job_objects(job.purpose.value, job.id)
+    vms, disks, networks = (
+        [ref for ref in found if found[ref] == name] for name in ("VM", "VDI", "network")
+    )
+    for vm in vms:
         with _ignore_in_use_or_gone():
-            if record["blocked_operations"]:
+            if api(client).VM.get_blocked_operations(vm):
                 api(client).VM.set_blocked_operations(vm, {})
             if api(client).VM.get_power_state(vm) != "Halted":
                 api(client).VM.hard_shutdown(vm)
             destroy_with_disks(client, [vm])
-    for ref, disk in api(client).VDI.get_all_records().items():
-        if disk["job"] == owner and not disk["VBDs"]:
-            with _ignore_in_use_or_gone():
-                api(client).VDI.destroy(ref)
-    for ref, network in api(client).network.get_all_records().items():
-        if network["job"] == owner and not network["VIFs"]:
-            with _ignore_in_use_or_gone():
-                api(client).network.destroy(ref)
+    for disk in disks:
+        with _ignore_in_use_or_gone():
+            if not api(client).VDI.get_record(disk)["VBDs"]:
+                api(client).VDI.destroy(disk)
+    for network in networks:
+        with _ignore_in_use_or_gone():
+            if not api(client).network.get_record(network)["VIFs"]:
+                api(client).network.destroy(network)
 
 
 @contextmanager

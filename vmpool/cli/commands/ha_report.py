@@ -17,6 +17,7 @@ from vmpool.client.log_location import locate_log
 from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
 
 LISTED_FAILOVERS_MAX: Final = 100
 POLL_INTERVAL_S: Final = 1.0
@@ -188,7 +189,7 @@ def daily_forecast(
             with terminal.track_task("Failover forecast"):
                 _refresh(client, pool)
         entries = client.call("pool.ha_get_forecast")
-        summary, records = entries.pop(pool), client.call("VM.get_all_records")
+        summary, records = entries.pop(pool), read_tables(client, {"vm": ["name_label"]})["vm"]
         problem = _last_problem(client) if summary["status"] == "failed" else ""
     vms = [{"name": records[x]["name_label"], **entries[x]} for x in entries if x in records]
     vms.sort(key=lambda vm: ("risk" not in vm, vm["name"]))

@@ -14,6 +14,7 @@ from vmpool.client.output.render import Terminal, format_uuid, table
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
 from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.tables import read_tables
 
 CONNECT_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.3
@@ -70,7 +71,7 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     with pool_session(context) as client:
         networks = client.call("network.get_all_records")
         pifs, hosts = client.call("PIF.get_all_records"), client.call("host.get_all_records")
-        vms = client.call("VM.get_all_records").values()
+        vms = read_tables(client, {"vm": ["is_a_snapshot", "VIFs"]})["vm"].values()
     # Do not count the VIFs of snapshots. Replication and backups create many, and they are never
     # connected.
     vifs = {vif for vm in vms if not vm["is_a_snapshot"] for vif in vm["VIFs"]}

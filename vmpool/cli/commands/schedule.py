@@ -18,6 +18,7 @@ from vmpool.client.options import JsonFlag, TimeZoneOption, YesFlag, pool_sessio
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -39,7 +40,7 @@ def list_schedules(context: typer.Context, *, as_json: JsonFlag = False) -> None
     """List all scheduled snapshots, starts and stops, each with its time zone."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        vms = client.call("VM.get_all_records")
+        vms = read_tables(client, {"vm": ["name_label", "other_config", "is_a_template"]})["vm"]
         rows = [
             _schedule_row(ref, x, vms) for ref, x in client.call("VMSS.get_all_records").items()
         ]
@@ -178,7 +179,9 @@ def set_schedule(
         if enabled is not None:
             client.call("VMSS.set_enabled", ref, enabled)
         row = _schedule_row(
-            ref, client.call("VMSS.get_record", ref), client.call("VM.get_all_records")
+            ref,
+            client.call("VMSS.get_record", ref),
+            read_tables(client, {"vm": ["name_label"]})["vm"],
         )
     terminal.print_json(row)
     state = "" if row["enabled"] else "; it is disabled"

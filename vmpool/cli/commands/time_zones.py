@@ -17,6 +17,7 @@ from vmpool.client.object_settings import change_settings
 from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,7 +93,8 @@ def _other_zone_schedules(client: PoolClient) -> tuple[str, list[OtherZoneSchedu
         for vmss, schedule in client.call("VMSS.get_all_records").items()
     ]
     found += _schedules_in_settings(client, "pool", ref, record=pool, zone=zone)
-    for vm, record in client.call("VM.get_all_records").items():
+    fields = ["name_label", "other_config", "is_a_template", "held_replica"]
+    for vm, record in read_tables(client, {"vm": fields})["vm"].items():
         # The settings of a replica belong to the pool that runs its VM.
         if not (record["is_a_template"] or "source" in record["held_replica"]):
             found += _schedules_in_settings(client, "VM", vm, record=record, zone=zone)

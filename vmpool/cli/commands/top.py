@@ -22,6 +22,7 @@ from vmpool.client.output.load import SORT_KEYS, LoadRow, load_rows
 from vmpool.client.output.render import Terminal, table, usage_bar
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
 
 REFRESH_INTERVAL_S: Final = 5.0
 # Hosts take a sample every 5 s, and store it with a short delay.
@@ -66,7 +67,7 @@ def read_load(client: PoolClient, by: str) -> list[LoadRow]:
     """
     hosts = client.call("host.get_all_records")
     names = {host["uuid"]: (host["name_label"], "") for host in hosts.values()}
-    for vm in client.call("VM.get_all_records").values():
+    for vm in read_tables(client, {"vm": ["uuid", "name_label", "resident_on"]})["vm"].values():
         host = hosts.get(vm["resident_on"])
         names[vm["uuid"]] = vm["name_label"], host["name_label"] if host else ""
     found = read_metrics(client, last_s=_SAMPLE_WINDOW_S, host="true", host_uuid="all")

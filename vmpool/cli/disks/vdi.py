@@ -14,6 +14,7 @@ from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, format_uuid, table
 from vmpool.client.output.sizes import format_size, parse_capacity
 from vmpool.client.output.tasks import run_command_task
+from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Manage virtual disks (VDIs).")
 
@@ -44,14 +45,11 @@ def list_vdis(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         sr_ref = find(client, "SR", sr) if sr else ""
-        srs, vms = client.call("SR.get_all_records"), client.call("VM.get_all_records")
-        vbds: dict[str, Any] = client.call("VBD.get_all_records")
-        vdis = client.call("VDI.get_all_records")
-    rows = [
-        {"ref": ref, **vdi}
-        for ref, vdi in vdis.items()
-        if vdi["managed"] and sr_ref in {"", vdi["SR"]}
-    ]
+        tables = read_tables(client, {"sr": ["name_label"], "vm": ["name_label"], "vbd": ["VM"]})
+        in_sr = f' and field "SR" = "{sr_ref}"' if sr_ref else ""
+        vdis = client.call("VDI.get_all_records_where", f'field "managed" = "true"{in_sr}')
+    srs, vms, vbds = tables["sr"], tables["vm"], tables["vbd"]
+    rows = [{"ref": ref, **vdi} for ref, vdi in vdis.items()]
     if terminal.is_json:
         terminal.print_json(rows)
         return

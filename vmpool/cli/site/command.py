@@ -25,6 +25,7 @@ from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import GlobalOptions, resolve_target
+from vmpool.client.tables import read_tables
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -271,13 +272,14 @@ def select_replicas(
         with batch.item(name):
             names_by_ref[find(client, "VM", name)] = name
     found = []
-    for ref, record in client.call("VM.get_all_records").items():
+    fields = ["name_label", "held_replica", "is_a_snapshot", "tags"]
+    for ref, record in read_tables(client, {"vm": fields})["vm"].items():
         is_replica = "source" in record["held_replica"] and not record["is_a_snapshot"]
         if ref in names_by_ref and not is_replica:
             with batch.item(names_by_ref[ref]):
                 raise NotFound(f"{record['name_label']} is not a replica of another pool's VM")
         elif is_replica and (ref in names_by_ref or select_all or {*tags} & {*record["tags"]}):
-            found.append((ref, record))
+            found.append((ref, client.call("VM.get_record", ref)))
     if not found:
         raise NotFound("no matching replicas found")
     return found

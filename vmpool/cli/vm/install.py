@@ -46,6 +46,7 @@ DriversOption = Annotated[
     ),
 ]
 # The other VDI types, such as suspend images and crash dumps, are the pool's own data.
+_ISO_CANDIDATES: Final = 'field "is_a_snapshot" = "false" and field "managed" = "true"'
 _MEDIA_TYPES: Final = (VdiType.USER, VdiType.SYSTEM)
 
 
@@ -172,12 +173,11 @@ def _isos(client: PoolClient, libraries: Collection[str]) -> dict[str, str]:
     Only names and locations that end with `ISO_SUFFIX` are keys. Missing VDIs, snapshots and the
     pool's own VDIs are skipped.
     """
-    vdis: dict[str, Any] = client.call("VDI.get_all_records")
+    vdis: dict[str, Any] = client.call("VDI.get_all_records_where", _ISO_CANDIDATES)
     return {
         name: ref
         for ref, vdi in vdis.items()
-        if vdi["SR"] in libraries and vdi["type"] in _MEDIA_TYPES and vdi["managed"]
-        if not vdi["missing"] and not vdi["is_a_snapshot"]
+        if vdi["SR"] in libraries and vdi["type"] in _MEDIA_TYPES and not vdi["missing"]
         for name in (vdi["name_label"], vdi["location"])
         if name.lower().endswith(ISO_SUFFIX)
     }

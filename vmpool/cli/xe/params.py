@@ -4,6 +4,7 @@ The output matches xe exactly, including whitespace, because scripts parse it. T
 types and their writability come from the data model.
 """
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -54,9 +55,18 @@ def matching_records(
     members = [(xe_class.param(key), pairs) for key, pairs in arguments.members.items()]
     named = {param.field.name for param, _ in filters}
     only = {name: value for name, value in xe_class.only.items() if name not in named}
+    # The master selects by the filters whose text it compares in the same way.
+    exact = {name: str(value).lower() for name, value in only.items() if isinstance(value, bool)}
+    exact |= {
+        param.field.name: value
+        for param, value in filters
+        if param.field.name == "uuid" and re.fullmatch(r"[0-9a-f-]{36}", value)
+    }
+    expression = " and ".join(f'field "{name}" = "{value}"' for name, value in exact.items())
+    found = client.call(f"{xe_class.model.name}.get_all_records_where", expression or "true")
     return {
         ref: record
-        for ref, record in client.call(f"{xe_class.model.name}.get_all_records").items()
+        for ref, record in found.items()
         if all(record[name] == value for name, value in only.items())
         and all(_value_matches(formatter, record, *condition) for condition in filters)
         and all(_members_match(formatter, record, *condition) for condition in members)

@@ -11,6 +11,7 @@ import pytest
 from typing_extensions import Buffer
 
 from pool_master.core.log import vtpm_events as ev_vtpm
+from pool_master.core.schema.streaming import finish
 from pool_master.shell.http.calls import WireValue
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.xva import build_export, collect_records
@@ -50,7 +51,7 @@ def arriving(data: bytes) -> XvaReader:
 
 
 def test_the_index_contains_the_vm_its_disks_and_referenced_objects() -> None:
-    export = build_export(collect_records(a_disk(hosts=1).pool, [VM]))
+    export = build_export(finish(collect_records(a_disk(hosts=1).pool, [VM])))
     assert list(export.disks) == [VDI]
 
     (found,) = read_index(export.index)
@@ -85,12 +86,14 @@ def test_a_tpm_record_has_the_xenserver_format() -> None:
     pool = a_disk(made, hosts=1).pool
     (vtpm,) = pool.vtpms
 
-    index = build_export(collect_records(pool, [VM], {vtpm: (VM, "a2V5")})).index
+    index = build_export(finish(collect_records(pool, [VM], {vtpm: (VM, "a2V5")}))).index
 
     for name in ("VM", "uuid", "is_unique", "is_protected", "content"):
         assert f"<name>vTPM'_{name}</name>".encode() in index
     assert [vm.vtpm for vm in read_index(index)] == ["a2V5"]
-    assert [vm.vtpm for vm in read_index(build_export(collect_records(pool, [VM])).index)] == [None]
+    assert [
+        vm.vtpm for vm in read_index(build_export(finish(collect_records(pool, [VM]))).index)
+    ] == [None]
 
 
 def test_zero_pieces_are_omitted_except_for_the_first_and_last() -> None:
@@ -128,7 +131,7 @@ def packed(compression: str, data: bytes) -> bytes:
 def test_an_archive_is_a_tar_file_that_is_read_as_it_arrives(
     pack: Callable[[bytes], bytes],
 ) -> None:
-    index = build_export(collect_records(a_disk(hosts=1).pool, [VM])).index
+    index = build_export(finish(collect_records(a_disk(hosts=1).pool, [VM]))).index
     data = tar_file(INDEX, index) + piece_files("Ref:1", 7, b"content", is_last=True) + END
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:
         assert tar.getnames() == [INDEX, "Ref:1/00000007", "Ref:1/00000007.checksum"]
