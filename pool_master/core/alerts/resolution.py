@@ -20,7 +20,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.protection.status import active_replications, destination_pool
 from pool_master.core.rules.access.replicator import source_of
-from pool_master.core.rules.alerts import has_object, resolve
+from pool_master.core.rules.alerts import ACTIVE_ALERTS, has_object, resolve
 from pool_master.core.rules.networks.pifs import bridge_mtus
 from pool_master.core.rules.replica_queries import is_replica, replica_reserve_error
 from pool_master.core.rules.scheduling.dependencies import is_running, is_vm_ready
@@ -50,7 +50,7 @@ HasEnded = Callable[[Pool, Alert, datetime], bool]
 
 def decide_resolved_alerts(pool: Pool, context: Context) -> list[Event]:
     """Return the event that resolves the active alerts whose problem has ended, if there are any."""
-    active = (alert for alert in pool.alerts.values() if alert.is_active)
+    active = ACTIVE_ALERTS.find(pool)
     return resolve(alert for alert in active if _has_ended(pool, alert, context.now))
 
 

@@ -31,7 +31,7 @@ from pool_master.core.log.storage_events import (
     SrOvercommitChanged,
     VdiChainMeasured,
 )
-from pool_master.core.rules.alerts import active_alert
+from pool_master.core.rules.alerts import ALERTS_BY_NAME, active_alert
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.storage.disks import LAYERS_MAX
 from pool_master.core.rules.storage.merges import (
@@ -602,11 +602,8 @@ def _failed_logins_alert(pool: Pool, event: ev.LoginFailed) -> MaybeAlert:
     a user who mistypes a password should not be exposed to all readers of alerts.
     """
     now, hour = datetime_from_us(pool.time_us), timedelta(hours=1)
-    ages = (
-        abs(now - x.timestamp)
-        for x in pool.alerts.values()
-        if x.name == catalog.FAILED_LOGIN_ATTEMPTS.name
-    )
+    earlier = ALERTS_BY_NAME.find(pool, catalog.FAILED_LOGIN_ATTEMPTS.name)
+    ages = (abs(now - x.timestamp) for x in earlier)
     failures = max(event.count, event.total)
     if failures < FAILED_LOGINS_THRESHOLD or not pool.pools or any(age < hour for age in ages):
         return None

@@ -20,6 +20,7 @@ Rules:
 """
 
 from functools import partial
+from itertools import chain, islice
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
@@ -55,7 +56,7 @@ from pool_master.core.rules.scheduling.affinity import (
     preferred_hosts,
 )
 from pool_master.core.rules.scheduling.scheduler import GroupRule, count_violations
-from pool_master.core.state.derived import vms_where
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.protocol.codec import datetime_to_us
@@ -94,13 +95,15 @@ def _restore_affinity(pool: Pool, draft: Draft) -> None:
     if not delay_s or is_recovering(pool, context):
         return
     before_us = datetime_to_us(context.now) - delay_s * 1_000_000
-    vms = [vm for vm in vms_where(pool, _is_candidate) if _is_settled(vm, before_us)]
+    refs = _CANDIDATES.refs(pool)
+    # Start at a random position, so that VMs that fit nowhere do not starve the others.
+    first = int(len(refs) * context.chance)
+    rotated = (pool.vms[ref] for ref in chain(refs[first:], refs[:first]))
+    vms = list(islice((vm for vm in rotated if _is_settled(vm, before_us)), CANDIDATES_MAX))
     if not vms:
         return
     hosts, free_slots = healthy_hosts(pool, before_us), free_migration_slots(pool)
-    # Start at a random position, so that VMs that fit nowhere do not starve the others.
-    first = int(len(vms) * context.chance)
-    for vm in [*vms[first:], *vms[:first]][:CANDIDATES_MAX]:
+    for vm in vms:
         own_context = move_context(context, vm, "satisfy its affinity")
         move = partial(_migrate_to_better_host, draft.pool, vm, hosts, own_context)
         if free_slots > 0 and (events := contain_errors(draft.pool, own_context.label, move)):
@@ -110,7 +113,11 @@ def _restore_affinity(pool: Pool, draft: Draft) -> None:
 
 def _is_candidate(vm: Vm) -> bool:
     # A control domain's affinity is its host.
-    return has_affinity(vm) and not vm.is_control_domain and not is_test_vm(vm)
+    is_guest = vm.power_state is PowerState.RUNNING and not vm.is_control_domain
+    return is_guest and has_affinity(vm) and not is_test_vm(vm)
+
+
+_CANDIDATES: Final = Index[Vm]("vms", _is_candidate)
 
 
 def _is_settled(vm: Vm, before_us: int) -> bool:
@@ -164,6 +171,8 @@ def better_host(pool: Pool, vm: Vm, hosts: list[HostRef]) -> HostRef | None:
         )
 
     current_score = not _can_colocate(pool, unit, vm.resident_on), *violations(vm.resident_on)
+    if current_score == (False, False, chosen == NULL_HOST, 0, 0, 0, False):
+        return None  # No host can have a lower score.
     better = {
         host: score for host in hosts if (False, *(score := violations(host))) < current_score
     }

@@ -239,7 +239,7 @@ def _backup_advice(pool: Pool, uuid: str, name: str, failure: Alert | None) -> s
     `failure` is the latest alert about a failed attempt since the last backup, if any.
     """
     schedule = settings_of(pool.record, name)
-    vm = next((vm for vm in pool.vms.values() if vm.uuid == uuid), None)
+    vm = pool.vm_of_uuid(uuid)
     backup_tasks = pool.in_flight(BackupJobRecord).values()
     runs = [
         task for task in backup_tasks if (task.schedule, task.action) == (name, BackupAction.RUN)

@@ -27,7 +27,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.schema.datamodel import STRING, command, map_of, query
 from pool_master.core.state.alert import new_alert_event
-from pool_master.core.state.derived import vms_where
+from pool_master.core.state.derived import cached, vms_where
 from pool_master.core.state.ha.forecast import NO_FORECAST
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -49,7 +49,7 @@ from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.jobs import ForecastJob
-from shared.xenapi.refs import derive
+from shared.xenapi.refs import HostRef, derive
 
 INTERVAL: Final = timedelta(days=1)
 # Only the first of several consecutive failures is retried this early.
@@ -111,12 +111,21 @@ def _due_at(pool: Pool) -> datetime | None:
         return None
     if state.requested_at != EPOCH:
         return state.requested_at
-    boots = [vm.booted_at for vm in _protected_vms(pool) if vm.power_state in ALIVE]
+    boots = [boot for host in pool.hosts if (boot := _first_boot(pool, host))]
     has_failover = boots and len(pool.hosts) > 1
     if not (has_failover or state.summary.machines or state.summary.risks or state.failures):
         return None
     due_at = state.attempted_at + (RETRY_DELAY if state.failures == 1 else INTERVAL)
     return max(due_at, min(boots, default=EPOCH) + STARTUP_DELAY)
+
+
+@cached
+def _first_boot(pool: Pool, host: HostRef) -> datetime | None:
+    """Return the earliest boot time of the host's protected guests, or None if it has none."""
+    vms = (pool.vms[ref] for ref in pool.residents_of(host))
+    return min(
+        (x.booted_at for x in vms if x.power_state in ALIVE and is_protected(x)), default=None
+    )
 
 
 def _protected_vms(pool: Pool) -> list[Vm]:

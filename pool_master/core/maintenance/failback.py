@@ -40,6 +40,7 @@ from pool_master.core.rules.scheduling.dependencies import (
     start_order,
 )
 from pool_master.core.rules.scheduling.wait_limits import has_recent_operation, start_delay
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.evacuation import EvacuatedGuest
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -210,12 +211,16 @@ def _order(pool: Pool, each: tuple[Vm, Host]) -> StartOrder:
     return start_order(pool, each[0])
 
 
+def _runs_with_start_delay(vm: Vm) -> bool:
+    return vm.resident_on != NULL_HOST and bool(start_delay(vm))
+
+
 def _first_delaying_order(pool: Pool, context: Context) -> StartOrder | None:
     """Return the earliest start order among the VMs whose `start_delay` has not passed.
 
     Only VMs that reside on a host count. The result is None if there is no such VM.
     """
-    running = (vm for vm in pool.vms.values() if vm.resident_on != NULL_HOST)
+    running = vms_where(pool, _runs_with_start_delay)
     delaying = (vm for vm in running if context.now < vm.booted_at + start_delay(vm))
     return min((start_order(pool, vm) for vm in delaying), default=None)
 

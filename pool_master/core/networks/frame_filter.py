@@ -9,6 +9,8 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.networks.vifs import INTERNAL_NETWORKS, vifs_of
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import Index
+from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
 from shared.limits.names import is_guest_address
@@ -46,6 +48,11 @@ def truncate_report(report: FilterReport) -> FilterReport:
     )
 
 
+_VIFS_WITH_EXCEPTIONS: Final = Index[Vif](
+    "vifs", lambda vif: vif.config.frame_filter_exempt or bool(vif.config.frame_filter_allowed)
+)
+
+
 def filter_policy(
     pool: Pool, reports: Mapping[str, FilterReport], masters: Mapping[str, bool]
 ) -> FilterPolicy:
@@ -69,12 +76,12 @@ def filter_policy(
     servers.update(x for host in hosts if host.uuid in reports for x in reports[host.uuid].servers)
     exempt = (
         GuestNic(pool.vms[vif.config.VM].uuid, vif.config.MAC.lower())
-        for vif in pool.vifs.values()
+        for vif in _VIFS_WITH_EXCEPTIONS.find(pool)
         if vif.config.frame_filter_exempt
     )
     allowed = (
         (GuestNic(pool.vms[vif.config.VM].uuid, vif.config.MAC.lower()), address)
-        for vif in pool.vifs.values()
+        for vif in _VIFS_WITH_EXCEPTIONS.find(pool)
         for address in vif.config.frame_filter_allowed[:ADDRESSES_MAX]
         if is_guest_address(address)
     )
@@ -110,9 +117,9 @@ def decide_exemptions(pool: Pool, host: HostRef, serving_vms: Mapping[str, str])
     impersonate a server that is down, so it is never exempted from the whole filter.
     """
     events: list[ev.Event] = []
-    for vm in pool.vms.values():
+    for vm in filter(None, map(pool.vm_of_uuid, dict.fromkeys(serving_vms.values()))):
         addresses = sorted(address for address, uuid in serving_vms.items() if uuid == vm.uuid)
-        if not addresses or vm.resident_on != host:
+        if vm.resident_on != host:
             continue
         changes = [
             ev.FieldSet(object_class="VIF", ref=vif.ref, field="frame_filter_allowed", value=wanted)

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
+from pool_master.core.ha.planner import ALIVE, is_protected
 from pool_master.core.ha.storage_loss import lost_srs
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
@@ -33,7 +33,9 @@ from pool_master.core.recovery.overdue_returns import (
     overdue_returns,
     return_cause,
 )
+from pool_master.core.rules.alerts import ALERTS_BY_NAME
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
+from pool_master.core.rules.storage.sr_access import storage_losses
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.ha.downtime import Downtime
@@ -61,15 +63,17 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
     ALERTS_PER_INTERVAL_MAX downtime alerts per REPEAT_INTERVAL, and first alerts take precedence.
     """
     overdue = overdue_returns(pool, context.now)
-    watched = vms_where(pool, _is_watched)
+    hosts = (x for x in pool.hosts if not pool.is_reachable(x) or storage_losses(pool, x))
+    affected = (ref for host in hosts for ref in pool.residents_of(host))
+    refs = (*(vm.ref for vm in vms_where(pool, _is_watched)), *affected, *overdue)
+    watched = (pool.vms[ref] for ref in dict.fromkeys(refs))
     vms = [vm for vm in watched if vm.downtime or vm.ref in overdue or is_down(pool, vm)]
     if not vms:
         return []
     draft, queue = Draft(pool, context), RestartQueue(pool)
     recent = (
-        x.name == catalog.HA_PROTECTED_VM_DOWN.name
-        and abs(context.now - x.timestamp) < REPEAT_INTERVAL
-        for x in pool.alerts.values()
+        abs(context.now - x.timestamp) < REPEAT_INTERVAL
+        for x in ALERTS_BY_NAME.find(pool, catalog.HA_PROTECTED_VM_DOWN.name)
     )
     quota = ALERTS_PER_INTERVAL_MAX - sum(recent)
     # VMs without an alert get the quota first.
@@ -104,7 +108,8 @@ def is_down(pool: Pool, vm: Vm) -> bool:
 
 
 def _is_watched(vm: Vm) -> bool:
-    return vm.config.ha_restart_priority == RESTART or vm.downtime is not None
+    """Return whether the VM needs a check even if its host has no problem."""
+    return vm.downtime is not None or (vm.power_state not in ALIVE and is_protected(vm))
 
 
 def _cause_to_report(

@@ -99,6 +99,7 @@ from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS
 from pool_master.core.rules.scheduling.wait_limits import start_delay
 from pool_master.core.rules.storage.disks import attach_error, merge_error
 from pool_master.core.schema.restart_causes import HELD_BACK, RestartCause
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
@@ -255,8 +256,8 @@ def _reset(draft: Draft, vm: Vm, due: dict[VmRef, HostRef]) -> None:
 
 def _schedule_halted_protected_vms(draft: Draft) -> None:
     """Schedule restarts for halted protected VMs; a stop by a user ends the protection."""
-    for vm in list(draft.pool.vms.values()):
-        if _is_down(vm) and is_protected(vm) and vm.ref not in draft.pool.restarts:
+    for vm in vms_where(draft.pool, _is_protected_and_down):
+        if vm.ref not in draft.pool.restarts:
             draft.add(ev.VmRestartScheduled(vm=vm.ref, cause=RestartCause.STOPPED))
 
 
@@ -305,6 +306,10 @@ def _fail_over(draft: Draft) -> None:
         if _is_down(vm) and restarts_after_host_failure(draft.pool, vm):
             decide = partial(decide_automatic_failover, draft.pool, vm, draft.context)
             draft.add(*isolate(draft, step_of_vm("failover", vm), decide, list[ev.Event]()))
+
+
+def _is_protected_and_down(vm: Vm) -> bool:
+    return _is_down(vm) and is_protected(vm)
 
 
 def _is_down(vm: Vm) -> bool:

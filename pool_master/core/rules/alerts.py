@@ -5,6 +5,7 @@ from typing import Final
 
 from pool_master.core.log.events import Event
 from pool_master.core.state.alert import Alert, AlertsResolved
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from shared.alerts.alert_type import AlertType
 from shared.xenapi.enums import MessageClass
@@ -20,6 +21,12 @@ _CLASSES: Final = {
     MessageClass.VMSS: "VMSS",
 }
 
+ALERTS_BY_OBJECT: Final = Index[Alert]("alerts", lambda x: x.obj_uuid)
+ALERTS_BY_NAME: Final = Index[Alert]("alerts", lambda x: x.name)
+ALERTS_BY_SUBJECT: Final = Index[Alert]("alerts", lambda x: (x.name, x.obj_uuid, x.about))
+ACTIVE_ALERTS: Final = Index[Alert]("alerts", lambda x: x.is_active)
+_ACTIVE_BY_NAME: Final = Index[Alert]("alerts", lambda x: x.is_active and x.name)
+
 
 def has_object(pool: Pool, cls: MessageClass, obj_uuid: str) -> bool:
     """Return whether the pool has this object, and can have alerts about it."""
@@ -28,8 +35,7 @@ def has_object(pool: Pool, cls: MessageClass, obj_uuid: str) -> bool:
 
 def alerts_of(pool: Pool, alert_type: AlertType, obj_uuid: str, about: str = "") -> Iterator[Alert]:
     """Yield the alerts with this type, object and `about` key, of any status, oldest first."""
-    wanted = alert_type.name, obj_uuid, about
-    return (x for x in pool.alerts.values() if (x.name, x.obj_uuid, x.about) == wanted)
+    return iter(ALERTS_BY_SUBJECT.find(pool, (alert_type.name, obj_uuid, about)))
 
 
 def last_alert(pool: Pool, alert_type: AlertType, obj_uuid: str, about: str = "") -> Alert | None:
@@ -48,7 +54,7 @@ def active_alert(pool: Pool, alert_type: AlertType, obj_uuid: str, about: str = 
 
 def active_alerts(pool: Pool, alert_type: AlertType) -> list[Alert]:
     """Return the active alerts of a type, oldest first."""
-    return [x for x in pool.alerts.values() if x.name == alert_type.name and x.is_active]
+    return _ACTIVE_BY_NAME.find(pool, alert_type.name)
 
 
 def resolve(alerts: Iterable[Alert]) -> list[Event]:

@@ -14,6 +14,7 @@ from traceback import walk_tb
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from pool_master.core.log.events import Event, TaskFailed
+from pool_master.core.rules.alerts import ALERTS_BY_NAME
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.vm import Vm
@@ -109,9 +110,7 @@ def step_of_vm(step: str, vm: Vm) -> VmStep:
 
 def has_internal_error(pool: Pool, vm: Vm) -> bool:
     """Return whether an INTERNAL_ERROR alert exists for a step that concerns this VM."""
-    return any(
-        x.name == catalog.INTERNAL_ERROR.name and x.about == vm.uuid for x in pool.alerts.values()
-    )
+    return any(x.about == vm.uuid for x in ALERTS_BY_NAME.find(pool, catalog.INTERNAL_ERROR.name))
 
 
 def internal_error_alert(pool: Pool, subject: Subject, text: str) -> list[Event]:
@@ -122,9 +121,7 @@ def internal_error_alert(pool: Pool, subject: Subject, text: str) -> list[Event]
     """
     step, text = str(subject)[:NAME_CHARACTERS_MAX], text[:TEXT_CHARACTERS_MAX]
     about = subject.vm_uuid if isinstance(subject, VmStep) else step
-    known = [
-        alert.about for alert in pool.alerts.values() if alert.name == catalog.INTERNAL_ERROR.name
-    ]
+    known = [alert.about for alert in ALERTS_BY_NAME.find(pool, catalog.INTERNAL_ERROR.name)]
     if len(known) >= ALERTS_MAX or about in known:
         return []
     identity = f"{catalog.INTERNAL_ERROR}/{pool.sequence}/{about}"

@@ -11,17 +11,19 @@ that it depends on, and marks their readers only if the value has changed.
 A fork has its own cache on top of its base's. It stores only the results that depend on a source
 that differs in the fork, and adds all others to the base.
 
-Safety: a function can read the pool only through its `Reader`, so no source is missed. Applying an
-event runs no cached function (I19). A result never depends on the content of the cache (I44).
+Safety: a function can read the pool only through its `Reader`, so no source is missed. Noting a
+write computes nothing, so it cannot fail (I19). A result never depends on the content of the cache (I44).
 
 The declarations are in `derived.py`.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
-from pool_master.core.state.table import Change, Records
+from msgspec import Struct
+
+from pool_master.core.state.table import Change, Fork, Records
 
 # The cache is emptied at this size, in case a function is called with ever new arguments.
 RESULTS_MAX: Final = 500_000
@@ -39,8 +41,9 @@ class IndexRule(NamedTuple):
     """The definition of an index; see `derived.Index`."""
 
     table: str
-    key_of: Callable[[Any], Hashable]
-    weight_of: Callable[[Any], int] | None
+    key_of: Callable[..., Hashable]
+    weight_of: Callable[[Any], int] | None = None
+    link: str = ""
 
 
 class _Result(NamedTuple):
@@ -48,7 +51,7 @@ class _Result(NamedTuple):
     sources: Sources
 
 
-class _Member(NamedTuple):
+class _Member(Struct, gc=False):
     key: Hashable
     position: int
     weight: int
@@ -70,6 +73,12 @@ class _IndexState:
         twin.groups = {key: dict(group) for key, group in self.groups.items()}
         twin.pending = dict(self.pending)
         return twin
+
+    def note_write(self, row: Any, *, is_gone: bool) -> None:
+        if is_gone and self.base is None and row not in self.members:
+            self.pending.pop(row, None)  # This limits the size, even if the index is never read.
+        else:
+            self.pending[row] = None
 
     def member(self, row: Any) -> _Member | None:
         if self.base is None or row in self.members:
@@ -123,6 +132,7 @@ class Cache:
         self._inputs: dict[Function, dict[Function | IndexRule, None]] = {}
         self._refreshed: dict[Function, None] = {}
         self._indexes: dict[str, dict[IndexRule, _IndexState]] = {}
+        self._link_rules: dict[IndexRule, None] = {}  # The indexes that read a reverse link.
         self._positions: dict[str, dict[Any, int]] = {}  # Numbers that sort rows like their table.
         self._last_position = 0
         # For a fork: its base, the base's state when last seen, and the sources that differ.
@@ -135,10 +145,8 @@ class Cache:
         self._begin_read()
         twin = Cache(tables, self.make_pool)
         twin._watch()
-        if isinstance(next(iter(self.tables.values())), dict):
-            twin._base, twin._base_generation = self, self._generation
-        elif self._base is not None:
-            twin._base, twin._base_generation = self._base, self._base_generation
+        twin._attach(self._base or self)
+        if self._base is not None:
             twin._base_version, twin._different = self._base_version, dict(self._different)
             twin._results = dict(self._results)
             twin._readers = {source: dict(x) for source, x in self._readers.items()}
@@ -147,11 +155,13 @@ class Cache:
                 table: {rule: index.copy() for rule, index in rules.items()}
                 for table, rules in self._indexes.items()
             }
+            twin._link_rules, twin._last_position = dict(self._link_rules), self._last_position
             twin._positions = {table: dict(x) for table, x in self._positions.items()}
-        else:
-            return twin
-        twin._inputs, twin._last_position = self._inputs, self._last_position
         return twin
+
+    def _attach(self, base: "Cache") -> None:
+        self._base, self._base_generation = base, base._generation
+        self._inputs, self._last_position = base._inputs, base._last_position
 
     def call(self, function: Function, arguments: tuple[Any, ...]) -> Any:
         """Return the function's result for these arguments, and compute it only if necessary."""
@@ -167,6 +177,13 @@ class Cache:
         group = self._index(rule).holder_of(key).groups.get(key)
         return sorted(group, key=group.__getitem__) if group else []
 
+    def keys(self, rule: IndexRule) -> list[Any]:
+        """Return the keys of an index, sorted."""
+        self._begin_read()
+        index = self._index(rule)
+        groups = index.groups if index.base is None else index.base.groups | index.groups
+        return sorted(cast("Any", key) for key, group in groups.items() if group)
+
     def total(self, rule: IndexRule, key: Hashable) -> int:
         """Return the total weight of the rows that have this key in the index."""
         self._begin_read()
@@ -177,16 +194,17 @@ class Cache:
         if not self._changes:
             return
         self._generation += 1
-        if len(self._results) > RESULTS_MAX:
+        if self._base is None and len(self._results) > RESULTS_MAX:
             self._clear()
         for name, row, is_new in self._changes:
             is_gone = row not in self.tables[name]
             self._note_position(name, row, is_new=is_new, is_gone=is_gone)
             for index in self._indexes.get(name, {}).values():
-                if is_gone and self._base is None and row not in index.members:
-                    index.pending.pop(row, None)
-                else:
-                    index.pending[row] = None
+                index.note_write(row, is_gone=is_gone)
+            for rule in self._link_rules if name == "links" else ():
+                if row[0] == rule.link:
+                    is_owner_gone = row[1] not in self.tables[rule.table]
+                    self._indexes[rule.table][rule].note_write(row[1], is_gone=is_owner_gone)
             if is_gone and self._base is None:
                 for reader in list(self._readers.get((name, row), ())):
                     self._discard(reader)  # Its arguments may name the deleted object.
@@ -203,21 +221,17 @@ class Cache:
         fresh, base = Cache(self.tables, self.make_pool), self._base or self
         fresh._is_watching = True  # The tables must keep reporting to this cache.
         for rule in [rule for rules in base._indexes.values() for rule in rules]:
-            keys = (
-                *base._index(rule).groups,
-                *self._index(rule).groups,
-                *fresh._index(rule).groups,
-            )
-            if any(
-                (self.rows(rule, x), self.total(rule, x))
-                != (fresh.rows(rule, x), fresh.total(rule, x))
-                for x in keys
-            ):
+            if self._content(rule) != fresh._content(rule):
                 yield f"the index of {rule.table} by {rule.key_of!r}"
         for call in [*self._results]:
             self._refresh(call[0])
             if (result := self._clean_result(call)) and result.value != fresh.call(*call):
                 yield f"{call[0].__name__}{call[1]}"
+
+    def _content(self, rule: IndexRule) -> dict[Hashable, object]:
+        index = self._index(rule)
+        keys = (*index.groups, *(index.base.groups if index.base else ()))
+        return {x: (rows, self.total(rule, x)) for x in keys if (rows := self.rows(rule, x))}
 
     def _watch(self) -> None:
         self._is_watching = True
@@ -230,7 +244,13 @@ class Cache:
         if (base := self._base) is not None and (
             base._changes or base._generation != self._base_generation
         ):
-            self._clear()  # This is a view, and its base has moved on.
+            # This is a view, whose tables have preserved the rows that have changed in the base.
+            base.note_changes()
+            self._clear()
+            self._attach(base)
+            for table in self.tables.values():
+                assert isinstance(table, Fork)
+                table.log_differences()
         if self._changes:
             self.note_changes()
 
@@ -346,41 +366,70 @@ class Cache:
 
     def _index(self, rule: IndexRule) -> _IndexState:
         """Return the index, after building it or updating the rows that were written."""
-        table = self.tables[rule.table]
         indexes = self._indexes.setdefault(rule.table, {})
         if (index := indexes.get(rule)) is None:
-            if self._base is None:
-                index = _IndexState(None)
-                index.pending = {row: None for row, x in table.items() if rule.key_of(x)}
-            else:
-                index = _IndexState(self._base._index(rule))
-                index.pending = {x[1]: None for x in self._different if x[0] == rule.table}
-                index.pending.pop(_ROWS, None)
-                index.pending.pop(_KEYS, None)
+            base = self._base
+            index = self._build(rule) if base is None else self._inherit(rule, base._index(rule))
             indexes[rule] = index
+            if rule.link:
+                self._link_rules[rule] = None
         if index.pending:
             for row in index.pending:
                 self._update_member(rule, index, row)
             index.pending = {}
         return index
 
+    def _build(self, rule: IndexRule) -> _IndexState:
+        index, weight_of = _IndexState(None), rule.weight_of
+        groups, totals, positions = index.groups, index.totals, self._positions_in(rule.table)
+        for row, record in self.tables[rule.table].items():
+            if key := self._key(rule, row, record) if rule.link else rule.key_of(record):
+                position, weight = positions[row], weight_of(record) if weight_of else 1
+                index.members[row] = _Member(key, position, weight)
+                if key not in groups:
+                    groups[key], totals[key] = {}, 0
+                groups[key][row] = position
+                totals[key] += weight
+        return index
+
+    def _inherit(self, rule: IndexRule, base: _IndexState) -> _IndexState:
+        index = _IndexState(base)
+        for name, row in self._different:
+            if row is _ROWS or row is _KEYS:
+                continue
+            if name == rule.table:
+                index.pending[row] = None
+            elif name == "links" and row[0] == rule.link:
+                index.pending[row[1]] = None
+        return index
+
+    def _key(self, rule: IndexRule, row: Any, record: Any) -> Hashable:
+        if rule.link:
+            return rule.key_of(record, self.tables["links"].get((rule.link, row), ()))
+        return rule.key_of(record)
+
     def _update_member(self, rule: IndexRule, index: _IndexState, row: Any) -> None:
         record, old, new = self.tables[rule.table].get(row), index.member(row), None
-        if record is not None and (key := rule.key_of(record)):
+        if record is not None and (key := self._key(rule, row, record)):
             weight = rule.weight_of(record) if rule.weight_of else 1
             new = _Member(key, self._position(rule.table, row), weight)
         if old != new:
             index.move(row, old, new)
             for member in filter(None, (old, new)):
                 self._invalidate((rule, member.key))
+                if len(index.groups.get(member.key, ())) <= (member is new):
+                    self._invalidate((rule, _KEYS))
 
     def _position(self, name: str, row: Any) -> int:
         if self._base is not None:
             return self._positions.get(name, {}).get(row) or self._base._position(name, row)
+        return self._positions_in(name)[row]
+
+    def _positions_in(self, name: str) -> dict[Any, int]:
         if name not in self._positions:
             table = self.tables[name]
             self._positions[name] = dict(zip(table, range(-len(table), 0), strict=True))
-        return self._positions[name][row]
+        return self._positions[name]
 
     def _note_position(self, name: str, row: Any, *, is_new: bool, is_gone: bool) -> None:
         if is_gone:
@@ -409,6 +458,11 @@ class Reader:
         """Return `Cache.rows`."""
         self.sources[rule, key] = None
         return self.cache.rows(rule, key)
+
+    def keys(self, rule: IndexRule) -> list[Any]:
+        """Return `Cache.keys`."""
+        self.sources[rule, _KEYS] = None
+        return self.cache.keys(rule)
 
     def total(self, rule: IndexRule, key: Hashable) -> int:
         """Return `Cache.total`."""

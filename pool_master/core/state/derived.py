@@ -28,7 +28,7 @@ def cached(function: Callable[Concatenate[Pool, P], R]) -> Callable[Concatenate[
     - Arguments are positional and hashable. Pass references, not records.
     - The result must not be modified, and must compare with `==`. Its readers are recomputed only
       if it has changed, and the order of a dict does not count as a change.
-    - Each row that is read takes about 200 bytes. If many results read the same rows, such as all
+    - Each row that is read takes about 350 bytes. If many results read the same rows, such as all
       hosts, put that part into a cached function of its own.
     """
 
@@ -47,16 +47,19 @@ class Index(Generic[R]):
         key_of: returns a record's key, and must depend on nothing else. A record with a false key
             is left out, so a predicate selects the records with the default key, True.
         weight_of: returns the number that a record adds to the `total` of its key; 1 by default.
+        link: a reverse field of the records, such as "VDI.children". `key_of` then receives its
+            references as a second argument.
     """
 
     def __init__(
         self,
         table: str,
-        key_of: Callable[[R], Hashable],
+        key_of: Callable[[R], Hashable] | Callable[[R, tuple[str, ...]], Hashable],
         *,
         weight_of: Callable[[R], int] | None = None,
+        link: str = "",
     ) -> None:
-        self._rule = IndexRule(table, key_of, weight_of)
+        self._rule = IndexRule(table, key_of, weight_of, link)
 
     def find(self, pool: Pool, key: Hashable = True) -> list[R]:  # noqa: FBT002 (a key, not a flag)
         """Return the records with this key, in the table's order."""
@@ -66,6 +69,10 @@ class Index(Generic[R]):
     def refs(self, pool: Pool, key: Hashable = True) -> list[Any]:  # noqa: FBT002
         """Return the table keys of the records that `find` returns, without reading the records."""
         return pool.cache.rows(self._rule, key)
+
+    def keys(self, pool: Pool) -> list[Any]:
+        """Return the keys that any record has, sorted."""
+        return pool.cache.keys(self._rule)
 
     def total(self, pool: Pool, key: Hashable = True) -> int:  # noqa: FBT002
         """Return the total weight of the records with this key, in constant time."""

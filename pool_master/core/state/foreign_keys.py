@@ -1,7 +1,9 @@
 """The foreign keys between objects, from which `Pool.put` and `Pool.drop` keep the reverse links."""
 
+from operator import attrgetter
 from typing import Final
 
+from pool_master.core.state.cache import IndexRule
 from pool_master.core.state.network import BOND_OF, BOND_WITH, VLAN_OF, VLANS_ON
 from pool_master.core.state.schedule import VMSS_VMS_LINK
 
@@ -25,6 +27,12 @@ FOREIGN_KEYS: Final[dict[str, dict[str, str]]] = {
     "PUSB": {"host.PUSBs": "host", "USB_group.PUSBs": "USB_group"},
     "VUSB": {"USB_group.VUSBs": "USB_group"},
     "host_cpu": {"host.host_CPUs": "host"},
+}
+# The reverse fields that grow with the pool. They are indexes, because each change of an entry in
+# `Pool.links` copies all its references. The total weight for an SR is its virtual allocation.
+INDEXED_LINKS: Final = {
+    "SR.VDIs": IndexRule("vdis", attrgetter("config.SR"), attrgetter("config.virtual_size")),
+    "network.VIFs": IndexRule("vifs", attrgetter("config.network")),
 }
 # The reverse fields whose objects are not deleted together with the object that they refer to.
 NO_CASCADE: Final = frozenset(

@@ -2,7 +2,8 @@
 
 It holds all records by reference, and the indexes over them. Records are immutable. Only
 `core/apply` modifies the state, and it uses `put` and `drop` for API objects. The indexes (`links`,
-`uuids`, `residents`) are derived from the records.
+`uuids`, `residents`) are derived from the records. Further indexes and cached results are declared
+with `derived.py`, and are not part of the state.
 
 `stamps` gives for each object the commit records in which it was created and last changed,
 identified by their last sequence. `event.from` needs nothing else, so its tokens stay valid when
@@ -25,7 +26,7 @@ from pool_master.core.state.alert import Alert
 from pool_master.core.state.cache import Cache, ObservedTable, Reader
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.state.foreign_keys import FOREIGN_KEYS, NO_CASCADE
+from pool_master.core.state.foreign_keys import FOREIGN_KEYS, INDEXED_LINKS, NO_CASCADE
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostCpu, HostMetrics
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
@@ -351,10 +352,11 @@ class Pool:
             before = () if old is None else owners(old)
             after = () if new is None else owners(new)
             if before != after:
-                for owner in before:
-                    self.unlink(link, owner, ref)
-                for owner in after:
-                    self.link(link, owner, ref)
+                if link not in INDEXED_LINKS:
+                    for owner in before:
+                        self.unlink(link, owner, ref)
+                    for owner in after:
+                        self.link(link, owner, ref)
                 kind = link.partition(".")[0]
                 touched += [(kind, x) for x in before + after if x in self.tables[kind]]
         return touched
@@ -364,6 +366,8 @@ class Pool:
 
         `kind` names the reverse field, such as "VM.VBDs".
         """
+        if kind in INDEXED_LINKS:
+            return tuple(self.cache.rows(INDEXED_LINKS[kind], holder))
         return self.links.get((kind, holder), ())
 
     def link(self, kind: str, holder: str, ref: str) -> None:

@@ -263,6 +263,12 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         """Return the keys that `merge` would write."""
         return self._changes.keys()
 
+    def log_differences(self) -> None:
+        """Log each entry that differs from the base as a write, in the order of iteration."""
+        assert self.log is not None
+        base, moved = self._base, self._reinserted
+        self.log += ((self.name, x, x in moved or x not in base) for x in self._changes)
+
     def preserve(self, keys: Iterable[K]) -> None:
         """Save the entries of these keys, or their absence, because the base is about to change."""
         base, changes = self._base, self._changes

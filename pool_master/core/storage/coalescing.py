@@ -52,6 +52,7 @@ from pool_master.core.rules.storage.merges import (
     vms_with,
 )
 from pool_master.core.state import arguments as args
+from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vbd, Vdi
@@ -77,6 +78,28 @@ ALERT_DEPTH: Final = 20
 # The alert depth for the replica of another pool's VM, which has one image per restore point.
 # libvirt opens at most 200 images.
 REPLICA_ALERT_DEPTH: Final = 100
+
+
+def has_merge_retries(pool: Pool) -> bool:
+    """Return whether a merge or deletion of an image has failed, and will be retried."""
+    return any(image.merge_retry for image in _UNNECESSARY_IMAGES.find(pool))
+
+
+def _may_be_unnecessary(image: Vdi, children: tuple[str, ...]) -> bool:
+    if image.managed:
+        return image.is_temporary
+    return image.is_temporary or image.merge_retry is not None or len(children) == 1
+
+
+def _depth_check_group(disk: Vdi) -> str:
+    """Return the last two characters of the UUID of a disk whose depth is checked, or else ""."""
+    has_chain = disk.is_deep or disk.parent != NULL_VDI
+    return disk.uuid[-2:] if has_chain and disk.managed and not disk.is_a_snapshot else ""
+
+
+_UNNECESSARY_IMAGES: Final = Index[Vdi]("vdis", _may_be_unnecessary, link="VDI.children")
+# The 256 groups are checked separately, so a change of one chain repeats the check of few disks.
+_DISKS_WITH_CHAINS: Final = Index[Vdi]("vdis", _depth_check_group)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +141,7 @@ def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -
     """
     running = merges_in_flight(pool)
     events = [x for merge in running if _must_cancel(pool, merge) for x in cancel_merge(merge)]
-    images = [vdi for vdi in pool.vdis.values() if vdi.is_temporary or not vdi.managed]
+    images = _UNNECESSARY_IMAGES.find(pool)
     if any(is_yielding(image, context.now) for image in images):
         return events
     if follows in pool.vdis:
@@ -357,13 +380,23 @@ def decide_deep_chains(pool: Pool, _context: Context) -> list[ev.Event]:
     The limit is ALERT_DEPTH images, or REPLICA_ALERT_DEPTH for replicas of another pool's VMs.
     Snapshots and unmanaged images are skipped.
     """
-    events: list[ev.Event] = []
-    for disk in pool.vdis.values():
-        if disk.managed and not disk.is_a_snapshot and (disk.is_deep or disk.parent != NULL_VDI):
-            depth = len(layers_of(pool, disk))
-            is_deep = depth >= ALERT_DEPTH and (
-                depth >= REPLICA_ALERT_DEPTH or not is_disk_of_replica(pool, disk)
-            )
-            if is_deep != disk.is_deep:
-                events.append(sev.VdiChainMeasured(vdi=disk.ref, depth=depth, is_deep=is_deep))
-    return events
+    return list(_depth_changes(pool))
+
+
+@cached
+def _depth_changes(pool: Pool) -> tuple[ev.Event, ...]:
+    groups = _DISKS_WITH_CHAINS.keys(pool)
+    return tuple(event for group in groups for event in _depth_changes_in(pool, group))
+
+
+@cached
+def _depth_changes_in(pool: Pool, group: str) -> tuple[ev.Event, ...]:
+    events = []
+    for disk in _DISKS_WITH_CHAINS.find(pool, group):
+        depth = len(layers_of(pool, disk))
+        is_deep = depth >= ALERT_DEPTH and (
+            depth >= REPLICA_ALERT_DEPTH or not is_disk_of_replica(pool, disk)
+        )
+        if is_deep != disk.is_deep:
+            events.append(sev.VdiChainMeasured(vdi=disk.ref, depth=depth, is_deep=is_deep))
+    return tuple(events)

@@ -20,6 +20,7 @@ from pool_master.core.rules.storage.disks import (
     memory_image_of,
 )
 from pool_master.core.rules.storage.sr_types import can_store_memory_images
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageTask, Vdi, VdiConfig
 from pool_master.core.state.task import Operation
@@ -156,6 +157,9 @@ def delete_images(
     return events
 
 
+_MEMORY_IMAGES: Final = Index[Vdi]("vdis", lambda vdi: vdi.image_of != NULL_VM)
+
+
 def delete_unused_memory_images(
     pool: Pool, identity: str, *, returned_host: HostRef = NULL_HOST
 ) -> list[ev.Event]:
@@ -165,11 +169,7 @@ def delete_unused_memory_images(
     `identity`. `returned_host` may be used although the state does not show it as live yet. Images
     that are in use by a task or inaccessible are skipped.
     """
-    unused = [
-        vdi.ref
-        for vdi in pool.vdis.values()
-        if vdi.image_of != NULL_VM and not is_image_held(pool, vdi)
-    ]
+    unused = [vdi.ref for vdi in _MEMORY_IMAGES.find(pool) if not is_image_held(pool, vdi)]
     return delete_images(pool, unused, identity, returned_host=returned_host)
 
 

@@ -14,12 +14,12 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.capacity.balloons import balloon_share, balloon_target, is_dynamic
 from pool_master.core.state import arguments as args
-from pool_master.core.state.derived import vms_where
+from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.operations import accept
 from shared.xenapi.enums import PowerState, VmOperation
-from shared.xenapi.refs import HostRef
+from shared.xenapi.refs import HostRef, VmRef
 
 # The maximum number of guests whose memory target one decision changes.
 CHANGES_PER_DECISION_MAX: Final = 200
@@ -34,16 +34,10 @@ def decide_balloons(pool: Pool, context: Context) -> list[ev.Event]:
     Only running VMs with dynamic memory are considered. A VM is skipped while its memory cannot be
     changed, for example because its host is offline.
     """
-    shares = dict[HostRef, int]()
     shrinking, growing = list[tuple[Vm, int]](), list[tuple[Vm, int]]()
-    for vm in vms_where(pool, _is_dynamic):
-        if vm.power_state is not PowerState.RUNNING:
-            continue
-        host = vm.resident_on
-        if host not in shares:
-            shares[host] = balloon_share(pool, host)
-        target = balloon_target(vm, shares[host])
-        if target != vm.memory_target:
+    for host in _DYNAMIC_GUESTS.keys(pool):
+        for ref, target in _new_targets(pool, host):
+            vm = pool.vms[ref]
             (shrinking if target < vm.memory_target else growing).append((vm, target))
     for changes in (shrinking, growing):
         possible = (each for each in changes if _can_balloon(pool, each[0]))
@@ -55,8 +49,21 @@ def decide_balloons(pool: Pool, context: Context) -> list[ev.Event]:
     return []
 
 
-def _is_dynamic(vm: Vm) -> bool:
-    return is_dynamic(vm.config)
+def _host_if_dynamic(vm: Vm) -> HostRef | None:
+    return (
+        vm.resident_on if vm.power_state is PowerState.RUNNING and is_dynamic(vm.config) else None
+    )
+
+
+_DYNAMIC_GUESTS: Final = Index[Vm]("vms", _host_if_dynamic)
+
+
+@cached
+def _new_targets(pool: Pool, host: HostRef) -> tuple[tuple[VmRef, int], ...]:
+    """Return the host's guests whose memory target must change, each with the new one (bytes)."""
+    share = balloon_share(pool, host)
+    targets = ((vm, balloon_target(vm, share)) for vm in _DYNAMIC_GUESTS.find(pool, host))
+    return tuple((vm.ref, target) for vm, target in targets if target != vm.memory_target)
 
 
 def _can_balloon(pool: Pool, vm: Vm) -> bool:

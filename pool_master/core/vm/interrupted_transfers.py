@@ -14,6 +14,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Task
@@ -81,12 +82,13 @@ def is_needed_for_cleanup(pool: Pool, task: Task) -> bool:
     return not task.is_finished or any(_needs_removal(pool, ref) for ref in _created_refs(task))
 
 
+_TRANSFERS: Final = Index[Task]("tasks", lambda task: task.method == TRANSFER_METHOD)
+
+
 def decide_transfer_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events for the next cleanup step of one failed or interrupted transfer."""
-    for task in pool.tasks.values():
-        has_stopped = task.method == TRANSFER_METHOD and (
-            task.is_finished or task.parameters[0] != pool.term
-        )
+    for task in _TRANSFERS.find(pool):
+        has_stopped = task.is_finished or task.parameters[0] != pool.term
         if not has_stopped or not is_needed_for_cleanup(pool, task):
             continue
         step = f"cleanup after {task.name_label}"

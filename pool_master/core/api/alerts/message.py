@@ -83,10 +83,7 @@ def resolve(pool: Pool, name: str, *, obj_uuid: str, about: str = "") -> list[ev
     A client calls this when a problem that it has reported has ended. The call also succeeds if
     there is no such alert. XenAPI reference 5.8.
     """
-    wanted = name, obj_uuid, about
-    return alerts.resolve(
-        x for x in pool.alerts.values() if (x.name, x.obj_uuid, x.about) == wanted
-    )
+    return alerts.resolve(alerts.ALERTS_BY_SUBJECT.find(pool, (name, obj_uuid, about)))
 
 
 @call(command, role=Role.POOL_OPERATOR)

@@ -27,6 +27,7 @@ from pool_master.core.schema.sizes import (
     TASKS_MAX,
 )
 from pool_master.core.state import arguments as args
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from pool_master.core.state.with_changes import with_changes
@@ -141,6 +142,9 @@ def _check_snapshots(pool: Pool, class_name: str, source: str) -> None:
     )
 
 
+_UNFINISHED_TASKS: Final = Index[Task]("tasks", lambda task: not task.is_finished)
+
+
 def _check_tasks(pool: Pool, user: str, *, is_client_managed: bool) -> None:
     """Raise an error if the user already has the maximum number of unfinished tasks.
 
@@ -152,8 +156,8 @@ def _check_tasks(pool: Pool, user: str, *, is_client_managed: bool) -> None:
     owner = owner_of(user)
     unfinished = sum(
         1
-        for task in pool.tasks.values()
-        if not task.is_finished and owner_of(task.owner.name) == owner
+        for task in _UNFINISHED_TASKS.find(pool)
+        if owner_of(task.owner.name) == owner
         if task.is_client_managed or not is_client_managed
     )
     _check_count("tasks", unfinished, limit)

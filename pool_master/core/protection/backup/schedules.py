@@ -14,6 +14,7 @@ import msgspec
 from pool_master.core.apply.backup import settings_of, target_of, vm_backup_ref
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
+from pool_master.core.rules.alerts import ALERTS_BY_OBJECT
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
@@ -289,8 +290,8 @@ def backup_that_resolves_alert(pool: Pool, name: str, now: datetime) -> str:
     Otherwise, or if there is no unresolved alert, the result is "".
     """
     names = catalog.VM_BACKUP_FAILED.name, catalog.VM_BACKUP_OVERDUE.name, catalog.VM_BACKED_UP.name
-    about = pool.record.uuid, name
-    alerts = [x for x in pool.alerts.values() if x.name in names and (x.obj_uuid, x.about) == about]
+    about_pool = ALERTS_BY_OBJECT.find(pool, pool.record.uuid)
+    alerts = [x for x in about_pool if x.name in names and x.about == name]
     if (
         not alerts
         or alerts[-1].name == catalog.VM_BACKED_UP.name

@@ -10,6 +10,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import schedule_events as cev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.replicator import source_of
+from pool_master.core.rules.alerts import ALERTS_BY_OBJECT
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.rules.managed_state import is_test_vm
@@ -87,7 +88,7 @@ def destroy(pool: Pool, self: Vmss) -> list[ev.Event]:
     """
     if pool.linked_refs(VMSS_VMS_LINK, self.ref):
         raise VmssHasVm()
-    alerts = tuple(alert.ref for alert in pool.alerts.values() if alert.obj_uuid == self.uuid)
+    alerts = tuple(ALERTS_BY_OBJECT.refs(pool, self.uuid))
     return [
         *([AlertsDismissed(messages=alerts)] if alerts else []),
         cev.VmssDestroyed(vmss=self.ref),

@@ -5,12 +5,13 @@ than the capacity. Only disks that can grow count. Snapshots and memory images d
 are created and deleted automatically. The resulting event raises an alert.
 """
 
-from collections import Counter
+from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.storage.sr_types import type_of
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from shared.xenapi.refs import NULL_VM, SrRef
@@ -21,10 +22,7 @@ def decide_overcommit(pool: Pool, _context: Context) -> list[ev.Event]:
 
     ISO libraries are skipped. An SR of unknown size (0) is not overcommitted.
     """
-    growth = Counter[SrRef]()
-    for vdi in pool.vdis.values():
-        if _can_grow(vdi):
-            growth[vdi.config.SR] += vdi.config.virtual_size
+    growth = {sr: _GROWING_DISKS.total(pool, sr) for sr in pool.srs}
     return [
         sev.SrOvercommitChanged(
             sr=sr.ref, growth=growth[sr.ref], is_overcommitted=not sr.is_overcommitted
@@ -36,6 +34,12 @@ def decide_overcommit(pool: Pool, _context: Context) -> list[ev.Event]:
     ]
 
 
-def _can_grow(vdi: Vdi) -> bool:
+def _sr_if_growing(vdi: Vdi) -> SrRef | None:
     is_written = vdi.managed and not vdi.config.read_only
-    return is_written and not vdi.is_a_snapshot and vdi.image_of == NULL_VM
+    can_grow = is_written and not vdi.is_a_snapshot and vdi.image_of == NULL_VM
+    return vdi.config.SR if can_grow else None
+
+
+_GROWING_DISKS: Final = Index[Vdi](
+    "vdis", _sr_if_growing, weight_of=lambda x: x.config.virtual_size
+)

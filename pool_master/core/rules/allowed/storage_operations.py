@@ -33,7 +33,7 @@ from shared.xenapi.errors import (
     VdiReadonly,
     XenApiError,
 )
-from shared.xenapi.refs import NULL_VDI, PbdRef, VdiRef
+from shared.xenapi.refs import NULL_VDI, PbdRef
 
 _Op, _Sr = VdiOperation, StorageOperation
 
@@ -213,7 +213,7 @@ def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenAp
     if operation is _Sr.DESTROY:
         if not any(pool.is_reachable(pbd.host) for pbd in pbds):
             return SrHasNoPbds(sr.ref)
-        disks = [pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr.ref)]
+        disks = pool.linked_refs("SR.VDIs", sr.ref)
         has_vtpms = any(vtpm.sr_uuid == sr.uuid for vtpm in pool.vtpms.values())
         return SrNotEmpty() if disks or has_vtpms else None
     is_inaccessible = operation in _PLUGGED and not hosts_with_access(pool, [sr.ref])

@@ -8,6 +8,7 @@ from pool_master.core.rules.hardware.virtual_hardware import nic_model
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.pifs import bridge_mtus
 from pool_master.core.rules.scheduling.reservations import reserved_host
+from pool_master.core.state.derived import Index
 from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -16,13 +17,14 @@ from shared.limits.ranges import MTU_RANGE
 from shared.protocol.messages import NicConfig
 from shared.xenapi.enums import NetworkDefaultLockingMode, Role, VifLockingMode
 from shared.xenapi.errors import VmRequiresNetwork
-from shared.xenapi.refs import NULL_HOST, HostRef, PifRef, VifRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL_HOST, HostRef, VifRef, VmRef, derive, derive_ref
 
 # The capability of hosts that can create bridges for internal networks, which connect only VMs.
 INTERNAL_NETWORKS: Final = "internal-networks"
 DEVICES: Final = tuple(str(number) for number in range(16))
 # The least role that may add, remove or move the VIFs of a VM that has a locked VIF.
 VIF_LOCK_ROLE: Final = Role.POOL_OPERATOR
+_ATTACHED_PIFS: Final = Index[Pif]("pifs", lambda x: x.currently_attached and (x.host, x.network))
 
 
 def vifs_of(pool: Pool, vm: VmRef) -> list[Vif]:
@@ -95,7 +97,7 @@ def vif_network_error(
     be reserved for the restart of another of its VMs. With `is_alone`, such use is ignored.
     """
     network = pool.networks[vif.config.network]
-    if _is_assumed_shared(network) or _attached_pif_for(pool, host, vif) is not None:
+    if _is_assumed_shared(network) or _ATTACHED_PIFS.total(pool, (host, network.ref)):
         return None
     can_create = INTERNAL_NETWORKS in pool.hosts[host].capabilities and is_internal(pool, network)
     if can_create and (is_alone or _hosts_bound_to(pool, network, vm) <= {host}):
@@ -144,14 +146,6 @@ def _hosts_bound_to(pool: Pool, network: Network, vm: Vm) -> set[HostRef]:
     others = {pool.vifs[VifRef(ref)].config.VM for ref in refs} - {vm.ref}
     reserved = {reserved_host(pool, pool.vms[ref]) for ref in others} - {NULL_HOST}
     return reserved.union(hosts_using(pool, network))
-
-
-def _attached_pif_for(pool: Pool, host: HostRef, vif: Vif) -> Pif | None:
-    for ref in pool.linked_refs("host.PIFs", host):
-        pif = pool.pifs[PifRef(ref)]
-        if pif.network == vif.config.network and pif.currently_attached:
-            return pif
-    return None
 
 
 def nics_on(pool: Pool, vm: Vm, host: HostRef) -> tuple[NicConfig, ...]:

@@ -12,6 +12,8 @@ from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.marshal import INT64
 from pool_master.core.state import arguments as args
+from pool_master.core.state.derived import Index
+from pool_master.core.state.foreign_keys import INDEXED_LINKS
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
     MERGES,
@@ -52,6 +54,7 @@ DISKS_MAX: Final = 255
 # Each image in a disk chain slows down access. A clone or snapshot of a disk with this many images
 # is a full copy.
 LAYERS_MAX: Final = 30
+_INTERRUPTED_PBDS: Final = Index[Pbd]("pbds", lambda pbd: bool(pbd.maybe_built_on) and pbd.SR)
 
 
 def vbds_of_vm(pool: Pool, vm: VmRef) -> list[Vbd]:
@@ -239,9 +242,9 @@ def is_related(pool: Pool, vdi: Vdi, other: Vdi) -> bool:
 
 def pbd_of(pool: Pool, sr: SrRef, host: HostRef) -> Pbd | None:
     """Return the PBD that connects the host to the SR, or None."""
-    for ref in pool.linked_refs("SR.PBDs", sr):
+    for ref in pool.linked_refs("host.PBDs", host):
         pbd = pool.pbds[PbdRef(ref)]
-        if pbd.host == host:
+        if sr == pbd.SR:
             return pbd
     return None
 
@@ -338,14 +341,13 @@ def may_have_unknown_child(pool: Pool, vdi: Vdi, *, except_host: HostRef = NULL_
     Such a host was declared dead or lost its lease, and has not scanned the SR since. The host
     `except_host` is excluded from the check.
     """
-    pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", vdi.config.SR)]
+    pbds = _INTERRUPTED_PBDS.find(pool, vdi.config.SR)
     return any(vdi.ref in pbd.maybe_built_on for pbd in pbds if pbd.host != except_host)
 
 
 def virtual_allocation(pool: Pool, sr: Sr) -> int:
     """Return the total virtual size of the SR's disks in bytes, capped at the int64 maximum."""
-    vdis = [pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr.ref)]
-    return min(sum(vdi.config.virtual_size for vdi in vdis), INT64.stop - 1)
+    return min(pool.cache.total(INDEXED_LINKS["SR.VDIs"], sr.ref), INT64.stop - 1)
 
 
 def vdi_in(pool: Pool, vbd: Vbd) -> Vdi:

@@ -13,6 +13,7 @@ from pool_master.core.state.pool import Pool
 KEYS = "abcdef"
 CALLS: Counter[str] = Counter()
 BY_PARITY = Index[int]("uuids", lambda x: x and 1 + x % 2, weight_of=lambda x: x)
+LINKED = Index[int]("uuids", lambda x, links: x > 1 and len(links) == 1, link="link")
 
 
 def table(pool: Pool) -> Any:
@@ -34,7 +35,7 @@ def pointed_to(pool: Pool, key: str) -> object:
         number = half(pool, key)
         return half(pool, KEYS[number]) if number else (BY_PARITY.refs(pool, 1), len(table(pool)))
     except KeyError:
-        return BY_PARITY.total(pool, 2)
+        return BY_PARITY.total(pool, 2), BY_PARITY.keys(pool), LINKED.refs(pool)
 
 
 @cached
@@ -55,32 +56,46 @@ def read(pool: Pool, question: int) -> object:
 def from_scratch(pool: Pool, question: int) -> object:
     fresh = Pool()
     table(fresh).update(table(pool))
+    fresh.links.update(pool.links)
     return read(fresh, question)
+
+
+def write(pool: Pool, rng: random.Random) -> None:
+    action, key = rng.random(), rng.choice(KEYS)
+    if action < 0.2:
+        table(pool).pop(key, None)
+    elif action < 0.35:
+        rng.choice((pool.link, pool.unlink))("link", key, "ref")
+    else:
+        table(pool)[key] = rng.randrange(8)
 
 
 @pytest.mark.parametrize("is_split", [False, True])
 def test_a_pool_and_its_forks_return_what_a_computation_from_scratch_returns(
     *, is_split: bool
 ) -> None:
-    for seed in range(60):
+    for seed in range(40):
         rng, pools = random.Random(seed), [Pool()]
+        stack, views = ExitStack(), list[Pool]()
         if is_split:
             table(pools[0]).split()
         for _ in range(200):
             pool, action = rng.choice(pools), rng.random()
             if action < 0.55:
                 question = rng.randrange(14)
-                assert read(pool, question) == from_scratch(pool, question), seed
+                for each in (pool, *views[-1:]):
+                    assert read(each, question) == from_scratch(each, question), seed
+            elif action < 0.57:
+                views.append(stack.enter_context(pools[0].view()))
             elif action < 0.65:
                 pools.append(pool.fork())
             elif action < 0.68 and pool is not pools[0]:
                 pools[0].merge_fork(pool)
                 del pools[1:]
             elif pool is not pools[0] or len(pools) == 1:
-                if action < 0.75:
-                    table(pool).pop(rng.choice(KEYS), None)
-                else:
-                    table(pool)[rng.choice(KEYS)] = rng.randrange(8)
+                if pool is pools[0]:
+                    views.clear()  # Only a merge preserves the entries of a view.
+                write(pool, rng)
         assert [x for pool in pools for x in pool.cache.stale_entries()] == []
 
 
