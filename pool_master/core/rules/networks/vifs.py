@@ -158,7 +158,7 @@ def nic_on(pool: Pool, vif: Vif, host: HostRef) -> NicConfig:
 
     The MTU is limited to the smallest bridge of the network, because the guest may migrate there.
     """
-    pif = _attached_pif_for(pool, host, vif)
+    pif = next(iter(_ATTACHED_PIFS.find(pool, (host, vif.config.network))), None)
     network = pool.networks[vif.config.network].config
     is_cut, addresses, vlans = traffic_filter(network, vif.config)
     mtu = min([network.MTU or MTU_DEFAULT, *bridge_mtus(pool, vif.config.network).values()])
