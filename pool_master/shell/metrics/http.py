@@ -7,7 +7,9 @@ them.
 import asyncio
 import ssl
 import time
-from dataclasses import dataclass
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,10 +22,12 @@ from pool_master.shell.api.caller import restricted_view_of
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.requester import Requester
 from pool_master.shell.hosts.queries import HostQueries
+from pool_master.shell.http.bodies import SMALL_BODY_BYTES
 from pool_master.shell.http.parameters import bool_parameter, int_parameter
 from pool_master.shell.http.responses import make_response
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.metrics.leader_only import (
+    Handler,
     leader_routes,
     live_hosts,
     selected_host,
@@ -38,6 +42,7 @@ from pool_master.shell.metrics.rrd import (
     xport_xml,
 )
 from shared.limits.ranges import QUERY_SECONDS_RANGE
+from shared.process.slices import in_slices
 from shared.protocol.requests.metrics import ARCHIVE_ROWS, Consolidation, ReadMetrics
 from shared.xenapi.errors import (
     InvalidValue,
@@ -55,6 +60,9 @@ VMS_PARAMETER: Final = "vms"
 _ABBREVIATED: Final = {"AVE": Consolidation.AVERAGE.name}
 # The limit for VMs times rows in one response, which is built in memory.
 VM_ROWS_MAX: Final = 120_000
+# The same for hosts, which have a column for each CPU.
+HOST_ROWS_MAX: Final = 17_000
+SLICE_VALUES: Final = 10_000
 
 
 def metrics_routes(
@@ -62,16 +70,30 @@ def metrics_routes(
 ) -> list[XenServerRoute]:
     """Return the routes for the RRD endpoints. `tls_context` verifies the leader's certificate."""
     handlers = _RrdHandlers(hosts)
+    by_path = {UPDATES_PATH: handlers.updates, HOST_PATH: handlers.host, VM_PATH: handlers.vm}
     return leader_routes(
-        api,
-        tls_context,
-        {UPDATES_PATH: handlers.updates, HOST_PATH: handlers.host, VM_PATH: handlers.vm},
+        api, tls_context, {path: partial(_as_large_read, x) for path, x in by_path.items()}
     )
+
+
+async def _as_large_read(handler: Handler, requester: Requester, request: Request) -> Response:
+    """Run a handler within the quota of large reads, and count its response as buffered."""
+    reads = requester.api.reads
+    with ExitStack() as resources:
+        await reads.admit(requester.session.quota_owner, resources)
+        await reads.pacer.wait()
+        response = await handler(requester, request)
+    if len(response.body) > SMALL_BODY_BYTES:
+        request.scope["state"]["body"].charge_to(requester.session.quota_owner)
+        request.scope["state"]["body"].grow(len(response.body))
+    return response
 
 
 @dataclass(frozen=True, slots=True)
 class _RrdHandlers:
     hosts: HostQueries
+    # Large responses are built one at a time, which limits their memory and the loop's lag.
+    _building: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def updates(self, requester: Requester, request: Request) -> Response:
         """Handle /rrd_updates, which returns the recent rows of one archive.
@@ -83,16 +105,27 @@ class _RrdHandlers:
             _parse_metrics_query(request, int(time.time())),
         )
         queries = _queries_by_host(pool, request, query, _visible_vm_uuids(requester))
-        metrics = await self.hosts.read_all_metrics(queries)
-        export = Export(
-            metrics=metrics,
-            hosts=frozenset(host.uuid for host in pool.hosts.values()),
-            step_s=query.step_s,
-            start_s=query.after_s + 1,
-            consolidation=query.consolidation,
+        host_rows = sum(each.has_host for _, each in queries) * _rows_of(query)
+        if host_rows > HOST_ROWS_MAX:
+            raise OperationNotAllowed(
+                f"{len(queries)} hosts are too many for so long a period: specify a host"
+            )
+        is_large = len(queries) > 1 and (
+            host_rows > HOST_ROWS_MAX // 10
+            or (queries[0][1].vm_uuids != () and not request.query_params.get("vm_uuid"))
         )
         encode = xport_json if bool_parameter(request, "json") else xport_xml
-        return _xml_or_json_response(request, await asyncio.to_thread(encode, export))
+        async with self._building if is_large else nullcontext():
+            export = Export(
+                metrics=await self.hosts.read_all_metrics(queries),
+                hosts=frozenset(host.uuid for host in pool.hosts.values()),
+                step_s=query.step_s,
+                start_s=query.after_s + 1,
+                consolidation=query.consolidation,
+            )
+            rows = 1 + SLICE_VALUES // (1 + len(export.metrics.columns))
+            pieces = [x async for some in in_slices(encode(export), rows) for x in some]
+        return _xml_or_json_response(request, b"".join(pieces))
 
     async def host(self, requester: Requester, request: Request) -> Response:
         """Handle /host_rrd, which returns all archives of a host."""
@@ -125,7 +158,13 @@ class _RrdHandlers:
                     for host, query in requests
                 )
         write = rrd_json if bool_parameter(request, "json") else rrd_xml
-        return _xml_or_json_response(request, await asyncio.to_thread(write, archives))
+        async with self._building:
+            return _xml_or_json_response(request, await asyncio.to_thread(write, archives))
+
+
+def _rows_of(query: ReadMetrics) -> int:
+    """Return the number of rows that a query can return."""
+    return min(ARCHIVE_ROWS[query.step_s], (int(time.time()) - query.after_s) // query.step_s + 1)
 
 
 def _visible_vm_uuids(requester: Requester) -> tuple[str, ...] | None:
