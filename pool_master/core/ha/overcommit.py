@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.plan_bound import HostGuests
 from pool_master.core.ha.planner import (
     Layout,
     layout_of,
@@ -134,6 +135,7 @@ def _has_tied_vm(pool: Pool, layout: Layout) -> bool:
     return any(
         guest.may_boot_on <= {host} and _is_tied(pool, pool.vms[guest.vm], host)
         for host, host_guests in layout.guests.items()
+        if not HostGuests.of(host_guests).are_all_mobile
         for guest in host_guests
     )
 

@@ -54,14 +54,24 @@ class _Demand(NamedTuple):
 class HostGuests(tuple[Guest, ...]):
     """The protected VMs of one host, with a summary that is computed only once."""
 
+    @classmethod
+    def of(cls, guests: tuple[Guest, ...]) -> "HostGuests":
+        """Return the guests as an instance, and keep their summary if they already are one."""
+        return guests if isinstance(guests, HostGuests) else cls(guests)
+
+    @cached_property
+    def are_all_mobile(self) -> bool:
+        """Whether each VM has several eligible hosts, so that none is tied to its own."""
+        return all(len(guest.may_boot_on) > 1 for guest in self)
+
     @cached_property
     def demand(self) -> _Demand:
         """The summary, in which VMs that must share a host count as one."""
         units = [merge_guests(unit) for unit in colocated_units(self)]
         demand = _Demand(sum(unit.need for unit in units), len(units), {}, {})
         for unit in units:
-            strict = [tie for tie in unit.ties if tie.is_strict]
-            key = unit.may_boot_on, tuple(tie for tie in strict if tie.is_apart)
+            strict = [tie for tie in unit.ties if tie.is_strict] if unit.ties else ()
+            key = unit.may_boot_on, tuple(tie for tie in strict if tie.is_apart) if strict else ()
             demand.largest[key] = max(unit.need, demand.largest.get(key, 0))
             for tie in strict:
                 demand.strict[tie] = demand.strict.get(tie, 0) + 1
@@ -83,10 +93,7 @@ class PlanBound:
 
     def __init__(self, guests: Mapping[HostRef, tuple[Guest, ...]]) -> None:
         self.steps = 0
-        self._demands = {
-            host: (own if isinstance(own, HostGuests) else HostGuests(own)).demand
-            for host, own in guests.items()
-        }
+        self._demands = {host: HostGuests.of(own).demand for host, own in guests.items()}
         self._memory = {host: demand.memory for host, demand in self._demands.items()}
         self._counts = {host: demand.vm_count for host, demand in self._demands.items()}
         self._slot_size = max(

@@ -14,14 +14,15 @@ subject to self-fencing and are restarted, but no capacity is reserved for them.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from math import comb, factorial
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
-from pool_master.core.ha.plan_bound import PlanBound
+from pool_master.core.ha.plan_bound import HostGuests, PlanBound
+from pool_master.core.ha.restart_hosts import Requirement, hosts_meeting, restart_requirements
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import (
@@ -30,10 +31,18 @@ from pool_master.core.rules.capacity.placement import (
     guest_to_place,
     memory_needed,
 )
+from pool_master.core.rules.hardware.compatibility import (
+    hosts_without_machine_type,
+    pinned_machine_type,
+)
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.networks.vifs import hosts_using, is_internal
 from pool_master.core.rules.replica_queries import failover_hosts, protecting_replicas
-from pool_master.core.rules.scheduling.affinity import count_members
+from pool_master.core.rules.scheduling.affinity import (
+    count_members,
+    group_rules_of,
+    preferred_hosts,
+)
 from pool_master.core.rules.scheduling.reservations import reserved_host
 from pool_master.core.rules.scheduling.scheduler import (
     GroupRule,
@@ -45,11 +54,21 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_greedily,
 )
 from pool_master.core.rules.storage.disks import disks_of, srs_of_vm, vdi_in
-from pool_master.core.state.derived import cached
+from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from shared.hardware.machine_types import MachineType
 from shared.xenapi.enums import PowerState
-from shared.xenapi.refs import NULL_HOST, HostRef, PbdRef, SrRef, VifRef, VmGroupRef, VmRef
+from shared.xenapi.refs import (
+    NULL_HOST,
+    HostRef,
+    NetworkRef,
+    PbdRef,
+    SrRef,
+    VifRef,
+    VmGroupRef,
+    VmRef,
+)
 
 RESTART: Final = "restart"
 BEST_EFFORT: Final = "best-effort"
@@ -73,6 +92,9 @@ def is_protected(vm: Vm) -> bool:
     config = vm.config
     is_wanted = config.ha_always_run and config.ha_restart_priority == RESTART
     return is_wanted and not (config.is_a_template or vm.is_control_domain or is_test_vm(vm))
+
+
+_PROTECTED: Final = Index("vms", is_protected)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,10 +173,42 @@ class Layout:
         """
         placed = self.with_placements(self.choose_hosts()) if self.unplaced else self
         guests = {
-            host: tuple(x for x in host_guests if len(x.may_boot_on) > (host in x.may_boot_on))
-            for host, host_guests in placed.guests.items()
+            host: own
+            if HostGuests.of(own).are_all_mobile
+            else tuple(x for x in own if len(x.may_boot_on) > (host in x.may_boot_on))
+            for host, own in placed.guests.items()
         }
         return Layout(placed.capacity, guests)
+
+
+class _Resident(NamedTuple):
+    """The planner's facts about a VM, which most changes of hosts do not affect.
+
+    Attributes:
+        guest: the VM. Unless `requirements` is None, its eligible and avoided hosts are missing.
+        machine_type: its pinned machine type, if any.
+        home: its current or scheduled host if it is protected, and otherwise None.
+    """
+
+    guest: Guest
+    requirements: tuple[Requirement, ...] | None
+    machine_type: MachineType | None
+    home: HostRef | None
+
+
+class _HostSize(NamedTuple):
+    """A host's allocatable memory in bytes, and its number of CPUs."""
+
+    memory: int
+    cpu: int
+
+
+class _HostVms(NamedTuple):
+    """The memory and CPUs of all VMs that count on a host, and the host's protected VMs."""
+
+    memory: int
+    cpu: int
+    guests: HostGuests
 
 
 def guest_of(pool: Pool, vm: Vm) -> Guest:
@@ -162,18 +216,36 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
 
     CPU demand is the number of VCPUs, so that changes in load do not invalidate a plan.
     """
-    return _stored_guest(pool, vm.ref) if pool.vms.get(vm.ref) is vm else _guest(pool, vm)
+    is_stored = pool.vms.get(vm.ref) is vm
+    return _with_hosts(pool, _stored_resident(pool, vm.ref) if is_stored else _resident(pool, vm))
+
+
+def _with_hosts(pool: Pool, resident: _Resident) -> Guest:
+    guest = resident.guest
+    if resident.requirements is None:
+        return guest
+    hosts = hosts_meeting(pool, resident.requirements)
+    avoided = hosts_without_machine_type(pool, resident.machine_type)
+    return Guest(guest.vm, guest.need, hosts, guest.cpu, guest.preferred, guest.ties, avoided)
 
 
 @cached
-def _stored_guest(pool: Pool, vm: VmRef) -> Guest:
-    return _guest(pool, pool.vms[vm])
+def _stored_resident(pool: Pool, vm: VmRef) -> _Resident:
+    return _resident(pool, pool.vms[vm])
 
 
-def _guest(pool: Pool, vm: Vm) -> Guest:
-    guest = _restart_candidate(pool, vm, memory_needed(vm))
-    ties = (*guest.ties, *_internal_network_rules(pool, vm))
-    return replace(guest, cpu=100 * vm.config.VCPUs_max, ties=ties)
+def _resident(pool: Pool, vm: Vm) -> _Resident:
+    needed, cpu = memory_needed(vm), 100 * vm.config.VCPUs_max
+    ties = (*group_rules_of(pool, vm), *_internal_network_rules(pool, vm))
+    requirements = None
+    if not (restart_error(vm) or protecting_replicas(pool, vm)):
+        requirements = restart_requirements(pool, vm, srs_needed_for_failover(pool, vm))
+    if requirements is None:
+        guest = replace(_restart_candidate(pool, vm, needed), cpu=cpu, ties=ties)
+    else:
+        guest = Guest(vm.ref, needed, frozenset(), cpu, preferred_hosts(pool, vm), ties)
+    home = _assigned_host(vm) if is_protected(vm) else None
+    return _Resident(guest, requirements, pinned_machine_type(vm.config), home)
 
 
 def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:
@@ -203,8 +275,13 @@ def _internal_network_rules(pool: Pool, vm: Vm) -> list[GroupRule]:
     return [
         GroupRule(VmGroupRef(ref), is_apart=False, is_strict=True)
         for ref in dict.fromkeys(refs)
-        if is_internal(pool, pool.networks[ref])
+        if _is_internal(pool, ref)
     ]
+
+
+@cached
+def _is_internal(pool: Pool, network: NetworkRef) -> bool:
+    return is_internal(pool, pool.networks[network])
 
 
 def srs_needed_for_failover(pool: Pool, vm: Vm) -> list[SrRef]:
@@ -216,47 +293,98 @@ def srs_needed_for_failover(pool: Pool, vm: Vm) -> list[SrRef]:
     host.
     """
     disks, home = {vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)}, _assigned_host(vm)
-
-    def is_lost_with_host(sr: SrRef) -> bool:
-        hosts = [pool.pbds[PbdRef(ref)].host for ref in pool.linked_refs("SR.PBDs", sr)]
-        is_gone = all(pool.is_lost(x) and not pool.hosts[x].has_planned_stop for x in hosts)
-        return sr not in disks and bool(hosts) and (hosts == [home] or is_gone)
-
     srs = srs_of_vm(pool, vm.ref, with_memory=False)
-    return [sr for sr in srs if not is_lost_with_host(sr)]
+    return [sr for sr in srs if sr in disks or not _is_lost_with_host(pool, sr, home)]
+
+
+@cached
+def _is_lost_with_host(pool: Pool, sr: SrRef, home: HostRef) -> bool:
+    hosts = _connected_hosts(pool, sr)
+    is_gone = all(pool.is_lost(x) and not pool.hosts[x].has_planned_stop for x in hosts)
+    return bool(hosts) and (hosts == [home] or is_gone)
+
+
+@cached
+def _connected_hosts(pool: Pool, sr: SrRef) -> list[HostRef]:
+    return [pool.pbds[PbdRef(ref)].host for ref in pool.linked_refs("SR.PBDs", sr)]
 
 
 def layout_of(pool: Pool) -> Layout:
-    """Return the pool's current layout. A VM that awaits its restart counts on its reserved host."""
-    capacity = HostCapacity({}, members=count_members(pool, pool.vm_groups))
-    for network in pool.networks.values():
-        if is_internal(pool, network):
-            capacity.members[VmGroupRef(network.ref)] = dict.fromkeys(hosts_using(pool, network), 1)
+    """Return the pool's current layout. A VM that awaits its restart counts on its reserved host.
+
+    The work grows with the number of hosts, and with the VMs of the hosts that have changed.
+    """
+    capacity = HostCapacity({}, members=dict(_group_members(pool)))
     guests: dict[HostRef, tuple[Guest, ...]] = {}
-    for host in pool.hosts.values():
-        if pool.is_lost(host.ref):
-            continue
-        residents = [pool.vms[ref] for ref in pool.residents_of(host.ref)]
-        if host.enabled and pool.is_reachable(host.ref):
-            metrics = pool.host_metrics[host.metrics]
-            free = allocatable_memory(pool, host.ref) - sum(map(memory_needed, residents))
-            cpu_used = 100 * sum(vm.config.VCPUs_max for vm in residents)
-            capacity.add(host.ref, free, metrics.cpu_count, cpu_used)
-        guests[host.ref] = tuple(
-            guest_of(pool, vm)
-            for vm in residents
-            if is_protected(vm) and _assigned_host(vm) == host.ref
-        )
+    for host, size in _host_sizes(pool).items():
+        memory, cpu, guests[host] = _host_vms(pool, host)
+        if size is not None:
+            capacity.add(host, size.memory - memory, size.cpu, cpu)
     unplaced = []
-    for vm in pool.vms.values():
-        if is_protected(vm) and _assigned_host(vm) not in guests:
-            guest, reserved = guest_of(pool, vm), reserved_host(pool, vm)
-            if capacity.can_place(guest, reserved):
-                capacity.assign(guest, reserved)
-                guests[reserved] = (*guests[reserved], guest)
-            else:
-                unplaced.append(guest)
+    for vm in _vms_without_host(pool, guests):
+        guest, reserved = guest_of(pool, vm), reserved_host(pool, vm)
+        if capacity.can_place(guest, reserved):
+            capacity.assign(guest, reserved)
+            guests[reserved] = (*guests[reserved], guest)
+        else:
+            unplaced.append(guest)
     return Layout(capacity, guests, tuple(unplaced))
+
+
+def prepare_layout(pool: Pool) -> Iterator[None]:
+    """Compute the cached parts of `layout_of`, and yield after each. The pool may change meanwhile."""
+    if pool.record.ha_enabled:
+        for host in list(pool.hosts):
+            _host_vms(pool, host)
+            yield
+
+
+def _vms_without_host(pool: Pool, guests: Mapping[HostRef, tuple[Guest, ...]]) -> list[Vm]:
+    if sum(map(len, guests.values())) == _PROTECTED.total(pool):
+        return []
+    placed = {guest.vm for own in guests.values() for guest in own}
+    return [pool.vms[ref] for ref in _PROTECTED.refs(pool) if ref not in placed]
+
+
+@cached
+def _host_sizes(pool: Pool) -> dict[HostRef, _HostSize | None]:
+    """Return the hosts that can still fail, with their size if they accept VMs."""
+    return {
+        x.ref: _HostSize(allocatable_memory(pool, x.ref), pool.host_metrics[x.metrics].cpu_count)
+        if x.enabled and pool.is_reachable(x.ref)
+        else None
+        for x in pool.hosts.values()
+        if not pool.is_lost(x.ref)
+    }
+
+
+@cached
+def _host_vms(pool: Pool, host: HostRef) -> _HostVms:
+    residents = [_stored_resident(pool, ref) for ref in pool.residents_of(host)]
+    return _HostVms(
+        memory=sum(x.guest.need for x in residents),
+        cpu=sum(x.guest.cpu for x in residents),
+        guests=HostGuests(_with_hosts(pool, x) for x in residents if x.home == host),
+    )
+
+
+@cached
+def _group_members(pool: Pool) -> dict[VmGroupRef, dict[HostRef, int]]:
+    members = {group: _members_of(pool, group) for group in pool.vm_groups}
+    for network in pool.networks:
+        if _is_internal(pool, network):
+            members[VmGroupRef(network)] = _users_of(pool, network)
+    return members
+
+
+@cached
+def _members_of(pool: Pool, group: VmGroupRef) -> dict[HostRef, int]:
+    return count_members(pool, [group])[group]
+
+
+@cached
+def _users_of(pool: Pool, network: NetworkRef) -> dict[HostRef, int]:
+    return dict.fromkeys(hosts_using(pool, pool.networks[network]), 1)
 
 
 def _assigned_host(vm: Vm) -> HostRef:

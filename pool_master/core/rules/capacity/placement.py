@@ -23,7 +23,10 @@ from pool_master.core.rules.capacity.impairments import (
     impairment_error,
     usage_of,
 )
-from pool_master.core.rules.hardware.compatibility import hosts_without_machine_type
+from pool_master.core.rules.hardware.compatibility import (
+    hosts_without_machine_type,
+    pinned_machine_type,
+)
 from pool_master.core.rules.hardware.usb import usb_error
 from pool_master.core.rules.hardware.video_memory import extra_video_memory
 from pool_master.core.rules.hardware.virtual_hardware import (
@@ -52,6 +55,7 @@ from pool_master.core.rules.scheduling.scheduler import (
 from pool_master.core.rules.storage.disks import (
     attach_error,
     can_access_sr,
+    hosts_with_sr,
     persistent_disk_error,
     srs_of_vm,
 )
@@ -219,11 +223,13 @@ class HostRequirements:
     excluded: list[dict[HostRef, RecordedCondition]] = field(default_factory=list, init=False)
 
 
-def requirements_of(pool: Pool, vm: Vm) -> HostRequirements:
+def requirements_of(
+    pool: Pool, vm: Vm, *, is_alone: bool = False, srs: Sequence[SrRef] | None = None
+) -> HostRequirements:
     """Return the requirements that a host must meet to run the VM.
 
     For a VM that already resides on a host, its affinity groups and the SRs of its CDs are left
-    out.
+    out. `srs` replaces the VM's SRs.
     """
     config, hosts = vm.config, allowed_hosts(vm)
     is_running = vm.resident_on != NULL_HOST
@@ -236,10 +242,11 @@ def requirements_of(pool: Pool, vm: Vm) -> HostRequirements:
         vifs=tuple(pool.vifs[VifRef(ref)] for ref in pool.linked_refs("VM.VIFs", vm.ref)),
         memory=memory_needed(vm),
         pcpus=0 if platform_has(config, "vcpu-unrestricted") else config.VCPUs_max,
-        srs=tuple(srs_of_vm(pool, vm.ref, with_media=not is_running)),
+        srs=tuple(srs_of_vm(pool, vm.ref, with_media=not is_running) if srs is None else srs),
         hosts=hosts,
         ties=ties,
-        members=_other_members(pool, vm, ties),
+        members={} if is_alone else _other_members(pool, vm, ties),
+        is_alone=is_alone,
         is_plain=is_common and not (vm.VTPMs or vm.VUSBs or ties or hosts is not None),
         vtpm_sr=vtpm_sr_of(pool, vm) if vm.VTPMs else "",
     )
@@ -285,6 +292,7 @@ def host_error(
 
     The host must also exist, be reachable, and be enabled unless the VM already resides on it.
     Whether the disks are in use is not checked. Free memory is checked only if `is_memory_counted`.
+    A new kind of requirement must also be added to ha/restart_hosts.py.
     """
     if host not in pool.hosts:
         return HandleInvalid("host", host)
@@ -470,14 +478,11 @@ def eligible_hosts(pool: Pool, vm: Vm, *, srs: Sequence[SrRef]) -> list[HostRef]
     """
     if persistent_disk_error(pool, vm):
         return []
-    needs = replace(
-        requirements_of(pool, vm), is_alone=True, srs=tuple(srs), ignores_conditions=True
-    )
-    return [
-        host
-        for host in pool.hosts
-        if host_error(pool, needs, host, is_memory_counted=False) is None
-    ]
+    needs = replace(requirements_of(pool, vm, is_alone=True, srs=srs), ignores_conditions=True)
+    hosts = list(pool.hosts)
+    for with_sr in (hosts_with_sr(pool, sr) for sr in srs):
+        hosts = [host for host in hosts if host in with_sr]
+    return [x for x in hosts if host_error(pool, needs, x, is_memory_counted=False) is None]
 
 
 # If no host fits, a start reports the first of these errors that occurred. The error that is most
@@ -525,7 +530,7 @@ def guest_to_place(
 ) -> Guest:
     """Return the scheduler's view of a VM that needs `need` bytes of memory on one of `hosts`."""
     affinity = preferred_hosts(pool, vm), group_rules_of(pool, vm)
-    avoided = hosts_without_machine_type(vm.config, pool.hosts.values())
+    avoided = hosts_without_machine_type(pool, pinned_machine_type(vm.config))
     impaired = () if ignores_conditions else impaired_hosts(pool, vm)
     return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided, impaired)
 

@@ -11,7 +11,9 @@ from functools import lru_cache
 from typing import Final
 
 from pool_master.core.rules.hardware.virtual_hardware import chipset_of
+from pool_master.core.state.derived import cached
 from pool_master.core.state.host import Host
+from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from shared.hardware.host_facts import Virtualization
@@ -81,12 +83,12 @@ def with_offered_machine_type(config: VmConfig, host: Host) -> VmConfig:
     return with_changes(config, platform={**config.platform, HARDWARE: adapted})
 
 
-def hosts_without_machine_type(config: VmConfig, hosts: Iterable[Host]) -> frozenset[HostRef]:
-    """Return the hosts that would start the VM with another machine type than its pinned one."""
-    pinned = pinned_machine_type(config) if config.platform else None
+@cached
+def hosts_without_machine_type(pool: Pool, pinned: MachineType | None) -> frozenset[HostRef]:
+    """Return the hosts that would start a VM with another machine type than its pinned one."""
     if pinned is None:
         return frozenset()
-    return frozenset(host.ref for host in hosts if _nearest(pinned, host) != pinned)
+    return frozenset(host.ref for host in pool.hosts.values() if _nearest(pinned, host) != pinned)
 
 
 def _nearest(wanted: MachineType, host: Host) -> MachineType:

@@ -16,7 +16,16 @@ from shared.limits.ranges import MTU_RANGE
 from shared.protocol.messages import NicConfig
 from shared.xenapi.enums import NetworkDefaultLockingMode, Role, VifLockingMode
 from shared.xenapi.errors import VmRequiresNetwork
-from shared.xenapi.refs import NULL_HOST, HostRef, PifRef, VifRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import (
+    NULL_HOST,
+    HostRef,
+    NetworkRef,
+    PifRef,
+    VifRef,
+    VmRef,
+    derive,
+    derive_ref,
+)
 
 # The capability of hosts that can create bridges for internal networks, which connect only VMs.
 INTERNAL_NETWORKS: Final = "internal-networks"
@@ -101,6 +110,17 @@ def vif_network_error(
     if can_create and (is_alone or _hosts_bound_to(pool, network, vm) <= {host}):
         return None
     return VmRequiresNetwork(vm.ref, network.ref)
+
+
+def hosts_with_network(pool: Pool, ref: NetworkRef) -> list[HostRef]:
+    """Return the hosts that `vif_network_error` accepts for the network with `is_alone`."""
+    network = pool.networks[ref]
+    if _is_assumed_shared(network):
+        return list(pool.hosts)
+    if is_internal(pool, network):
+        return [x.ref for x in pool.hosts.values() if INTERNAL_NETWORKS in x.capabilities]
+    pifs = (pool.pifs[PifRef(x)] for x in pool.linked_refs("network.PIFs", ref))
+    return [pif.host for pif in pifs if pif.currently_attached]
 
 
 def is_internal(pool: Pool, network: Network) -> bool:

@@ -257,6 +257,9 @@ def colocated_units(guests: Iterable[Guest]) -> list[list[Guest]]:
     units: list[list[Guest]] = []
     unit_of: dict[GroupRule, int] = {}
     for guest in guests:
+        if not guest.ties:
+            units.append([guest])
+            continue
         ties = [tie for tie in guest.ties if tie.is_strict and not tie.is_apart]
         first, *others = sorted({unit_of[x] for x in ties if x in unit_of}) or [len(units)]
         if first == len(units):

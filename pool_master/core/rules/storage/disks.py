@@ -12,6 +12,7 @@ from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.marshal import INT64
 from pool_master.core.state import arguments as args
+from pool_master.core.state.derived import cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
     MERGES,
@@ -278,6 +279,13 @@ def can_access_sr(pool: Pool, host: HostRef, sr: SrRef) -> bool:
     """Return whether the host has a plugged PBD for the SR. The host's liveness is not checked."""
     pbd = pbd_of(pool, sr, host)
     return pbd is not None and pbd.currently_attached
+
+
+@cached
+def hosts_with_sr(pool: Pool, sr: SrRef) -> frozenset[HostRef]:
+    """Return the hosts for which `can_access_sr` is true."""
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr))
+    return frozenset(pbd.host for pbd in pbds if pbd.currently_attached)
 
 
 def srs_of_vm(
