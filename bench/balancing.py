@@ -46,7 +46,7 @@ def measure_decisions(size: Size = LARGEST) -> list[BenchmarkResult]:
     calm_ms, scan_ms = _cpu_ms(decide), _cpu_ms(lambda: [host_load(pool, x) for x in pool.hosts])
     run_controller(example.and_given(*_loads(pool, next(iter(pool.hosts)), 0.95)))
     example.after(HOUR_S)
-    assert decide(), "no move was found"
+    assert decide(), "no move was found; an overload takes about 25 VMs on each host"
     rows = (
         ("no overload", calm_ms, DECISION_MS_GOAL),
         ("no VM measured yet", unmeasured_ms, DECISION_MS_GOAL),

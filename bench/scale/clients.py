@@ -2,6 +2,7 @@
 
 import http.client
 import itertools
+import os
 import threading
 import time
 import xmlrpc.client
@@ -28,6 +29,8 @@ KEPT_BYTES: Final = 1 << 20
 FOLLOW_S: Final = 20.0
 EVENT_TIMEOUT_S: Final = 2.0
 PAUSE_S: Final = 1.0
+# Real clients have their own machines, so these must not take the masters' cores.
+NICE: Final = 5
 PROBE_INTERVAL_S: Final = 0.02
 
 
@@ -57,6 +60,7 @@ class Clients:
         """Repeat each of `rounds` in a thread during the block, and let it finish afterwards."""
 
         def repeat(work: Callable[[], None]) -> None:
+            os.nice(NICE)  # On Linux, this affects only this thread and those that it starts.
             while not self._stopping.is_set():
                 try:
                     work()

@@ -161,7 +161,7 @@ def _web_ui_steps(page: Any, server: str, vm_name: str) -> dict[str, Callable[[]
         panel.get_by_role("button", name="More").click()
         panel.get_by_role("button", name="Pause").click()
         page.get_by_role("dialog").get_by_role("button", name="Pause").click()
-        panel.get_by_text("Paused", exact=True).first.wait_for()
+        panel.get_by_role("button", name="Unpause").wait_for()
 
     return {
         "log in and show the dashboard": log_in,
