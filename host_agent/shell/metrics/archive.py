@@ -3,11 +3,14 @@
 ARCHIVE_ROWS sets the number of rows for each resolution. All methods block, so they must run in a
 thread, and a lock serializes them. Metrics are expendable: a damaged file is replaced, and writes
 do not wait for the disk.
+
+The samples themselves are held in memory, and are written only when the archive is closed. The file
+therefore changes once a minute, and a crash loses only the finest resolution and the last minute.
 """
 
 import sqlite3
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
@@ -34,11 +37,20 @@ VALUES_MAX: Final = 50_000
 # deleted for an hour.
 CLOCK_JUMP_THRESHOLD_S: Final = 3_600
 PRUNE_PAUSE_SAMPLES: Final = 3_600 // SAMPLE_INTERVAL_S
-_SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS rows (
-    step_s INTEGER, at_s INTEGER, vm_uuid TEXT, figures BLOB NOT NULL, PRIMARY KEY (step_s, at_s, vm_uuid)
-) WITHOUT ROWID
-"""
+_SETUP: Final = (
+    "PRAGMA journal_mode = WAL",
+    "PRAGMA synchronous = NORMAL",
+    # By default, Debian's SQLite overwrites deleted rows, which doubles the writes.
+    "PRAGMA secure_delete = OFF",
+    # In a table WITHOUT ROWID, each row of more than 1,000 bytes would take a page of its own.
+    """CREATE TABLE IF NOT EXISTS rows (
+        step_s INTEGER, at_s INTEGER, vm_uuid TEXT, figures BLOB NOT NULL,
+        PRIMARY KEY (step_s, at_s, vm_uuid)
+    )""",
+)
+_INSERT: Final = "INSERT OR REPLACE INTO rows VALUES (?, ?, ?, ?)"
+# Encoded `_Spans` by time and VM UUID, in the order of their arrival.
+_Samples = dict[int, dict[str, bytes]]
 _Spans = dict[str, Span]
 _SPAN_INDEX: Final = {
     Consolidation.AVERAGE: 0,
@@ -54,68 +66,81 @@ class MetricsArchive:
 
     def __init__(self, path: Path) -> None:
         try:
-            self._connection, self._last_sample_s = _open_archive(path)
+            self._connection, self._samples, self._last_sample_s = _open_archive(path)
         except sqlite3.DatabaseError as error:
             log.warning("metrics.archive_reset", why=str(error))
             path.unlink(missing_ok=True)
-            self._connection, self._last_sample_s = _open_archive(path)
+            self._connection, self._samples, self._last_sample_s = _open_archive(path)
         self._lock = threading.Lock()
         self._prune_pause_samples = 0
 
     def close(self) -> None:
-        """Close the file."""
-        with self._lock:
-            self._connection.close()
+        """Store the samples for the next agent if that is possible, and close the file."""
+        with self._lock, closing(self._connection):
+            rows = (
+                (SAMPLE_INTERVAL_S, at_s, vm_uuid, data)
+                for at_s, sample in self._samples.items()
+                for vm_uuid, data in sample.items()
+            )
+            try:
+                with self._connection:
+                    self._connection.execute(
+                        "DELETE FROM rows WHERE step_s = ?", (SAMPLE_INTERVAL_S,)
+                    )
+                    self._connection.executemany(_INSERT, rows)
+            except sqlite3.Error as error:
+                log.warning("metrics.samples_not_stored", why=str(error))
 
     def add(self, at_s: int, values: MetricValues) -> None:
-        """Store a sample, consolidate the periods that ended before it, and delete expired rows.
+        """Add a sample, consolidate the periods that ended before it, and delete expired rows.
 
         `at_s` is the Unix time of the sample. Rows later than `at_s` are deleted too. After a clock
         jump, no rows are deleted for an hour.
 
         Raises:
-            sqlite3.Error: the sample could not be written.
+            sqlite3.Error: the periods could not be written. The sample is added nevertheless.
         """
-        samples = {
-            vm_uuid: {name: Span(value, value, value) for name, value in found.items()}
+        sample = {
+            vm_uuid: encode({name: Span(value, value, value) for name, value in found.items()})
             for vm_uuid, found in values.items()
         }
-        is_jump = (
-            self._last_sample_s and not 0 <= at_s - self._last_sample_s <= CLOCK_JUMP_THRESHOLD_S
-        )
+        last_s = self._last_sample_s
+        is_jump = last_s and not 0 <= at_s - last_s <= CLOCK_JUMP_THRESHOLD_S
         self._prune_pause_samples = (
             PRUNE_PAUSE_SAMPLES if is_jump else max(0, self._prune_pause_samples - 1)
         )
-        with self._lock, self._connection:
-            for period in (
-                completed_periods(self._last_sample_s, at_s) if self._last_sample_s else ()
-            ):
-                self._consolidate(period)
-            self._write(SAMPLE_INTERVAL_S, at_s, samples)
-            for step_s, count in () if self._prune_pause_samples else ARCHIVE_ROWS.items():
-                # Rows in the future were written before the clock was set back.
-                self._connection.execute(
-                    "DELETE FROM rows WHERE step_s = ? AND (at_s <= ? OR at_s > ?)",
-                    (step_s, at_s - step_s * count, at_s),
-                )
-        self._last_sample_s = at_s
+        with self._lock:
+            self._samples.pop(at_s, None)
+            self._samples[at_s], self._last_sample_s = sample, at_s
+            while len(self._samples) > ARCHIVE_ROWS[SAMPLE_INTERVAL_S]:
+                del self._samples[next(iter(self._samples))]
+            if last_s and (periods := list(completed_periods(last_s, at_s))):
+                with self._connection:
+                    for period in periods:
+                        self._consolidate(period)
+                    if not self._prune_pause_samples:
+                        self._prune(at_s)
 
     def _consolidate(self, period: CompletedPeriod) -> None:
         """Write one row per VM for a completed period, from the rows of the finer resolution."""
-        found: dict[str, list[_Spans]] = {}
-        for vm_uuid, data in self._connection.execute(
-            "SELECT vm_uuid, figures FROM rows WHERE step_s = ? AND at_s > ? AND at_s <= ?",
-            (period.from_step_s, period.end_s - period.step_s, period.end_s),
-        ):
-            found.setdefault(vm_uuid, []).append(decode(data, _Spans))
-        rows = {vm_uuid: consolidate(each) for vm_uuid, each in found.items()}
-        self._write(period.step_s, period.end_s, rows)
+        found: dict[str, list[bytes]] = {}
+        finer = ReadMetrics(step_s=period.from_step_s)
+        for _, vm_uuid, data in self._select(finer, period.end_s - period.step_s, period.end_s):
+            found.setdefault(vm_uuid, []).append(data)
+        for vm_uuid, rows in found.items():
+            spans = consolidate(decode(data, _Spans) for data in rows)
+            self._connection.execute(_INSERT, (period.step_s, period.end_s, vm_uuid, encode(spans)))
 
-    def _write(self, step_s: int, at_s: int, rows: dict[str, _Spans]) -> None:
-        self._connection.executemany(
-            "INSERT OR REPLACE INTO rows VALUES (?, ?, ?, ?)",
-            [(step_s, at_s, vm_uuid, encode(spans)) for vm_uuid, spans in rows.items()],
-        )
+    def _prune(self, now_s: int) -> None:
+        """Delete the expired rows, and those that were written before the clock was set back."""
+        # With OR in one statement, SQLite would read all rows of the resolution.
+        for step_s, count in ARCHIVE_ROWS.items():
+            self._connection.execute(
+                "DELETE FROM rows WHERE step_s = ? AND at_s <= ?", (step_s, now_s - step_s * count)
+            )
+            self._connection.execute(
+                "DELETE FROM rows WHERE step_s = ? AND at_s > ?", (step_s, now_s)
+            )
 
     def read(self, request: ReadMetrics) -> MetricRows:
         """Return the requested rows, oldest first, up to the limit of one NATS message.
@@ -127,41 +152,60 @@ class MetricsArchive:
         Raises:
             sqlite3.Error: the archive could not be read.
         """
-        after_s = self._last_sample_s - 1 if request.is_latest else request.after_s
+        with self._lock:
+            last_s = self._last_sample_s
+            oldest_s = last_s - request.step_s * ARCHIVE_ROWS.get(request.step_s, 0)
+            after_s = max(last_s - 1 if request.is_latest else request.after_s, oldest_s)
+            with closing(self._select(request, after_s, last_s)) as found:
+                return _build_table(found, _SPAN_INDEX[request.consolidation])
+
+    def _select(
+        self, request: ReadMetrics, after_s: int, until_s: int
+    ) -> Generator[tuple[int, str, bytes], None, None]:
+        """Yield the time, VM UUID and data of the request's rows in a time range, oldest first."""
+        names = request.vm_uuids
+        if names is not None:
+            names = (*names, *([HOST] if request.has_host else []))
+        if request.step_s == SAMPLE_INTERVAL_S:
+            for at_s in sorted(x for x in self._samples if after_s < x <= until_s):
+                sample = self._samples[at_s]
+                for name in sorted(sample if names is None else sample.keys() & names):
+                    if request.has_host or name != HOST:
+                        yield at_s, name, sample[name]
+            return
         query = (
             "SELECT at_s, vm_uuid, figures FROM rows WHERE step_s = ? AND at_s > ? AND at_s <= ?"
         )
-        oldest_s = self._last_sample_s - request.step_s * ARCHIVE_ROWS.get(request.step_s, 0)
-        parameters: list[Any] = [request.step_s, max(after_s, oldest_s), self._last_sample_s]
-        if request.vm_uuids is not None:
-            names = (*request.vm_uuids, *([HOST] if request.has_host else []))
+        if names is not None:
             query += f" AND vm_uuid IN ({', '.join('?' * len(names))})"
-            parameters += names
         elif not request.has_host:
             query += f" AND vm_uuid != '{HOST}'"
-        with (
-            self._lock,
-            closing(self._connection.execute(f"{query} ORDER BY at_s", parameters)) as found,
-        ):
-            return _build_table(found, _SPAN_INDEX[request.consolidation])
+        parameters = (request.step_s, after_s, until_s, *(names or ()))
+        with closing(self._connection.execute(f"{query} ORDER BY at_s", parameters)) as found:
+            yield from found
 
 
-def _open_archive(path: Path) -> tuple[sqlite3.Connection, int]:
-    """Open or create the archive, and return the connection and its latest sample's time.
+def _open_archive(path: Path) -> tuple[sqlite3.Connection, _Samples, int]:
+    """Open or create the archive, and return the connection, the samples and their latest time.
 
-    The time is 0 if the archive is empty.
+    After a crash, the time is the end of the last stored minute. It is 0 if the archive is empty.
     """
-    connection = sqlite3.connect(path, check_same_thread=False)
+    connection, samples = sqlite3.connect(path, check_same_thread=False), _Samples()
     try:
-        for statement in ("PRAGMA journal_mode = WAL", "PRAGMA synchronous = NORMAL", _SCHEMA):
+        for statement in _SETUP:
             connection.execute(statement)
-        (last_s,) = connection.execute(
-            "SELECT coalesce(max(at_s), 0) FROM rows WHERE step_s = ?", (SAMPLE_INTERVAL_S,)
+        for at_s, vm_uuid, data in connection.execute(
+            "SELECT at_s, vm_uuid, figures FROM rows WHERE step_s = ? ORDER BY at_s",
+            (SAMPLE_INTERVAL_S,),
+        ):
+            samples.setdefault(at_s, {})[vm_uuid] = data
+        (minute_s,) = connection.execute(
+            "SELECT coalesce(max(at_s), 0) FROM rows WHERE step_s = ?", (sorted(ARCHIVE_ROWS)[1],)
         ).fetchone()
     except BaseException:
         connection.close()
         raise
-    return connection, last_s
+    return connection, samples, max([minute_s, *samples])
 
 
 def _build_table(records: Iterable[Sequence[Any]], span_index: int) -> MetricRows:

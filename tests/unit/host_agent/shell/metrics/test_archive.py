@@ -1,5 +1,6 @@
 """The agent's archive of metrics."""
 
+import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -76,7 +77,7 @@ def test_a_damaged_file_is_replaced(tmp_path: Path) -> None:
         measurements.add(BEGIN_S, {"vm": {"cpu0": 0.5}})
         assert len(measurements.read(ReadMetrics()).rows) == 1
     with pytest.raises(sqlite3.Error):
-        measurements.read(ReadMetrics())
+        measurements.read(ReadMetrics(step_s=60))
 
 
 @pytest.mark.parametrize("jump_s", [1_000 * DAY_S, -1_000 * DAY_S])
@@ -86,3 +87,54 @@ def test_a_short_jump_of_the_clock_deletes_no_metrics(tmp_path: Path, jump_s: in
             measurements.add(BEGIN_S + at_s, {"vm": {"cpu0": 0.5}})
         rows = measurements.read(ReadMetrics()).rows
     assert [row.at_s - BEGIN_S for row in rows] == [5, 20]
+
+
+def add_samples(measurements: MetricsArchive, first_s: int, last_s: int, step_s: int = 5) -> None:
+    for at_s in range(BEGIN_S + first_s, BEGIN_S + last_s + 1, step_s):
+        measurements.add(at_s, {f"vm{number}": {"cpu0": 0.5} for number in range(5)})
+
+
+def test_the_file_is_used_once_a_minute_and_the_work_does_not_grow_with_it(tmp_path: Path) -> None:
+    with kept(tmp_path) as measurements:
+
+        def instructions(first_s: int, last_s: int) -> int:
+            counted: list[None] = []
+            measurements._connection.set_progress_handler(lambda: counted.append(None), 1)
+            add_samples(measurements, first_s, last_s)
+            measurements._connection.set_progress_handler(None, 1)
+            return len(counted)
+
+        add_samples(measurements, 5, 125)
+        assert instructions(130, 180) == 0
+        early = instructions(185, 185)
+        add_samples(measurements, 240, 6_000, 60)
+        assert 0 < instructions(6_005, 6_005) < 1.2 * early
+
+
+def test_a_restart_keeps_the_samples_and_a_crash_keeps_the_minutes(tmp_path: Path) -> None:
+    with kept(tmp_path) as measurements:
+        add_samples(measurements, 5, 30)
+    with kept(tmp_path) as measurements:
+        assert len(measurements.read(ReadMetrics()).rows) == 6
+        add_samples(measurements, 3_605, 3_700)
+        crashed = shutil.copytree(tmp_path, tmp_path / "crashed")
+    with kept(crashed) as measurements:
+        add_samples(measurements, 7_205, 7_205)
+        hours = measurements.read(ReadMetrics(step_s=3_600)).rows
+    assert [row.at_s - BEGIN_S for row in hours] == [3_600, 7_200]
+
+
+def test_current_values_are_available_while_the_file_cannot_be_written(tmp_path: Path) -> None:
+    with kept(tmp_path) as measurements:
+        add_samples(measurements, 5, 60)
+        measurements._connection.execute("PRAGMA query_only = ON")
+        with pytest.raises(sqlite3.Error):
+            add_samples(measurements, 65, 65)
+        add_samples(measurements, 70, 70)
+        assert len(measurements.read(ReadMetrics()).rows) == 14
+
+
+def test_the_samples_in_memory_are_limited_whatever_the_clock_does(tmp_path: Path) -> None:
+    with kept(tmp_path) as measurements:
+        add_samples(measurements, 0, 200 * DAY_S, DAY_S)
+        assert len(measurements._samples) == ARCHIVE_ROWS[5]
