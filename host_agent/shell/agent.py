@@ -602,6 +602,7 @@ class Agent:
             self._reporter.report,
             self.internal_errors,
             period_s=period_s,
+            request_inventory=self.request_inventory,
             filesystems=self.filesystems,
         )
 
@@ -775,8 +776,11 @@ class Agent:
             inventory = self._lun_watch.add_to(inventory)
         epoch = self.lease.host_epoch()
         identity = {"term": term, "host_epoch": epoch, "machine": self._machine}
-        agents = self._guests.guest_agents(inventory.domains)
-        facts = {"guest_agents": agents, "kernel_watchdog": self.lease.kernel_watchdog().to_map()}
+        facts = {
+            "guest_agents": self._guests.guest_agents(inventory.domains),
+            "guest_loads": self._guests.guest_loads(),
+            "kernel_watchdog": self.lease.kernel_watchdog().to_map(),
+        }
         await self._reporter.report(structs.replace(inventory, **facts, **identity))
         self._is_first_inventory = False
         return True

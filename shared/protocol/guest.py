@@ -42,8 +42,8 @@ class GuestsThawed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     frozen_s: float
 
 
-class GuestLoadChanged(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """A report of each VCPU's average load (0 to 1), sent on significant changes."""
+class GuestLoad(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The average load of each of a guest's VCPUs (0 to 1), as a part of its host's inventory."""
 
     vm_uuid: str
     incarnation: int

@@ -38,7 +38,7 @@ from shared.protocol.firmware import EfiVariablesChanged as EfiVariablesChanged
 from shared.protocol.firmware import UefiConfig as UefiConfig
 from shared.protocol.guest import GuestChanged as GuestChanged
 from shared.protocol.guest import GuestInfo as GuestInfo
-from shared.protocol.guest import GuestLoadChanged as GuestLoadChanged
+from shared.protocol.guest import GuestLoad as GuestLoad
 from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
 from shared.protocol.hotplug import GrowDomain as GrowDomain
@@ -477,6 +477,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
         machine: The identity of the reporting machine.
         guest_agents: By VM UUID, True if the guest agent has responded to the last query, and False
             if it has been silent for minutes. Guests in between are omitted.
+        guest_loads: The smoothed CPU load of each guest that has been measured.
         iscsi_iqn: The machine's iSCSI initiator name, or "".
         lun_paths: The paths of each connected LUN, by the UUID of its SR.
         virtualization, kernel_watchdog: See `shared.hardware.host_facts`.
@@ -510,6 +511,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     host_epoch: int = -1
     machine: MachineIdentity = MachineIdentity()
     guest_agents: dict[str, bool] = field(default_factory=dict)
+    guest_loads: tuple[GuestLoad, ...] = ()
     iscsi_iqn: str = ""
     lun_paths: dict[str, tuple[LunPath, ...]] = field(default_factory=dict)
     virtualization: dict[str, str] = field(default_factory=dict)
@@ -523,7 +525,6 @@ ReportBody = (
     | DomainChanged
     | HostInventory
     | GuestChanged
-    | GuestLoadChanged
     | GuestsThawed
     | EfiVariablesChanged
     | RtcOffsetSeen

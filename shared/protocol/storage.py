@@ -431,12 +431,14 @@ StorageAction = (
 class DirectoryUsage(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """A report of the size and usage of a directory's file system, in bytes.
 
-    `images` has the space that each guest image in the directory uses, by name.
+    `images` has the space that each guest image in the directory uses, by name. `is_refresh`
+    asks the leader to record small changes too.
     """
 
     size: int
     used: int
     images: dict[str, int] = {}
+    is_refresh: bool = False
 
 
 class SpaceExhausted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -7,8 +7,17 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.state.task import Operation
 from shared.protocol.codec import datetime_from_us
+from shared.protocol.messages import GuestLoad, HostInventory
 from shared.xenapi.refs import HostRef, VmRef, derive, derive_ref
-from tests.support.facts import MASTER, POOL, vm_created, vm_started
+from tests.support.facts import (
+    MASTER,
+    POOL,
+    domain_observation,
+    host_ref,
+    inventory,
+    vm_created,
+    vm_started,
+)
 from tests.support.spec import Example
 
 MINUTE_S: Final = 60
@@ -31,6 +40,21 @@ def guest(name: str, host: HostRef, percent: float | None, **changes: Any) -> li
     vm = ref_of(name)
     created = vm_created(vm, derive(name, "VM"), name_label=name, VCPUs_max=VCPUS, **changes)
     return [created, vm_started(vm, host), *([] if percent is None else [load_seen(name, percent)])]
+
+
+def inventory_with(example: Example, *loads: GuestLoad, number: int = 1) -> HostInventory:
+    """Return an inventory of host `number` that has these loads, and all the host's guests."""
+    pool, host = example.pool, host_ref(number)
+    vms = (pool.vms[ref] for ref in pool.residents_of(host))
+    domains = (domain_observation(uuid=vm.uuid, incarnation=vm.incarnation) for vm in vms)
+    size = pool.host_metrics[pool.hosts[host].metrics]
+    return inventory(
+        number,
+        *domains,
+        memory_total=size.memory_total,
+        cpu_count=size.cpu_count,
+        guest_loads=loads,
+    )
 
 
 def pool_setting(key: str, value: str) -> ev.MapKeySet:

@@ -10,11 +10,19 @@ from random import Random
 from typing import Final
 
 from host_agent.core.metrics.guest_load import LoadHistory, LoadSample, update_load
-from pool_master.core.log import events as ev
+from pool_master.core.reconciler.guest_loads import decide_loads
 from shared.protocol.guest_limits import LOAD_WINDOW_S
+from shared.protocol.messages import GuestLoad
 from shared.xenapi.refs import HostRef, derive
 from tests.support.facts import GIB, MASTER, a_pool, host_ref, vm_created, vm_started
-from tests.support.load import HOUR_S, finish_migrations, pool_setting, ref_of, run_controller
+from tests.support.load import (
+    HOUR_S,
+    finish_migrations,
+    master_context,
+    pool_setting,
+    ref_of,
+    run_controller,
+)
 from tests.support.spec import Example, given
 
 DAYS: Final = 7
@@ -33,6 +41,7 @@ class Week:
 
     unmet_cpu_h: float
     moves_per_day: float
+    events_per_vm_day: float
     reports_per_vm_day: float
     reports_per_vm_day_max: float
 
@@ -40,6 +49,7 @@ class Week:
 @dataclass(slots=True)
 class _Guest:
     name: str
+    uuid: str
     vcpus: int
     host: HostRef
     demands: list[float]  # in CPUs, for each step
@@ -68,7 +78,15 @@ def _draw_guests(seed: int) -> list[_Guest]:
     for number in range(VMS):
         vcpus = random.choice((1, 1, 2, 2, 2, 4, 4, 8, 16))
         host = host_ref(random.randint(1, HOSTS))
-        guests.append(_Guest(f"vm{number}", vcpus, host, _draw_demands(random, vcpus)))
+        guests.append(
+            _Guest(
+                f"vm{number}",
+                derive(f"vm{number}", "VM"),
+                vcpus,
+                host,
+                _draw_demands(random, vcpus),
+            )
+        )
     scale = PEAK * HOSTS * CPUS / max(map(sum, zip(*(x.demands for x in guests), strict=True)))
     for guest in guests:
         guest.demands = [min(guest.vcpus, scale * demand) for demand in guest.demands]
@@ -85,14 +103,24 @@ def _share_cpus(guests: list[_Guest], step: int) -> float:
     return STEP_S * sum(max(0.0, total - CPUS) for total in totals.values())
 
 
-def _report(example: Example, guest: _Guest, now_s: float) -> None:
+def _measure(guest: _Guest, now_s: float) -> GuestLoad:
     sample = LoadSample(at_s=now_s, times=(guest.used_s / guest.vcpus,) * guest.vcpus)
     load, guest.history, guest.bucket_full_at = update_load(
         guest.history, sample, guest.bucket_full_at
     )
-    if load:
-        guest.reports += 1
-        example.record([ev.VmLoadReported(vm=ref_of(guest.name), vcpus=load)], MASTER)
+    guest.reports += bool(load)
+    return GuestLoad(vm_uuid=guest.uuid, incarnation=1, vcpus=guest.history.reported)
+
+
+def _report(example: Example, guests: list[_Guest], now_s: float) -> int:
+    """Send each host's loads to the master, and return the number of events that they cause."""
+    count, now = 0, master_context(example).now
+    for host in list(example.pool.hosts):
+        loads = [_measure(guest, now_s) for guest in guests if guest.host == host]
+        events = decide_loads(example.pool, host, loads, now)
+        example.record(events, MASTER)
+        count += len(events) + bool(events)  # A logged report ends with its sequence number.
+    return count
 
 
 def unmet_without_balancing(seed: int) -> float:
@@ -108,24 +136,25 @@ def simulate_week(seed: int) -> Week:
         *a_pool(HOSTS, cpu_count=CPUS, memory_total=64 * GIB), pool_setting("balance", "auto")
     )
     for guest in guests:
-        vm, uuid = ref_of(guest.name), derive(guest.name, "VM")
-        created = vm_created(vm, uuid, name_label=guest.name, VCPUs_max=guest.vcpus)
+        vm = ref_of(guest.name)
+        created = vm_created(vm, guest.uuid, name_label=guest.name, VCPUs_max=guest.vcpus)
         example.and_given(created, vm_started(vm, guest.host))
     by_name, moving, unmet_s, moves = {x.name: x for x in guests}, dict[str, HostRef](), 0.0, 0
+    events = 0
     for step in range(len(guests[0].demands)):
         unmet_s += _share_cpus(guests, step)
         finish_migrations(example.after(STEP_S), is_measured=False)
         for name, host in moving.items():
             guest = by_name[name]
             guest.host, guest.history, guest.bucket_full_at = host, LoadHistory(), 0.0
-        for guest in guests:
-            _report(example, guest, (step + 1) * STEP_S)
+        events += _report(example, guests, (step + 1) * STEP_S)
         moving = run_controller(example)
         moves += len(moving)
         example.log.clear()
     return Week(
         unmet_cpu_h=unmet_s / HOUR_S,
         moves_per_day=moves / DAYS,
+        events_per_vm_day=events / VMS / DAYS,
         reports_per_vm_day=sum(guest.reports for guest in guests) / VMS / DAYS,
         reports_per_vm_day_max=max(guest.reports for guest in guests) / DAYS,
     )

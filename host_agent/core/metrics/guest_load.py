@@ -1,9 +1,9 @@
 """Computes the utilization of a guest's VCPUs from their CPU times, and smooths it for reports.
 
-Each report becomes a permanent event, so a report is an average over a window, and is sent only if
-it differs from the last one. A guest whose load keeps fluctuating exhausts its rate limit, and each
-of its reports then stays in effect for a quarter of an hour. Such a guest is averaged over
-LONG_WINDOWS windows, so that a short peak never looks like a lasting overload.
+A change of the reported load can become a permanent event, so the load is an average over a window,
+and ignores small changes. A guest whose load keeps fluctuating exhausts its rate limit, and each of
+its loads then stays in effect for a quarter of an hour. Such a guest is averaged over LONG_WINDOWS
+windows, so that a short peak never looks like a lasting overload.
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
 """Samples the host and its guests every SAMPLE_INTERVAL_S, and serves the stored metrics.
 
 A failure to sample never stops the agent, and samples are not events. Only the host's free memory
-is reported to the leader, because `host_metrics` shows it, and only after a significant change.
+is reported to the leader, because `host_metrics` shows it.
 """
 
 import asyncio
@@ -12,7 +12,8 @@ from typing import Final
 
 import structlog
 
-from host_agent.core.metrics.rates import MetricValues, Reading, metrics_between
+from host_agent.core.metrics.free_memory import FreeMemory
+from host_agent.core.metrics.rates import Reading, metrics_between
 from host_agent.shell.metrics.archive import MetricsArchive
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.ports.meter import Meter
@@ -27,7 +28,6 @@ from shared.protocol.filesystems import (
 from shared.protocol.messages import FreeMemoryChanged
 from shared.protocol.requests.metrics import (
     ARCHIVE_ROWS,
-    HOST,
     SAMPLE_INTERVAL_S,
     Column,
     MetricRows,
@@ -35,14 +35,10 @@ from shared.protocol.requests.metrics import (
     Row,
 )
 
-# Free memory is reported only when it has changed by this fraction of the total memory, because
-# each report becomes an event in the event log.
-MEMORY_CHANGE_THRESHOLD: Final = 1 / 256
 # The share of a NATS message (1 MB) for the file systems of all guests, and the size of one file
 # system in it without its mount point.
 FILESYSTEM_BYTES_MAX: Final = 400_000
 _BYTES_PER_FILESYSTEM: Final = 130
-_KIB: Final = 1024
 
 log = structlog.get_logger(__name__)
 
@@ -66,7 +62,7 @@ class MetricsCollector:
         self._archive = archive
         self._report = report
         self._last: Reading | None = None
-        self._reported_kib = -1.0
+        self._free_memory = FreeMemory()
 
     async def run(self) -> None:
         """Take a sample at each wall clock multiple of SAMPLE_INTERVAL_S, until cancelled.
@@ -85,8 +81,7 @@ class MetricsCollector:
     async def sample(self, at_s: int) -> None:
         """Take a sample, store it under the Unix time `at_s`, and report changed free memory.
 
-        Rates are computed from the previous sample. A change of the free memory below
-        MEMORY_CHANGE_THRESHOLD of the total memory is not reported.
+        Rates are computed from the previous sample.
 
         Raises:
             HypervisorUnavailable: the hypervisor does not respond.
@@ -94,21 +89,15 @@ class MetricsCollector:
         """
         now = await self._meter.read()
         values, self._last = metrics_between(self._last, now), now
-        await self._report_memory(values)
+        before, self._free_memory = (
+            self._free_memory,
+            self._free_memory.after_sample(values, now.at_s),
+        )
+        if (free := self._free_memory.reported) is not None and free != before.reported:
+            await self._report(FreeMemoryChanged(memory_free=free))
         fullest = {uuid: {FULLEST: found[0].usage} for uuid, found in self._filesystems().items()}
         values = {uuid: {**found, **fullest.get(uuid, {})} for uuid, found in values.items()}
         await asyncio.to_thread(self._archive.add, at_s, values)
-
-    async def _report_memory(self, values: MetricValues) -> None:
-        host = values.get(HOST, {})
-        free_kib, total_kib = host.get("memory_free_kib"), host.get("memory_total_kib", 0.0)
-        if (
-            free_kib is None
-            or abs(free_kib - self._reported_kib) < total_kib * MEMORY_CHANGE_THRESHOLD
-        ):
-            return
-        self._reported_kib = free_kib
-        await self._report(FreeMemoryChanged(memory_free=int(free_kib) * _KIB))
 
     async def query(self, request: ReadMetrics) -> MetricRows:
         """Return the requested metrics. The latest sample includes the guests' file systems."""

@@ -35,7 +35,7 @@ from shared.protocol.messages import (
     EfiVariablesChanged,
     GuestChanged,
     GuestInfo,
-    GuestLoadChanged,
+    GuestLoad,
 )
 
 # The minimum time between reports of a running guest's UEFI variables. They can take 350 KB, and
@@ -53,7 +53,7 @@ SLOW_QUERIES_MAX: Final = 1
 SLOW_QUERY_THRESHOLD_S: Final = 2.0
 SLOW_LANE_DURATION_S: Final = 600.0
 
-Report = GuestChanged | GuestLoadChanged | EfiVariablesChanged | DomainChanged
+Report = GuestChanged | EfiVariablesChanged | DomainChanged
 
 log = structlog.get_logger(__name__)
 
@@ -101,7 +101,8 @@ class GuestWatch:
     """Polls the guest agents, VCPU load and UEFI variables of one host's guests.
 
     Changes are passed to `report`, subject to a rate limit per VM. Guest agents that respond are
-    also queried for `filesystems`, which are metrics and are not reported.
+    also queried for `filesystems`, which are metrics and are not reported. The loads are sent with
+    the host's inventory. A guest's first load requests an inventory, because placement waits for it.
     """
 
     def __init__(
@@ -112,7 +113,9 @@ class GuestWatch:
         *,
         period_s: float,
         filesystems: FilesystemUsage | None = None,
+        request_inventory: Callable[[], object] = lambda: None,
     ) -> None:
+        self._request_inventory = request_inventory
         self._filesystems = filesystems
         self._hypervisor = hypervisor
         self._report = report
@@ -167,6 +170,14 @@ class GuestWatch:
             and guest.silence.verdict is not None
         }
 
+    def guest_loads(self) -> tuple[GuestLoad, ...]:
+        """Return the value of `HostInventory.guest_loads`."""
+        return tuple(
+            GuestLoad(vm_uuid=vm_uuid, incarnation=incarnation, vcpus=guest.load.reported)
+            for (vm_uuid, incarnation), guest in self._guests.items()
+            if guest.load.reported
+        )
+
     def _guest(self, seen: DomainObservation) -> _Guest:
         return self._guests.setdefault((seen.vm_uuid, seen.incarnation), _Guest())
 
@@ -185,6 +196,7 @@ class GuestWatch:
         self._buckets = {vm: each for vm, each in self._buckets.items() if not each.are_full()}
         if self._filesystems:
             self._filesystems.retain(self._guests)
+        unmeasured = [guest for guest in self._guests.values() if not guest.load.reported]
         for seen in active:
             guest = self._guest(seen)
             with self._internal_errors.isolate(f"the observation of VM {seen.vm_uuid}"):
@@ -194,6 +206,8 @@ class GuestWatch:
                     queries.start_soon(self._poll_agent, seen, guest)
                 await self._poll_variables(seen, guest)
                 await self._report_deferred_reboot(seen, guest)
+        if any(guest.load.reported for guest in unmeasured):
+            self._request_inventory()
 
     async def _report_deferred_reboot(self, seen: DomainObservation, guest: _Guest) -> None:
         if not guest.has_unreported_reboot:
@@ -279,11 +293,7 @@ class GuestWatch:
         if not times:
             return
         sample = LoadSample(at_s=anyio.current_time(), times=times)
-        full_at, kind = self._buckets_of(seen).full_at, GuestLoadChanged.__name__
-        load, guest.load, full_at[kind] = update_load(
+        full_at, kind = self._buckets_of(seen).full_at, GuestLoad.__name__
+        _, guest.load, full_at[kind] = update_load(
             guest.load, sample, full_at.get(kind, sample.at_s)
         )
-        if load:
-            await self._report(
-                GuestLoadChanged(vm_uuid=seen.vm_uuid, incarnation=seen.incarnation, vcpus=load)
-            )

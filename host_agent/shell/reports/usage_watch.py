@@ -8,18 +8,21 @@ import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from itertools import starmap
+from itertools import count
 from pathlib import Path
 from typing import Final
 
 import anyio
 import anyio.to_thread
+from msgspec.structs import replace
 
 from shared.process.threads import PartitionedThreads
 from shared.protocol.storage import DirectoryUsage
 
 INITIAL_DELAY_S: Final = 60.0
 REPORT_INTERVAL_S: Final = 600.0
+# The leader records small changes only with every 72nd scan, which is twice a day.
+SCANS_PER_REFRESH: Final = 72
 SCAN_TIMEOUT_S: Final = 60.0
 _BLOCK_BYTES: Final = 512
 
@@ -34,20 +37,21 @@ async def watch_usage(
     """
     threads = PartitionedThreads(1, "usage-scan")
 
-    async def scan(directory: Path, files: list[Path]) -> None:
+    async def scan(directory: Path, files: list[Path], *, is_refresh: bool) -> None:
         found: list[DirectoryUsage] = []
         # storage_watch.py reports unresponsive servers.
         with anyio.move_on_after(SCAN_TIMEOUT_S):
             found = await threads.run(directory, measure_usage, files)
         for usage in found:
-            await report(usage)
+            await report(replace(usage, is_refresh=is_refresh))
 
     await anyio.sleep(INITIAL_DELAY_S)
-    while True:
+    for number in count():
         by_directory = defaultdict[Path, list[Path]](list)
         for image in await anyio.to_thread.run_sync(images):
             by_directory[image.parent].append(image)
-        await asyncio.gather(*starmap(scan, by_directory.items()))
+        is_refresh = number % SCANS_PER_REFRESH == 0
+        await asyncio.gather(*(scan(*each, is_refresh=is_refresh) for each in by_directory.items()))
         await anyio.sleep(REPORT_INTERVAL_S)
 
 

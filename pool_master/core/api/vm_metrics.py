@@ -51,7 +51,7 @@ LOAD_FIELDS: Final[tuple[Field, ...]] = (
     derived(
         "VCPUs_utilisation",
         dict[int, float],
-        "the utilisation of each VCPU, from 0 to 1; an average over 3 to 15 minutes",
+        "the utilisation of each VCPU, from 0 to 1; small changes appear only after hours",
         _utilisation,
     ),
     derived("state", tuple[str, ...], "running or paused; empty if the VM has no domain", _state),

@@ -13,8 +13,8 @@ from pool_master.core.state.with_changes import with_changes
 from shared.protocol.guest_limits import LOAD_WINDOW_S
 from shared.xenapi.refs import HostRef
 
-# Hosts report only changes of load. After this time, each has measured one complete window, so the
-# absence of a report means that the load is unchanged.
+# Only changes of load are recorded. After this time, each host has measured one complete window and
+# has sent an inventory, so the absence of an event means that the load is about the same.
 MEASUREMENT_WAIT_US: Final = round(2 * LOAD_WINDOW_S * 1_000_000) + MINUTE_US
 # Within this time, a new leader has received the pending reports, and has noticed failed hosts.
 NEW_LEADER_WAIT_US: Final = 2 * MINUTE_US

@@ -1,11 +1,10 @@
 """Turns hosts' reports about guests into metrics, NVRAM updates and alerts.
 
-The reports update VM_guest_metrics (XenAPI reference 5.9), VM_metrics and VM.NVRAM. A report counts
+The reports update VM_guest_metrics (XenAPI reference 5.9) and VM.NVRAM. A report counts
 only if the event log places that VM on the reporting host. If it names an incarnation, that must be
 the current one. A report that changes nothing is not logged.
 """
 
-import math
 import re
 from collections.abc import Mapping
 from typing import Final, assert_never
@@ -31,7 +30,6 @@ from shared.protocol.messages import (
     EfiVariablesChanged,
     GuestChanged,
     GuestInfo,
-    GuestLoadChanged,
     GuestsThawed,
     StorageStalled,
 )
@@ -45,10 +43,10 @@ NAMES_LISTED_MAX: Final = 20
 def decide_guest_report(
     pool: Pool,
     host: HostRef,
-    report: GuestChanged | GuestLoadChanged | EfiVariablesChanged | StorageStalled,
+    report: GuestChanged | EfiVariablesChanged | StorageStalled,
     context: Context,
 ) -> list[ev.Event]:
-    """Return the events that record a guest's agent data, CPU load or UEFI variables.
+    """Return the events that record a guest's agent data or UEFI variables.
 
     A report of stalled or recovered storage gives an alert instead. The result is empty if the VM
     does not reside on `host`, or if the values are unchanged or belong to another incarnation.
@@ -64,8 +62,6 @@ def decide_guest_report(
         case GuestChanged(guest=guest):
             # The host sanitizes the guest's strings too, but it may be compromised.
             return _record_guest_info(pool, vm, sanitize(guest))
-        case GuestLoadChanged(vcpus=vcpus):
-            return _record_load(pool, vm, vcpus)
         case EfiVariablesChanged(variables=variables):
             return _record_efi_variables(vm, variables)
     assert_never(report)
@@ -155,20 +151,6 @@ def _record_stall(pool: Pool, vm: Vm, mounts: str, context: Context) -> list[ev.
         about=mounts,
     )
     return [*resolve(earlier), alert]
-
-
-def _record_load(pool: Pool, vm: Vm, reported: tuple[float, ...]) -> list[ev.Event]:
-    """Return the event for a changed CPU load, or for the first one after a migration.
-
-    The host is not trusted: each load is limited to the range from 0 to 1, loads for VCPUs that the
-    VM does not have are dropped, and a report that is empty or contains NaN is ignored.
-    """
-    metrics, reported = pool.vm_metrics.get(vm.metrics), reported[: vm.config.VCPUs_max]
-    if metrics is None or not reported or any(map(math.isnan, reported)):
-        return []
-    vcpus = tuple(min(1.0, max(0.0, load)) for load in reported)
-    is_known = (metrics.load, metrics.load_host) == (vcpus, vm.resident_on)
-    return [] if is_known else [ev.VmLoadReported(vm=vm.ref, vcpus=vcpus)]
 
 
 def _record_efi_variables(vm: Vm, variables: str) -> list[ev.Event]:

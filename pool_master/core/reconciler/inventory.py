@@ -27,6 +27,7 @@ from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.log.live_events import VmWatchdogExpired
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
+from pool_master.core.reconciler.guest_loads import decide_loads
 from pool_master.core.reconciler.guest_reports import decide_agent_silence, decide_sleep
 from pool_master.core.reconciler.storage.configured import (
     decide_configured_storage,
@@ -377,7 +378,9 @@ def decide_host_report(
 ) -> list[ev.Event]:
     """Return the events for a host's inventory or for a change of its free memory."""
     if isinstance(report, HostInventory):
-        return reconcile_inventory(pool, host, report, context)
+        # The loads come first, because the other events may halt their VMs.
+        loads = decide_loads(pool, host, report.guest_loads, context.now)
+        return [*loads, *reconcile_inventory(pool, host, report, context)]
     known = pool.host_metrics[pool.hosts[host].metrics]
     has_changed = known.memory_free != report.memory_free
     return (

@@ -102,12 +102,7 @@ def _decide_body(  # noqa: PLR0911 - one return per case
             changed = reconcile_change(pool, host, body, context)
             changed += decide_restart_after_stop(pool, body, changed)
             return [*changed, *restarts_of_lost_guests(pool, changed, is_inventory=False)]
-        case (
-            msg.GuestChanged()
-            | msg.GuestLoadChanged()
-            | msg.EfiVariablesChanged()
-            | msg.StorageStalled()
-        ):
+        case msg.GuestChanged() | msg.EfiVariablesChanged() | msg.StorageStalled():
             return decide_guest_report(pool, host, body, context)
         case msg.RtcOffsetSeen():
             return decide_rtc_offset(pool, host, body)

@@ -10,7 +10,6 @@ from shared.protocol.messages import (
     DomainChanged,
     EfiVariablesChanged,
     GuestChanged,
-    GuestLoadChanged,
     HostAction,
     HostInventory,
     PauseDomain,
@@ -50,12 +49,12 @@ async def test_a_guest_without_an_agent_causes_no_report() -> None:
 
 
 @virtual
-async def test_a_guests_load_is_reported_when_it_changes() -> None:
+async def test_a_guests_load_is_reported_with_the_inventory() -> None:
     async with one_host() as pool:
         busy = replace(domain(), platform={"vmpool-is-busy": "true"})
         await pool.leader.send(HOST, command("start", StartDomain(config=busy)))
         await anyio.sleep(200.0)
-        (told,) = bodies(await pool.leader.reports(), GuestLoadChanged)
+        (told,) = bodies(await pool.leader.reports(), HostInventory)[-1].guest_loads
         assert (told.vm_uuid, told.incarnation, set(told.vcpus)) == (VM, 1, {0.5})
 
 

@@ -4,6 +4,7 @@ error.
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import pairwise
 from typing import Any, Final, cast, get_args
 
 import anyio
@@ -24,7 +25,6 @@ from vmpool.simulator.world.virtual_time import virtual
 # commands, from the host's own state, or from a timer.
 BYTES_PER_DAY_MAX: Final = {
     msg.GuestChanged: 400_000,
-    msg.GuestLoadChanged: 15_000,
     msg.EfiVariablesChanged: 1_600_000,
 }
 NOT_CAUSED_BY_GUESTS: Final = {
@@ -35,12 +35,12 @@ NOT_CAUSED_BY_GUESTS: Final = {
 
 
 @asynccontextmanager
-async def watching(guests: HostileGuests) -> AsyncIterator[None]:
+async def watching(guests: HostileGuests) -> AsyncIterator[GuestWatch]:
     defects = InternalErrorHandler(fatal=(Exception,))
     watch = GuestWatch(cast("Any", guests), guests.report, defects, period_s=30.0)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(watch.run)
-        yield
+        yield watch
         tasks.cancel_scope.cancel()
 
 
@@ -56,14 +56,18 @@ def test_every_kind_of_report_is_limited_or_independent_of_guests() -> None:
 @virtual
 async def test_a_guest_that_keeps_changing_reports_little_and_its_last_value_arrives() -> None:
     guests = HostileGuests({"vm": 0.0}, settles_at=anyio.current_time() + DAY_S)
-    async with watching(guests):
-        await anyio.sleep(DAY_S)
+    async with watching(guests) as watch:
+        loads = []
+        for _ in range(int(DAY_S / 30)):
+            await anyio.sleep(30)
+            loads.append(watch.guest_loads())
+        assert 0 < sum(one != other for one, other in pairwise(loads)) < 100
         for kind, bytes_max in BYTES_PER_DAY_MAX.items():
             assert 0 < sum(len(encode(x)) for x in guests.reported(kind)) < bytes_max, kind
         await anyio.sleep(AGENT_REPORTS.interval_s + 60)
         assert guests.reported(msg.GuestChanged)[-1].guest.hostname.startswith(f"{guests.value} ")
         await anyio.sleep(DAY_S / 2)
-        assert guests.reported(msg.GuestLoadChanged)[-1].vcpus == (0.0,)
+        assert watch.guest_loads()[0].vcpus == (0.0,)
         last = guests.reported(msg.EfiVariablesChanged)[-1]
         assert last.variables == await guests.efi_variables("vm")
 

@@ -1,14 +1,19 @@
-"""Updates the space usage of disks and SRs from the periodic reports of hosts.
+"""Updates the space usage of disks and SRs from the periodic reports of hosts (ADR 122).
 
-Guests write to their disks between storage operations. A host is trusted only about the disks of
-its own guests and their SR. Small changes are not logged.
+Guests write to their disks between storage operations. A host is trusted only about the images of
+its own guests and their SR.
+
+Decisions compare sizes with free space, so a change is recorded immediately only if it is large, or
+if the SR has little free space. Smaller changes wait for a report with `is_refresh`, and the
+smallest are never recorded.
 """
 
+from collections.abc import Iterator
 from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.rules.storage.disks import disks_of, layers_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from shared.protocol.storage import DirectoryUsage
@@ -17,36 +22,53 @@ from shared.xenapi.refs import HostRef
 CHANGE_BYTES_MIN: Final = 16 << 20
 # A fraction of the previous usage.
 CHANGE_SHARE_MIN: Final = 0.01
+# A change of this fraction of the SR's free space does not wait.
+FREE_SPACE_SHARE: Final = 0.01
+# Nor does a change of a disk by its previous usage, which is limited to this range.
+DISK_STEP_BYTES_MIN: Final = 256 << 20
+DISK_STEP_BYTES_MAX: Final = 1 << 30
 
 
 def decide_usage(pool: Pool, host: HostRef, usage: DirectoryUsage) -> list[ev.Event]:
-    """Return the events for the disks, and their SR, whose usage has changed significantly.
+    """Return the events for the images, and their SR, whose usage has changed significantly.
 
-    Only idle disks of the host's own guests count. The SR is updated only if these disks are all in
-    one SR.
+    Only the idle disks of the host's own guests and their backing images count. The SR is updated
+    only if these images are all in one SR.
     """
-    vdis = [
-        x for x in pool.vdis.values() if x.location in usage.images and _is_used_on(pool, x, host)
-    ]
+    vdis = {x.ref: x for x in _images_on(pool, host) if x.location in usage.images}.values()
+    step = 0 if usage.is_refresh else FREE_SPACE_SHARE * (usage.size - usage.used)
     events: list[ev.Event] = [
         sev.VdiMeasured(vdi=vdi.ref, virtual_size=vdi.config.virtual_size, physical_utilisation=new)
         for vdi in vdis
-        if _differs_significantly(vdi.physical_utilisation, new := usage.images[vdi.location])
+        if _differs(
+            vdi.physical_utilisation, new := usage.images[vdi.location], min(step, _step_of(vdi))
+        )
     ]
     srs = [*dict.fromkeys(vdi.config.SR for vdi in vdis)]
-    if len(srs) == 1 and _differs_significantly(pool.srs[srs[0]].physical_utilisation, usage.used):
+    if len(srs) == 1 and _differs(pool.srs[srs[0]].physical_utilisation, usage.used, step):
         events.append(
             sev.SrMeasured(sr=srs[0], physical_size=usage.size, physical_utilisation=usage.used)
         )
     return events
 
 
-def _is_used_on(pool: Pool, vdi: Vdi, host: HostRef) -> bool:
-    """Return whether a guest of the host has the disk, and the disk is present and idle."""
-    vms = (pool.vms.get(vbd.config.VM) for vbd in vbds_of_vdi(pool, vdi.ref))
-    is_used = any(vm is not None and vm.resident_on == host for vm in vms)
-    return is_used and not vdi.missing and not vdi.current_operations
+def _images_on(pool: Pool, host: HostRef) -> Iterator[Vdi]:
+    """Yield the present and idle images in the chains of the idle disks of the host's guests."""
+    vms = (pool.vms[ref] for ref in pool.residents_of(host))
+    for vbd in (vbd for vm in vms if vm.resident_on == host for vbd in disks_of(pool, vm)):
+        disk = pool.vdis.get(vbd.config.VDI)
+        if disk is not None and not disk.current_operations:
+            yield from (x for x in layers_of(pool, disk) if not (x.missing or x.current_operations))
 
 
-def _differs_significantly(before: int, now: int) -> bool:
-    return now >= 0 and abs(now - before) >= max(CHANGE_BYTES_MIN, CHANGE_SHARE_MIN * before)
+def _step_of(vdi: Vdi) -> int:
+    """Return the change in bytes that an image's recorded usage may lag behind.
+
+    A backing image no longer grows, so it gets its final size with one event.
+    """
+    step = min(max(vdi.physical_utilisation, DISK_STEP_BYTES_MIN), DISK_STEP_BYTES_MAX)
+    return step if vdi.managed else 0
+
+
+def _differs(before: int, now: int, step: float) -> bool:
+    return now >= 0 and abs(now - before) >= max(CHANGE_BYTES_MIN, CHANGE_SHARE_MIN * before, step)

@@ -15,15 +15,16 @@ from host_agent.core.metrics.guest_load import (
     update_load,
 )
 from pool_master.core.log import events as ev
-from shared.protocol.messages import GuestLoadChanged
+from shared.protocol.messages import GuestLoad
 from tests.support.facts import VM, VM_UUID, a_pool, running, vm_created, vm_started
+from tests.support.load import inventory_with
 from tests.support.spec import Example, Outcome, given
 from tests.support.storage import record
 
 
 def measured(example: Example, *vcpus: float, number: int = 1, incarnation: int = 1) -> Outcome:
-    said = GuestLoadChanged(vm_uuid=VM_UUID, incarnation=incarnation, vcpus=vcpus)
-    return example.when_host_reports(said, number=number)
+    said = GuestLoad(vm_uuid=VM_UUID, incarnation=incarnation, vcpus=vcpus)
+    return example.when_host_reports(inventory_with(example, said, number=number), number=number)
 
 
 def metrics(example: Example) -> dict[str, Any]:

@@ -28,7 +28,7 @@ from pool_master.core.state.vm_group import VmGroupConfig
 from pool_master.shell.audit.phrases import phrase_of
 from pool_master.shell.log.event_descriptions import describe
 from shared.hardware.host_conditions import Dependency, Failure
-from shared.protocol.messages import GuestLoadChanged
+from shared.protocol.messages import GuestLoad
 from shared.xenapi.enums import PlacementPolicy, VbdType, VmOperation
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -62,6 +62,7 @@ from tests.support.load import (
     MINUTE_S,
     finish_migrations,
     guest,
+    inventory_with,
     load_seen,
     master_context,
     pool_setting,
@@ -350,8 +351,8 @@ def test_invalid_loads_are_bounded_or_ignored(
     reported: tuple[float, ...], recorded: tuple[float, ...]
 ) -> None:
     example = busy_pool()
-    report = GuestLoadChanged(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=reported)
-    example.when_host_reports(report).then_apply()
+    report = GuestLoad(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=reported)
+    example.after(24 * HOUR_S).when_host_reports(inventory_with(example, report)).then_apply()
     assert example.pool.vm_metrics[example.vm(ref_of("web")).metrics].load == recorded
 
 
@@ -360,8 +361,9 @@ def test_load_that_one_host_reported_does_not_overload_another() -> None:
     example.and_given(ev.VmMigrated(vm=ref_of("web"), host=HOST_2, domid=1))
     assert moves_after(example, 0) == {}
     assert not example.host(HOST_2).is_busy
-    unchanged = GuestLoadChanged(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=(0.3,) * 8)
-    run_controller(example.when_host_reports(unchanged, number=2).then_apply())
+    unchanged = GuestLoad(vm_uuid=derive("web", "VM"), incarnation=1, vcpus=(0.3,) * 8)
+    report = inventory_with(example, unchanged, number=2)
+    run_controller(example.when_host_reports(report, number=2).then_apply())
     assert example.host(HOST_2).is_busy
 
 
