@@ -2,7 +2,8 @@
 
 It holds all records by reference, and the indexes over them. Records are immutable. Only
 `core/apply` modifies the state, and it uses `put` and `drop` for API objects. The indexes (`links`,
-`uuids`, `residents`) are derived from the records.
+`uuids`, `residents`) are derived from the records. Further indexes and cached results are declared
+with `derived.py`, and are not part of the state.
 
 `stamps` gives for each object the commit records in which it was created and last changed,
 identified by their last sequence. `event.from` needs nothing else, so its tokens stay valid when
@@ -10,20 +11,22 @@ the leader changes.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from dataclasses import field as attribute
 from operator import attrgetter
 from types import UnionType
-from typing import Any, Final, NamedTuple, TypeVar, get_args, get_type_hints
+from typing import Any, Final, TypeVar, cast, get_args, get_type_hints
 
 from msgspec import Struct
 
 from pool_master.core.schema.datamodel import REF_CLASSES
 from pool_master.core.state.alert import Alert
+from pool_master.core.state.cache import Cache, ObservedTable, Reader
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.state.foreign_keys import FOREIGN_KEYS, NO_CASCADE
+from pool_master.core.state.foreign_keys import FOREIGN_KEYS, INDEXED_LINKS, NO_CASCADE
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostCpu, HostMetrics
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
@@ -37,7 +40,7 @@ from pool_master.core.state.table import UNSPLIT_ENTRIES_MAX, Fork, Records, Tab
 from pool_master.core.state.task import DeviceOperation, Operation, Task
 from pool_master.core.state.usb import Pusb, UsbGroup, Vusb
 from pool_master.core.state.validation import Validation
-from pool_master.core.state.vm import Console, Vm, VmConfig, VmGuestMetrics, VmMetrics
+from pool_master.core.state.vm import Console, Vm, VmGuestMetrics, VmMetrics
 from pool_master.core.state.vm_group import VmGroup
 from pool_master.core.state.vtpm import Vtpm
 from shared.xenapi.refs import (
@@ -136,45 +139,6 @@ def stale_key(host: HostRef, vm_uuid: str, incarnation: int | str) -> str:
     return f"{host}/{vm_uuid}/{incarnation}"
 
 
-class HostUsage(NamedTuple):
-    """The total memory (bytes) and CPU load (percent of one CPU) committed to a host's VMs."""
-
-    memory: int
-    cpu: int
-
-
-class Selection(NamedTuple):
-    """A cached result of `selection.vms_where`: the matching VMs, in order, at an event sequence."""
-
-    sequence: int
-    refs: dict[VmRef, None]
-
-
-class NeedsNode(NamedTuple):
-    """A VM in the graph of `needs` settings (rules/scheduling/dependency_graph.py).
-
-    `needed` is empty for a VM in a cycle. `order` is its position in the start order.
-    `chain_wait_s` is its own `ready-wait-s` plus the `chain_wait_s` of each VM that it needs.
-    """
-
-    needed: tuple[VmRef, ...]
-    order: tuple[bool, int, int]
-    chain_wait_s: int
-
-
-# The fields of a VM on which the nodes depend.
-_NEEDS_INPUTS: Final = attrgetter("config.order", "config.is_a_template", "config.other_config")
-
-# Marks an entry of `Pool.host_usage` as stale, so that the next read recomputes it. It is stored
-# instead of deleting the entry, so that merging a fork also invalidates a total that its base has
-# computed in the meantime.
-UNKNOWN_USAGE: Final = HostUsage(-1, 0)
-
-# The VM's config, its current and scheduled host, and `Pool.placement_version`, followed by the
-# cached planner input that is valid for them.
-PlannerCacheEntry = tuple[VmConfig, tuple[HostRef, HostRef], object, Any]
-
-
 @dataclass(slots=True)
 class Pool:
     """All records of a pool at one position of its event log, with indexes and caches."""
@@ -227,55 +191,66 @@ class Pool:
     uuids: Records[tuple[str, str], str] = attribute(default_factory=Table)
     stamps: Table[str, Stamp] = attribute(default_factory=Table)
     tombstones: deque[Tombstone] = attribute(default_factory=lambda: deque(maxlen=TOMBSTONES_MAX))
-    # The remaining attributes are caches. `host_usage` has the totals of each host's resident VMs.
-    # Every event that affects a total updates it, or sets it to UNKNOWN_USAGE. Read it only through
-    # rules/capacity/placement.py.
-    host_usage: Records[HostRef, HostUsage] = attribute(
-        default_factory=Table, repr=False, compare=False
-    )
-    # A token that is replaced at each event that may change where VMs can boot.
-    placement_version: object = attribute(default_factory=object, repr=False, compare=False)
-    planner_cache: dict[VmRef, PlannerCacheEntry] = attribute(
-        default_factory=dict, repr=False, compare=False
-    )
-    # The memory reserved for restarts on each host, preceded by the event sequence at which it was
-    # computed. Read it only through rules/capacity/placement.py.
-    restart_reservations: tuple[int, dict[HostRef, int]] | None = attribute(
-        default=None, repr=False, compare=False
-    )
-    # Forks share this cache, so a change replaces it and never clears it. Read it only through
-    # `dependency_graph.node_of`.
-    needs: dict[VmRef, NeedsNode] = attribute(default_factory=dict, repr=False, compare=False)
-    # The results of `selection.vms_where`, by predicate.
-    selections: dict[object, Selection] = attribute(default_factory=dict, repr=False, compare=False)
+    # The remaining attributes are caches. This one has all indexes and results of `derived.py`.
+    cache: Cache = attribute(init=False, repr=False, compare=False)
     # The wire records last sent to clients, by reference. An entry is removed when its object
     # changes.
     wire_records: dict[str, Any] = attribute(default_factory=dict, repr=False, compare=False)
+    # The open views of this pool by their `id`, and for a view the pool that it shows.
+    views: dict[int, "Pool"] = attribute(default_factory=dict, repr=False, compare=False)
+    origin: "Pool | None" = attribute(default=None, repr=False, compare=False)
     tables: dict[str, Records[str, Any]] = attribute(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        """Index the tables by XenAPI class."""
+        """Index the tables by XenAPI class, and create an empty cache."""
         self.tables = {name: getattr(self, table) for name, table in TABLE_OF_CLASS.items()}
+        self.cache = Cache({name: getattr(self, name) for name in TABLE_TYPES}, _ObservedPool)
 
     def fork(self) -> "Pool":
         """Return a copy-on-write fork to which events can be applied tentatively.
 
         The fork has no stamps, because only events in the log count as changes. It has no
-        tombstones either, and shares the planner cache with this pool.
+        tombstones either, and uses the cached results of this pool that its changes do not affect.
         """
-        return Pool(
+        fork = Pool(
             sequence=self.sequence,
             time_us=self.time_us,
             term=self.term,
             master=self.master,
             master_address=self.master_address,
             master_url=self.master_url,
-            placement_version=self.placement_version,
-            planner_cache=self.planner_cache,
-            needs=self.needs,
-            host_usage=self.host_usage.fork(),
             **{name: getattr(self, name).fork() for name in TABLE_TYPES},
         )
+        fork.cache = self.cache.fork(fork.cache.tables)
+        return fork
+
+    @contextmanager
+    def view(self) -> Iterator["Pool"]:
+        """Provide the current state, which stays the same while further events are applied.
+
+        Opening a view takes constant time. While it is open, each commit saves the entries that it
+        replaces, so close it soon. A view has stamps, but no tombstones. Only read it.
+
+        An iterator over a view's table is invalid after a commit, so copy the keys first, as in
+        `list(view.vms)`. Their order is that of the table only until the first commit.
+        """
+        view = self.fork()
+        view.stamps, view.origin = cast("Table[str, Stamp]", self.stamps.fork()), self
+        self.views[id(view)] = view
+        try:
+            yield view
+        finally:
+            del self.views[id(view)]
+
+    def wire_cache(self, ref: str) -> dict[str, Any] | None:
+        """Return the cache for an object's wire record; None if the record must not be cached.
+
+        Only an object's latest committed state is cached. A fork has no stamps, and therefore
+        caches nothing.
+        """
+        current, stamp = self.origin or self, self.stamps.get(ref)
+        is_latest = stamp is not None and stamp is current.stamps.get(ref)
+        return current.wire_records if is_latest else None
 
     def merge_fork(self, fork: "Pool") -> None:
         """Apply a fork's changes to this pool. The fork must not be used afterwards.
@@ -283,17 +258,15 @@ class Pool:
         Only `core/apply` may call this. Stamps and tombstones are not updated (see
         `record_changes`).
         """
-        for name in (*TABLE_TYPES, "host_usage"):
+        for name in TABLE_TYPES:
             table = getattr(fork, name)
             assert isinstance(table, Fork)
+            for view in self.views.values():
+                getattr(view, name).preserve(table.changed_keys())
             table.merge()
         self.sequence, self.time_us, self.term = fork.sequence, fork.time_us, fork.term
         self.master, self.master_address = fork.master, fork.master_address
-        self.master_url, self.placement_version, self.needs = (
-            fork.master_url,
-            fork.placement_version,
-            fork.needs,
-        )
+        self.master_url = fork.master_url
 
     @property
     def record(self) -> PoolRecord:
@@ -328,8 +301,7 @@ class Pool:
     def put(self, record: Any) -> Touched:
         """Insert or replace an API object, and update the indexes.
 
-        The UUID is indexed only for a new object. A change of a VM may discard the cached `needs`
-        graph.
+        The UUID is indexed only for a new object.
 
         Returns:
             The object, and the objects whose reverse fields have changed as a result
@@ -341,21 +313,9 @@ class Pool:
         table[ref] = record
         if old is None:
             self.uuids[name, record.uuid] = ref
-        if name == "VM":
-            self.invalidate_needs(old, record)
         if owners is None or owners(record) == (no_owners if old is None else owners(old)):
             return [(name, ref)]
         return [(name, ref), *self._relink(name, ref, old, record)]
-
-    def invalidate_needs(self, old: Vm | None, new: Vm) -> None:
-        """Discard the cached graph of `needs` settings if this change of a VM can affect it.
-
-        `old` is None for a new VM, which always discards it.
-        """
-        if old is None or (
-            old.config is not new.config and _NEEDS_INPUTS(old) != _NEEDS_INPUTS(new)
-        ):
-            self.needs = {}
 
     def drop(self, name: str, ref: str, *, is_replaced: bool = False) -> Touched:
         """Delete an API object of class `name`, with its metrics and dependent objects.
@@ -371,8 +331,6 @@ class Pool:
         if deleted is None:
             return []
         self.uuids.pop((name, deleted.uuid), None)
-        if name == "VM":
-            self.needs = {}
         touched: Touched = [(name, ref)]
         if name in _CLASSES_WITH_METRICS:
             touched += self.drop(f"{name}_metrics", deleted.metrics)
@@ -394,10 +352,11 @@ class Pool:
             before = () if old is None else owners(old)
             after = () if new is None else owners(new)
             if before != after:
-                for owner in before:
-                    self.unlink(link, owner, ref)
-                for owner in after:
-                    self.link(link, owner, ref)
+                if link not in INDEXED_LINKS:
+                    for owner in before:
+                        self.unlink(link, owner, ref)
+                    for owner in after:
+                        self.link(link, owner, ref)
                 kind = link.partition(".")[0]
                 touched += [(kind, x) for x in before + after if x in self.tables[kind]]
         return touched
@@ -407,6 +366,8 @@ class Pool:
 
         `kind` names the reverse field, such as "VM.VBDs".
         """
+        if kind in INDEXED_LINKS:
+            return tuple(self.cache.rows(INDEXED_LINKS[kind], holder))
         return self.links.get((kind, holder), ())
 
     def link(self, kind: str, holder: str, ref: str) -> None:
@@ -500,7 +461,11 @@ class Pool:
         pop_stamp, add_tombstone = stamps.pop, self.tombstones.append
         wire_records = self.wire_records
         count_before = len(stamps)
-        for object_class, ref in dict.fromkeys(touched):
+        self.cache.note_changes()
+        touched = dict.fromkeys(touched)
+        for view in self.views.values():
+            cast("Fork[str, Stamp]", view.stamps).preserve(ref for _, ref in touched)
+        for object_class, ref in touched:
             old = pop_stamp(ref, None)
             if wire_records:
                 wire_records.pop(ref, None)
@@ -518,6 +483,21 @@ class Pool:
             table = getattr(self, name)
             if table.is_too_large:
                 table.split()
+
+
+class _ObservedPool(Pool):
+    """The pool as a cached function sees it: only its tables, which record each read."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self.cache = cast("Cache", reader)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "tables":
+            return {kind: getattr(self, table) for kind, table in TABLE_OF_CLASS.items()}
+        assert name in TABLE_TYPES, f"a cached function must not read Pool.{name}"
+        setattr(self, name, table := ObservedTable(self._reader, name))
+        return table
 
 
 def _table_types() -> dict[str, Any]:
