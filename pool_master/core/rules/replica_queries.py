@@ -3,6 +3,7 @@
 A replica is a snapshot of a VM whose disks are stored on another host.
 """
 
+from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
@@ -41,6 +42,7 @@ from pool_master.core.state.protection.host_replication import (
     StoppedReplication,
 )
 from pool_master.core.state.protection.replication import AnyReplication, SiteReplication
+from pool_master.core.state.selection import vms_where
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import REPLICA_RETENTION
@@ -195,13 +197,21 @@ def _blocked_error(pool: Pool, vm: Vm, host: HostRef, sr: Sr) -> XenApiError | N
     return None if condition is None else impairment_error(pool, vm, host, condition)
 
 
+def has_replication(vm: Vm) -> bool:
+    """Return whether the VM has a `replication` record, in any state."""
+    return vm.replication is not None
+
+
 def choose_replica_sr(pool: Pool, vm: Vm, host: HostRef) -> Sr | None:
-    """Return the suitable SR with the most free space for the VM's replica, or None.
+    """Return the suitable SR for the VM's replica that has the most free space per VM, or None.
 
     No host that can access the VM's own disks may have access to the SR. Unless `host` is null,
-    that host must have access. The conditions of the hosts count before free space.
+    that host must have access. The conditions of the hosts count first, and then whether the
+    replica fits. Dividing by the VMs that an SR already receives spreads them over the hosts, each of
+    which receives only a few replicas at a time.
     """
-    own = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)]
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
+    own, size = [x.config.SR for x in disks], sum(x.physical_utilisation for x in disks)
     source_hosts = [host for host in pool.hosts if any(can_access_sr(pool, host, sr) for sr in own)]
     candidates = [
         sr
@@ -210,13 +220,18 @@ def choose_replica_sr(pool: Pool, vm: Vm, host: HostRef) -> Sr | None:
         and (is_null(host) or can_access_sr(pool, host, sr.ref))
         and replica_error(pool, vm, sr) is None
     ]
+    if len(candidates) <= 1:
+        return next(iter(candidates), None)
+    others = (x.replication for x in vms_where(pool, has_replication) if x.ref != vm.ref)
+    received = Counter(x.sr for x in others if isinstance(x, ActiveReplication))
 
-    def rank(sr: Sr) -> tuple[int, int]:
+    def rank(sr: Sr) -> tuple[int, bool, int]:
         best, usage = hosts_with_access(pool, [sr.ref])[0], usage_of(pool, vm, [sr.ref])
         effect = max(map(effect_of, conditions_of(pool, best, usage)), default=0)
-        return -effect, sr.physical_size - sr.physical_utilisation
+        share = (sr.physical_size - sr.physical_utilisation) // (1 + received[sr.ref])
+        return -effect, replica_space_error(sr, size) is None, share
 
-    return max(candidates, key=rank, default=None)
+    return max(candidates, key=rank)
 
 
 def _replica_reserve(sr: Sr) -> int:

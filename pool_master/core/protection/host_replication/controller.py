@@ -6,8 +6,8 @@ disks at one instant, sends it (replica_builder.py), and deletes the objects tha
 needed. Each step is an ordinary operation, and the steps run one at a time. The VM's `replication`
 field records the progress (state/protection/host_replication.py), so any leader can continue.
 
-At most one replica per VM, and CONCURRENT_REPLICAS_MAX replicas in the pool, are in progress at a
-time.
+At most one replica per VM is in progress at a time. slots.py limits the replicas that each host
+sends and receives.
 
 Safety:
 
@@ -32,6 +32,7 @@ from pool_master.core.protection.host_replication.replica_builder import (
     next_replica_step,
     replication_advanced,
 )
+from pool_master.core.protection.host_replication.slots import Slots
 from pool_master.core.rules.clock import may_expire
 from pool_master.core.rules.host_conditions import Usage, blocking_condition
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
@@ -39,6 +40,7 @@ from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.replica_queries import (
     choose_replica_sr,
     disks_to_preclone,
+    has_replication,
     is_unchanged,
     replica_error,
     replica_space_error,
@@ -86,43 +88,40 @@ from shared.xenapi.refs import (
 
 # The name of all replication tasks. Successful ones are removed early.
 LABEL: Final = "VM.replicate"
-CONCURRENT_REPLICAS_MAX: Final = 2
+# Limits the duration of one decision. Its events cause the next decision, which continues.
+VMS_PER_DECISION_MAX: Final = 16
 # How long the pool waits for the replica's host to return before it replicates to another host.
 HOST_GRACE_PERIOD_S: Final = 600
 
 
 def replicated_vms(pool: Pool) -> list[Vm]:
     """Return the VMs with a `replication` record, ordered by the start of their last replica."""
-    return sorted(vms_where(pool, _is_replicated), key=_last_start)
+    return sorted(vms_where(pool, has_replication), key=_last_start)
 
 
 def _last_start(vm: Vm) -> datetime:
     return vm.replication.started_at if isinstance(vm.replication, ActiveReplication) else EPOCH
 
 
-def _is_replicated(vm: Vm) -> bool:
-    return vm.replication is not None
-
-
 def decide_replication(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events for the next step of each replication, including due replicas.
 
     If the pool replicates all VMs, the events may also enable replication for one more VM. At most
-    CONCURRENT_REPLICAS_MAX replicas are in progress at a time.
+    VMS_PER_DECISION_MAX replications advance.
     """
     vms, enabled = replicated_vms(pool), _enable_pool_wide_replication(pool, context)
     if not (vms or enabled):
         return []
     draft = Draft(pool, context)
     draft.add(*enabled)
-    free_slots = CONCURRENT_REPLICAS_MAX - sum(_holds_slot(pool, vm) for vm in vms)
+    slots, advanced = Slots(draft.pool, vms), 0
     for vm in vms:
-        had_slot = _holds_slot(draft.pool, vm)
-        step = partial(_advance, draft.pool, vm, context, has_slot=had_slot or free_slots > 0)
-        events = contain_errors(draft.pool, step_of_vm("replication", vm), step)
-        draft.add(*map(_as_transient, events))
-        after = draft.pool.vms.get(vm.ref)  # None if it was a replica that has just been deleted.
-        free_slots -= after is not None and _holds_slot(draft.pool, after) and not had_slot
+        step = partial(_advance, draft.pool, vm, context, slots=slots)
+        if events := contain_errors(draft.pool, step_of_vm("replication", vm), step):
+            draft.add(*map(_as_transient, events))
+            slots.update(vm.ref)
+            if (advanced := advanced + 1) >= VMS_PER_DECISION_MAX:
+                break
     return draft.events
 
 
@@ -169,22 +168,10 @@ def _as_transient(event: ev.Event) -> ev.Event:
     return with_changes(event, is_transient=True) if is_step else event
 
 
-def _holds_slot(pool: Pool, vm: Vm) -> bool:
-    """Return whether the VM's replica counts against CONCURRENT_REPLICAS_MAX.
-
-    A replica that is waiting after a failure releases its slot.
-    """
-    replication = vm.replication
-    if not isinstance(replication, CopyingReplication):
-        return False
-    return replication.failure is None or replication.task in pool.operations
-
-
-def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev.Event]:
+def _advance(pool: Pool, vm: Vm, context: Context, *, slots: Slots) -> list[ev.Event]:
     """Return the events for the VM's next replication step, or those that record its failure.
 
-    The result is empty while a step is in flight or a retry is delayed. `has_slot` is whether
-    CONCURRENT_REPLICAS_MAX permits this VM to start or continue a replica.
+    The result is empty while a step is in flight or a retry is delayed.
 
     If another operation blocks the step, the events cancel any merges that cause this, and no
     failure is recorded. Other errors delay the retry by backoff, except for an inaccessible SR.
@@ -200,7 +187,7 @@ def _advance(pool: Pool, vm: Vm, context: Context, *, has_slot: bool) -> list[ev
         if replication.task != NULL_TASK:
             _raise_if_task_failed(pool, replication)
             replication = replication.step_ended()
-        return list(_next_step_events(pool, vm, replication, vm_context, has_slot=has_slot))
+        return list(_next_step_events(pool, vm, replication, vm_context, slots=slots))
     except OtherOperationInProgress as error:
         return cancel_blocking_merges(pool, error)  # The step is retried shortly.
     except SrHasNoPbds:
@@ -228,12 +215,11 @@ def _raise_if_task_failed(pool: Pool, replication: Replication) -> None:
 
 
 def _next_step_events(
-    pool: Pool, vm: Vm, replication: Replication, context: Context, *, has_slot: bool
+    pool: Pool, vm: Vm, replication: Replication, context: Context, *, slots: Slots
 ) -> Iterator[ev.Event]:
     """Yield the events of the VM's next replication step, if there is one.
 
-    Unused objects are deleted first. A replica is started or continued only if `has_slot` is true,
-    which enforces CONCURRENT_REPLICAS_MAX.
+    Unused objects are deleted first. A replica is started or continued only if it gets a slot.
 
     Other steps end a stopped replication, choose a new SR, clone the last replica's disks in
     advance, or restart a replica whose snapshot is incomplete.
@@ -260,11 +246,11 @@ def _next_step_events(
             is_due and replication.failure
         ):
             yield from _preclone_disk(pool, vm, replication, uncloned[0], context)
-        elif is_due and has_slot:
+        elif is_due and slots.request(vm):
             yield from _start_replica(pool, vm, replication, context)
         elif not is_due:
             yield from _clear_problem(vm, replication)
-    elif not has_slot:
+    elif not slots.request(vm):
         pass
     elif (snapshot := _intact_snapshot(pool, replication)) is not None:
         yield from next_replica_step(pool, vm, replication, snapshot, context)

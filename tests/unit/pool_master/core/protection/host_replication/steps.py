@@ -10,6 +10,7 @@ from pool_master.core.protection.host_replication.controller import (
 )
 from pool_master.core.protection.status import decide_overdue_replicas
 from pool_master.core.reconciler.commands import plan_commands
+from pool_master.core.state.arguments import Transfer
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol.messages import CommandSucceeded, HostAction
@@ -66,8 +67,8 @@ def _done(example: Example, operation: StorageOperationRecord) -> None:
             for x in action.specs
         )
     if isinstance(action, ImportDisk):
-        sender = example.pool.in_flight(StorageOperationRecord)
-        (sent,) = [x for x in sender.values() if x.kind is StorageTask.EXPORT]
+        assert isinstance(operation.arguments, Transfer)
+        sent = example.pool.in_flight(StorageOperationRecord)[operation.arguments.sender]
         uuid = example.pool.vdis[sent.vdi].uuid
         disks = (
             DiskObservation(

@@ -9,7 +9,7 @@ from pool_master.core.ha.planner import layout_of, max_failures
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.clock_events import ClockStepped
-from pool_master.core.protection.host_replication import controller
+from pool_master.core.protection.host_replication import controller, slots
 from pool_master.core.protection.host_replication.configuration import RETRY_DELAY_S_MIN
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.rules.replica_queries import protecting_replicas, replicas_of
@@ -269,7 +269,7 @@ def test_replication_resumes_as_soon_as_the_host_returns() -> None:
 def test_a_replica_on_a_dead_host_does_not_block_other_replicas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(controller, "CONCURRENT_REPLICAS_MAX", 1)
+    monkeypatch.setattr(slots, "CONCURRENT_REPLICAS_MAX", 1)
     third = SrRef(derive_ref("third", "SR"))
     example = given(*a_pool(3), *an_sr(1), *an_sr(2, sr=THERE), *an_sr(3, sr=third))
     for vm, vdi, vbd in ((VM, VDI, VBD), (OTHER_VM, OTHER_VDI, OTHER_VBD)):
