@@ -25,9 +25,11 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.balancing.load_balancing import relieve_overloads
 from pool_master.core.balancing.move_limits import (
+    HOST_MIGRATIONS_MAX,
     free_migration_slots,
     healthy_hosts,
     is_recovering,
+    migrating_hosts,
     move_context,
 )
 from pool_master.core.log import events as ev
@@ -88,7 +90,7 @@ def _restore_affinity(pool: Pool, draft: Draft) -> None:
     """Add the events that start migrations to hosts with a better affinity.
 
     Nothing moves if the failback delay is 0, or while restarts or evacuations are active. No move
-    starts once MIGRATIONS_MAX migrations are in flight.
+    exceeds the limits on migrations in the pool or on its two hosts.
     """
     context, delay_s = draft.context, FAILBACK_DELAY.value_in(pool.record.other_config)
     if not delay_s or is_recovering(pool, context):
@@ -104,8 +106,11 @@ def _restore_affinity(pool: Pool, draft: Draft) -> None:
         own_context = move_context(context, vm, "satisfy its affinity")
         move = partial(_migrate_to_better_host, draft.pool, vm, hosts, own_context)
         if free_slots > 0 and (events := contain_errors(draft.pool, own_context.label, move)):
-            draft.add(*events)
-            free_slots -= 1
+            ends = (x.destination for x in events if isinstance(x, ev.OperationAccepted))
+            busy = migrating_hosts(draft.pool)
+            if all(busy[host] < HOST_MIGRATIONS_MAX for host in (vm.resident_on, *ends)):
+                draft.add(*events)
+                free_slots -= 1
 
 
 def _is_candidate(vm: Vm) -> bool:

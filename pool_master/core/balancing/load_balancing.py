@@ -14,9 +14,9 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.balancing.load_moves import Move, Relief, has_current_load, pool_hold
 from pool_master.core.balancing.move_limits import (
-    MIGRATIONS_MAX,
     free_migration_slots,
     migrating_hosts,
+    migrations_max,
     move_context,
 )
 from pool_master.core.log import events as ev
@@ -147,7 +147,8 @@ def _delay(pool: Pool, context: Context, host: Host) -> str:
 
 
 def _lack_of_slots(pool: Pool) -> str:
-    return "" if free_migration_slots(pool) > 0 else f"{MIGRATIONS_MAX} migrations are running"
+    is_free = free_migration_slots(pool) > 0
+    return "" if is_free else f"{migrations_max(pool)} migrations are running"
 
 
 def _report(pool: Pool, context: Context, host: Host, detail: str) -> list[ev.Event]:

@@ -1,5 +1,6 @@
 """The limits that all automatic migrations share, whether they are for affinity or for load."""
 
+from collections import Counter
 from dataclasses import replace
 from typing import Final
 
@@ -12,13 +13,19 @@ from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.xenapi.refs import HostRef
 
-# No move starts while this many migrations of any origin are in flight.
-MIGRATIONS_MAX: Final = 2
+# No move starts from or to a host that takes part in this many migrations of any origin.
+HOST_MIGRATIONS_MAX: Final = 2
+HOSTS_PER_MIGRATION: Final = 8
+
+
+def migrations_max(pool: Pool) -> int:
+    """Return the number of migrations of any origin in the pool at which no move starts."""
+    return max(HOST_MIGRATIONS_MAX, len(pool.hosts) // HOSTS_PER_MIGRATION)
 
 
 def free_migration_slots(pool: Pool) -> int:
     """Return how many more moves may start now. The result can be negative."""
-    return MIGRATIONS_MAX - len(running_migrations(pool))
+    return migrations_max(pool) - len(running_migrations(pool))
 
 
 def running_migrations(pool: Pool) -> list[Operation]:
@@ -26,12 +33,12 @@ def running_migrations(pool: Pool) -> list[Operation]:
     return [x for x in pool.in_flight(Operation).values() if x.kind in MIGRATION_OPERATIONS]
 
 
-def migrating_hosts(pool: Pool) -> set[HostRef]:
-    """Return the sources and destinations of all migrations that are in flight."""
+def migrating_hosts(pool: Pool) -> Counter[HostRef]:
+    """Return the number of migrations in flight for each host that is a source or destination."""
     migrations = running_migrations(pool)
     # `Operation.host` is not the source in every phase.
-    sources = {pool.vms[x.vm].resident_on for x in migrations if x.vm in pool.vms}
-    return sources | {x.destination for x in migrations}
+    sources = [pool.vms[x.vm].resident_on for x in migrations if x.vm in pool.vms]
+    return Counter([*sources, *(x.destination for x in migrations)])
 
 
 def is_recovering(pool: Pool, context: Context) -> bool:

@@ -32,6 +32,7 @@ from tests.support.facts import (
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.balancing.affinity_moves import WAIT_S, look
 from tests.unit.pool_master.core.ha.vm_groups import vm_ref
+from tests.unit.pool_master.core.maintenance.evacuations import guest
 from tests.unit.pool_master.core.maintenance.evacuations import look as look_at_evacuations
 from tests.unit.pool_master.core.rules.scheduling.affinity_rules import LICENCE, grouped, wishing
 
@@ -82,6 +83,21 @@ def test_a_vm_returns_to_its_preferred_host_once_that_has_been_healthy_for_a_whi
     assert look(example.after(WAIT_S // 2)) == {VM: HOST_2}
     arrived(example)
     assert look(example.after(2 * WAIT_S)) == {}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "sources", "destinations", "moves"),
+    [(16, 6, 6, 2), (32, 6, 6, 4), (32, 1, 6, 2), (32, 6, 1, 2)],
+)
+def test_a_larger_pool_moves_more_vms_but_no_host_does(
+    hosts: int, sources: int, destinations: int, moves: int
+) -> None:
+    example = given(*a_pool(hosts))
+    refs = list(example.pool.hosts)
+    for number in range(6):
+        source, destination = refs[number % sources], refs[6 + number % destinations]
+        example.and_given(*guest(f"vm{number}", 1, host=source, affinity=destination))
+    assert len(look(example.after(WAIT_S))) == moves
 
 
 def test_a_move_that_failed_is_tried_again_later() -> None:
