@@ -1,10 +1,11 @@
 """host.evacuate, and the API methods that check whether a host can be evacuated."""
 
+from collections.abc import Iterator
 from typing import Annotated, Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.overcommit import guard_failover_plan
-from pool_master.core.ha.settled_pool import expected_migrations
+from pool_master.core.ha.settled_pool import after_migrations, expected_migrations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation_plan import (
@@ -52,7 +53,8 @@ def evacuate(
 
     No VM starts on the host until it is enabled again. The call fails with the first obstacle
     unless every VM can migrate and the other hosts have enough memory for all of them. If an
-    obstacle appears later, the task waits until it is gone.
+    obstacle appears later, the task waits until it is gone. The VMs must also fit, within the
+    failover plan, after the evacuations of other hosts that are in progress.
 
     The migrations use `network`, or the pool's migration network if it is null.
 
@@ -115,13 +117,34 @@ def assert_all_can_migrate(
     Raises:
         XenApiError: the first obstacle.
     """
-    disabled = Draft(pool, context)
-    disabled.add(*disable_until_boot(host))
-    plan = plan_evacuation(disabled.pool, host.ref, network=network)
-    for error in plan.errors.values():
-        raise error
-    if not allow_overcommit:
-        _check_failover_plan(pool, host, plan, context)
+    for state in _now_and_after_evacuations(pool, context):
+        disabled = Draft(state, context)
+        disabled.add(*disable_until_boot(host))
+        plan = plan_evacuation(disabled.pool, host.ref, network=network)
+        for error in plan.errors.values():
+            raise error
+        if not allow_overcommit:
+            _check_failover_plan(state, host, plan, context)
+
+
+def _now_and_after_evacuations(pool: Pool, context: Context) -> Iterator[Pool]:
+    """Yield the pool and, if hosts are being evacuated, a fork in which their guests have migrated.
+
+    An evacuation reserves memory only for its running migrations. Without the second state, two
+    evacuations could both count on the same free memory.
+    """
+    yield pool
+    migrating = [
+        each
+        for each in pool.in_flight(Evacuation).values()
+        if each.by is EvacuationMethod.MIGRATE and not each.is_cancelling
+    ]
+    if migrating:
+        draft = Draft(after_migrations(pool, context) or pool, context)
+        for each in migrating:
+            plan = plan_evacuation(draft.pool, each.host, network=each.network)
+            draft.add(*expected_migrations(draft.pool, plan.destinations))
+        yield draft.pool
 
 
 def disable_until_boot(host: Host) -> list[ev.Event]:
@@ -196,9 +219,10 @@ def assert_can_evacuate(
     """
     if not pool.is_reachable(host.ref):
         raise HostOffline(host.ref)
-    plan = plan_evacuation(pool, host.ref)
-    if plan.errors:
-        raise CannotEvacuateHost(plan.errors.values())
-    if not allow_overcommit:
-        _check_failover_plan(pool, host, plan, context)
+    for state in _now_and_after_evacuations(pool, context):
+        plan = plan_evacuation(state, host.ref)
+        if plan.errors:
+            raise CannotEvacuateHost(plan.errors.values())
+        if not allow_overcommit:
+            _check_failover_plan(state, host, plan, context)
     return []

@@ -213,6 +213,28 @@ def test_allow_overcommit_permits_maintenance_in_a_protected_pool_of_two(
     assert example.when_called(f"host.{method}", HOST, *parameters, True).refusal is None
 
 
+@pytest.mark.parametrize(
+    ("hosts", "failures", "code"),
+    [(3, 0, "HOST_NOT_ENOUGH_FREE_MEMORY"), (4, 1, "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN")],
+)
+def test_two_evacuations_cannot_count_on_the_same_memory(
+    hosts: int, failures: int, code: str
+) -> None:
+    wish: dict[str, Any] = {"ha_restart_priority": "restart", "ha_always_run": True}
+    tolerates = ev.FieldSet(
+        object_class="pool", ref=POOL, field="ha_host_failures_to_tolerate", value=failures
+    )
+    facts = [ev.HaEnabled(pool=POOL), tolerates, *guest("other", 3, host=HOST_2, **wish)]
+    facts += [fact for number in range(6) for fact in guest(f"vm{number}", 1, **wish)]
+    example = evacuating(*facts, hosts=hosts, batch_size=1)
+    refusal = example.when_called("host.evacuate", HOST_2, NULL, 0).refusal
+    assert refusal is not None
+    assert refusal.wire_code == code
+    assert example.when_called("host.assert_can_evacuate", HOST_2).refusal is not None
+    larger = evacuating(*facts, hosts=hosts + 1, batch_size=1)
+    assert larger.when_called("host.evacuate", HOST_2, NULL, 0).refusal is None
+
+
 # --- how it goes on
 
 
