@@ -139,6 +139,7 @@ class UpdateJob(QueuedJob, frozen=True, kw_only=True, tag="update"):
     packages: str
     in_place: bool
     allow_overcommit: bool
+    parallel: int = 1
 
 
 class RemovalJob(QueuedJob, frozen=True, kw_only=True, tag="removal"):

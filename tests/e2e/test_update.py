@@ -6,6 +6,7 @@ tests/e2e/lab/test_package.py covers a complete update.
 import hashlib
 import os
 import urllib.request
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -44,8 +45,8 @@ def test_an_update_that_fails_leaves_its_machine_in_service_with_its_vms(
     asked: list[str] = []
     places: list[str] = []
 
-    def fail(machine: Updated) -> None:
-        asked.append(machine.host)
+    def fail(batch: Sequence[Updated]) -> None:
+        asked.extend(machine.host for machine in batch)
         places.append(xenapi.VM.get_resident_on(vm))
         raise OperationError("no power")
 
@@ -76,6 +77,35 @@ def test_an_update_that_fails_leaves_its_machine_in_service_with_its_vms(
     assert xenapi.host.get_enabled(home)
 
 
+@pytest.mark.parametrize(("share", "size"), [(0.1, 2), (0.6, 1)])
+def test_a_parallel_update_takes_only_as_many_hosts_as_can_be_evacuated(
+    pool: RunningPool, xenapi: Any, make_vm: MakeVm, share: float, size: int
+) -> None:
+    machines = machines_in_update_order(xenapi.host.get_all_records(), xenapi.pool.get_masters())
+    homes = {make_vm(f"on {x.name}"): x.host for x in machines[:2]}
+    for vm, host in homes.items():
+        memory = str(int(share * int(xenapi.host.compute_free_memory(host))) >> 20 << 20)
+        xenapi.VM.set_memory_limits(vm, *[memory] * 4)
+        xenapi.VM.start_on(vm, host, False, False)
+
+    def fail(batch: Sequence[Updated]) -> None:
+        hosts = [machine.host for machine in batch]
+        assert hosts == [*homes.values()][:size]
+        assert {ref for ref in xenapi.host.get_all() if not xenapi.host.get_enabled(ref)} == {
+            *hosts
+        }
+        assert not any(xenapi.VM.get_resident_on(vm) in hosts for vm in homes)
+        raise OperationError("no power")
+
+    progress = BackgroundProgress()
+    with pytest.raises(OperationError, match="no power"):
+        RollingUpdate(target_of(pool), "99.0", fail, progress, in_place=False, parallel=3).run()
+    assert {vm: xenapi.VM.get_resident_on(vm) for vm in homes} == homes
+    for host in xenapi.host.get_all_records().values():
+        assert host["enabled"]
+        assert EVACUATED_FOR_UPDATE.key not in host["other_config"]
+
+
 @pytest.mark.nightly  # Its client must read within a minute.
 def test_an_update_waits_for_a_clients_download_from_the_host(
     pool: RunningPool, xenapi: Any
@@ -95,7 +125,8 @@ def test_an_update_waits_for_a_clients_download_from_the_host(
             seen.append(text)
             assert len(exported.read()) == UNREAD_BYTES
 
-    def install(machine: Updated) -> None:
+    def install(batch: Sequence[Updated]) -> None:
+        (machine,) = batch
         seen.append(f"{machine.name}: {xenapi.task.get_status(task)}")
         raise OperationError("no power")
 
@@ -115,7 +146,7 @@ def test_hosts_keep_their_guests_for_longer_while_an_update_restarts_their_agent
 ) -> None:
     seen: list[str] = []
 
-    def look(_: Updated) -> None:
+    def look(_: Sequence[Updated]) -> None:
         seen.extend(master["extra_s"] for master in xenapi.pool.get_masters().values())
         raise OperationError("seen")
 
@@ -193,13 +224,13 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
 
     def fail() -> None:
         """Answer like the machine whose turn it is."""
-        order = until(
-            lambda: store.read().installation.machine, what="a machine is ordered to install"
+        (order,) = until(
+            lambda: store.read().installation.machines, what="a machine is ordered to install"
         )
         assert xenapi.VM.get_resident_on(vm) != home.host
         assert store.read().member(order) == store.read().member(f"m{home.address.split('.')[-1]}")
-        failed = replace(store.read().installation, error="no space")
-        store.change(lambda plan: with_installation_failure(plan, failed))
+        failed = replace(store.read().installation, errors={order: "no space"})
+        store.change(lambda plan: with_installation_failure(plan, failed, order))
 
     with ThreadPoolExecutor() as machine:
         answered = machine.submit(fail)
@@ -207,7 +238,7 @@ def test_a_machine_that_cannot_install_the_package_stops_the_update_which_says_w
         answered.result()
     held = xenapi.pool.get_software_update(record)
     assert held["error"] == f"{home.name}: no space"
-    assert not store.read().installation.machine
+    assert not store.read().installation.machines
     assert xenapi.VM.get_resident_on(vm) == home.host
     xenapi.pool.set_software_update(record, {**wanted, "version": PRODUCT["vmpool"]})
 

@@ -4,7 +4,7 @@ While a master restarts and another takes over, calls fail for several seconds.
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any, Final, TypeVar
 
 from shared.settings.ha_timeout import TIMEOUT_S_MAX
@@ -143,16 +143,16 @@ def _leader_transfers(client: PoolClient) -> str:
     return next((each["transfers"] for each in masters if each["transfers"]), "")
 
 
-def storage_tasks_on(host: str, client: PoolClient) -> str:
-    """Return the comma-separated names of the SR tasks, such as exports, that run on a host.
+def storage_tasks_on(hosts: Container[str], client: PoolClient) -> str:
+    """Return the comma-separated names of the SR tasks, such as exports, that run on the hosts.
 
-    `host` is the host's reference. The result is "" if there are no such tasks. A task without a
+    `hosts` has their references. The result is "" if there are no such tasks. A task without a
     name is listed by its UUID.
     """
     srs = client.call("SR.get_all_records").values()
     tasks = client.call("task.get_all_records")
     sr_tasks = (tasks.get(task, {}) for sr in srs for task in sr["current_operations"])
-    on_host = (task for task in sr_tasks if task.get("resident_on") == host)
+    on_host = (task for task in sr_tasks if task.get("resident_on", "") in hosts)
     return ", ".join(sorted({task["name_label"] or task["uuid"] for task in on_host}))
 
 

@@ -184,7 +184,7 @@ async def _run() -> None:
                 # secrets.
                 if (
                     plan.member_by_host_key(identity.host.public) in plan.master_machines
-                    or plan.installation.machine
+                    or plan.installation.machines
                 ):
                     interval_s = MASTER_POLL_INTERVAL_S
                 installing = partial(member.install_pending_update, plan)
@@ -410,11 +410,11 @@ class Member:
             problem = await install(plan, request)
         if problem:
             log.warning("machine.installation_failed", version=request.version, why=problem)
-            self._failed = structs.replace(request, error=problem)
+            uuid = self.machine(plan).uuid
+            self._failed = structs.replace(request, errors={uuid: problem})
             if plan.has_secrets:
-                await asyncio.to_thread(
-                    self._store.change, partial(with_installation_failure, failed=self._failed)
-                )
+                record = partial(with_installation_failure, failed=self._failed, machine=uuid)
+                await asyncio.to_thread(self._store.change, record)
 
     def local_api_target(self, plan: Plan) -> Target:
         """Return the address and credentials of the API of this machine's own master."""

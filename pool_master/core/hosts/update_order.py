@@ -6,6 +6,7 @@ newer master takes the leadership only when no older master is running.
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
 from shared.protocol.package_versions import to_debian_version, version_key
@@ -27,6 +28,7 @@ class Machine:
         host: the reference of its host, or "" if it runs no guests.
         is_enabled: whether its host is enabled.
         state: the state of its master in pool.get_masters, or "" if it has no reachable master.
+        has_master: whether it has a master, even an unreachable one, and so may store the log.
         is_evacuated: whether an update has migrated its VMs away.
     """
 
@@ -37,6 +39,7 @@ class Machine:
     host: str = ""
     is_enabled: bool = False
     state: str = ""
+    has_master: bool = False
     is_evacuated: bool = False
 
     def is_at_version(self, version: str) -> bool:
@@ -57,7 +60,7 @@ def machines_in_update_order(
         for name, master in masters.items()
         if master["state"] != UNREACHABLE  # it may have been removed long ago
     }
-    machines = []
+    machines, master_addresses = [], {master["address"] for master in masters.values()}
     for ref, host in hosts.items():
         _, master = masters_by_address.pop(host["address"], ("", {}))
         software = host["software_version"]
@@ -71,6 +74,7 @@ def machines_in_update_order(
                 host=ref,
                 is_enabled=host["enabled"],
                 state=master.get("state", ""),
+                has_master=host["address"] in master_addresses,
                 is_evacuated=EVACUATED_FOR_UPDATE.key in host["other_config"],
             )
         )
@@ -81,12 +85,26 @@ def machines_in_update_order(
             versions=frozenset({master["version"]}),
             system=master["system"],
             state=master["state"],
+            has_master=True,
         )
         for address, (name, master) in masters_by_address.items()
     ]
     return sorted(
         machines, key=lambda each: (each.state == LEADER_STATE, each.state != "", each.name)
     )
+
+
+def next_batch(machines: Sequence[Machine], version: str, size_max: int) -> list[Machine]:
+    """Return the machines that an update handles next, concurrently; none if it is complete.
+
+    `machines` are in update order. Updated hosts that are still evacuated come first, because their
+    return frees capacity. A machine with a master is always updated alone, so that the event log
+    keeps its quorum.
+    """
+    if updated := [x for x in machines if x.is_evacuated and x.is_at_version(version)]:
+        return updated
+    pending = [x for x in machines if not x.is_at_version(version)]
+    return list(takewhile(lambda x: not x.has_master, pending[:size_max])) or pending[:1]
 
 
 def assert_updatable(machines: Sequence[Machine], version: str, systems: Container[str]) -> None:

@@ -207,6 +207,7 @@ def _update_jobs(pool: Pool) -> QueueEntries:
             packages=update["packages"],
             in_place=update.get("in_place") == "true",
             allow_overcommit=update.get("allow_overcommit") == "true",
+            parallel=int(update.get("parallel", 1)),
         )
         yield job, 1
 

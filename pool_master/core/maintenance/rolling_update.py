@@ -15,6 +15,7 @@ from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.validation import Validation
+from shared.limits.ranges import PARALLEL_UPDATES_MAX
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 
@@ -24,20 +25,22 @@ _VALUE_PATTERNS: Final = {
     "packages": re.compile(f"{_PACKAGE}( {_PACKAGE})*"),
     "in_place": re.compile("true|false"),
     "allow_overcommit": re.compile("true|false"),
+    "parallel": re.compile("|".join(map(str, range(1, PARALLEL_UPDATES_MAX + 1)))),
 }
 _REQUIRED_KEYS: Final = {"version", "packages"}
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")
 def set_software_update(pool: Pool, self: PoolRecord, value: dict[str, str]) -> list[ev.Event]:
-    """vmpool extension: update all machines to a version, one at a time.
+    """vmpool extension: update all machines to a version, by default one at a time.
 
     An empty map stops the update without rolling it back. `version` and `packages` are required.
     `packages` is a space-separated list with the digest of the package for each release and
     architecture, such as debian12_amd64=SHA256. PUT /update uploads the files and makes this call.
 
     With `in_place`, VMs are not migrated. With `allow_overcommit`, hosts are evacuated even if that
-    breaks the failover plan.
+    breaks the failover plan. `parallel` (1 to 16) is the number of hosts without a master that are
+    updated concurrently, as far as the free memory and the failover plan allow.
     """
     for key, text in value.items():
         if key not in _VALUE_PATTERNS or not _VALUE_PATTERNS[key].fullmatch(text):

@@ -1,8 +1,8 @@
 """Serves PUT /update, which uploads a new version and starts a rolling update to it.
 
 The body is the concatenation of one Debian package for each release and architecture in the pool.
-The parameter `name` lists the file names and `bytes` the lengths, each separated by "/". `in_place`
-and `allow_overcommit` have the same meaning as in pool.set_software_update.
+The parameter `name` lists the file names and `bytes` the lengths, each separated by "/". `in_place`,
+`allow_overcommit` and `parallel` have the same meaning as in pool.set_software_update.
 
 A package is accepted only if it is signed by a key that this machine trusts. Each machine verifies
 the signature again with its own keys. The packages are stored next to this master's log replica
@@ -35,7 +35,7 @@ from shared.xenapi.paths import UPDATE_PATH
 PACKAGES: Final = "packages"
 _PACKAGES_BYTES_MAX: Final = 1 << 30
 _WRITE_BYTES: Final = 1 << 20
-_SETTINGS: Final = ("in_place", "allow_overcommit")
+_SETTINGS: Final = ("in_place", "allow_overcommit", "parallel")
 _DPKG_DEB: Final = "/usr/bin/dpkg-deb"
 _SHOW_OPTIONS: Final = ("--show", "--showformat=${Package} ${Version} ${Architecture}")
 _VMPOOL_PACKAGE: Final = re.compile(r"vmpool ([^+ ]+)\+(\S+) (\S+)")

@@ -147,7 +147,7 @@ async def test_a_machine_installs_only_what_is_signed_and_has_the_digest_that_it
         digest = hashlib.sha256(package).hexdigest()
         (packages / digest).write_bytes(package)
         told = f"{PRODUCT['system']}={digest}"
-        return Installation(machine=master.uuid, version="99.0", packages=told)
+        return Installation(machines=(master.uuid,), version="99.0", packages=told)
 
     monkeypatch.setattr(installation, "CACHE", tmp_path / "cache")
     monkeypatch.setattr(installation, "INSTALL_COMMAND", ("sh", "-c", f'cp "$0" {installed}'))

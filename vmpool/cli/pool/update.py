@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from pool_master.core.hosts.update_order import oldest_version
+from shared.limits.ranges import PARALLEL_UPDATES_MAX
 from shared.xenapi.paths import UPDATE_PATH
 from vmpool.client.errors import Interrupted, OperationError
 from vmpool.client.options import OvercommitFlag, options_of
@@ -42,6 +43,15 @@ def update(
         ),
     ] = False,
     allow_overcommit: OvercommitFlag = False,
+    parallel: Annotated[
+        int,
+        typer.Option(
+            metavar="N",
+            min=1,
+            max=PARALLEL_UPDATES_MAX,
+            help="Update up to N hosts without a master concurrently, within the failover plan.",
+        ),
+    ] = 1,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     is_cancel: Annotated[
         bool,
@@ -62,7 +72,11 @@ def update(
         with open_client(target) as client:
             client.call("pool.set_software_update", *client.call("pool.get_all"), {})
     else:
-        settings = {"in_place": in_place, "allow_overcommit": allow_overcommit}
+        settings = {
+            "in_place": in_place,
+            "allow_overcommit": allow_overcommit,
+            "parallel": parallel,
+        }
         if packages:
             _upload_and_follow(target, Terminal(), packages, settings)
         else:
@@ -70,13 +84,13 @@ def update(
 
 
 def _update_from_repository(
-    target: Target, terminal: Terminal, settings: dict[str, bool], *, is_confirmed: bool
+    target: Target, terminal: Terminal, settings: dict[str, int], *, is_confirmed: bool
 ) -> None:
     """Update the pool to the package repository's newest version, and show the progress.
 
     The changelog is printed first, and the user is asked unless `is_confirmed`. If there is no
-    newer version, only a message is printed. `settings` has the options `in_place` and
-    `allow_overcommit`.
+    newer version, only a message is printed. `settings` has the options `in_place`,
+    `allow_overcommit` and `parallel`.
     """
     from vmpool.machine.jobs.repository import (
         newer_version,
@@ -97,17 +111,21 @@ def _update_from_repository(
         packages = [offered.package(system) for system in systems_of(machines)]
         terminal.print_text(read_changelog(packages[0], oldest))
         if not is_confirmed:
-            typer.confirm(f"Update all machines to {newest}, one at a time?", abort=True, err=True)
+            pace = "one" if settings["parallel"] == 1 else f"up to {settings['parallel']}"
+            typer.confirm(
+                f"Update all machines to {newest}, {pace} at a time?", abort=True, err=True
+            )
         _upload_and_follow(target, terminal, packages, settings)
 
 
 def _upload_and_follow(
-    target: Target, terminal: Terminal, packages: list[Path], settings: dict[str, bool]
+    target: Target, terminal: Terminal, packages: list[Path], settings: dict[str, int]
 ) -> None:
     """Upload the packages, which starts the update, and show its progress until it ends.
 
-    The machines' versions are printed at the end. `settings` has the options `in_place` and
-    `allow_overcommit`. Polling is retried for up to `READY_TIMEOUT_S`, because the masters restart.
+    The machines' versions are printed at the end. `settings` has the options `in_place`,
+    `allow_overcommit` and `parallel`. Polling is retried for up to `READY_TIMEOUT_S`, because the
+    masters restart.
 
     Raises:
         OperationError: The update stopped because of a problem.
@@ -117,7 +135,7 @@ def _upload_and_follow(
     query = {
         "name": "/".join(package.name for package in packages),
         "bytes": "/".join(str(len(each)) for each in content),
-        **{key: str(is_chosen).lower() for key, is_chosen in settings.items()},
+        **{key: str(value).lower() for key, value in settings.items()},
     }
     body = b"".join(content)
     with open_client(target) as client, terminal.track_transfer("Sending packages") as on_progress:

@@ -129,23 +129,23 @@ class Machine(Struct, kw_only=True):
 
 
 class Installation(Struct, frozen=True, kw_only=True):
-    """A request that one machine install a version, as one step of a rolling update.
+    """A request that some machines install a version, as one step of a rolling update.
 
     Attributes:
         number: a sequence number. The request with the highest number is the current one.
-        machine: the UUID of the machine; "" if no installation is requested.
+        machines: the UUIDs of the machines; empty if no installation is requested.
         version: the version to install.
-        packages: space-separated SYSTEM=DIGEST pairs, of which the machine selects its own.
+        packages: space-separated SYSTEM=DIGEST pairs, of which each machine selects its own.
         until_s: the Unix time at which the request expires.
-        error: the reason why the installation failed; "" unless it has failed.
+        errors: the reason why the installation has failed, by the UUID of the machine.
     """
 
     number: int = 0
-    machine: str = ""
+    machines: tuple[str, ...] = ()
     version: str = ""
     packages: str = ""
     until_s: float = 0.0
-    error: str = ""
+    errors: dict[str, str] = {}
 
 
 class Plan(Struct, kw_only=True):
@@ -505,18 +505,16 @@ def with_installation(plan: Plan, request: Installation) -> Plan:
     return replace(plan, installation=replace(request, number=plan.installation.number + 1))
 
 
-def with_installation_failure(plan: Plan, failed: Installation) -> Plan:
-    """Return the plan with `failed.error` as the error of its installation request.
+def with_installation_failure(plan: Plan, failed: Installation, machine: str) -> Plan:
+    """Return the plan with the error that the machine with this UUID has reported in `failed`.
 
-    `failed` is a machine's report of a failed update. The plan is unchanged unless the report's
-    number and machine match the current request. The text is truncated to PROBLEM_LENGTH_MAX
-    characters.
+    The plan is unchanged unless `failed` is the current request, and that includes the machine. The
+    text is truncated to PROBLEM_LENGTH_MAX characters.
     """
-    current = plan.installation
-    if (failed.number, failed.machine) != (current.number, current.machine):
+    current, problem = plan.installation, failed.errors.get(machine, "")[:PROBLEM_LENGTH_MAX]
+    if failed.number != current.number or machine not in current.machines or not problem:
         return plan
-    problem = failed.error[:PROBLEM_LENGTH_MAX]
-    return replace(plan, installation=replace(current, error=problem))
+    return replace(plan, installation=replace(current, errors={**current.errors, machine: problem}))
 
 
 def with_revocations(plan: Plan) -> Plan:
@@ -568,9 +566,17 @@ def merge(mine: Plan, other: Plan) -> Plan:
         arbiter=mine.arbiter and other.arbiter,
         revocations=longer_crl(mine.revocations, other.revocations),
         libvirt_revocations=longer_crl(mine.libvirt_revocations, other.libvirt_revocations),
-        installation=max(mine.installation, other.installation, key=msgspec.structs.astuple),
+        installation=_merge_installation(mine.installation, other.installation),
     )
     return with_revocations(plan)
+
+
+def _merge_installation(mine: Installation, other: Installation) -> Installation:
+    """Return the later of two requests, or the same request with the errors of both plans."""
+    if replace(mine, errors={}) == replace(other, errors={}):
+        errors = sorted((*mine.errors.items(), *other.errors.items()))
+        return replace(mine, errors=dict(errors))
+    return max(mine, other, key=lambda each: msgspec.structs.astuple(replace(each, errors={})))
 
 
 def _address_recency(machine: Machine) -> tuple[int, bool, str]:

@@ -219,7 +219,7 @@ class MachineRemoval:
         self._retry(idle, "its disk transfers have finished", TRANSFER_WAIT_TIMEOUT_S)
 
     def _assert_idle(self, host: str) -> None:
-        if tasks := storage_tasks_on(host, self._client):
+        if tasks := storage_tasks_on([host], self._client):
             raise OperationError(f"{self._name} is busy with {tasks}")
 
     def _is_dead_and_empty(self, host: str) -> bool:

@@ -45,10 +45,11 @@ LOG_TAIL_LINES: Final = 5
 def pending_installation(plan: Plan, machine: Machine) -> Installation | None:
     """Return the plan's installation request if this machine must carry it out, else None.
 
-    A request that has failed, has expired or names the running version is ignored.
+    A request that has failed here, has expired or names the running version is ignored.
     """
     request = plan.installation
-    is_ignored = request.machine != machine.uuid or request.error or time.time() > request.until_s
+    is_requested = machine.uuid in request.machines and machine.uuid not in request.errors
+    is_ignored = not is_requested or time.time() > request.until_s
     return None if is_ignored or request.version == PRODUCT["vmpool"] else request
 
 

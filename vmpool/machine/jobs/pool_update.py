@@ -7,6 +7,7 @@ of its own machine, the next leader's machine therefore continues it.
 """
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -17,7 +18,12 @@ from vmpool.client.pool_client import open_client
 from vmpool.client.progress import BackgroundProgress, Notice
 from vmpool.client.settings import Target
 from vmpool.machine.config.plan import Installation, with_installation
-from vmpool.machine.jobs.rolling_update import INSTALL_TIMEOUT_S, RollingUpdate, fetch_machines
+from vmpool.machine.jobs.rolling_update import (
+    INSTALL_TIMEOUT_S,
+    RollingUpdate,
+    fetch_machines,
+    names_of,
+)
 from vmpool.machine.joining.plan_store import PlanStore
 
 POLL_INTERVAL_S: Final = 2.0
@@ -40,6 +46,7 @@ def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
         report,
         in_place=job.in_place,
         allow_overcommit=job.allow_overcommit,
+        parallel=job.parallel,
     )
     try:
         rolling.run()
@@ -84,20 +91,19 @@ class _Installer:
         self._version = version
         self._request_number = 0
 
-    def install(self, machine: Machine) -> None:
-        """Request the installation on one machine, and wait until it runs the new version.
+    def install(self, machines: Sequence[Machine]) -> None:
+        """Request the installation, and wait until each machine runs the new version or has failed.
 
         Raises:
-            OperationError: the machine is not in the plan, reports a failure, or does not finish
+            OperationError: a machine is not in the plan, reports a failure, or does not finish
                 within INSTALL_TIMEOUT_S.
             ApiError: this update has been ended.
             Interrupted: a KeyboardInterrupt has stopped the wait.
         """
         try:
-            self._request(machine)
-            self._await_version(machine)
+            self._await_version(self._request(machines))
         except KeyboardInterrupt:
-            raise Interrupted(f"stopped while {machine.name} was being updated") from None
+            raise Interrupted(f"stopped during the update of {names_of(machines)}") from None
 
     def withdraw_request(self) -> None:
         """Withdraw the last installation request, unless another leader has replaced it."""
@@ -110,39 +116,45 @@ class _Installer:
             )
         )
 
-    def _request(self, machine: Machine) -> None:
+    def _request(self, machines: Sequence[Machine]) -> dict[str, Machine]:
+        """Put the installation request into the plan, and return its machines by UUID."""
         self._report.send_status()
-        members = self._store.read().members
-        uuid = next((each.uuid for each in members if each.address == machine.address), "")
-        if not uuid:
-            raise OperationError(
-                f"{machine.name} was not added with `vmpool pool join`, so the pool cannot "
-                "update it"
-            )
+        uuids = {each.address: each.uuid for each in self._store.read().members}
+        for machine in machines:
+            if machine.address not in uuids:
+                raise OperationError(
+                    f"{machine.name} was not added with `vmpool pool join`, so the pool cannot "
+                    "update it"
+                )
+        requested = {uuids[machine.address]: machine for machine in machines}
         wanted = Installation(
-            machine=uuid,
+            machines=tuple(requested),
             version=self._version,
             packages=self._report.packages,
             until_s=time.time() + INSTALL_TIMEOUT_S,
         )
         plan = self._store.change(lambda plan: with_installation(plan, wanted))
         self._request_number = plan.installation.number
+        return requested
 
-    def _await_version(self, machine: Machine) -> None:
-        deadline = time.monotonic() + INSTALL_TIMEOUT_S
-        while time.monotonic() < deadline:
+    def _await_version(self, pending: dict[str, Machine]) -> None:
+        # One failure does not end the wait, because VMs must not return to the other hosts while
+        # their agents are about to restart.
+        deadline, errors = time.monotonic() + INSTALL_TIMEOUT_S, dict[str, str]()
+        while True:
             # There may be no leader at the moment.
             with suppress(ClientError), open_client(self._target) as client:
-                found = fetch_machines(client)
-                if any(
-                    x.address == machine.address and x.is_at_version(self._version) for x in found
-                ):
-                    return
-            current = self._store.read().installation
-            if current.number == self._request_number and current.error:
-                raise OperationError(f"{machine.name}: {current.error}")
+                done = {x.address for x in fetch_machines(client) if x.is_at_version(self._version)}
+                pending = {uuid: x for uuid, x in pending.items() if x.address not in done}
+            if (current := self._store.read().installation).number == self._request_number:
+                errors = current.errors
+            if pending.keys() <= errors.keys() or time.monotonic() >= deadline:
+                break
             time.sleep(POLL_INTERVAL_S)
-        raise OperationError(
-            f"{machine.name} did not install the update in time: run `vmpool doctor` on that "
-            "machine"
-        )
+        if problems := [
+            f"{x.name}: {errors[uuid]}"
+            if uuid in errors
+            else f"{x.name} did not install the update in time: run `vmpool doctor` on that machine"
+            for uuid, x in pending.items()
+        ]:
+            raise OperationError("; ".join(problems))

@@ -1,4 +1,4 @@
-"""Rolling update: installs a new version on one machine at a time while VMs keep running.
+"""Rolling update: installs a new version on the machines in turn, while VMs keep running.
 
 An installation restarts the machine's agent, master and nats-server. That must neither stop guests
 nor cost the event log its quorum, and the update must survive the restart of the machine that
@@ -11,22 +11,31 @@ Each machine goes through these steps:
 3. Install the version, and wait until the machine has resumed its roles.
 4. Enable its host, and wait for the evacuated VMs to return.
 
+On request, a batch of hosts without a master goes through the steps together. The pool admits each
+evacuation only if the VMs of the whole batch fit within the failover plan. The batch shrinks until
+they do.
+
 Safety:
 - The progress is stored only in the pool. The next leader's machine can therefore continue, and an
   update to the older version is a rollback.
 - No machine's update starts while a replica of the event log is incomplete.
-- The update stops at the first failure, and returns the affected host to service.
+- The update stops at the first failure, and returns the affected hosts to service.
 - The leader is updated last, because a newer master becomes the leader only when no older master is
   alive.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from pool_master.core.hosts.update_order import LEADER_STATE, Machine, machines_in_update_order
+from pool_master.core.hosts.update_order import (
+    LEADER_STATE,
+    Machine,
+    machines_in_update_order,
+    next_batch,
+)
 from shared.settings.definitions import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from vmpool.client.errors import ApiError, ClientError, Interrupted, OperationError
@@ -41,7 +50,7 @@ from vmpool.client.retry import (
     transfer_leadership,
 )
 from vmpool.client.settings import Target
-from vmpool.client.tasks import run_task, wait_for_task
+from vmpool.client.tasks import follow_task, start_task, wait_for_task
 
 INSTALL_TIMEOUT_S: Final = 1_800.0
 READY_TIMEOUT_S: Final = 300.0
@@ -56,21 +65,22 @@ T = TypeVar("T")
 
 
 class RollingUpdate:
-    """Updates the pool's machines to `version`, calling `install` for one at a time.
+    """Updates the pool's machines to `version`, calling `install` for one batch at a time.
 
     With `in_place`, hosts are not evacuated, and their guests keep running while the agent
-    restarts. `allow_overcommit` is passed to `host.evacuate`.
+    restarts. `allow_overcommit` is passed to `host.evacuate`. A batch has at most `parallel` hosts.
     """
 
     def __init__(
         self,
         target: Target,
         version: str,
-        install: Callable[[Machine], None],
+        install: Callable[[Sequence[Machine]], None],
         progress: Progress,
         *,
         in_place: bool,
         allow_overcommit: bool = False,
+        parallel: int = 1,
     ) -> None:
         self._target = target
         self._version = version
@@ -78,6 +88,7 @@ class RollingUpdate:
         self._progress = progress
         self._in_place = in_place
         self._allow_overcommit = allow_overcommit
+        self._parallel = parallel
 
     def run(self) -> None:
         """Update all machines that run another version.
@@ -96,72 +107,121 @@ class RollingUpdate:
                     extend_grace_period(self._target, 0)
 
     def _update_all(self) -> None:
-        while machine := self._next_machine():
-            if not machine.is_at_version(self._version):
-                installed = " and ".join(sorted(machine.versions - {self._version})) or "unknown"
-                self._progress.notify(
-                    f"{machine.name}: {installed} to {self._version}", Notice.RESULT
-                )
-                try:
-                    machine = self._update(machine)
-                except ClientError:
-                    if not self._in_place and (machine.is_enabled or machine.is_evacuated):
-                        self._recover_after_failure(machine)
-                    raise
-            if machine.is_evacuated:
-                self._return_to_service(machine)
+        while batch := self._retry(self._next_batch):
+            if batch[0].is_at_version(self._version):
+                self._return_to_service(batch)
+                continue
+            try:
+                if not self._in_place and batch[0].host:
+                    self._evacuate(batch)
+                updated = self._update(batch)
+            except ClientError:
+                if not self._in_place:
+                    self._recover_after_failure(batch)
+                raise
+            self._return_to_service([x for x in updated if x.is_evacuated])
 
-    def _next_machine(self) -> Machine | None:
-        """Return the next machine to update or re-enable, or None if all are done.
+    def _next_batch(self, client: PoolClient) -> list[Machine]:
+        """Return the next machines to update or re-enable; none if all are done.
 
-        This first waits up to READY_TIMEOUT_S until all replicas of the event log are complete. The
-        order is computed each time, because the leader may have changed.
+        The order is computed each time, because the leader may have changed.
+
+        Raises:
+            OperationError: a replica of the event log is incomplete.
         """
-        machines = self._retry(_fetch_machines_if_replicated)
-        return next(
-            (x for x in machines if x.is_evacuated or not x.is_at_version(self._version)), None
-        )
+        size_max = self._parallel
+        if size_max > 1 and self._in_place and not self._allow_overcommit:
+            # The hosts keep their VMs, and each host fails if its new agent does not start.
+            (pool,) = client.call("pool.get_all_records").values()
+            if pool["ha_enabled"]:
+                size_max = min(size_max, max(1, int(pool["ha_plan_exists_for"])))
+        return next_batch(_fetch_machines_if_replicated(client), self._version, size_max)
 
-    def _update(self, machine: Machine) -> Machine:
-        """Install the version on a machine, wait until it runs it, and return its new state.
+    def _update(self, batch: Sequence[Machine]) -> list[Machine]:
+        """Install the version on the machines, wait until they run it, and return their new state.
 
-        First its host is evacuated or, with `in_place`, the grace period is extended. The host's
-        disk transfers are awaited, and a leader tries to transfer the leadership.
+        First the hosts' disk transfers are awaited. With `in_place`, the grace period is extended.
+        A leader tries to transfer the leadership.
         """
-        if machine.host and not self._in_place:
-            with open_client(self._target) as client:
-                self._evacuate(client, machine)
-        if machine.host:
-            # The restart of the agent would abort its transfers for clients and other hosts.
-            running_transfers = partial(self._retry, partial(storage_tasks_on, machine.host))
-            await_transfers(running_transfers, f"{machine.name} is updated", self._progress.notify)
+        versions = {version for machine in batch for version in machine.versions} - {self._version}
+        installed = " and ".join(sorted(versions)) or "unknown"
+        self._progress.notify(f"{names_of(batch)}: {installed} to {self._version}", Notice.RESULT)
+        if hosts := [machine.host for machine in batch if machine.host]:
+            # The restart of an agent would abort its transfers for clients and other hosts.
+            running = partial(self._retry, partial(storage_tasks_on, hosts))
+            step = f"{names_of(batch)} {'is' if len(batch) == 1 else 'are'} updated"
+            await_transfers(running, step, self._progress.notify)
         if self._in_place:
             # The agent may be slow to restart, or this may be the only master.
             extend_grace_period(self._target, int(time.time() + INSTALL_TIMEOUT_S))
             self._retry(assert_grace_period_extended)
-        if machine.state == LEADER_STATE:
+        if batch[0].state == LEADER_STATE:
             # Transfer the leadership if possible, so that no host misses a lease renewal.
             with open_client(self._target) as client, suppress(ApiError):
                 transfer_leadership(client, self._progress.notify)
-        self._install(machine)
-        return self._retry(partial(self._check_updated, machine))
+        self._install(batch)
+        return [self._retry(partial(self._check_updated, machine)) for machine in batch]
 
-    def _evacuate(self, client: PoolClient, machine: Machine) -> None:
+    def _evacuate(self, batch: list[Machine]) -> None:
+        """Evacuate the hosts concurrently, and remove those that must wait from the end of `batch`.
+
+        Raises:
+            ApiError: the first host cannot be evacuated even alone, or an evacuation has failed.
+        """
+        self._progress.notify(f"Moving all VMs off {names_of(batch)}", Notice.RESULT)
+        try:
+            with open_client(self._target) as client:
+                self._disable_others(client, batch)
+                tasks = self._begin_evacuations(client, batch)
+                for machine, task in zip(batch, tasks, strict=True):
+                    label = f"Moving all VMs off {machine.name}"
+                    follow_task(client, self._progress, "host.evacuate", task, label=label)
+        except (ClientError, KeyboardInterrupt) as error:
+            # A host cannot be enabled again during its evacuation.
+            with suppress(ClientError), open_client(self._target) as client:
+                _stop_evacuations(client, batch)
+            if isinstance(error, Interrupted | KeyboardInterrupt):
+                raise Interrupted(f"stopped during the evacuation of {names_of(batch)}") from error
+            raise
+
+    def _disable_others(self, client: PoolClient, batch: list[Machine]) -> None:
+        """Disable all hosts but the first, so that no VM migrates to another host of the batch.
+
+        The batch ends before the first host that the failover plan needs.
+        """
+        for count, machine in enumerate(batch[1:], start=1):
+            _mark_evacuated(client, machine)
+            try:
+                client.call("host.disable", machine.host, True, self._allow_overcommit)
+            except ApiError:
+                while len(batch) > count:
+                    _postpone_last(client, batch)
+                return
+
+    def _begin_evacuations(self, client: PoolClient, batch: list[Machine]) -> list[str]:
+        """Start the evacuations in order, and return their tasks.
+
+        After each refusal, the last host leaves `batch`, which makes its memory available again.
+        """
+        tasks: list[str] = []
+        while len(tasks) < len(batch):
+            try:
+                tasks.append(self._begin_evacuation(client, batch[len(tasks)]))
+            except ApiError:
+                if len(batch) == 1:
+                    raise
+                _postpone_last(client, batch)
+        return tasks
+
+    def _begin_evacuation(self, client: PoolClient, machine: Machine) -> str:
         host = machine.host
+        if running := _evacuations_of(client, host):
+            return running[0]  # For example, the previous leader's machine has started it.
         # Fail before changing anything. Usually no other host has enough memory, or a disk is local
         # to this host.
         client.call("host.assert_can_evacuate", host, self._allow_overcommit)
-        # A host that was already disabled stays disabled after the update.
-        if machine.is_enabled and not machine.is_evacuated:
-            client.set_other_config_key("host", host, EVACUATED_FOR_UPDATE.key, "true")
-        label = f"Moving all VMs off {machine.name}"
-        try:
-            arguments = (host, NULL, 0, self._allow_overcommit)
-            run_task(client, self._progress, "host.evacuate", *arguments, label=label)
-        except Interrupted as interrupted:
-            with open_client(self._target) as new_client:
-                _stop_evacuation(new_client, host)
-            raise Interrupted(f"stopped while {machine.name} was being evacuated") from interrupted
+        _mark_evacuated(client, machine)
+        return start_task(client, "host.evacuate", host, NULL, 0, self._allow_overcommit)
 
     def _check_updated(self, before: Machine, client: PoolClient) -> Machine:
         """Return the machine's new state after its update.
@@ -183,51 +243,66 @@ class RollingUpdate:
             _assert_live(current, client)
         return current
 
-    def _recover_after_failure(self, before: Machine) -> None:
-        """Return a host to service after its update has failed, or warn that it stays disabled.
+    def _recover_after_failure(self, batch: Sequence[Machine]) -> None:
+        """Return the hosts to service after a failure, or warn about each that stays disabled.
 
-        If the local master is no longer the leader, the host is left to the new leader. No
+        If the local master is no longer the leader, the hosts are left to the new leader. No
         ClientError is raised.
         """
-        try:
-            assert_live = partial(_assert_live, before)
-            retry_until_success(
-                self._target, assert_live, timeout_s=ELECTION_TIMEOUT_S, final_code=NOT_LEADER
-            )
-            self._return_to_service(before)
-        except ClientError as error:
-            if isinstance(error, ApiError) and error.code == NOT_LEADER:
-                # This process may call only its own master, and the installation waits for its
-                # exit.
-                self._progress.notify(
-                    f"{before.name}: the new leader continues the update", Notice.RESULT
+        enabled = []
+        for machine in (x for x in batch if x.is_enabled or x.is_evacuated):
+            try:
+                assert_live = partial(_assert_live, machine)
+                retry_until_success(
+                    self._target, assert_live, timeout_s=ELECTION_TIMEOUT_S, final_code=NOT_LEADER
                 )
-                return
-            self._progress.notify(
-                f"{before.name} is out of service, and its VMs are on other hosts: {error}. Once "
-                f"it works again, resume the update; `vmpool host enable {before.name}` only "
-                "allows VMs to start on it again",
-                Notice.WARNING,
-            )
+                self._enable(machine)
+                enabled.append(machine)
+            except ClientError as error:
+                if isinstance(error, ApiError) and error.code == NOT_LEADER:
+                    # This process may call only its own master, and the installation waits for its
+                    # exit.
+                    self._progress.notify(
+                        f"{machine.name}: the new leader continues the update", Notice.RESULT
+                    )
+                    return
+                self._progress.notify(
+                    f"{machine.name} is out of service, and its VMs are on other hosts: {error}. "
+                    f"Once it works again, resume the update; `vmpool host enable {machine.name}` "
+                    "only allows VMs to start on it again",
+                    Notice.WARNING,
+                )
+        with suppress(ClientError):  # The next update clears any remaining marks.
+            self._await_returns(enabled)
 
-    def _return_to_service(self, machine: Machine) -> None:
-        """Enable a host, wait for its VMs to return, and clear its EVACUATED_FOR_UPDATE mark.
+    def _return_to_service(self, batch: Sequence[Machine]) -> None:
+        for machine in batch:
+            self._enable(machine)
+        self._await_returns(batch)
 
-        A VM that a user has migrated or stopped in the meantime does not return. Exceeding
-        VM_RETURN_TIMEOUT_S causes only a warning.
-        """
+    def _enable(self, machine: Machine) -> None:
         with open_client(self._target) as client:
             client.call("host.enable", machine.host)
         self._progress.notify(
             f"{machine.name}: in service again, its VMs are returning", Notice.RESULT
         )
-        try:
-            in_service = partial(assert_in_service, machine.host)
-            retry_until_success(self._target, in_service, timeout_s=VM_RETURN_TIMEOUT_S)
-        except OperationError as failure:
-            self._progress.notify(f"Some VMs have not returned: {failure}", Notice.WARNING)
-        with open_client(self._target) as client:
-            client.set_other_config_key("host", machine.host, EVACUATED_FOR_UPDATE.key, "")
+
+    def _await_returns(self, batch: Sequence[Machine]) -> None:
+        """Wait for the VMs of enabled hosts to return, and clear the EVACUATED_FOR_UPDATE marks.
+
+        A VM that a user has migrated or stopped in the meantime does not return. Exceeding
+        VM_RETURN_TIMEOUT_S causes only a warning.
+        """
+        deadline = time.monotonic() + VM_RETURN_TIMEOUT_S
+        for machine in batch:
+            try:
+                in_service = partial(assert_in_service, machine.host)
+                timeout_s = max(0.0, deadline - time.monotonic())
+                retry_until_success(self._target, in_service, timeout_s=timeout_s)
+            except OperationError as failure:
+                self._progress.notify(f"Some VMs have not returned: {failure}", Notice.WARNING)
+            with open_client(self._target) as client:
+                client.set_other_config_key("host", machine.host, EVACUATED_FOR_UPDATE.key, "")
 
     def _retry(self, operation: Callable[[PoolClient], T]) -> T:
         return retry_until_success(self._target, operation, timeout_s=READY_TIMEOUT_S)
@@ -261,13 +336,41 @@ def _fetch_machines_if_replicated(client: PoolClient) -> list[Machine]:
     return fetch_machines(client)
 
 
-def _stop_evacuation(client: PoolClient, host: str) -> None:
-    """Cancel a host's evacuation, and wait for the migrations in progress to end."""
-    for task, kind in client.call("host.get_current_operations", host).items():
-        if kind == "evacuate":
+def names_of(machines: Sequence[Machine]) -> str:
+    """Return the comma-separated names of the machines."""
+    return ", ".join(machine.name for machine in machines)
+
+
+def _mark_evacuated(client: PoolClient, machine: Machine) -> None:
+    """Record that the update must enable the host again, unless it was already disabled."""
+    if machine.is_enabled:
+        client.set_other_config_key("host", machine.host, EVACUATED_FOR_UPDATE.key, "true")
+
+
+def _postpone_last(client: PoolClient, batch: list[Machine]) -> None:
+    """Remove the last host from `batch`, and enable it if the update has disabled it."""
+    machine = batch[-1]
+    if machine.is_enabled or machine.is_evacuated:
+        _stop_evacuations(client, [machine])
+        client.call("host.enable", machine.host)
+        client.set_other_config_key("host", machine.host, EVACUATED_FOR_UPDATE.key, "")
+    batch.pop()
+
+
+def _evacuations_of(client: PoolClient, host: str) -> list[str]:
+    operations = client.call("host.get_current_operations", host)
+    return [task for task, kind in operations.items() if kind == "evacuate"]
+
+
+def _stop_evacuations(client: PoolClient, batch: Sequence[Machine]) -> None:
+    """Cancel the evacuations of these hosts, and wait for the migrations in progress to end."""
+    tasks = [task for machine in batch for task in _evacuations_of(client, machine.host)]
+    for task in tasks:
+        with suppress(ApiError):  # It has just ended.
             client.call("task.cancel", task)
-            with suppress(ApiError):
-                wait_for_task(client, task, lambda _share, _remark="": None)
+    for task in tasks:
+        with suppress(ApiError):
+            wait_for_task(client, task, lambda _share, _remark="": None)
 
 
 def _assert_live(machine: Machine, client: PoolClient) -> None:

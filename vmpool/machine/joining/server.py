@@ -276,8 +276,8 @@ def handle_member_request(
                 lambda plan: with_reported_address(plan, request.uuid, peer_address, time.time())
             )
         log.info("machine.address_reported", name=machine.name, address=peer_address)
-    if (failed := request.failed) and failed.machine == request.uuid:
-        store.change(lambda plan: with_installation_failure(plan, failed))
+    if failed := request.failed:
+        store.change(lambda plan: with_installation_failure(plan, failed, request.uuid))
     return _build_response(store, request.uuid, request, view_of if is_master else public_view)
 
 

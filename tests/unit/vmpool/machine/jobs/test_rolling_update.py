@@ -25,13 +25,13 @@ def test_a_former_leader_does_not_wait_to_put_its_host_back_into_service(
         assert responses, "the update still waits for a master that does not lead"
         raise responses.pop(0)
 
-    def interrupt(_update: RollingUpdate, _machine: Machine) -> NoReturn:
+    def interrupt(_update: RollingUpdate, _batch: list[Machine]) -> NoReturn:
         raise Interrupted("stopped")
 
     monkeypatch.setattr(retry, "open_client", log_in)
     monkeypatch.setattr(retry, "POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr(RollingUpdate, "_next_machine", lambda _update: HOST)
-    monkeypatch.setattr(RollingUpdate, "_update", interrupt)
+    monkeypatch.setattr(RollingUpdate, "_retry", lambda _update, _operation: [HOST])
+    monkeypatch.setattr(RollingUpdate, "_evacuate", interrupt)
     with pytest.raises(Interrupted):
         RollingUpdate(TARGET, "99.0", print, Terminal(), in_place=False).run()
     assert "the new leader continues" in "".join(capsys.readouterr())

@@ -37,6 +37,7 @@ from vmpool.machine.config.plan import (
     with_changed_storage,
     with_host_added,
     with_installation,
+    with_installation_failure,
 )
 from vmpool.machine.config.service_keys import (
     Service,
@@ -236,11 +237,13 @@ def test_a_machine_can_report_only_its_own_installation(store: PlanStore) -> Non
     uuid = joined(store, store.new_token(), "n2", own).uuid
 
     def problem(machine: str) -> str:
-        plan = store.change(lambda plan: with_installation(plan, Installation(machine=machine)))
-        failed = replace(plan.installation, machine=uuid, error="no room")
+        plan = store.change(lambda plan: with_installation(plan, Installation(machines=(machine,))))
+        failed = replace(
+            plan.installation, machines=(uuid,), errors={uuid: "no room", machine: "no room"}
+        )
         body = msgspec.json.encode(MemberRequest(uuid=uuid, failed=failed))
         handle_member_request(store, body, own.host.sign(body).decode())
-        return store.read().installation.error
+        return "".join(store.read().installation.errors.values())
 
     assert problem(store.read().machines[0].uuid) == ""
     assert problem(uuid) == "no room"
@@ -296,23 +299,36 @@ def test_an_installation_failure_reaches_all_masters_until_the_next_request(
 ) -> None:
     own = Identity.new()
     uuid = joined(store, store.new_token(), "n2", own).uuid
-    wanted = Installation(machine=uuid, version="9", until_s=1e12)
+    wanted = Installation(machines=(uuid,), version="9", until_s=1e12)
     plan = store.change(lambda plan: with_installation(plan, wanted))
     machine = plan.machines[1]
     assert pending_installation(plan, plan.machines[0]) is None
     begun = pending_installation(plan, machine)
     assert begun == plan.installation
 
-    body = msgspec.json.encode(MemberRequest(uuid=uuid, failed=replace(begun, error="no room")))
+    body = msgspec.json.encode(
+        MemberRequest(uuid=uuid, failed=replace(begun, errors={uuid: "no room"}))
+    )
     told = handle_member_request(store, body, own.host.sign(body).decode()).plan
     assert pending_installation(told, machine) is None
     both = [merge(plan, store.read()), merge(store.read(), plan)]
-    assert [each.installation.error for each in both] == ["no room"] * 2
+    assert [each.installation.errors for each in both] == [{uuid: "no room"}] * 2
 
     again = store.change(lambda plan: with_installation(plan, wanted))
     handle_member_request(store, body, own.host.sign(body).decode())
     assert pending_installation(store.read(), machine) == again.installation
     assert merge(plan, again).installation == again.installation
+
+
+def test_failures_of_one_batch_at_different_masters_are_merged(store: PlanStore) -> None:
+    third = store.read().machines[0]
+    wanted = Installation(machines=("a", "b", third.uuid), version="9", until_s=1e12)
+    plan = store.change(lambda plan: with_installation(plan, wanted))
+    failed = replace(plan.installation, errors={"a": "no room", "b": "no key"})
+    one, other = (with_installation_failure(plan, failed, uuid) for uuid in "ab")
+    assert one.installation.errors == {"a": "no room"}
+    assert merge(one, other).installation == merge(other, one).installation == failed
+    assert pending_installation(merge(one, other), third) is not None
 
 
 def test_a_sole_master_needs_a_sync_once_a_machine_has_joined(store: PlanStore) -> None:
