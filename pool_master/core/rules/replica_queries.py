@@ -42,7 +42,7 @@ from pool_master.core.state.protection.host_replication import (
     StoppedReplication,
 )
 from pool_master.core.state.protection.replication import AnyReplication, SiteReplication
-from pool_master.core.state.selection import vms_where
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import REPLICA_RETENTION
