@@ -13,6 +13,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 TIME_LIMIT_S_DEFAULT: Final = 300
+# The cases other than pairs continue for this long after the time limit, and are then left out too.
+OVERTIME_S: Final = 3_000
 # The largest number of machines that fail in a generated case.
 PAIR: Final = 2
 
@@ -164,7 +166,8 @@ class ForecastRequest(Struct, frozen=True, kw_only=True):
         log: The path of a master's log replica, or of a file from `vmpool log export`.
         kill: The names or UUIDs of machines that fail simultaneously. Only this case then runs.
         case: The name of the only case to run, as in `CaseForecast.name`.
-        time_limit_s: The real time after which no further pair of machines is simulated.
+        time_limit_s: The real time after which no further pair of machines is simulated. All cases
+            end OVERTIME_S later.
     """
 
     log: str

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from functools import cache
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,7 +36,7 @@ from vmpool.simulator.forecast.outcomes import NO_QUORUM, STILL_FROZEN, YIELDS, 
 from vmpool.simulator.forecast.run import NoFailover, make_forecast
 from vmpool.simulator.runs.incident import Incident, IncidentError, save_incident
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S
-from vmpool.simulator.scenarios.player import play
+from vmpool.simulator.scenarios.player import OutOfTime, play
 from vmpool.simulator.scenarios.reader import ScenarioError, read_scenario
 
 TIMEOUT_S: Final = 10
@@ -175,7 +176,7 @@ def test_the_second_failure_of_a_sequence_hits_the_restarted_vms() -> None:
 
 def test_the_time_limit_omits_only_pairs_and_counts_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        forecast_run, "forecast_case", lambda _, x: CaseForecast(name=x.name, kind=x.kind)
+        forecast_run, "forecast_case", lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind)
     )
     monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
     limited = make_forecast(pool(), ForecastRequest(log="", time_limit_s=0))
@@ -184,6 +185,32 @@ def test_the_time_limit_omits_only_pairs_and_counts_them(monkeypatch: pytest.Mon
     assert len({case.name for case in whole.cases}) == len(limited.cases) + limited.cases_skipped
     assert (limited.cases_skipped, whole.cases_skipped) == (9, 0)
     assert [find_case(pool(), x.name).kind for x in whole.cases] == [x.kind for x in whole.cases]
+
+
+def test_a_pool_that_is_too_large_gets_a_partial_forecast_of_changing_machines(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with pytest.raises(OutOfTime):
+        forecast_case(pool(), find_case(pool(), "a"), deadline=0)
+    calls = count()
+
+    def only_first(_: Incident, case: Case, **_options: float) -> CaseForecast:
+        if next(calls) % 2:
+            raise OutOfTime
+        return CaseForecast(name=case.name, kind=case.kind, machines=case.machines)
+
+    monkeypatch.setattr(forecast_run, "forecast_case", only_first)
+    monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
+    incident, covered = incident_of(events_of()), set[str]()
+    for _ in range(20):
+        incident.pool.sequence += 1
+        partial = make_forecast(incident, ForecastRequest(log=""))
+        assert (len(partial.cases), partial.cases_skipped, partial.tolerated_skipped) == (1, 13, 2)
+        covered.add(partial.cases[0].name)
+    assert covered == set(HOSTS)
+    next(calls)
+    with pytest.raises(IncidentError, match="no case has finished"):
+        make_forecast(incident, ForecastRequest(log=""))
 
 
 def test_a_case_opens_no_connection_and_starts_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -280,7 +307,7 @@ def test_the_overview_names_the_vms_at_risk(
     assert run("ha", "forecast", "--from-log", "x") == 0
     printed = capsys.readouterr().out
     assert "miss their objective: web.example, big." in printed
-    assert "7 cases with two machines did not run" in printed
+    assert "7 cases did not run" in printed
 
 
 @pytest.mark.parametrize(
@@ -302,7 +329,7 @@ def test_the_verdict_is_not_ok_if_the_cases_do_not_cover_the_pool(
     event: ev.Event, text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
-        forecast_run, "forecast_case", lambda _, x: CaseForecast(name=x.name, kind=x.kind)
+        forecast_run, "forecast_case", lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind)
     )
     monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
     result = make_forecast(incident_of([*events_of(), event]), ForecastRequest(log=""))

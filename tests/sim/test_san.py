@@ -13,6 +13,7 @@ from shared.xenapi.errors import OperationNotAllowed
 from tests.contract.storage.srs import calm
 from vmpool.simulator.forecast.cases import find_case
 from vmpool.simulator.forecast.outcomes import forecast_case
+from vmpool.simulator.forecast.reduction import without_snapshots
 from vmpool.simulator.runs.incident import Incident, save_incident
 from vmpool.simulator.runs.incident_run import run_seed
 from vmpool.simulator.runs.simulation import simulate, suppress_logging
@@ -51,6 +52,20 @@ def test_a_forecast_restarts_a_protected_vm_on_a_san(case: str) -> None:
     assert not outcome.defects
     assert outcome.vms[0].name == "web"
     assert outcome.vms[0].restarted_on
+
+
+def test_a_forecast_predicts_the_same_without_the_snapshots() -> None:
+    whole, case = san_pool(), find_case(san_pool(), "host2")
+    reduced = without_snapshots(whole)
+
+    outcomes = [forecast_case(each, case) for each in (whole, reduced)]
+
+    assert [len(each.pool.vdis) for each in (whole, reduced)] == [4, 2]
+    assert not any(vm.is_a_snapshot for vm in reduced.pool.vms.values())
+    assert not outcomes[1].defects
+    (expected,), (found,) = (each.vms for each in outcomes)
+    assert found.restarted_on == expected.restarted_on
+    assert found.downtime_s == pytest.approx(expected.downtime_s, abs=1)
 
 
 def test_a_forecast_explains_that_a_lun_without_reservations_prevents_a_restart() -> None:

@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 
 from shared.forecast.results import (
+    OVERTIME_S,
     CaseForecast,
     Forecast,
     ForecastFinished,
@@ -37,9 +38,8 @@ from vmpool.client.errors import OperationError
 # A name instead of an import, because the simulator is in a higher layer.
 MODULE: Final = "vmpool.simulator.forecast"
 MEMORY_BYTES_MAX: Final = 2 << 30
-# The cases of single machines run regardless of the request's time limit, but only for this long
-# beyond it.
-OVERTIME_S_MAX: Final = 3_600
+# The process is killed this long after the request's time limit, if it has not ended its cases.
+OVERTIME_S_MAX: Final = OVERTIME_S + 600
 READ_BYTES: Final = 1 << 16
 DIAGNOSTIC_CHARACTERS_MAX: Final = 300
 

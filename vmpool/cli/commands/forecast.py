@@ -54,7 +54,7 @@ TimeLimit = Annotated[
         metavar="SECONDS",
         min=0,
         max=TIME_LIMIT_S_MAX,
-        help="Begin no further pair of machines after this time. All other cases always run.",
+        help="Begin no further pair of machines after this time. Other cases get 50 minutes more.",
     ),
 ]
 

@@ -59,7 +59,7 @@ def _print_overview(terminal: Terminal, forecast: Forecast) -> None:
     terminal.out.print(_verdict(forecast))
     if forecast.cases_skipped:
         terminal.print_text(
-            f"{_count(forecast.cases_skipped, 'case')} with two machines did not run because of "
+            f"{_count(forecast.cases_skipped, 'case')} did not run because of "
             "the time limit. Raise it with --time-limit.",
             "yellow",
         )

@@ -39,6 +39,8 @@ class Checks(LogChecks):
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster.loop.time, cluster.history, cluster.origin)
         self.starts: Counter[tuple[str, int]] = Counter()
+        # False disables `check_masters`, whose cost grows with the whole state.
+        self.checks_masters = True
         self.observer = Observer(cluster)
         self.fencing = FencingChecks(cluster, self.pool, self.fail)
         self.fencing.record_timeout(since=-math.inf)
@@ -150,6 +152,8 @@ class Checks(LogChecks):
             full: Also compare the objects that have not changed since the last check, and check the
                 memory reservations of all VMs.
         """
+        if not self.checks_masters:
+            return
         for node in self._cluster.masters:
             self._check_log_replica(node)
             if node.is_up and node.master is not None:

@@ -3,6 +3,7 @@
 Its only argument is a `ForecastRequest` as JSON. It writes one `ForecastMessage` per line.
 """
 
+import gc
 import sys
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from shared.forecast.results import (
     ForecastRefused,
     ForecastRequest,
 )
+from vmpool.simulator.forecast.reduction import without_snapshots
 from vmpool.simulator.forecast.run import NoFailover, make_forecast
 from vmpool.simulator.runs.incident import IncidentError, load_incident
 from vmpool.simulator.runs.simulation import suppress_logging
@@ -24,7 +26,8 @@ def main(request: ForecastRequest) -> None:
     """Make the forecast, and report its progress and result on standard output."""
     try:
         with suppress_logging():
-            incident = load_incident(Path(request.log))
+            incident = without_snapshots(load_incident(Path(request.log)))
+        gc.collect()  # The complete state has reference cycles.
         forecast = make_forecast(
             incident, request, on_progress=lambda done, total: _send(ForecastProgress(done, total))
         )

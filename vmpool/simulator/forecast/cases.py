@@ -37,7 +37,7 @@ class Case:
 
 
 def mandatory_cases(incident: Incident) -> list[Case]:
-    """Return the cases that run regardless of the time limit."""
+    """Return the cases that also run after the time limit, in the overtime."""
     singles = [Case(CaseKind.MACHINE, (machine.name,)) for machine in incident.machines]
     return [*singles, *map(Case, POOL_WIDE_NAMES)]
 

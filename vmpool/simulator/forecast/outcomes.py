@@ -30,15 +30,20 @@ UNFENCED: Final = (
 STILL_FROZEN: Final = "Its host has frozen it (self-fencing), because no leader renews the lease."
 
 
-def forecast_case(incident: Incident, case: Case) -> CaseForecast:
+def forecast_case(incident: Incident, case: Case, *, deadline: float = math.inf) -> CaseForecast:
     """Simulate one case.
 
+    The invariants about guests, fencing and the log are checked. The comparison of the masters'
+    state with the log is not, because it takes half of the time and cannot change a prediction.
+
     Raises:
+        OutOfTime: `time.monotonic` has reached `deadline`.
         IncidentError: the simulated pool does not match the real one.
         MemoryError: the simulation has exceeded the memory limit.
     """
     text = scenario_text(incident, case)
-    result = play(read_scenario(text, "forecast.toml", real_pool=incident), recovers=False)
+    scenario = read_scenario(text, "forecast.toml", real_pool=incident)
+    result = play(scenario, recovers=False, checks_masters=False, deadline=deadline)
     if any(MemoryError.__name__ in text for text in result.differences):
         # The simulator takes this for a crash of a simulated service, but it is not a defect.
         raise MemoryError

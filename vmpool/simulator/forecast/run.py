@@ -5,14 +5,17 @@ therefore cannot change the pool, or reach a fence agent, an alert channel or an
 """
 
 import gc
+import random
 import resource
 import time
-from collections.abc import Callable
-from itertools import chain
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import takewhile
 from typing import Final
 
 from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
 from shared.forecast.results import (
+    OVERTIME_S,
     PAIR,
     CaseForecast,
     CaseKind,
@@ -33,6 +36,7 @@ from vmpool.simulator.forecast.cases import (
 from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.runs.incident import Incident, IncidentError
 from vmpool.simulator.runs.simulation import reduce_garbage_collection
+from vmpool.simulator.scenarios.player import OutOfTime
 
 KIB: Final = 1 << 10
 
@@ -54,32 +58,38 @@ def make_forecast(
 
     Raises:
         NoFailover: the pool has one host, no high availability, or no protected VM.
-        IncidentError: a host is unreachable, a name is unknown, or the simulated pool does not match
-            the real one.
+        IncidentError: a host is unreachable, a name is unknown, no case has finished in time, or
+            the simulated pool does not match the real one.
     """
     deadline = time.monotonic() + request.time_limit_s
     _check_pool(incident)
-    selected = _selected_case(incident, request)
-    mandatory = mandatory_cases(incident) if selected is None else [selected]
-    total = len(mandatory) + (count_pair_cases(incident) if selected is None else 0)
+    if (selected := _selected_case(incident, request)) is None:
+        mandatory, pairs = mandatory_cases(incident), count_pair_cases(incident)
+        queue = _cases_in_time(incident, deadline)
+    else:
+        mandatory, pairs, queue = [selected], 0, iter([selected])
     cases: list[CaseForecast] = []
-    on_progress(0, total)
-    for case in chain(mandatory, pair_cases(incident) if selected is None else ()):
-        if len(cases) >= len(mandatory) and time.monotonic() >= deadline:
-            break
-        with reduce_garbage_collection():
-            cases.append(forecast_case(incident, case))
-        gc.collect()  # A finished simulation consists of reference cycles.
-        on_progress(len(cases), total)
-    left_out = total - len(cases)
+    on_progress(0, total := len(mandatory) + pairs)
+    with suppress(OutOfTime):
+        for case in queue:
+            with reduce_garbage_collection():
+                cases.append(forecast_case(incident, case, deadline=deadline + OVERTIME_S))
+            gc.collect()  # A finished simulation consists of reference cycles.
+            on_progress(len(cases), total)
+    if not cases:
+        raise IncidentError("no case has finished in time; raise the limit with --time-limit")
+    rank = {case.name: number for number, case in enumerate(mandatory)}
+    cases.sort(key=lambda case: rank.get(case.name, len(rank)))
     to_tolerate = incident.pool.record.ha_host_failures_to_tolerate
+    tolerated = len(incident.machines) + (pairs if to_tolerate >= PAIR else 0)
+    done = sum(0 < len(case.machines) <= max(1, to_tolerate) for case in cases)
     return Forecast(
         pool=incident.pool.record.ref,
         sequence=incident.pool.sequence,
         time_us=incident.pool.time_us,
         cases=tuple(cases),
-        cases_skipped=left_out,
-        tolerated_skipped=left_out if to_tolerate >= PAIR else 0,
+        cases_skipped=total - len(cases),
+        tolerated_skipped=tolerated - done if selected is None else 0,
         failures_to_tolerate=to_tolerate,
         vms_down=tuple(
             VmForecast(vm=vm.ref, name=vm.config.name_label, priority=RESTART, host="")
@@ -90,6 +100,18 @@ def make_forecast(
         cpu_s=round(time.process_time(), 1),
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
     )
+
+
+def _cases_in_time(incident: Incident, deadline: float) -> Iterator[Case]:
+    """Yield the mandatory cases, and then pairs until `time.monotonic` reaches `deadline`.
+
+    The order of the machines depends on the state. If the time suffices for only some machines,
+    each daily forecast therefore covers different ones.
+    """
+    cases = mandatory_cases(incident)
+    random.Random(incident.pool.sequence).shuffle(cases)
+    yield from sorted(cases, key=lambda case: not case.machines)
+    yield from takewhile(lambda _: time.monotonic() < deadline, pair_cases(incident))
 
 
 def _selected_case(incident: Incident, request: ForecastRequest) -> Case | None:

@@ -8,6 +8,7 @@ on a real pool, whose outages are then part of the result.
 import asyncio
 import contextlib
 import hashlib
+import math
 import random
 import time
 from collections.abc import AsyncIterator
@@ -97,19 +98,30 @@ class StepFailed(Exception):
     """A step has failed, so the remaining steps are skipped."""
 
 
-def play(scenario: Scenario, *, recovers: bool = True) -> ScenarioResult:
+class OutOfTime(Exception):
+    """A run has used up its real time, and has no result."""
+
+
+def play(
+    scenario: Scenario, *, recovers: bool = True, checks_masters: bool = True, deadline: float = math.inf
+) -> ScenarioResult:
     """Run a scenario on a new simulated pool, and return its result.
 
     Args:
         recovers: Whether to end all faults after the last step, and to check the recovery.
+        checks_masters: Whether to compare the masters' state and allowed operations with the log.
+        deadline: The value of `time.monotonic` at which the run is abandoned.
 
     Raises:
+        OutOfTime: the deadline has passed.
         IncidentError: the scenario's real pool cannot be simulated.
     """
     began = time.perf_counter()
 
     async def run(loop: SimulationLoop) -> ScenarioResult:
-        return await ScenarioRun(loop, scenario, recovers=recovers).run(began)
+        played = ScenarioRun(loop, scenario, recovers=recovers)
+        played.checks.checks_masters, played.deadline = checks_masters, deadline
+        return await played.run(began)
 
     with suppress_logging():
         return run_world(run)
@@ -121,6 +133,7 @@ class ScenarioRun:
     def __init__(self, loop: SimulationLoop, scenario: Scenario, *, recovers: bool) -> None:
         self.loop = loop
         self.recovers = recovers
+        self.deadline = math.inf
         self.outages: Outages | None = None
         self.scenario = scenario
         self.created_at = self.zero = loop.time()
@@ -168,7 +181,7 @@ class ScenarioRun:
 
     async def _run_until_violation(self) -> None:
         running = asyncio.ensure_future(self._run_phases())
-        checking = asyncio.ensure_future(watch_checks(self.checks, self.cluster))
+        checking = asyncio.ensure_future(watch_checks(self.checks, self.cluster, self._check_deadline))
         try:
             await asyncio.wait({running, checking}, return_when=asyncio.FIRST_COMPLETED)
             for task in (running, checking):
@@ -181,6 +194,10 @@ class ScenarioRun:
         finally:
             for task in (running, checking, *self.call_tasks):
                 task.cancel()
+
+    def _check_deadline(self) -> None:
+        if time.monotonic() >= self.deadline:
+            raise OutOfTime
 
     async def _run_phases(self) -> None:
         real_pool = self.scenario.real_pool
