@@ -114,7 +114,7 @@ EXIT_UNTRUSTED: Final = 5
 STREAM_SETUP_TIMEOUT_S: Final = 30.0
 # Pool records are long-lived and have no reference cycles. These thresholds make the garbage
 # collector scan old objects rarely, and new objects in small batches.
-GC_THRESHOLDS: Final = (10_000, 100, 100)
+GC_THRESHOLDS: Final = (10_000, 10, 1_000)
 
 log = structlog.get_logger("master")
 

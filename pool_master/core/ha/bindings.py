@@ -20,6 +20,7 @@ from typing import Final
 from pool_master.core.ha.planner import BEST_EFFORT, RESTART
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import FencingExemptionsChanged
+from pool_master.core.state.derived import cached
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.task import DeviceOperation, Operation
@@ -35,6 +36,7 @@ def is_bound(pool: Pool, vm: Vm) -> bool:
     return pool.record.is_ha_active and vm.config.ha_restart_priority in _RESTARTED
 
 
+@cached
 def unbound_on(pool: Pool, host: HostRef) -> tuple[str, ...]:
     """Return the UUIDs of the host's guests that should be exempt from self-fencing.
 

@@ -105,13 +105,18 @@ def _action(pool: Pool, operation: HostOperationRecord) -> HostAction | None:
         return FailCommand(reason=describe_exception(error))
 
 
-def plan_all_commands(pool: Pool) -> list[tuple[HostRef, HostCommand]]:
+def plan_all_commands(pool: Pool, only: HostRef | None = None) -> list[tuple[HostRef, HostCommand]]:
     """Return (host, command) for all pending commands of the hosts that may still run guests.
 
-    The leader sends them when it takes over, and when a host returns.
+    The leader sends them when it takes over, and those of one host (`only`) when that returns.
     """
-    planned = [*plan_commands(pool, pool.operations), *plan_stale_removals(pool)]
-    return [(host, command) for host, command in planned if pool.may_run_guests(host)]
+    tasks = (
+        task
+        for task, operation in pool.operations.items()
+        if isinstance(operation, HostOperationRecord) and only in {None, operation.host}
+    )
+    planned = [*plan_commands(pool, tasks), *plan_stale_removals(pool)]
+    return [(host, x) for host, x in planned if only in {None, host} and pool.may_run_guests(host)]
 
 
 def plan_stale_removals(pool: Pool) -> list[tuple[HostRef, HostCommand]]:

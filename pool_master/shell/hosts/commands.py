@@ -106,9 +106,8 @@ class CommandSender:
 
     def resend(self, host: HostRef) -> None:
         """Queue all pending commands of a host, except migrations that `_enqueue` holds back."""
-        for planned in plan_all_commands(self._pool):
-            if planned[0] == host:
-                self._enqueue(*planned)
+        for planned in plan_all_commands(self._pool, host):
+            self._enqueue(*planned)
 
     def _on_commit(self, commit: Commit) -> None:
         """Queue the commands that have become pending through this commit.

@@ -23,6 +23,7 @@ from pool_master.shell.log.writer import Proposal, Writer
 from shared.alerts import catalog
 from shared.alerts.alert_type import NOTE
 from shared.process.periodic_jobs import periodic
+from shared.process.slices import in_slices
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import SCRUB_RATE
@@ -45,7 +46,8 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
     `reported` is updated in place and persists between calls. It prevents a second alert about the
     same overdue VMs on the same day, unless the first was resolved.
     """
-    for name, scheduled in writer.pool.record.schedules.items():
+    # Each schedule is a slice, because its checks scan all VMs.
+    async for ((name, scheduled),) in in_slices(writer.pool.record.schedules.items(), 1):
         now = datetime_from_us(writer.now_us())
         with writer.internal_errors.isolate(backup_schedule_label(name)):
             if scheduled.settings.time:

@@ -3,7 +3,7 @@
 The pool needs exactly one master that writes to the event log, and a standby must take over quickly
 with the complete state. Every master therefore runs this loop:
 
-1. Load the pool state from the event log.
+1. Load the pool state from the event log, and build its indexes.
 2. Follow the log while campaigning for the leader key. A standby responds to API calls with the
    leader's address.
 3. After winning the leader election, read the log to its end, and append the `MasterElected`
@@ -67,7 +67,7 @@ from pool_master.shell.leader.loop_lag import LoopLag
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.outgoing import OutgoingVms, SendRequest, send_to_masters
 from pool_master.shell.leader.readiness import probe_readiness
-from pool_master.shell.leader.reconcile_loop import ReconcileLoop
+from pool_master.shell.leader.reconcile_loop import ReconcileLoop, warm_cache
 from pool_master.shell.leader.replica_transfers import ReplicaTransfers
 from pool_master.shell.leader.standbys import report_masters, unregister_removed_masters
 from pool_master.shell.leader.task_expiry import expire_tasks
@@ -95,6 +95,8 @@ log = structlog.get_logger(__name__)
 # The interval at which a standby reads the log. It doubles while there are no new records.
 FOLLOW_INTERVAL_S_MIN: Final = 0.2
 FOLLOW_INTERVAL_S_MAX: Final = 1.0
+# A standby updates its cache at this interval, which limits the work of its first round as leader.
+WARM_INTERVAL_S: Final = 60.0
 LOAD_RETRY_DELAY_S: Final = 1.0
 # A master that has won the election steps down if its takeover makes no progress for this long.
 TAKEOVER_STALL_TIMEOUT_S: Final = 20.0
@@ -243,6 +245,7 @@ class Master:
             try:
                 with self._parts.metrics.replays.time():
                     await self._follower.load()
+                await warm_cache(self._follower.pool)
             except LogUnavailable as error:
                 log.warning("master.log_unavailable", why=str(error))
                 await asyncio.sleep(LOAD_RETRY_DELAY_S)
@@ -315,12 +318,16 @@ class Master:
     async def _follow(self) -> None:
         """Apply new log records until cancelled, polling less often while there are none."""
         backoff = Backoff(initial_s=FOLLOW_INTERVAL_S_MIN, max_s=FOLLOW_INTERVAL_S_MAX)
+        warmed_at = loop_time()
         while True:
             try:
                 applied = await self._follower.catch_up()
                 backoff.update(succeeded=bool(applied))
             except LogUnavailable as error:
                 log.warning("master.log_unavailable", why=str(error))
+            if loop_time() - warmed_at >= WARM_INTERVAL_S:
+                await warm_cache(self._follower.pool)
+                warmed_at = loop_time()
             await asyncio.sleep(backoff.delay_s)
 
     async def _renew_key(self) -> None:
