@@ -81,7 +81,7 @@ def decide_moves(pool: Pool, context: Context) -> list[ev.Event]:
         return []
     draft = Draft(pool, context)
     _restore_affinity(pool, draft)
-    relieve_overloads(pool, draft)
+    relieve_overloads(draft)
     return draft.events
 
 

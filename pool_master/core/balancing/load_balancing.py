@@ -61,17 +61,14 @@ RECOMMENDATIONS_MAX: Final = 10
 _PURPOSE: Final = "relieve an overloaded host"
 
 
-def relieve_overloads(base: Pool, draft: Draft) -> None:
-    """Add the events that track the hosts' load, and start, cancel or report migrations for it.
-
-    `base` is the pool of which `draft` is a fork. Only `base` retains the hosts' cached totals.
-    """
+def relieve_overloads(draft: Draft) -> None:
+    """Add the events that track the hosts' load, and start, cancel or report migrations for it."""
     pool, context = draft.pool, draft.context
     now_us = datetime_to_us(context.now)
     draft.add(*_cancel_slow_migrations(pool, now_us))
     threshold = busy_threshold(pool) if is_balancing(pool) else None
     draft.add(
-        *(x for host in base.hosts.values() for x in _track_load(base, context, host, threshold))
+        *(x for host in pool.hosts.values() for x in _track_load(pool, context, host, threshold))
     )
     is_automatic = BALANCE.value_in(pool.record.other_config) == "auto"
     hosts = [

@@ -20,7 +20,7 @@ from pool_master.core.rules.scheduling.dependencies import (
 )
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.state.alert import new_alert_event
-from pool_master.core.state.derived import vms_where
+from pool_master.core.state.derived import cached, vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
@@ -40,11 +40,16 @@ def vms_awaiting_readiness(pool: Pool, context: Context) -> list[Vm]:
     A VM is included while it runs, until ALERT_WINDOW after its readiness deadline. If there is no
     such VM, the result is the VMs with an active timeout alert, which only a probe can resolve.
     """
-    dependents = vms_where(pool, _has_dependencies)
-    needed = {each.ref: each for vm in dependents for each in dependencies_of(pool, vm)}
-    recent = [x for x in needed.values() if _is_unready(pool, x) and _is_recent(x, context)]
+    recent = [x for x in _unready_dependencies(pool) if _is_recent(x, context)]
     alerted = dict.fromkeys(x.obj_uuid for x in active_alerts(pool, catalog.VM_READINESS_TIMEOUT))
     return recent or [vm for vm in map(pool.vm_of_uuid, alerted) if vm and _is_unready(pool, vm)]
+
+
+@cached
+def _unready_dependencies(pool: Pool) -> tuple[Vm, ...]:
+    dependents = vms_where(pool, _has_dependencies)
+    needed = {each.ref: each for vm in dependents for each in dependencies_of(pool, vm)}
+    return tuple(vm for vm in needed.values() if _is_unready(pool, vm))
 
 
 def _is_unready(pool: Pool, vm: Vm) -> bool:

@@ -19,6 +19,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.schema.ranges import validate_number
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import BackupJobRecord, BackupSchedule, VmBackup
@@ -246,10 +247,30 @@ def _recurrence_of(schedule: BackupSchedule) -> Recurrence:
 
 
 def overdue_backups(pool: Pool, name: str, now: datetime) -> list[str]:
-    """Return the names of the VMs whose backups in schedule `name` are overdue."""
-    return [
-        vm.config.name_label for vm in pool.vms.values() if is_backup_overdue(pool, name, vm, now)
-    ]
+    """Return the sorted names of the VMs whose backups in schedule `name` are overdue."""
+    scheduled = pool.record.schedules.get(name)
+    if scheduled is None or (due := _due_before_grace(scheduled.settings, now)) < scheduled.since:
+        return []
+    first, last = (f"{x:{RESTORE_POINT_FORMAT}}"[:_MINUTE_CHARACTERS] for x in (due, now))
+    keys = (x for x in _BACKUPS_BY_MINUTE.keys(pool) if x[0] == name and not first <= x[1] < last)
+    vms = (pool.vm_of_uuid(x.VM_uuid) for key in keys for x in _BACKUPS_BY_MINUTE.find(pool, key))
+    return sorted(
+        vm.config.name_label for vm in vms if vm and is_backup_overdue(pool, name, vm, now)
+    )
+
+
+def _newest_minute(record: VmBackup) -> tuple[str, str]:
+    """Return the record's schedule, and the minute of its newest intact restore point or ""."""
+    newest = next((x.made for x in reversed(record.points) if not x.damage), "")
+    return record.schedule, newest[:_MINUTE_CHARACTERS]
+
+
+_MINUTE_CHARACTERS: Final = len("2026-12-24T02-00")
+_BACKUPS_BY_MINUTE: Final = Index[VmBackup]("vm_backups", _newest_minute)
+
+
+def _due_before_grace(schedule: BackupSchedule, now: datetime) -> datetime:
+    return last_due(schedule, now - max(HOUR, schedule.every_hours * HOUR / 4))
 
 
 def is_backup_overdue(pool: Pool, name: str, vm: Vm, now: datetime) -> bool:
@@ -264,8 +285,7 @@ def is_backup_overdue(pool: Pool, name: str, vm: Vm, now: datetime) -> bool:
     scheduled = pool.record.schedules.get(name)
     if scheduled is None or not is_in_backup_schedule(scheduled.settings, vm):
         return False
-    schedule = scheduled.settings
-    due = last_due(schedule, now - max(HOUR, schedule.every_hours * HOUR / 4))
+    due = _due_before_grace(scheduled.settings, now)
     record = pool.vm_backups.get(vm_backup_ref(vm.uuid, name))
     return (
         due >= scheduled.since

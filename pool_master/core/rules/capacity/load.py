@@ -11,10 +11,10 @@ placement.py.
 from collections.abc import Iterable
 from typing import Final
 
-from pool_master.core.rules.capacity.placement import committed_resources
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.scheduling.affinity import effective_host
 from pool_master.core.state import arguments as args
+from pool_master.core.state.derived import cached
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
@@ -56,6 +56,7 @@ def is_measured_on(pool: Pool, vm: Vm, host: HostRef) -> bool:
     return metrics is not None and metrics.load_host == host == vm.resident_on
 
 
+@cached
 def host_load(pool: Pool, host: HostRef) -> float:
     """Return the fraction of the host's CPUs that its guests were measured to use, at most 1.
 
@@ -68,9 +69,7 @@ def host_load(pool: Pool, host: HostRef) -> float:
 
 def is_above(pool: Pool, host: HostRef, threshold: float) -> bool:
     """Return whether the host's measured load exceeds the threshold."""
-    # The cached total is an upper bound, so most hosts need no scan of their VMs.
-    may_be_above = committed_resources(pool, host).cpu / cpu_capacity(pool, host) > threshold
-    return may_be_above and host_load(pool, host) > threshold
+    return host_load(pool, host) > threshold
 
 
 def would_overload(pool: Pool, vms: Iterable[Vm], host: HostRef) -> bool:
