@@ -93,6 +93,7 @@ BUGS: Final = (
         first=20,
         kinds=("master-crash", "master-stop"),
     ),
+    Bug(name="keeps_stale_results", seen_by="44 "),
     Bug(name="leaks_reservations", seen_by="8 ", first=2),
     Bug(
         name="promises_memory_twice",

@@ -26,7 +26,8 @@ from pool_master.core.recovery import restarts as ha_restart
 from pool_master.core.rules.allowed import vm_operations as allowed
 from pool_master.core.rules.capacity import placement
 from pool_master.core.rules.storage import disks
-from pool_master.core.state.pool import HostUsage, Pool
+from pool_master.core.state.cache import Cache
+from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import decode_pool, encode_pool, seal_savepoint
 from pool_master.core.state.storage import Vbd
 from pool_master.core.state.with_changes import with_changes
@@ -384,12 +385,22 @@ def leaks_reservations(patch: Patch) -> None:
 
 
 def promises_memory_twice(patch: Patch) -> None:
-    def only_residents(pool: Pool, host: Any) -> HostUsage:
+    def only_residents(pool: Pool, host: Any) -> placement.HostUsage:
         there = [pool.vms[ref] for ref in pool.residents_of(host)]
         taken = sum(placement.memory_needed(vm) for vm in there if vm.resident_on == host)
-        return HostUsage(taken, 0)
+        return placement.HostUsage(taken, 0)
 
     patch.setattr(placement, "committed_resources", only_residents)
+
+
+def keeps_stale_results(patch: Patch) -> None:
+    invalidate = Cache._invalidate
+
+    def forgetful(self: Cache, source: Any) -> None:
+        if source[0] != "residents":
+            invalidate(self, source)
+
+    patch.setattr(Cache, "_invalidate", forgetful)
 
 
 def uses_an_incarnation_again(patch: Patch) -> None:

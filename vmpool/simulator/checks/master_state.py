@@ -3,6 +3,8 @@
 A full comparison is expensive, so normally only the changed objects and the small tables are
 compared. The full comparison, which includes a savepoint round trip, runs after a master's restart,
 periodically, and at the end of a run.
+
+It also compares each master's cached results with a computation from scratch (I44).
 """
 
 from collections.abc import Callable
@@ -17,6 +19,8 @@ from vmpool.simulator.world.cluster import MasterNode
 
 # The interval can be long, because differences do not disappear.
 FULL_CHECK_INTERVAL_S: Final = 900.0
+# A stale result lasts only until one of its sources changes again, so this check is more frequent.
+CACHE_CHECK_INTERVAL_RECORDS: Final = 16
 SMALL_TABLES: Final = (
     "operations",
     "stale_domains",
@@ -74,6 +78,9 @@ class StateChecks:
             verified.fully_checked_at = now
         elif verified.position != position:
             self._check_changed_objects(node, pool, verified)
+            interval = CACHE_CHECK_INTERVAL_RECORDS
+            if node.leads and position // interval > verified.position // interval:
+                self._check_cache(node)
         verified.position = position
         verified.touched.clear()
 
@@ -88,7 +95,15 @@ class StateChecks:
         if wrong:
             self._fail("4 Replay reproduces the state", f"{node.name} differs: {', '.join(wrong)}")
 
+    def _check_cache(self, node: MasterNode) -> None:
+        if wrong := [*node.pool.cache.stale_entries()]:
+            self._fail(
+                "44 Cached results are current",
+                f"{node.name} has stale results: {', '.join(wrong)}",
+            )
+
     def _check_everything(self, node: MasterNode, pool: Pool) -> None:
+        self._check_cache(node)
         if wrong := _differences(node.pool, pool):
             self._fail("4 Replay reproduces the state", f"{node.name} differs: {', '.join(wrong)}")
         if wrong := _differences(decode_pool(encode_pool(node.pool)), node.pool):
