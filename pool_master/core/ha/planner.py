@@ -22,7 +22,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from pool_master.core.ha.plan_bound import HostGuests, PlanBound
-from pool_master.core.ha.restart_hosts import Requirement, hosts_meeting, restart_requirements
+from pool_master.core.ha.restart_hosts import Requirement, RestartHosts, restart_requirements
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import (
@@ -217,16 +217,24 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     CPU demand is the number of VCPUs, so that changes in load do not invalidate a plan.
     """
     is_stored = pool.vms.get(vm.ref) is vm
-    return _with_hosts(pool, _stored_resident(pool, vm.ref) if is_stored else _resident(pool, vm))
+    resident = _stored_resident(pool, vm.ref) if is_stored else _resident(pool, vm)
+    return next(_guests_of(pool, [resident]))
 
 
-def _with_hosts(pool: Pool, resident: _Resident) -> Guest:
-    guest = resident.guest
-    if resident.requirements is None:
-        return guest
-    hosts = hosts_meeting(pool, resident.requirements)
-    avoided = hosts_without_machine_type(pool, resident.machine_type)
-    return Guest(guest.vm, guest.need, hosts, guest.cpu, guest.preferred, guest.ties, avoided)
+def _guests_of(pool: Pool, residents: Iterable[_Resident]) -> Iterator[Guest]:
+    """Yield the guest of each VM, completed with its eligible and avoided hosts."""
+    eligible = RestartHosts(pool)
+    avoided: dict[MachineType | None, frozenset[HostRef]] = {}
+    for guest, requirements, kind, _ in residents:
+        if requirements is None:
+            yield guest
+            continue
+        if kind not in avoided:
+            avoided[kind] = hosts_without_machine_type(pool, kind)
+        hosts = eligible.meeting(requirements)
+        yield Guest(
+            guest.vm, guest.need, hosts, guest.cpu, guest.preferred, guest.ties, avoided[kind]
+        )
 
 
 @cached
@@ -321,8 +329,8 @@ def layout_of(pool: Pool) -> Layout:
         if size is not None:
             capacity.add(host, size.memory - memory, size.cpu, cpu)
     unplaced = []
-    for vm in _vms_without_host(pool, guests):
-        guest, reserved = guest_of(pool, vm), reserved_host(pool, vm)
+    for guest in _guests_of(pool, (_stored_resident(pool, x) for x in _without_host(pool, guests))):
+        reserved = reserved_host(pool, pool.vms[guest.vm])
         if capacity.can_place(guest, reserved):
             capacity.assign(guest, reserved)
             guests[reserved] = (*guests[reserved], guest)
@@ -331,19 +339,20 @@ def layout_of(pool: Pool) -> Layout:
     return Layout(capacity, guests, tuple(unplaced))
 
 
-def prepare_layout(pool: Pool) -> Iterator[None]:
+def prepare_layout(pool: Pool) -> Iterator[object]:
     """Compute the cached parts of `layout_of`, and yield after each. The pool may change meanwhile."""
-    if pool.record.ha_enabled:
-        for host in list(pool.hosts):
-            _host_vms(pool, host)
-            yield
+    for host in list(pool.hosts):
+        yield _host_vms(pool, host)
+    yield _group_members(pool)
+    yield _PROTECTED.total(pool)
 
 
-def _vms_without_host(pool: Pool, guests: Mapping[HostRef, tuple[Guest, ...]]) -> list[Vm]:
+def _without_host(pool: Pool, guests: Mapping[HostRef, tuple[Guest, ...]]) -> list[VmRef]:
+    """Return the protected VMs that are not among `guests`, in the pool's order."""
     if sum(map(len, guests.values())) == _PROTECTED.total(pool):
         return []
     placed = {guest.vm for own in guests.values() for guest in own}
-    return [pool.vms[ref] for ref in _PROTECTED.refs(pool) if ref not in placed]
+    return [ref for ref in _PROTECTED.refs(pool) if ref not in placed]
 
 
 @cached
@@ -364,7 +373,7 @@ def _host_vms(pool: Pool, host: HostRef) -> _HostVms:
     return _HostVms(
         memory=sum(x.guest.need for x in residents),
         cpu=sum(x.guest.cpu for x in residents),
-        guests=HostGuests(_with_hosts(pool, x) for x in residents if x.home == host),
+        guests=HostGuests(_guests_of(pool, (x for x in residents if x.home == host))),
     )
 
 

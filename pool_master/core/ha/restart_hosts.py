@@ -53,6 +53,7 @@ class _Hardware(NamedTuple):
 
 class _HostTraits(NamedTuple):
     uuid: str
+    is_available: bool  # Enabled and live.
     pcpus: int
     capabilities: frozenset[str]
 
@@ -75,9 +76,20 @@ def restart_requirements(pool: Pool, vm: Vm, srs: list[SrRef]) -> tuple[Requirem
     )
 
 
-def hosts_meeting(pool: Pool, requirements: Iterable[Requirement]) -> frozenset[HostRef]:
-    """Return the enabled, live hosts that meet all requirements, and are not blocked if possible."""
-    return _intersection((_available(pool), *(find(pool, x) for find, x in requirements)))
+class RestartHosts:
+    """Finds the hosts for the requirements of several VMs, on one state of the pool."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._providers: dict[Requirement, Providers] = {}
+
+    def meeting(self, requirements: tuple[Requirement, ...]) -> frozenset[HostRef]:
+        """Return the hosts that meet all requirements, without the blocked ones unless all are."""
+        known = self._providers
+        for each in requirements:
+            if each not in known:
+                known[each] = each[0](self._pool, each[1])
+        return _intersection(tuple(map(known.__getitem__, requirements)))
 
 
 @functools.lru_cache(maxsize=1024)
@@ -107,16 +119,10 @@ def _blocking_conditions(pool: Pool) -> list[tuple[HostRef, RecordedCondition]]:
 def _traits(pool: Pool) -> dict[HostRef, _HostTraits]:
     return {
         x.ref: _HostTraits(
-            x.uuid, pool.host_metrics[x.metrics].cpu_count, frozenset(x.capabilities)
+            x.uuid, x.enabled and pool.is_reachable(x.ref), pool.host_metrics[x.metrics].cpu_count, frozenset(x.capabilities)
         )
         for x in pool.hosts.values()
     }
-
-
-@cached
-def _available(pool: Pool) -> Providers:
-    hosts = (x.ref for x in pool.hosts.values() if x.enabled and pool.is_reachable(x.ref))
-    return _providers(pool, hosts)
 
 
 @cached
@@ -124,7 +130,8 @@ def _with_hardware(pool: Pool, wanted: _Hardware) -> Providers:
     hosts = (
         host
         for host, traits in _traits(pool).items()
-        if wanted.pcpus <= traits.pcpus
+        if traits.is_available
+        and wanted.pcpus <= traits.pcpus
         and traits.capabilities.issuperset(wanted.capabilities)
         and (wanted.uuids is None or traits.uuid in wanted.uuids)
     )

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pool_master.core.ha.headroom import remaining_failures
 from pool_master.core.ha.planner import Layout, layout_of, max_failures, plan_exists
 from pool_master.core.rules.capacity.impairments import impaired_hosts
-from pool_master.core.rules.host_conditions import Effect, without_impaired
+from pool_master.core.rules.host_conditions import Effect, conditions_of, without_impaired
 from pool_master.core.rules.scheduling.scheduler import Guest, HostAssignments, place_all
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, VmRef
@@ -69,6 +69,8 @@ def avoid_impaired_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) 
     """
     affected: dict[VmRef, Guest] = {}
     for host, guests in layout.guests.items():
+        if not conditions_of(pool, host):
+            continue
         for guest in (with_conditions(pool, x) for x in guests if x.vm in waiting):
             others = [x for x in layout.capacity.memory if x in guest.may_boot_on]
             if guest.impaired and host not in without_impaired(others, guest.impaired):

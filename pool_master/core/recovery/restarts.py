@@ -53,6 +53,7 @@ from pool_master.core.ha.planner import (
     BEST_EFFORT,
     RESTART,
     is_protected,
+    prepare_layout,
 )
 from pool_master.core.ha.restart_attempts import (
     ATTEMPTS_MAX,
@@ -78,6 +79,7 @@ from pool_master.core.recovery.restart_waits import (
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import usage_of
 from pool_master.core.rules.capacity.placement import (
+    boot_error,
     choose_among,
     choose_host,
     hosts_if_memory_freed,
@@ -95,6 +97,7 @@ from pool_master.core.rules.scheduling.dependencies import (
     dependency_wait,
     start_order,
 )
+from pool_master.core.rules.scheduling.dependency_graph import prepare_graph
 from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS, HostAssignments
 from pool_master.core.rules.scheduling.wait_limits import start_delay
 from pool_master.core.rules.storage.disks import attach_error, merge_error
@@ -122,6 +125,10 @@ BACKOFF_MAX_S: Final = 120.0
 # the pool is configured to tolerate.
 STARTS_MAX: Final = 32
 STORM_STARTS_MAX: Final = 4
+# These two keep a decision short. It examines at most this many restarts after it has reached the
+# limit on starts, and leaves the failover plan to the next decision if it has this many events.
+WAITING_CHECKS_MAX: Final = 50
+EVENTS_WITH_PLAN_MAX: Final = 100
 # The subject of the alert about an internal error in the planner. Restarts then continue without a
 # plan.
 PLANNING: Final = "failover planning"
@@ -165,11 +172,20 @@ def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
         isolate(draft, PLANNING, partial(_reserve_hosts, draft), HostAssignments())
     if context.now >= pool.record.ha_restarts_held_until:
         _begin_starts(draft)
-    if pool.record.ha_enabled and context.now >= pool.record.conditions_settle_at:
+    is_settled = context.now >= pool.record.conditions_settle_at
+    if pool.record.ha_enabled and is_settled and len(draft.recorded) < EVENTS_WITH_PLAN_MAX:
         draft.add(
             *isolate(draft, PLANNING, partial(decide_failover_plan, draft.pool), list[ev.Event]())
         )
     return draft.events
+
+
+def prepare_restarts(pool: Pool) -> Iterator[object]:
+    """Compute the cached results that `decide_restarts` needs after a failure, and yield between them."""
+    if pool.record.ha_enabled:
+        yield from prepare_layout(pool)
+        yield vms_where(pool, _is_protected_and_down)
+        yield from prepare_graph(pool)
 
 
 def reset_vms_of_dead_hosts(draft: Draft) -> None:
@@ -421,6 +437,7 @@ class _StartBatch:
         self._draft = draft
         self._free_slots = free_slots
         self._headroom = headroom
+        self._waiting_checks = 0
         # Hosts on which a waiting protected VM lacks only memory. Memory that an operator frees
         # there must not go to best-effort VMs piece by piece.
         self._claimed: set[HostRef] = set()
@@ -444,6 +461,9 @@ class _StartBatch:
         """
         is_busy = False
         for restart in group:
+            self._waiting_checks += self._free_slots <= 0
+            if self._waiting_checks > WAITING_CHECKS_MAX:
+                return True
             subject = step_of_vm("restart", self._draft.pool.vms[restart.vm])
             is_busy |= isolate(
                 self._draft,
@@ -499,6 +519,13 @@ class _StartBatch:
         waits = dependency_wait(pool, vm, since=restart.due_at, now=now)
         if waits is not DependencyWait.NOTHING and not is_overdue(restart, now):
             return _STATUS_BY_DEPENDENCY[waits], NULL_HOST
+        return self._host_status(restart)
+
+    def _host_status(self, restart: Restart) -> tuple[RestartStatus, HostRef]:
+        """Return `_status` for a restart that does not wait for the VM itself or for other VMs."""
+        now = self._draft.context.now
+        if not restart.tried and not restart.attempts and self._fits_on_reserved_host(restart):
+            return RestartStatus.READY, restart.host
         fitting = self._candidates(restart)
         untried = [host for host in fitting if host not in restart.tried]
         if not fitting:
@@ -507,6 +534,12 @@ class _StartBatch:
         if not skips_backoff and now < restart.tried_at + _retry_delay(restart.attempts):
             return RestartStatus.LATER, NULL_HOST
         return RestartStatus.READY, self._choose(restart, untried or fitting)
+
+    def _fits_on_reserved_host(self, restart: Restart) -> bool:
+        """Return whether the reserved host is among `_candidates`, without checking other hosts."""
+        pool, host = self._draft.pool, restart.host
+        is_usable = host != NULL_HOST and host not in self._barred_hosts(restart)
+        return is_usable and boot_error(pool, pool.vms[restart.vm], host) is None
 
     def _claim_hosts(self, vm: Vm) -> None:
         """Keep best-effort VMs off the hosts on which this protected VM lacks only memory."""

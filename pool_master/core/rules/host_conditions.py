@@ -12,6 +12,7 @@ from collections.abc import Collection, Container, Iterable, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from pool_master.core.state.derived import Index
 from pool_master.core.state.host import Host, RecordedCondition
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
@@ -109,9 +110,14 @@ def is_stalled(pool: Pool, host: HostRef, usage: Usage) -> bool:
     return any(effect_of(x) >= Effect.DELAYED for x in conditions_of(pool, host, usage))
 
 
+_HOSTS_WITH_CONDITIONS: Final = Index[Host](
+    "hosts", lambda x: bool(x.reported_conditions) or x.is_unresponsive
+)
+
+
 def impairments_of(pool: Pool, usage: Usage, at_least: Effect = Effect.WARNING) -> list[Impairment]:
     """Return the impairments of all hosts that affect this work, the most severe first."""
-    hosts = (x for x in pool.hosts.values() if x.reported_conditions or x.is_unresponsive)
+    hosts = _HOSTS_WITH_CONDITIONS.find(pool)
     own = ((host.ref, x) for host in hosts for x in _own_conditions(host, usage))
     found: dict[tuple[Effect, Dependency, str], dict[HostRef, RecordedCondition]] = {}
     for ref, condition in (*own, *_fenced(pool, usage.srs)):

@@ -41,6 +41,7 @@ from pool_master.core.rules.replica_queries import (
 )
 from pool_master.core.rules.storage.disks import (
     disks_of,
+    has_no_disk,
     hosts_with_access,
     inaccessible_media,
     vbds_of_vdi,
@@ -70,7 +71,7 @@ from shared.limits.ranges import MAX_LOSS_RANGE
 from shared.protocol.codec import datetime_to_us
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import LOST_DISK_RETENTION
-from shared.xenapi.enums import MessageClass, PowerState, Role, VdiOperation
+from shared.xenapi.enums import MessageClass, PowerState, Role, VbdType, VdiOperation
 from shared.xenapi.errors import (
     NoHostsAvailable,
     OperationNotAllowed,
@@ -289,15 +290,22 @@ def decide_automatic_failover(pool: Pool, vm: Vm, context: Context) -> list[ev.E
     The result is empty if no replica is usable, or if the newest usable replica is busy. An older
     replica would lose more data.
     """
-    failover_context = replace(context, command_id=f"{context.command_id}/failover/{vm.ref}")
+    drives = (x for x in vbds_of_vm(pool, vm.ref) if x.config.type is VbdType.CD)
+    if all(map(has_no_disk, drives)) and not replicas_of(pool, vm):
+        return []
     srs = list(dict.fromkeys(vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)))
     inaccessible = [sr for sr in srs if not hosts_with_access(pool, [sr])]
     if not inaccessible:
-        drives = inaccessible_media(pool, vm.ref, hosts_with_access(pool, srs))
-        lost = [vbd for vbd in drives if _are_all_hosts_dead(pool, [vdi_in(pool, vbd).config.SR])]
+        media = inaccessible_media(pool, vm.ref, hosts_with_access(pool, srs))
+        lost = [vbd for vbd in media if _are_all_hosts_dead(pool, [vdi_in(pool, vbd).config.SR])]
         return [sev.VbdEjected(vbd=vbd.ref) for vbd in lost]
     if not _are_all_hosts_dead(pool, inaccessible):
         return []
+    return _fail_over_to_newest_replica(pool, vm, context)
+
+
+def _fail_over_to_newest_replica(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
+    failover_context = replace(context, command_id=f"{context.command_id}/failover/{vm.ref}")
     for replica in replicas_of(pool, vm):
         if not hosts_for_replica(pool, vm, replica):
             continue

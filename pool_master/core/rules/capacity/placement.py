@@ -59,7 +59,8 @@ from pool_master.core.rules.storage.disks import (
     persistent_disk_error,
     srs_of_vm,
 )
-from pool_master.core.state.derived import cached
+from pool_master.core.state.derived import Index, cached
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import HARDWARE_VERSIONS, RecordedCondition
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
@@ -166,19 +167,18 @@ def committed_memory(pool: Pool, host: HostRef) -> int:
     return committed_resources(pool, host).memory
 
 
+_RESTARTS_BY_HOST: Final = Index[Restart]("restarts", lambda x: x.host)
+
+
 @cached
-def _restart_reservations(pool: Pool) -> dict[HostRef, int]:
-    totals: dict[HostRef, int] = {}
-    for restart in pool.restarts.values():
-        vm = None if restart.host == NULL_HOST else pool.vms.get(restart.vm)
-        if vm is not None and reserved_host(pool, vm) != NULL_HOST:
-            totals[restart.host] = totals.get(restart.host, 0) + memory_needed(vm)
-    return totals
+def _restart_reservations(pool: Pool, host: HostRef) -> int:
+    vms = (pool.vms.get(ref) for ref in _RESTARTS_BY_HOST.refs(pool, host))
+    return sum(memory_needed(vm) for vm in vms if vm and reserved_host(pool, vm) != NULL_HOST)
 
 
 def memory_reserved(pool: Pool, host: HostRef, *, without: Vm | None = None) -> int:
     """Return the bytes reserved on a host for pending restarts of VMs other than `without`."""
-    total = _restart_reservations(pool).get(host, 0) if pool.restarts else 0
+    total = _restart_reservations(pool, host) if pool.restarts else 0
     own = pool.vms.get(without.ref) if total and without is not None else None
     return total - memory_needed(own) if own and reserved_host(pool, own) == host else total
 

@@ -50,6 +50,12 @@ def _graph(pool: Pool) -> dict[VmRef, NeedsNode]:
     return nodes
 
 
+def prepare_graph(pool: Pool) -> Iterator[object]:
+    """Compute the cached graph and its index, and yield after each."""
+    yield _DEPENDENTS.total(pool)
+    yield _graph(pool)
+
+
 def is_guest(vm: Vm) -> bool:
     """Return whether the VM can run, that is, it is not a template, snapshot or control domain."""
     return not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
