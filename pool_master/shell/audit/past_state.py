@@ -6,7 +6,8 @@ takes as much memory as the current state, so it is discarded when no query has 
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
 from pool_master.core.apply.record import apply_record
@@ -40,10 +41,16 @@ class PoolHistory:
 
     async def query_at(self, position: int, query: Callable[[Pool], Result]) -> Result:
         """Return the result of `query` on the pool state after the record at `position`."""
+        async with self.state_at(position) as pool:
+            return query(pool)
+
+    @asynccontextmanager
+    async def state_at(self, position: int) -> AsyncIterator[Pool]:
+        """Provide the pool state after the record at `position`, which no other query changes."""
         async with self._lock:
             self._was_used = True
             await self._replay_to(position)
-            return query(self._pool)
+            yield self._pool
 
     @periodic("expiry of the cached past state", every_s=EXPIRY_INTERVAL_S)
     async def expire(self) -> None:
