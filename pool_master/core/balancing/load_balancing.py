@@ -14,9 +14,9 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.balancing.load_moves import Move, Relief, has_current_load, pool_hold
 from pool_master.core.balancing.move_limits import (
-    MIGRATIONS_MAX,
     free_migration_slots,
     migrating_hosts,
+    migrations_max,
     move_context,
 )
 from pool_master.core.log import events as ev
@@ -61,17 +61,14 @@ RECOMMENDATIONS_MAX: Final = 10
 _PURPOSE: Final = "relieve an overloaded host"
 
 
-def relieve_overloads(base: Pool, draft: Draft) -> None:
-    """Add the events that track the hosts' load, and start, cancel or report migrations for it.
-
-    `base` is the pool of which `draft` is a fork. Only `base` retains the hosts' cached totals.
-    """
+def relieve_overloads(draft: Draft) -> None:
+    """Add the events that track the hosts' load, and start, cancel or report migrations for it."""
     pool, context = draft.pool, draft.context
     now_us = datetime_to_us(context.now)
     draft.add(*_cancel_slow_migrations(pool, now_us))
     threshold = busy_threshold(pool) if is_balancing(pool) else None
     draft.add(
-        *(x for host in base.hosts.values() for x in _track_load(base, context, host, threshold))
+        *(x for host in pool.hosts.values() for x in _track_load(pool, context, host, threshold))
     )
     is_automatic = BALANCE.value_in(pool.record.other_config) == "auto"
     hosts = [
@@ -147,7 +144,8 @@ def _delay(pool: Pool, context: Context, host: Host) -> str:
 
 
 def _lack_of_slots(pool: Pool) -> str:
-    return "" if free_migration_slots(pool) > 0 else f"{MIGRATIONS_MAX} migrations are running"
+    is_free = free_migration_slots(pool) > 0
+    return "" if is_free else f"{migrations_max(pool)} migrations are running"
 
 
 def _report(pool: Pool, context: Context, host: Host, detail: str) -> list[ev.Event]:
