@@ -23,6 +23,7 @@ from pool_master.core.rules.storage.disks import disks_of, layers_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.vm import Vm
+from shared.settings.definitions import NEEDS
 from tests.support import realistic_pool
 from tests.support.realistic_pool import guests_of
 from vmpool.simulator.clients.client import Session
@@ -37,7 +38,8 @@ FEW_HOSTS: Final = 3
 HOSTS: Final = 9
 FEW_VMS_PER_HOST: Final = 3
 VMS_PER_HOST: Final = 14
-SETTLE_DELAY_S: Final = 12.0
+# Every periodic job has filled the cache after this time.
+SETTLE_DELAY_S: Final = 16.0
 # Every controller runs within this time.
 ROUND_DELAY_S: Final = 5.5
 # A host's periodic inventory lists all its guests, whether an operation has run or not.
@@ -87,8 +89,10 @@ def usual_work(pool: Pool) -> Work:
 def reduced(full: Pool, hosts: int, *, vms_elsewhere: int = FEW_VMS_PER_HOST) -> Pool:
     """Return a copy with fewer hosts and VMs. The operations use the first two hosts."""
     pool, events = decode_pool(encode_pool(full)), list[ev.Event]()
-    # The affinity controller examines up to 20 members of groups, so every pool gets the same.
+    # Groups and dependencies cause periodic work, so every pool retains only the first of each.
     events += [VmGroupDestroyed(group=group) for group in list(full.vm_groups)[1:]]
+    for vm in [x for x in guests_of(full) if NEEDS.key in x.config.other_config][1:]:
+        events.append(ev.FieldSet(object_class="VM", ref=vm.ref, field="other_config", value={}))
     for number, host in enumerate(full.hosts):
         count = FEW_VMS_PER_HOST if number < 2 else vms_elsewhere if number < hosts else 0
         for vm in [x for x in guests_of(full) if x.resident_on == host][count:]:
@@ -138,6 +142,7 @@ async def run_operations(loop: SimulationLoop, pool: Pool) -> Work:
     }
     # The start then uses the same host in every pool.
     await call("VM.set_affinity", vm.ref, first)
+    await call("VM.get_possible_hosts", vm.ref)  # This fills the cache for every host.
     await asyncio.sleep(ROUND_DELAY_S)
     loop.runner = counter.run
     for counter.operation, operation in operations.items():

@@ -10,6 +10,7 @@ from typing import Final
 from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
 from pool_master.core.rules.host_conditions import Effect, effect_of, sr_of
 from pool_master.core.rules.networks.pifs import pifs_of
+from pool_master.core.state.derived import cached
 from pool_master.core.state.network import Network, Pif
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.disk_configs import storage_config
@@ -50,6 +51,7 @@ def decide_conditions(pool: Pool, ref: HostRef, reported: Iterable[HostCondition
     return events + [HostConditionEnded(host=ref, dependency=x, subject=y) for x, y in ended]
 
 
+@cached
 def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     """Return the plugged SRs and the networks that a host must probe, and its recorded conditions.
 

@@ -18,8 +18,10 @@ With these two rules that happens no earlier than the new host could have become
 """
 
 from collections.abc import Callable
+from typing import Final
 
 from pool_master.core.log.ha_events import HostAdmitted
+from pool_master.core.state.derived import Index
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef
@@ -93,6 +95,9 @@ def decide_admission(
     return [HostAdmitted(host=ref, is_provisional=True)] if is_admitted else []
 
 
+_PROVISIONAL_HOSTS: Final = Index[Host]("hosts", lambda host: host.is_provisional)
+
+
 def lacks_steady_member(pool: Pool, suspect: Host, is_steady: Callable[[str], bool]) -> bool:
     """Return whether a provisional member prevents declaring `suspect` dead by timeout.
 
@@ -100,8 +105,9 @@ def lacks_steady_member(pool: Pool, suspect: Host, is_steady: Callable[[str], bo
     `is_steady(uuid)` returns whether a host has held leases for so long that no peer relies on its
     promises.
     """
-    others = [host for host in pool.hosts.values() if host.ref != suspect.ref]
-    return any(host.is_provisional for host in others) and not _has_steady(others, is_steady)
+    if all(ref == suspect.ref for ref in _PROVISIONAL_HOSTS.refs(pool)):
+        return False
+    return not _has_steady([x for x in pool.hosts.values() if x.ref != suspect.ref], is_steady)
 
 
 def _is_accepted(

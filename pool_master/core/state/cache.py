@@ -207,7 +207,8 @@ class Cache:
                     self._indexes[rule.table][rule].note_write(row[1], is_gone=is_owner_gone)
             if is_gone and self._base is None:
                 for reader in list(self._readers.get((name, row), ())):
-                    self._discard(reader)  # Its arguments may name the deleted object.
+                    if row in reader[1]:  # The result is about the deleted object.
+                        self._discard(reader)
             self._invalidate((name, row))
             self._invalidate((name, _ROWS))
             if is_new or is_gone:

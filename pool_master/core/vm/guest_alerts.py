@@ -23,7 +23,7 @@ from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.networks.vifs import is_internal, traffic_filter, vifs_of
 from pool_master.core.schema.units import format_size
 from pool_master.core.state.alert import new_alert_event
-from pool_master.core.state.derived import vms_where
+from pool_master.core.state.derived import cached, vms_where
 from pool_master.core.state.guest_alerts import GuestAlerts, VmGuestAlertsChanged
 from pool_master.core.state.network import Network, Vif
 from pool_master.core.state.pool import Pool
@@ -161,16 +161,20 @@ def _duplicate_alert(context: Context, vm: Vm, conflicts: Sequence[_Conflict]) -
     return _alert(context, vm, catalog.VM_DUPLICATE_ADDRESS, text)
 
 
-def _find_conflicts(pool: Pool, now: datetime) -> dict[VmRef, list[_Conflict]]:
-    """Return the duplicate addresses of each VM, except those that its settings permit."""
+@cached
+def _shared_addresses(pool: Pool) -> tuple[tuple[str, dict[VmRef, VmGuestMetrics]], ...]:
+    """Return the addresses that must be unique but that several guests report, with the reports."""
     reporters: dict[str, dict[VmRef, VmGuestMetrics]] = {}
     for metrics in pool.vm_guest_metrics.values():
         for address in metrics.networks.values():
             reporters.setdefault(address, {})[metrics.vm] = metrics
+    return tuple(x for x in reporters.items() if len(x[1]) > 1 and _must_be_unique(x[0]))
+
+
+def _find_conflicts(pool: Pool, now: datetime) -> dict[VmRef, list[_Conflict]]:
+    """Return the duplicate addresses of each VM, except those that its settings permit."""
     conflicts: dict[VmRef, list[_Conflict]] = {}
-    for address, reports in reporters.items():
-        if len(reports) == 1 or not _must_be_unique(address):
-            continue
+    for address, reports in _shared_addresses(pool):
         for network, refs in _group_by_segment(pool, address, reports):
             confirmed = tuple(ref for ref in refs if _is_confirmed(pool, reports[ref], now))
             for ref in refs if len(refs) > 1 else ():

@@ -9,6 +9,7 @@ from typing import Final
 
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
+from pool_master.core.state.derived import cached
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.guest_alerts import decide_address_alerts, decide_filesystem_alerts
@@ -18,7 +19,7 @@ from shared.process.periodic_jobs import periodic
 from shared.protocol.filesystems import Filesystem, filesystems_in
 from shared.protocol.requests.metrics import ReadMetrics
 from shared.xenapi.errors import CannotContactHost, XenApiError
-from shared.xenapi.refs import VmRef
+from shared.xenapi.refs import HostRef, VmRef
 
 FILESYSTEM_LABEL: Final = "file system alerts"
 ADDRESS_LABEL: Final = "duplicate address alerts"
@@ -36,7 +37,7 @@ async def check_addresses(writer: Writer) -> None:
 async def check_filesystems(writer: Writer, queries: HostQueries) -> None:
     """Fetch the file system usage from hosts with guest agents, and raise or end the alerts."""
     pool = writer.pool
-    hosts = [host for host in pool.hosts.values() if _has_guest_agents(pool, host)]
+    hosts = [host for host in pool.hosts.values() if _has_guest_agents(pool, host.ref)]
     results = await asyncio.gather(*(_fetch_usage(writer, queries, host) for host in hosts))
     usage = {ref: found for result in results for ref, found in result.items()}
     await _submit(
@@ -46,10 +47,11 @@ async def check_filesystems(writer: Writer, queries: HostQueries) -> None:
     )
 
 
-def _has_guest_agents(pool: Pool, host: Host) -> bool:
-    vms = (pool.vms[ref] for ref in pool.residents_of(host.ref))
+@cached
+def _has_guest_agents(pool: Pool, host: HostRef) -> bool:
+    vms = (pool.vms[ref] for ref in pool.residents_of(host))
     reports = (pool.vm_guest_metrics.get(vm.guest_metrics) for vm in vms)
-    return pool.is_reachable(host.ref) and any(x is not None and x.live for x in reports)
+    return pool.is_reachable(host) and any(x is not None and x.live for x in reports)
 
 
 async def _fetch_usage(
