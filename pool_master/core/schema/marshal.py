@@ -18,8 +18,8 @@ from shared.protocol.codec import encode
 from shared.xenapi.errors import FieldTypeError, InvalidValue, ValueNotSupported
 from shared.xenapi.refs import NULL
 
-# Each cached record takes about 10 KiB, including its encoded form.
-CACHED_RECORDS_MAX: Final = 30_000
+# Each cached record takes up to about 12 KiB, including its encoded form.
+CACHED_RECORDS_MAX: Final = 10_000
 RecordBuilder = Callable[[Any, Any], dict[str, Any]]
 CachedRecordBuilder = Callable[[Any, Any], "WireRecord"]
 INT64: Final = range(-(2**63), 2**63)

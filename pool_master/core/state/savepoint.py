@@ -59,15 +59,20 @@ def open_savepoint(sealed: bytes, record_hash: bytes) -> Pool:
     return pool
 
 
-def load_savepoint(pool: Pool, sealed: bytes, record_hash: bytes) -> Iterator[None]:
-    """Fill an empty pool as `open_savepoint` does, and yield after each few microseconds of work."""
+def load_savepoint(
+    pool: Pool, sealed: bytes, record_hash: bytes, *, similar: Pool | None = None
+) -> Iterator[None]:
+    """Fill an empty pool as `open_savepoint` does, and yield after each few microseconds of work.
+
+    A record that the pool `similar` has too is shared with it, and so takes no further memory.
+    """
     digest, data = hashlib.sha256(record_hash), memoryview(sealed)[DIGEST_BYTES:]
     for start in range(0, len(data), DIGEST_STEP_BYTES):
         digest.update(data[start : start + DIGEST_STEP_BYTES])
         yield
     if digest.digest() != sealed[:DIGEST_BYTES]:
         raise DecodeError("the savepoint is damaged or belongs to another log record")
-    yield from _load_pool(pool, Raw(data))
+    yield from _load_pool(pool, Raw(data), similar or Pool())
 
 
 def encode_pool(pool: Pool) -> bytes:
@@ -96,18 +101,20 @@ def decode_pool(data: bytes) -> Pool:
         DecodeError, LookupError, TypeError: the data is not a savepoint of this schema.
     """
     pool = Pool()
-    deque(_load_pool(pool, Raw(data)), maxlen=0)
+    deque(_load_pool(pool, Raw(data), Pool()), maxlen=0)
     return pool
 
 
-def _load_pool(pool: Pool, data: Raw) -> Iterator[None]:
+def _load_pool(pool: Pool, data: Raw, similar: Pool) -> Iterator[None]:
     """Fill an empty pool, and yield after each row."""
     parts, strings = decode(data, dict[str, Raw]), _SharedStrings()
     for name in SCALARS:
         setattr(pool, name, decode(parts[name], object))
     for name, record_type in TABLE_TYPES.items():
         table: Table[str, Any] = getattr(pool, name)
-        for key, record in _decode_rows(parts, name, tuple.__class_getitem__((_KEY, record_type))):
+        known: Table[str, Any] = getattr(similar, name)
+        for key, decoded in _decode_rows(parts, name, tuple.__class_getitem__((_KEY, record_type))):
+            record = other if (other := known.get(key)) == decoded else decoded
             # The table's key becomes the same object as the record's reference.
             strings.share(getattr(record, "ref", None))
             table[strings.share(key)] = strings.share(record)

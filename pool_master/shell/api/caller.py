@@ -221,7 +221,7 @@ class ShellCallHandler(Protocol):
         """Execute an authorized call and return its result; raise a XenApiError if it fails."""
         ...
 
-    async def execute_on_past_state(self, caller: Caller) -> Any:
+    async def execute_on_past_state(self, caller: Caller, current: Pool) -> Any:
         """Return the result of a call in a session that shows a past state of the pool."""
         ...
 

@@ -316,7 +316,7 @@ class Api:
                 await self.audit.record_log_read(
                     caller.session, services.writer, method=caller.method
                 )
-            return await self._shell_calls.execute_on_past_state(caller)
+            return await self._shell_calls.execute_on_past_state(caller, services.writer.pool)
         match caller.api_method.kind:
             case MethodKind.SHELL if not is_async:
                 return await self._execute_shell_call(caller, services, poll_deadline)

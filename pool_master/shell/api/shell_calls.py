@@ -176,7 +176,7 @@ class ShellCalls:
             case _:
                 return await self._handle_session_call(caller, request, services)
 
-    async def execute_on_past_state(self, caller: Caller) -> Any:
+    async def execute_on_past_state(self, caller: Caller, current: Pool) -> Any:
         """Execute a query against the past pool state that the caller's session shows.
 
         `event.from`, `event.get_tables` and `event.get_reasons` are also supported.
@@ -188,9 +188,8 @@ class ShellCalls:
         request = parse_request(caller.method, caller.api_method, caller.values)
         evaluate, position = caller.api_method.evaluate, caller.session.past_position
         if isinstance(request, EventGetReasons):
-            reasons, sequence = await self._audit.past.query_at(
-                position, lambda pool: (reasons_of(pool, request.ref), pool.sequence)
-            )
+            async with self._audit.past.state_at(position, current=current) as past:
+                reasons, sequence = reasons_of(past, request.ref), past.sequence
             return await self._audit.explain(reasons, sequence)
         if isinstance(request, EventFrom):
             subscription, since = parse_subscription(request.classes), sequence_of(request.token)
@@ -204,10 +203,11 @@ class ShellCalls:
             raise OperationNotAllowed(
                 "this session shows a past state of the pool and is read-only"
             )
-        past, read = self._audit.past, caller.read
-        assert read is not None
-        await read.admit()  # The state can change as soon as the query has returned.
-        return await past.query_at(position, lambda pool: evaluate(read.hold(pool), request))
+        assert caller.read is not None
+        await caller.read.admit()
+        async with self._audit.past.state_at(position, current=current) as past:
+            await caller.read.pacer.wait()
+            return evaluate(caller.read.hold(past), request)
 
     async def check_new_sr(self, caller: Caller, services: LeaderServices) -> None:
         """Raise a XenApiError if a call of SR.create would erase a LUN that any host uses."""

@@ -86,7 +86,7 @@ class VisibilityCache:
             position = await self._audit.position_of(str(sequence), writer)
         except InvalidValue as error:
             raise EventsLost() from error
-        async with self._audit.past.state_at(position) as past:
+        async with self._audit.past.state_at(position, current=writer.pool) as past:
             steps = visible_objects(Rights(past, rights.user, rights.grants))
             visible = VisibleObjects(sequence, (await read.pacer.run(steps)).classes)
         self.remember(rights, visible)

@@ -2,7 +2,7 @@
 
 Queries run one at a time and replay in small batches, so that they do not block the leader. The
 state of the last query is cached, because successive queries are usually for nearby positions. It
-takes as much memory as the current state, so it is discarded when no query has used it for a while.
+takes much memory, so it is discarded when no query has used it for a while.
 """
 
 import asyncio
@@ -21,11 +21,15 @@ from pool_master.shell.log.follower import (
     open_if_usable,
 )
 from pool_master.shell.log.replica import LogReplica
+from shared.limits.quotas import ServerBusy
+from shared.process.event_loop import loop_time
 from shared.process.periodic_jobs import periodic
 from shared.process.slices import run_in_slices
 
 REPLAY_BATCH_RECORDS: Final = 50
 EXPIRY_INTERVAL_S: Final = 300.0
+VIEWS_TIMEOUT_S: Final = 10.0
+POLL_INTERVAL_S: Final = 0.05
 Result = TypeVar("Result")
 
 
@@ -45,30 +49,43 @@ class PoolHistory:
             return query(pool)
 
     @asynccontextmanager
-    async def state_at(self, position: int) -> AsyncIterator[Pool]:
-        """Provide the pool state after the record at `position`, which no other query changes."""
+    async def state_at(self, position: int, *, current: Pool | None = None) -> AsyncIterator[Pool]:
+        """Provide the pool state after the record at `position`, which no other query changes.
+
+        The state shares its unchanged records with `current`. A view of it may outlive the block.
+
+        Raises:
+            ServerBusy: clients are still reading the cached state, which would have to be replaced.
+        """
         async with self._lock:
             self._was_used = True
-            await self._replay_to(position)
+            if position != self._position:
+                await self._replay_to(position, current)
             yield self._pool
 
     @periodic("expiry of the cached past state", every_s=EXPIRY_INTERVAL_S)
     async def expire(self) -> None:
         """Discard the cached state if no query has used it since the previous call."""
         async with self._lock:
-            if not self._was_used:
+            if not (self._was_used or self._pool.views):
                 await self._discard()
             self._was_used = False
 
     async def _discard(self) -> None:
         """Return to the empty state, and free the old one table by table."""
+        # Each view would keep a whole state in memory.
+        deadline = loop_time() + VIEWS_TIMEOUT_S
+        while self._pool.views:
+            if loop_time() >= deadline:
+                raise ServerBusy("another past state of the pool is being read. Try again later")
+            await asyncio.sleep(POLL_INTERVAL_S)
         tables = [getattr(self._pool, name) for name in SPLITTABLE_TABLES]
         self._position, self._pool = 0, Pool()
         while tables:
             if len(tables.pop()) > SLICE_SAVEPOINT_ROWS:
                 await asyncio.sleep(0)
 
-    async def _replay_to(self, position: int) -> None:
+    async def _replay_to(self, position: int, current: Pool | None) -> None:
         """Bring the cached state to `position`, starting from a savepoint if that is closer."""
         if position < self._position:
             await self._discard()
@@ -76,7 +93,7 @@ class PoolHistory:
         is_usable = savepoint is not None and savepoint.schema == SAVEPOINT_SCHEMA
         if savepoint is not None and is_usable and savepoint.position > self._position:
             await self._discard()
-            opened = await open_if_usable(savepoint, self._replica)
+            opened = await open_if_usable(savepoint, self._replica, similar=current)
             if opened is not None:
                 self._position, self._pool = savepoint.position, opened[0]
         while self._position < position:

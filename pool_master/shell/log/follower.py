@@ -437,7 +437,7 @@ class Follower:
 
 
 async def open_if_usable(
-    savepoint: Savepoint, replica: LogReplica
+    savepoint: Savepoint, replica: LogReplica, *, similar: Pool | None = None
 ) -> tuple[Pool, RecordHead] | None:
     """Return the pool state in a savepoint, and the header of the record at which it was saved.
 
@@ -449,7 +449,8 @@ async def open_if_usable(
         return None
     try:
         pool, head = Pool(), unseal(found[0].data).head
-        await run_in_slices(load_savepoint(pool, savepoint.data, head.hash), SLICE_SAVEPOINT_ROWS)
+        steps = load_savepoint(pool, savepoint.data, head.hash, similar=similar)
+        await run_in_slices(steps, SLICE_SAVEPOINT_ROWS)
     except (DecodeError, LookupError, TypeError) as error:
         log.warning("follower.savepoint_ignored", position=savepoint.position, why=str(error))
         return None

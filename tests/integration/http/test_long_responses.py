@@ -19,7 +19,7 @@ from tests.support.http import LOOPBACK, TIMEOUT_S, FakeApi, serving
 
 REQUEST: Final = {"jsonrpc": "2.0", "id": 1, "method": "VM.get_all", "params": []}
 TEXT: Final = 50_000 * "x"
-TEXTS: Final = st.text(max_size=5) | st.just(PLACEHOLDER)
+TEXTS: Final = st.text('a<",', max_size=5) | st.just(PLACEHOLDER)
 VALUES: Final = st.recursive(
     TEXTS | st.integers(0, 9), lambda x: st.lists(x) | st.dictionaries(TEXTS, x), max_leaves=20
 )

@@ -171,4 +171,4 @@ def _ids_of_existing(pool: Pool, changes: list[Change], sequence: int) -> Iterat
 def _refers_to(pool: Pool, class_name: str, ref: str, ids: set[str]) -> bool:
     """Return whether an object's wire record contains one of these UUIDs."""
     record = RECORD_BUILDERS[class_name](pool, pool.tables[class_name][ref])
-    return not ids.isdisjoint(ids_in(record))
+    return not ids.isdisjoint(ids_in(repr(record)))  # As one text, it is searched much faster.

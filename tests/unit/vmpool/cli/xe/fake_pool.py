@@ -54,9 +54,11 @@ class FakePool(PoolClient):
             return self._do(method.removeprefix("Async."), parameters, "OpaqueRef:task")
         if method in {"event.from", "task.destroy", "task.get_uuid"}:
             return self._task(method)
+        if method == "event.get_tables":
+            return {"tables": {name: self._columns(name, x) for name, x in parameters[0].items()}}
         table = self.tables.get(class_name, {})
         match message:
-            case "get_all_records":
+            case "get_all_records" | "get_all_records_where":  # The CLI filters again.
                 return table
             case "get_by_name_label":
                 return [
@@ -76,6 +78,11 @@ class FakePool(PoolClient):
             case _ if message.startswith("get_") and message[4:] in table.get(parameters[0], {}):
                 return table[parameters[0]][message[4:]]
         return self._do(method, parameters, NEW if message == "create" else NULL)
+
+    def _columns(self, class_name: str, fields: list[str]) -> dict[str, list[Any]]:
+        table = self.tables.get(class_name, {})
+        known = (name for name in fields if all(name in x for x in table.values()))
+        return {"ref": [*table], **{name: [x[name] for x in table.values()] for name in known}}
 
     def _do(self, method: str, parameters: tuple[Any, ...], answer: str) -> str:
         self.asked.append((method, *parameters))
