@@ -2,9 +2,9 @@
 
 Usage: python -m bench.scale [PART ...] [--size HOSTS/VMS] [--steps] [--profile]
 
-The part `leader` runs one real master, and `masters` runs three. The other parts run in the
-simulator, with the masters' CPU time charged. Without a PART, all of them run. The exit code is 1
-if a goal is missed.
+The part `leader` runs one real master, and `masters` runs three. `events` uses a model of a day.
+The other parts run in the simulator, with the masters' CPU time charged, and `simulated` selects
+them. Without a PART, everything runs. The exit code is 1 if a goal is missed.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from bench.results import results_table
 from bench.scale.pools import LARGEST, Size, parse_size
 from bench.scale.real import measure_leader, measure_masters
 from bench.scale.simulated import Options
-from bench.scale.targets import PARTS, measure_simulated
+from bench.scale.targets import PARTS, measure_events, measure_simulated
 
 # The function and the default size of each part that runs real masters.
 REAL_PARTS: Final = {
@@ -30,8 +30,8 @@ REAL_PARTS: Final = {
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.scale", description=__doc__)
-    add, parts = parser.add_argument, (*REAL_PARTS, *PARTS)
-    add("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)}; or simulated for all those")
+    add, parts = parser.add_argument, (*REAL_PARTS, "events", *PARTS)
+    add("parts", nargs="*", metavar="PART", help=", ".join(parts))
     add("--size", type=parse_size, metavar="HOSTS/VMS", help="default: 100/5000; masters: 64/2400")
     add("--idle-minutes", type=float, default=60, help="the simulated duration of the part idle")
     add("--seconds", type=float, default=120, help="the duration of a phase with real masters")
@@ -52,6 +52,9 @@ def main() -> None:
             with tempfile.TemporaryDirectory(prefix="v") as directory:
                 results.append(measure(Path(directory), arguments.size or size, arguments.seconds))
             console.print(results_table(results[-1]))
+    if "events" in arguments.parts:
+        results.append(measure_events(arguments.size or LARGEST))
+        console.print(results_table(results[-1]))
     if arguments.parts & set(PARTS):
         options = Options(
             shows_steps=arguments.steps, is_profiled=arguments.profile, budget_s=arguments.budget

@@ -1,7 +1,8 @@
 """Makes the guests of a simulated cluster work: their load changes, and their disks grow.
 
 Each guest has a daily peak at its own time of day, so that one hour of a large pool is a sample of
-the whole day. Each disk grows once an hour on average.
+the whole day. Each disk grows once an hour on average, and each host refreshes the recorded sizes
+at its own time of day.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from host_agent.shell.reports.usage_watch import REPORT_INTERVAL_S
+from host_agent.shell.reports.usage_watch import REPORT_INTERVAL_S, SCANS_PER_REFRESH
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.state.pool import Pool
 from shared.protocol.guest_limits import LOAD_WINDOW_S
@@ -103,8 +104,10 @@ class WorkingGuests:
                     self._disk_bytes[location] += GROWTH_BYTES
                 by_sr[sr][location] = self._disk_bytes[location]
         used = SR_BYTES // 4 + sum(self._disk_bytes.values())
+        scan = host.number + int(self._cluster.loop.time() / REPORT_INTERVAL_S)
+        is_refresh = scan % SCANS_PER_REFRESH == 0
         for images in by_sr.values():
-            usage = DirectoryUsage(size=SR_BYTES, used=used, images=images)
+            usage = DirectoryUsage(size=SR_BYTES, used=used, images=images, is_refresh=is_refresh)
             host.process.spawn(host.agent._reporter.report(usage))
 
     def _residents(self, host: Host) -> list[str]:

@@ -5,10 +5,11 @@ from dataclasses import replace
 from typing import Final
 
 from bench.results import BenchmarkResult
-from bench.scale.guests import DAY_S
 from bench.scale.pools import SMALL, Size
 from bench.scale.real import STEP_S_GOAL
 from bench.scale.simulated import Options, Run, RunFailed, SimulatedPool, simulate
+from tests.support.idle_day import events_of_a_day
+from tests.support.realistic_pool import HOST_CPUS
 
 # In the order in which they run. Nothing can follow the power failure, which moves all VMs.
 PARTS: Final = (
@@ -44,7 +45,7 @@ def measure_simulated(
 
     async def measure(pool: SimulatedPool, part: str) -> list[BenchmarkResult]:
         if part == "idle":
-            return _idle_results(await pool.idle(idle_s), size)
+            return _idle_results(await pool.idle(idle_s))
         if part == "operations":
             return [
                 _operation_result(method, cost_s, costs_s[method])
@@ -70,6 +71,23 @@ def measure_simulated(
 
     results = simulate(size, options, measure_all)
     return [replace(result, name=f"{size}, simulated: {result.name}") for result in results]
+
+
+def measure_events(size: Size) -> list[BenchmarkResult]:
+    """Count the events of an idle day in a model, because the simulator would take hours for it.
+
+    An hour cannot be extrapolated, because some measurements are recorded only twice a day.
+    """
+    events = events_of_a_day(size.hosts, size.vms, cpus=HOST_CPUS)
+    print(f"{size}, events of a day: {dict(events)}", flush=True)
+    return [
+        BenchmarkResult(
+            name=f"{size}, model: events of an idle pool",
+            value=events.total() / size.vms,
+            unit="per VM and day",
+            goal=EVENTS_PER_VM_DAY_GOAL,
+        )
+    ]
 
 
 def _operation_result(method: str, cost_s: float, baseline_s: float) -> BenchmarkResult:
@@ -103,15 +121,8 @@ def _run_results(run: Run) -> list[BenchmarkResult]:
     return [BenchmarkResult(name=run.name, value=run.duration_s, unit="s"), _elections(run)]
 
 
-def _idle_results(run: Run, size: Size) -> list[BenchmarkResult]:
-    per_vm_day = run.events.total() / size.vms * DAY_S / run.duration_s
+def _idle_results(run: Run) -> list[BenchmarkResult]:
     return [
-        BenchmarkResult(
-            name="events of an idle pool",
-            value=per_vm_day,
-            unit="per VM and day",
-            goal=EVENTS_PER_VM_DAY_GOAL,
-        ),
         BenchmarkResult(
             name="idle leader, CPU", value=100 * run.cpu_s / run.duration_s, unit="% of a core"
         ),

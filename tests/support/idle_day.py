@@ -26,6 +26,7 @@ DAY_S: Final = 86_400
 STEP_S: Final = REPORT_INTERVAL_S
 VCPUS: Final = 4
 MEMORY: Final = 256 * GIB
+SR_BYTES_PER_VM: Final = 75 * GIB
 
 
 @dataclass(slots=True)
@@ -62,7 +63,8 @@ def _reports(
     for location in host.images:
         host.images[location] += 40 * MIB * (random.random() < 24 * STEP_S / DAY_S)
     is_refresh = step % SCANS_PER_REFRESH == 0
-    yield DirectoryUsage(size=4_096 * GIB, used=used, images=host.images, is_refresh=is_refresh)
+    size = SR_BYTES_PER_VM * len(example.pool.vms)
+    yield DirectoryUsage(size=size, used=used, images=host.images, is_refresh=is_refresh)
     total_kib = MEMORY / 1024
     sample = {"memory_total_kib": total_kib, "memory_free_kib": random.random() * total_kib}
     before, host.memory = host.memory, host.memory.after_sample({HOST: sample}, step * STEP_S)
