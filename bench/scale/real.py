@@ -35,17 +35,20 @@ IDLE_GIB_GOAL: Final = 2.0
 UI_S_GOAL: Final = 10.0
 UI_TIMEOUT_S: Final = 60.0
 READERS: Final = 5
+IDLE_SAMPLES: Final = 5
 
 
 def measure_leader(data: Path, size: Size, duration_s: float) -> list[BenchmarkResult]:
     """Measure one master while it is idle, and then while clients make the largest requests.
 
-    The master gets `duration_s` to settle, and each of the two measurements takes as long.
+    A new master first indexes the log, so only the last of IDLE_SAMPLES counts. Each of them takes
+    half of `duration_s`, and the clients run for `duration_s`.
     """
     with running_realistic_pool(data, size, masters=1) as cluster:
         pid = cluster.leader_pid
-        time.sleep(duration_s)
-        percent, idle_gib = cpu_percent(pid, duration_s), memory_bytes(pid) / GIB
+        percents = [round(cpu_percent(pid, duration_s / 2), 1) for _ in range(IDLE_SAMPLES)]
+        print(f"{size}: the idle leader's CPU usage in percent: {percents}", flush=True)
+        percent, idle_gib = percents[-1], memory_bytes(pid) / GIB
         clients = Clients(cluster)
         rounds = [clients.xen_orchestra] * READERS
         rounds += [clients.first_event_from, clients.records_as_xml, clients.prometheus]
