@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from host_agent.shell.reports.usage_watch import REPORT_INTERVAL_S
+from host_agent.shell.reports.usage_watch import REPORT_INTERVAL_S, SCANS_PER_REFRESH
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.state.pool import Pool
 from shared.protocol.guest_limits import LOAD_WINDOW_S
@@ -103,8 +103,10 @@ class WorkingGuests:
                     self._disk_bytes[location] += GROWTH_BYTES
                 by_sr[sr][location] = self._disk_bytes[location]
         used = SR_BYTES // 4 + sum(self._disk_bytes.values())
+        # A random scan is the refresh, so that one hour is a sample of the whole day.
+        is_refresh = self._random.random() < 1 / SCANS_PER_REFRESH
         for images in by_sr.values():
-            usage = DirectoryUsage(size=SR_BYTES, used=used, images=images)
+            usage = DirectoryUsage(size=SR_BYTES, used=used, images=images, is_refresh=is_refresh)
             host.process.spawn(host.agent._reporter.report(usage))
 
     def _residents(self, host: Host) -> list[str]:

@@ -23,7 +23,11 @@ from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vbd_created, vdi_created
 
 DAY_S: Final = 86_400
-STEP_S: Final = REPORT_INTERVAL_S
+# A step is about one window of the load measurement.
+STEPS_PER_SCAN: Final = 3
+STEP_S: Final = REPORT_INTERVAL_S / STEPS_PER_SCAN
+# A host with four SRs sends four reports per scan.
+DIRECTORIES: Final = 4
 VCPUS: Final = 4
 MEMORY: Final = 256 * GIB
 
@@ -61,8 +65,10 @@ def _reports(
     yield inventory_with(example, *loads, number=host.number)
     for location in host.images:
         host.images[location] += 40 * MIB * (random.random() < 24 * STEP_S / DAY_S)
-    is_refresh = step % SCANS_PER_REFRESH == 0
-    yield DirectoryUsage(size=4_096 * GIB, used=used, images=host.images, is_refresh=is_refresh)
+    is_refresh = step % (STEPS_PER_SCAN * SCANS_PER_REFRESH) == 0
+    for first in range(0 if step % STEPS_PER_SCAN else DIRECTORIES):
+        images = dict([*host.images.items()][first::DIRECTORIES])
+        yield DirectoryUsage(size=4_096 * GIB, used=used, images=images, is_refresh=is_refresh)
     total_kib = MEMORY / 1024
     sample = {"memory_total_kib": total_kib, "memory_free_kib": random.random() * total_kib}
     before, host.memory = host.memory, host.memory.after_sample({HOST: sample}, step * STEP_S)

@@ -33,7 +33,7 @@ CORRECTED_ERROR_SHARE: Final = 0.02
 SETTLING_TIME: Final = timedelta(minutes=10)
 # The age at which a recorded load is replaced if all VCPUs have changed between idle and fully used.
 # A quarter of that change is recorded at four times the age.
-REFRESH_AGE_MIN: Final = timedelta(hours=2)
+REFRESH_AGE_MIN: Final = timedelta(hours=3)
 
 
 class _Change(NamedTuple):

@@ -68,7 +68,7 @@ def test_only_the_vms_that_explain_a_change_of_the_total_get_an_event() -> None:
     assert sorted(recorded(example, a=0.36, b=0.11, c=0.0)) == ["a", "c"]
 
 
-@pytest.mark.parametrize(("share", "hours"), [(1.0, 2), (0.25, 8)])
+@pytest.mark.parametrize(("share", "hours"), [(1.0, 3), (0.25, 12)])
 def test_clients_see_a_larger_change_of_a_small_vm_sooner(share: float, hours: int) -> None:
     example = given(*a_pool(cpu_count=128), *guest("web", HOST, 0))
     assert recorded(example.after(hours * HOUR_S - 60), web=share) == []
