@@ -104,8 +104,8 @@ class WorkingGuests:
                     self._disk_bytes[location] += GROWTH_BYTES
                 by_sr[sr][location] = self._disk_bytes[location]
         used = SR_BYTES // 4 + sum(self._disk_bytes.values())
-        scan = host.number + int(self._cluster.loop.time() / REPORT_INTERVAL_S)
-        is_refresh = scan % SCANS_PER_REFRESH == 0
+        # A random scan is the refresh, so that one hour is a sample of the whole day.
+        is_refresh = self._random.random() < 1 / SCANS_PER_REFRESH
         for images in by_sr.values():
             usage = DirectoryUsage(size=SR_BYTES, used=used, images=images, is_refresh=is_refresh)
             host.process.spawn(host.agent._reporter.report(usage))
