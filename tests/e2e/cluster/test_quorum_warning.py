@@ -8,6 +8,7 @@ import pytest
 from tests.support.browser import logged_in, needs_browser, open_view, region, running_browser
 from tests.support.cli import vmpool_on
 from tests.support.cluster import PASSWORD, USER, RunningCluster
+from tests.support.pool import until
 
 pytestmark = pytest.mark.nats
 
@@ -29,6 +30,18 @@ def test_the_cli_warns_but_accepts_the_setting(cluster: RunningCluster) -> None:
     )
     assert "quorum" not in output("ha", "plan", "--kill", "host1")
     output("ha", "enable", "--tolerate", "0")
+
+
+def test_fencing_warns_if_the_pool_needs_the_master_of_the_host(cluster: RunningCluster) -> None:
+    stopped = cluster.standbys()[0]
+    host = cluster.wait_for_leader().replace("master", "host")
+
+    def warning() -> str:
+        return " ".join(vmpool_on(cluster, "host", "recover", host, "--fence", code=1).split())
+
+    assert "quorum" not in warning()
+    cluster.parts[stopped].stop()
+    until(lambda: "loses the quorum" in warning(), what="the confirmation warns")
 
 
 @needs_browser

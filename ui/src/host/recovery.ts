@@ -19,10 +19,14 @@ export async function confirmHypervisorRestart({ ref, name_label: name }: HostVi
 /** After confirmation, request the fencing of a host. The dialog shows a refusal. */
 export async function confirmFence({ ref, name_label: name }: HostView): Promise<void> {
   const title = `Fence ${name}`;
+  // If the pool does not respond, the fencing fails too, and the dialog shows that error.
+  const quorum = await call<{ warning: string }>("pool.ha_compute_quorum_loss", 0, [ref]).catch(
+    () => ({ warning: "" }),
+  );
   const detail =
-    `Fence the host only if restarting libvirtd has not helped. A fence device switches ${name} ` +
-    "off, with all its VMs and its master, if it has one. Without a fence device, the host stops " +
-    "its protected VMs after the HA timeout. The fencing cannot be withdrawn.";
+    "Fence the host only if restarting libvirtd has not helped. The fencing cannot be withdrawn. " +
+    "Without a fence device, the host stops its protected VMs after the HA timeout. A fence " +
+    `device switches ${name} off, with all its VMs and its master, if it has one. ${quorum.warning}`;
   const run = () => call("host.fence", ref);
   if (await showDialog({ title, detail, confirmLabel: "Fence", isDestructive: true, run }))
     showNotice(

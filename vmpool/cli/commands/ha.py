@@ -11,7 +11,7 @@ from shared.hardware.host_facts import KernelWatchdog
 from shared.limits.ranges import DELAY_RANGE
 from shared.settings.definitions import STORAGE_LOSS, STORAGE_LOSS_DELAY
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
-from vmpool.cli.commands.host import query_leader_state
+from vmpool.cli.commands.host import QUORUM_LOSS_METHOD, query_leader_state
 from vmpool.client.batch import Batch
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
@@ -44,7 +44,6 @@ UNRESPONSIVE_WARNING: Final = (
     "confirm that it is off with `vmpool host declare-dead {host} --reason WHY`."
 )
 VMS_NAMED_MAX: Final = 5
-QUORUM_LOSS_METHOD: Final = "pool.ha_compute_quorum_loss"
 PLAN_HINT: Final = (
     "Run `vmpool ha plan --kill HOST` to see which of a host's VMs could not restart, and why."
 )

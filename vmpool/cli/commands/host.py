@@ -40,6 +40,7 @@ FENCE_TIMEOUT_S: Final = 600.0
 POLL_INTERVAL_S: Final = 0.2
 CONDITIONS_SHOWN_MAX: Final = 10
 NO_WATCHDOG: Final = ", no watchdog"
+QUORUM_LOSS_METHOD: Final = "pool.ha_compute_quorum_loss"
 
 
 def read_hosts(client: PoolClient) -> tuple[view.HostRow, ...]:
@@ -449,11 +450,7 @@ def recover(
         ref = find(client, "host", host)
         name = client.call("host.get_name_label", ref)
         if fence:
-            confirm(
-                f"A fence device switches {name} off with all its guests. Without one, {name} stops "
-                "its protected guests after the HA timeout.",
-                is_confirmed=yes,
-            )
+            confirm(_fence_warning(client, ref, name), is_confirmed=yes)
             text = _fence(client, ref, name)
         else:
             text = _restart_hypervisor(client, ref, name)
@@ -473,6 +470,15 @@ def _restart_hypervisor(client: PoolClient, ref: str, name: str) -> str:
         text = f"libvirtd of {name} was not restarted: {why}. To fence the host, {next_step}"
         raise ApiError(["OPERATION_NOT_ALLOWED", text]) from error
     return f"libvirtd was restarted. If an operation is still stuck in a minute, {next_step}."
+
+
+def _fence_warning(client: PoolClient, ref: str, name: str) -> str:
+    """Return the consequences of fencing a host, including a loss of the quorum."""
+    quorum = query_leader_state(client, QUORUM_LOSS_METHOD, 0, [ref]).get("warning", "")
+    return (
+        f"Without a fence device, {name} stops its protected guests after the HA timeout. "
+        f"A fence device switches {name} off with all its guests. {quorum}"
+    ).rstrip()
 
 
 def _fence(client: PoolClient, ref: str, name: str) -> str:
