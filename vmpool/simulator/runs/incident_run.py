@@ -147,9 +147,6 @@ class _RealPoolSimulation(_ExistingPoolSimulation):
         super().__init__(loop, seed, config, on_progress)
         self.faults = tuple(_with_real_host_name(fault, self._incident) for fault in self.faults)
         watch_fence_devices(self.cluster, self.checks, seed)
-        # A task may wait for a failed host for one HA timeout per leader.
-        for client in self.clients:
-            client.task_polls_max = round(client.task_polls_max * config.time_scale(seed))
 
     def create_cluster(self) -> Cluster:
         return create_cluster(self.loop, self.seed, self._incident)

@@ -163,7 +163,6 @@ class Simulation:
         self.config = config
         self.began_at = loop.time()
         self.duration_s = config.duration_s(seed)
-        # An operation may wait for as long as its host is degraded.
         self._degraded_scale = DEGRADED_TIME_SCALE if config.has_degraded_hosts(seed) else 1
         self.faults = draw_faults(seed, config)
         self.cluster = self.create_cluster()
@@ -177,7 +176,7 @@ class Simulation:
         ]
         for client in self.clients:
             client.pause_s *= config.time_scale(seed)
-            client.task_polls_max *= self._degraded_scale
+            self._extend_patience(client)
             if config.starts_protected(seed):
                 client.priority = RESTART
             if config.operations:
@@ -199,7 +198,11 @@ class Simulation:
     def _slow_down(self, client: DiskClient) -> None:
         """Spread a disk client's operations over the long run of a seed with degraded hosts."""
         client.pause_s *= self._degraded_scale
-        client.task_polls_max *= self._degraded_scale
+        self._extend_patience(client)
+
+    def _extend_patience(self, client: Client) -> None:
+        """Let a client's task wait while its host is degraded, or for one HA timeout per leader."""
+        client.task_polls_max = round(client.task_polls_max * self.config.time_scale(self.seed))
 
     def _on_callback_error(self, _loop: object, context: dict[str, Any]) -> None:
         # An exception in a callback, which includes the checks, is a bug. Exceptions in tasks are
@@ -346,7 +349,7 @@ class Simulation:
             self.replication_clients.append(
                 ReplicationClient(self.cluster, self.checks, self.replication_checks)
             )
-            self.replication_clients[-1].task_polls_max *= self._degraded_scale
+            self._extend_patience(self.replication_clients[-1])
             await self.replication_clients[-1].use_replication(lasts=action.lasts)
         elif isinstance(action, MergeCrash):
             await crash_next_merge(self.cluster, lambda: self.checks.pool, action)
