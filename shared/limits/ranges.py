@@ -86,7 +86,7 @@ POSTPONEMENT_RANGE: Final = Range(0, 7 * 24 * 3600, "seconds")
 HOST_FAILURES_RANGE: Final = Range(0, 1000, "hosts")
 EVACUATION_BATCH_RANGE: Final = Range(0, 1000, "migrations")
 # The number of hosts that a rolling update may update concurrently.
-PARALLEL_UPDATES_MAX: Final = 16
+PARALLEL_UPDATES_MAX: Final = 8
 RETAINED_SNAPSHOTS_RANGE: Final = Range(1, 10, "snapshots")
 PORT_RANGE: Final = Range(1, 65_535)
 SPACE_RESERVE_RANGE: Final = Range(0, 1 << 50, "bytes")

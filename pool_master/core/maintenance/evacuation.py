@@ -10,6 +10,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation_plan import (
     EvacuationPlan,
+    expected_destinations,
     guests_to_evacuate,
     plan_evacuation,
 )
@@ -138,12 +139,13 @@ def _now_and_after_evacuations(pool: Pool, context: Context) -> Iterator[Pool]:
         each
         for each in pool.in_flight(Evacuation).values()
         if each.by is EvacuationMethod.MIGRATE and not each.is_cancelling
+        if each.host in pool.hosts
     ]
     if migrating:
         draft = Draft(after_migrations(pool, context) or pool, context)
         for each in migrating:
-            plan = plan_evacuation(draft.pool, each.host, network=each.network)
-            draft.add(*expected_migrations(draft.pool, plan.destinations))
+            destinations = expected_destinations(draft.pool, each.host, network=each.network)
+            draft.add(*expected_migrations(draft.pool, destinations))
         yield draft.pool
 
 

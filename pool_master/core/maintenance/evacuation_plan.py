@@ -29,6 +29,7 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_all,
     place_all_or_most,
 )
+from pool_master.core.rules.storage.disks import hosts_with_sr, srs_of_vm
 from pool_master.core.state.evacuation import MigrationFailures
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -108,11 +109,7 @@ def plan_evacuation(
     With `is_forced`, each guest in `errors` will be shut down. A busy disk is then no error, no
     memory is planned for a guest that will not migrate, and protected guests are placed first.
     """
-    others = [
-        x.ref
-        for x in pool.hosts.values()
-        if x.ref != host and x.enabled and pool.is_reachable(x.ref)
-    ]
+    others = _other_hosts(pool, host)
     errors: dict[VmRef, XenApiError] = {}
     guests: list[Guest] = []
     for vm in guests_to_evacuate(pool, host):
@@ -144,6 +141,34 @@ def plan_evacuation(
     errors |= {vm: ReportedError(HostNotEnoughFreeMemory.code, vm) for vm in unplaced}
     errors = {vm: error for vm, error in errors.items() if not is_test_vm(pool.vms[vm])}
     return EvacuationPlan(destinations, errors, {guest.vm: guest for guest in guests}, capacity)
+
+
+def expected_destinations(pool: Pool, host: HostRef, *, network: str) -> HostAssignments:
+    """Return valid destinations for the guests of a host, usually much faster than a plan.
+
+    Only the chosen destinations are checked in full. If one is refused, the result is the plan's.
+    """
+    others, vendor = _other_hosts(pool, host), pool.hosts[host].cpu_info.get("vendor")
+    alike = frozenset(x for x in others if pool.hosts[x].cpu_info.get("vendor") == vendor)
+    guests = []
+    for vm in guests_to_evacuate(pool, host):
+        with_srs = (hosts_with_sr(pool, sr) for sr in srs_of_vm(pool, vm.ref, with_media=False))
+        guests.append(guest_to_place(pool, vm, memory_needed(vm), alike.intersection(*with_srs)))
+    found = place_all(guests, capacity_of(pool, others, pool.vm_groups).without([host]))
+    if found and not any(
+        destination_error(pool, pool.vms[vm], other, is_memory_counted=False, network=network)
+        for vm, other in found.items()
+    ):
+        return found
+    return plan_evacuation(pool, host, network=network).destinations
+
+
+def _other_hosts(pool: Pool, host: HostRef) -> list[HostRef]:
+    return [
+        x.ref
+        for x in pool.hosts.values()
+        if x.ref != host and x.enabled and pool.is_reachable(x.ref)
+    ]
 
 
 def has_exhausted_attempts(vm: Vm, failures: Mapping[VmRef, MigrationFailures]) -> bool:

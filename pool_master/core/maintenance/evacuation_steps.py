@@ -24,7 +24,7 @@ Safety: all progress is in the event log, as the evacuation's record and the sub
 new leader therefore continues exactly where its predecessor stopped.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -88,6 +88,9 @@ BACKOFF_MAX_S: Final = 120.0
 FORCED_WAIT_MAX: Final = timedelta(minutes=5)
 # The maximum number of VMs that the task's description lists.
 VMS_LISTED_MAX: Final = 5
+# A plan checks each guest against each host. One decision plans a further evacuation only within
+# this number of checks, which take about 50 microseconds each.
+CHECKS_PER_DECISION_MAX: Final = 4_000
 
 
 class _Plans:
@@ -99,6 +102,7 @@ class _Plans:
     def __init__(self, draft: Draft) -> None:
         self._draft, self._event_count = draft, len(draft.recorded)
         self._plans: dict[TaskRef, EvacuationPlan] = {}
+        self._errors: dict[TaskRef, dict[VmRef, XenApiError]] = {}
 
     def of(self, evacuation: Evacuation) -> EvacuationPlan:
         """Return the evacuation's current plan."""
@@ -112,11 +116,17 @@ class _Plans:
                 is_forced=evacuation.is_forced,
                 network=evacuation.network,
             )
+            self._errors[evacuation.task] = self._plans[evacuation.task].errors
         return self._plans[evacuation.task]
+
+    def latest_errors(self, evacuation: Evacuation) -> dict[VmRef, XenApiError]:
+        """Return the errors of the evacuation's last plan, even if migrations have begun since."""
+        known = self._errors.get(evacuation.task)
+        return self.of(evacuation).errors if known is None else known
 
 
 def decide_evacuations(pool: Pool, context: Context) -> list[ev.Event]:
-    """Return the events that advance all evacuations in flight.
+    """Return the events that advance the evacuations in flight, or some of them in a large pool.
 
     An internal error fails only the task of the affected evacuation.
     """
@@ -125,13 +135,34 @@ def decide_evacuations(pool: Pool, context: Context) -> list[ev.Event]:
         return []
     draft = Draft(pool, context)
     plans = _Plans(draft)
-    for task, evacuation in evacuations.items():
+    for task, evacuation in _within_budget(pool, evacuations, context).items():
         host = pool.hosts.get(evacuation.host)
         subject = f"evacuation of {host.name_label if host else evacuation.host}"
         failed = partial(fail_with_internal_error, task, subject)
         advance = partial(advance_evacuation, draft, task, plans=plans)
         draft.add(*contain_errors(draft.pool, subject, advance, failed))
     return draft.events
+
+
+def _within_budget(
+    pool: Pool, evacuations: Mapping[TaskRef, Evacuation], context: Context
+) -> dict[TaskRef, Evacuation]:
+    """Return the evacuations that this decision advances, in their order.
+
+    Those that can start a migration are preferred. The choice among them is random, so that a
+    blocked evacuation does not starve the others. The first one may exceed the budget.
+    """
+    tasks = list(evacuations)
+    first = int(len(tasks) * replace(context, command_id=context.now.isoformat()).chance)
+    rotated = [evacuations[task] for task in (*tasks[first:], *tasks[:first])]
+    chosen, spent = set[TaskRef](), 0
+    for each in sorted(rotated, key=lambda x: len(x.moves) >= x.batch_size):
+        is_planned = each.by is EvacuationMethod.MIGRATE and not each.is_cancelling
+        checks = len(guests_to_evacuate(pool, each.host)) * len(pool.hosts) if is_planned else 0
+        if not (spent and checks) or spent + checks <= CHECKS_PER_DECISION_MAX:
+            chosen.add(each.task)
+            spent += checks
+    return {task: each for task, each in evacuations.items() if task in chosen}
 
 
 def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = None) -> None:
@@ -386,7 +417,7 @@ def _describe_blocked_guests(pool: Pool, evacuation: Evacuation, plans: _Plans) 
 def _obstacles(pool: Pool, evacuation: Evacuation, plans: _Plans) -> dict[VmRef, XenApiError]:
     """Return why guests cannot migrate or, in a forced evacuation, cannot even be shut down."""
     if not evacuation.is_forced:
-        return plans.of(evacuation).errors if evacuation.by is EvacuationMethod.MIGRATE else {}
+        return plans.latest_errors(evacuation) if evacuation.by is EvacuationMethod.MIGRATE else {}
     idle = (vm for vm in _guests_to_stop(pool, evacuation, plans) if not vm.current_operations)
     return {vm.ref: error for vm in idle if (error := operation_error(vm, VmOperation.SHUTDOWN))}
 

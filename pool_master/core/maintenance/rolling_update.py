@@ -39,7 +39,7 @@ def set_software_update(pool: Pool, self: PoolRecord, value: dict[str, str]) -> 
     architecture, such as debian12_amd64=SHA256. PUT /update uploads the files and makes this call.
 
     With `in_place`, VMs are not migrated. With `allow_overcommit`, hosts are evacuated even if that
-    breaks the failover plan. `parallel` (1 to 16) is the number of hosts without a master that are
+    breaks the failover plan. `parallel` (1 to 8) is the number of hosts without a master that are
     updated concurrently, as far as the free memory and the failover plan allow.
     """
     for key, text in value.items():

@@ -6,6 +6,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.maintenance import evacuation_steps
 from pool_master.core.maintenance.evacuation_steps import (
     ATTEMPTS_WITHOUT_BACKOFF,
     BACKOFF_MAX_S,
@@ -236,6 +237,18 @@ def test_two_evacuations_cannot_count_on_the_same_memory(
 
 
 # --- how it goes on
+
+
+def test_a_large_pool_plans_one_evacuation_per_decision(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evacuation_steps, "CHECKS_PER_DECISION_MAX", 1)
+    others = [fact for number in range(2) for fact in guest(f"other{number}", 1, host=HOST_2)]
+    example = evacuating(*guests(2), *others, ev.HostDisabled(host=HOST_2), batch_size=1)
+    example.when_called("host.evacuate", HOST_2, NULL, 1).then_apply()
+    for vm in moving(example):
+        arrived(example, vm)
+    for expected in (1, 2):
+        look(example)
+        assert len(moving(example)) == expected
 
 
 def test_progress_is_the_share_of_guests_that_have_left() -> None:

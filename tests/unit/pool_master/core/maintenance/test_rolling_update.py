@@ -30,8 +30,8 @@ def test_a_stopped_update_resumes_when_it_is_set_again() -> None:
 def test_the_job_gets_the_requested_number_of_hosts() -> None:
     example = begun()
     assert [job.parallel for job in queued_jobs(example, UpdateJob)] == [1]
-    example.when_called("pool.set_software_update", POOL, {**WANTED, "parallel": "16"}).then_apply()
-    assert [job.parallel for job in queued_jobs(example, UpdateJob)] == [16]
+    example.when_called("pool.set_software_update", POOL, {**WANTED, "parallel": "8"}).then_apply()
+    assert [job.parallel for job in queued_jobs(example, UpdateJob)] == [8]
 
 
 def test_one_that_was_ended_or_replaced_does_not_come_back() -> None:
@@ -52,7 +52,7 @@ def test_one_that_was_ended_or_replaced_does_not_come_back() -> None:
         {"packages": "debian12_amd64=ab"},
         {"packages": ""},
         {"step": "nothing"},
-        *({"parallel": text} for text in ("0", "17", "", "2 ", "true")),
+        *({"parallel": text} for text in ("0", "9", "", "2 ", "true")),
     ],
 )
 def test_only_packages_of_vmpool_are_taken(wrong: dict[str, str]) -> None:
