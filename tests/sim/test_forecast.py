@@ -24,6 +24,7 @@ from shared.untrusted.sandbox import _CREATE_RULESET, _libc
 from shared.xenapi.enums import JobPurpose
 from tests.support.facts import condition_began
 from tests.support.forecast_pools import GIB, VmPlan, incident_of, memory_fields, pool_events
+from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
 from vmpool.cli.app import main
 from vmpool.cli.commands import forecast as command
 from vmpool.client import forecast as client
@@ -33,6 +34,7 @@ from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.forecast import run as forecast_run
 from vmpool.simulator.forecast.cases import POWER_OUTAGE_S, Case, find_case, scenario_text
 from vmpool.simulator.forecast.outcomes import NO_QUORUM, STILL_FROZEN, YIELDS, forecast_case
+from vmpool.simulator.forecast.reduction import without_snapshots
 from vmpool.simulator.forecast.run import NoFailover, make_forecast
 from vmpool.simulator.runs.incident import Incident, IncidentError, save_incident
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S
@@ -176,7 +178,9 @@ def test_the_second_failure_of_a_sequence_hits_the_restarted_vms() -> None:
 
 def test_the_time_limit_omits_only_pairs_and_counts_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        forecast_run, "forecast_case", lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind)
+        forecast_run,
+        "forecast_case",
+        lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind),
     )
     monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
     limited = make_forecast(pool(), ForecastRequest(log="", time_limit_s=0))
@@ -211,6 +215,14 @@ def test_a_pool_that_is_too_large_gets_a_partial_forecast_of_changing_machines(
     next(calls)
     with pytest.raises(IncidentError, match="no case has finished"):
         make_forecast(incident, ForecastRequest(log=""))
+
+
+def test_the_snapshots_of_a_replicated_vm_are_simulated() -> None:
+    example = ordered()
+    go_on(example)
+    assert sum(vm.is_a_snapshot for vm in example.pool.vms.values()) == 2
+    reduced = without_snapshots(Incident(example.pool)).pool
+    assert (reduced.vms, reduced.vdis) == (example.pool.vms, example.pool.vdis)
 
 
 def test_a_case_opens_no_connection_and_starts_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -329,7 +341,9 @@ def test_the_verdict_is_not_ok_if_the_cases_do_not_cover_the_pool(
     event: ev.Event, text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
-        forecast_run, "forecast_case", lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind)
+        forecast_run,
+        "forecast_case",
+        lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind),
     )
     monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
     result = make_forecast(incident_of([*events_of(), event]), ForecastRequest(log=""))

@@ -31,6 +31,7 @@ from pool_master.core.rules.storage.disks import (
 )
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.units import format_size
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
@@ -42,7 +43,6 @@ from pool_master.core.state.protection.host_replication import (
     StoppedReplication,
 )
 from pool_master.core.state.protection.replication import AnyReplication, SiteReplication
-from pool_master.core.state.derived import vms_where
 from pool_master.core.state.storage import Sr, Vdi
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import REPLICA_RETENTION

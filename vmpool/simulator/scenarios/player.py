@@ -103,7 +103,11 @@ class OutOfTime(Exception):
 
 
 def play(
-    scenario: Scenario, *, recovers: bool = True, checks_masters: bool = True, deadline: float = math.inf
+    scenario: Scenario,
+    *,
+    recovers: bool = True,
+    checks_masters: bool = True,
+    deadline: float = math.inf,
 ) -> ScenarioResult:
     """Run a scenario on a new simulated pool, and return its result.
 
@@ -181,7 +185,9 @@ class ScenarioRun:
 
     async def _run_until_violation(self) -> None:
         running = asyncio.ensure_future(self._run_phases())
-        checking = asyncio.ensure_future(watch_checks(self.checks, self.cluster, self._check_deadline))
+        checking = asyncio.ensure_future(
+            watch_checks(self.checks, self.cluster, self._check_deadline)
+        )
         try:
             await asyncio.wait({running, checking}, return_when=asyncio.FIRST_COMPLETED)
             for task in (running, checking):

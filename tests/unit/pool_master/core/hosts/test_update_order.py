@@ -2,7 +2,12 @@
 
 import pytest
 
-from pool_master.core.hosts.update_order import Machine, assert_updatable, machines_in_update_order
+from pool_master.core.hosts.update_order import (
+    Machine,
+    assert_updatable,
+    machines_in_update_order,
+    next_batch,
+)
 from shared.settings.definitions import EVACUATED_FOR_UPDATE
 from shared.xenapi.errors import OperationNotAllowed
 
@@ -20,6 +25,19 @@ def host(number: int, **changes: object) -> dict[str, object]:
 
 def master(number: int, state: str, version: str = "0.1.0") -> dict[str, str]:
     return {"address": f"10.0.0.{number}", "state": state, "version": version, "system": ""}
+
+
+def test_a_machine_with_a_master_is_updated_alone_even_if_that_master_is_down() -> None:
+    hosts = {f"ref{number}": host(number) for number in range(1, 8)}
+    masters = {"n1": master(1, "leader"), "n2": master(2, "standby")}
+    masters["n7"] = master(7, "unreachable")
+    batches = []
+    while batch := next_batch(machines_in_update_order(hosts, masters), "0.2.0", 3):
+        batches.append(" ".join(machine.name for machine in batch))
+        for machine in batch:
+            hosts[machine.host]["software_version"] = {"vmpool": "0.2.0"}
+            masters.get(machine.name, {})["version"] = "0.2.0"
+    assert batches == ["n3 n4 n5", "n6", "n7", "n2", "n1"]
 
 
 def test_the_leader_is_updated_last_and_what_only_votes_is_not_forgotten() -> None:
