@@ -21,6 +21,16 @@ from vmpool.client.settings import Target, resolve_target
 from vmpool.client.transfers import upload
 from vmpool.machine.jobs.rolling_update import READY_TIMEOUT_S, fetch_machines
 
+ParallelOption = Annotated[
+    int,
+    typer.Option(
+        metavar="N",
+        min=1,
+        max=PARALLEL_UPDATES_MAX,
+        help="Update up to N hosts without a master concurrently, within the failover plan.",
+    ),
+]
+
 
 def update(
     context: typer.Context,
@@ -43,15 +53,7 @@ def update(
         ),
     ] = False,
     allow_overcommit: OvercommitFlag = False,
-    parallel: Annotated[
-        int,
-        typer.Option(
-            metavar="N",
-            min=1,
-            max=PARALLEL_UPDATES_MAX,
-            help="Update up to N hosts without a master concurrently, within the failover plan.",
-        ),
-    ] = 1,
+    parallel: ParallelOption = 1,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     is_cancel: Annotated[
         bool,
