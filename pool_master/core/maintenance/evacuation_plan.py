@@ -29,7 +29,7 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_all,
     place_all_or_most,
 )
-from pool_master.core.rules.storage.disks import hosts_with_sr, srs_of_vm
+from pool_master.core.rules.storage.disks import attach_error, hosts_with_sr, srs_of_vm
 from pool_master.core.state.evacuation import MigrationFailures
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -216,10 +216,16 @@ def _destination_errors(
     pool: Pool, vm: Vm, others: list[HostRef], network: str
 ) -> dict[HostRef, XenApiError | None]:
     """Return for each other host why it cannot receive the VM, or None. Ignores memory."""
-    needs = requirements_of(pool, vm)
+    needs, are_free = requirements_of(pool, vm), attach_error(pool, vm) is None
     return {
         other: destination_error(
-            pool, vm, other, is_memory_counted=False, needs=needs, network=network
+            pool,
+            vm,
+            other,
+            is_memory_counted=False,
+            are_disks_free=are_free,
+            needs=needs,
+            network=network,
         )
         for other in others
     }

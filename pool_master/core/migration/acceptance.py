@@ -55,6 +55,7 @@ def destination_error(
     *,
     is_forced: bool = False,
     is_memory_counted: bool = True,
+    are_disks_free: bool = False,
     needs: HostRequirements | None = None,
     network: str = "",
 ) -> XenApiError | None:
@@ -63,13 +64,14 @@ def destination_error(
     Args:
         is_forced: skip the check of the CPU vendor.
         is_memory_counted: if false, ignore the host's free memory.
+        are_disks_free: the caller has found no `attach_error`, which is the same for all hosts.
         needs: the VM's requirements, if they are already computed or differ at the destination.
         network: the reference or UUID of a network to use instead of the pool's migration network.
     """
     needs = needs or requirements_of(pool, vm)
     if error := host_error(pool, needs, host, is_memory_counted=is_memory_counted):
         return error
-    if error := attach_error(pool, vm):
+    if not are_disks_free and (error := attach_error(pool, vm)):
         return error
     if vm.resident_on == host:
         return None
