@@ -56,7 +56,7 @@ def matching_records(
     named = {param.field.name for param, _ in filters}
     only = {name: value for name, value in xe_class.only.items() if name not in named}
     # The master selects by the filters whose text it compares in the same way.
-    exact = {name: str(value).lower() for name, value in only.items() if isinstance(value, bool)}
+    exact = {name: str(value).lower() for name, value in only.items()}
     exact |= {
         param.field.name: value
         for param, value in filters

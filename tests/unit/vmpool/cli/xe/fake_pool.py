@@ -48,7 +48,7 @@ class FakePool(PoolClient):
             "error_info": [],
         }
 
-    def call(self, method: str, *parameters: Any) -> Any:  # noqa: PLR0911 - one arm per message
+    def call(self, method: str, *parameters: Any) -> Any:  # noqa: C901, PLR0911 - one arm per message
         class_name, _, message = method.partition(".")
         if method.startswith("Async."):
             return self._do(method.removeprefix("Async."), parameters, "OpaqueRef:task")
