@@ -419,6 +419,11 @@ def plan_exists(layout: Layout, failures: int) -> bool:
     has_guests = any(placed.guests.values())
     if failures > len(placed.guests) or (has_guests and failures == len(placed.guests)):
         return False
+    return _is_proven(placed, failures)
+
+
+def _is_proven(placed: Layout, failures: int) -> bool:
+    """Return whether the bound, or a simulation within its limit, shows that a plan exists."""
     unproven = PlanBound(placed.guests).unproven_hosts(placed.capacity, failures)
     if not unproven:
         return True

@@ -119,7 +119,10 @@ def _blocking_conditions(pool: Pool) -> list[tuple[HostRef, RecordedCondition]]:
 def _traits(pool: Pool) -> dict[HostRef, _HostTraits]:
     return {
         x.ref: _HostTraits(
-            x.uuid, x.enabled and pool.is_reachable(x.ref), pool.host_metrics[x.metrics].cpu_count, frozenset(x.capabilities)
+            x.uuid,
+            x.enabled and pool.is_reachable(x.ref),
+            pool.host_metrics[x.metrics].cpu_count,
+            frozenset(x.capabilities),
         )
         for x in pool.hosts.values()
     }

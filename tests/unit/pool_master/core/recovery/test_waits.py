@@ -167,12 +167,12 @@ def break_for_one_vm(patch: pytest.MonkeyPatch, module: ModuleType, name: str) -
 
 
 @pytest.mark.parametrize(
-    "function", ["decide_automatic_failover", "_obsolete_reason", "guest_of", "accept_restart"]
+    "function", ["decide_automatic_failover", "_obsolete_reason", "_resident", "accept_restart"]
 )
 def test_an_internal_error_about_one_vm_does_not_stop_other_restarts(
     function: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    break_for_one_vm(monkeypatch, planner if function == "guest_of" else restarts, function)
+    break_for_one_vm(monkeypatch, planner if function == "_resident" else restarts, function)
     example = a_loss(*protected("bad"), *protected("good"))
     assert "good" in busy(example)
     assert len(alerts(example, "INTERNAL_ERROR")) == 1

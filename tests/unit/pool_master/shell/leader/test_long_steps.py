@@ -1,7 +1,7 @@
 """The master's own work yields to the event loop, and stalls of the loop are reported."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from itertools import pairwise
 from typing import Final, cast
@@ -110,6 +110,26 @@ async def test_a_round_of_slow_controllers_runs_in_short_steps() -> None:
         )
         async with a_writer() as writer, in_background(ReconcileLoop(writer).run):
             assert max(await increases(has_ended.wait(), loop_time)) < STEP_S_MAX
+
+
+@virtual
+async def test_a_controller_is_prepared_in_short_steps_and_decides_despite_an_error() -> None:
+    has_decided = asyncio.Event()
+
+    def prepare(_pool: Pool) -> Iterator[None]:
+        for _ in range(10):
+            block(0.1)
+            yield
+        raise OverflowError
+
+    def decide(_pool: Pool, _context: Context) -> list[ev.Event]:
+        has_decided.set()
+        return []
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(reconcile_loop, "CONTROLLERS", [Controller("test", decide, prepare=prepare)])
+        async with a_writer() as writer, in_background(ReconcileLoop(writer).run):
+            assert 0 < max(await increases(has_decided.wait(), loop_time)) < STEP_S_MAX
 
 
 @pytest.mark.parametrize("is_overtaken", [False, True])

@@ -1,0 +1,78 @@
+"""The work of planning follows the change, and not the number of VMs."""
+
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from pool_master.core.ha import planner
+from pool_master.core.log import events as ev
+from pool_master.core.recovery import restarts
+from pool_master.core.recovery.restarts import STARTS_MAX, WAITING_CHECKS_MAX, prepare_restarts
+from pool_master.core.rules.capacity import placement
+from tests.support.facts import GIB, HOST, POOL, a_pool, host_ref, vm_created
+from tests.support.spec import Example, given
+from tests.unit.pool_master.core.ha.restarts import (
+    ENABLED,
+    PROTECTED,
+    begun,
+    guest,
+    look,
+    started_there,
+    vm_ref,
+)
+
+
+def a_prepared_pool(hosts: int, vms_per_host: int) -> Example:
+    names = ((f"vm{h}-{n}", host_ref(h + 1)) for h in range(hosts) for n in range(vms_per_host))
+    field = "ha_host_failures_to_tolerate"
+    tolerates = ev.FieldSet(object_class="pool", ref=POOL, field=field, value=1)
+    vms = (event for name, host in names for event in guest(name, host))
+    example = given(*a_pool(hosts, memory_total=512 * GIB), ENABLED, tolerates, *vms).after(1_000)
+    list(prepare_restarts(example.pool))
+    return example
+
+
+def count_calls(patch: pytest.MonkeyPatch, module: ModuleType, name: str) -> list[object]:
+    calls, original = list[object](), getattr(module, name)
+
+    def counted(*arguments: Any, **keywords: Any) -> Any:
+        calls.append(None)
+        return original(*arguments, **keywords)
+
+    patch.setattr(module, name, counted)
+    return calls
+
+
+def test_a_start_plans_only_for_the_vms_of_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    example = a_prepared_pool(10, 5).and_given(vm_created(vm_ref("new"), "new", **PROTECTED))
+    facts, guests = (count_calls(monkeypatch, planner, x) for x in ("_resident", "Guest"))
+    example.when_called("VM.start", vm_ref("new"), False, False).then_apply()
+    assert 0 < len(facts) <= 2
+    assert len(guests) <= 10
+
+
+def test_a_failure_examines_only_the_lost_vms_and_their_reserved_hosts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = a_prepared_pool(10, 5)
+    facts = count_calls(monkeypatch, planner, "_resident")
+    checks = count_calls(monkeypatch, placement, "host_error")
+    assert len(begun(look(example.when_lost(HOST).then_apply()))) == 5
+    assert len(facts) <= 3 * 5
+    assert len(checks) == 5
+
+
+def test_a_decision_examines_few_of_the_restarts_that_wait_for_a_slot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = a_prepared_pool(3, 100).when_lost(HOST).then_apply()
+    examined, started = count_calls(monkeypatch, restarts, "limit_wait"), 0
+    for _ in range(4):
+        examined.clear()
+        for vm in begun(look(example)):
+            started_there(example, vm)
+            started += 1
+        assert len(examined) <= STARTS_MAX + WAITING_CHECKS_MAX
+    assert started == 100
+    assert example.pool.record.ha_plan_exists_for == 1
