@@ -51,10 +51,20 @@ class CpuMeter:
         self._collections_s, self._name = 0.0, ""
         cluster.loop.runner, cluster.broker.on_response = self._run, self._on_response
         gc.callbacks.append(self._on_collection)
+        self._began: float | None = None
+        self._virtual_time, cluster.loop.time = cluster.loop.time, self._time
 
     def close(self) -> None:
         self._loop.runner = None
         gc.callbacks.remove(self._on_collection)
+
+    def _time(self) -> float:
+        """Return the loop's time, which advances within a step, so that time slices can end."""
+        if self._began is None or not self.is_charging:
+            return self._virtual_time()
+        used_s = self._clock() - self._collections_s - self._began
+        # After a shorter step, the master is not paused, and its clock would go back.
+        return self._virtual_time() + (used_s if used_s >= PAUSE_S_MIN else 0.0)
 
     def _on_collection(self, phase: str, _info: dict[str, int]) -> None:
         self._collections_s += self._clock() * (-1 if phase == "start" else 1)
@@ -72,11 +82,11 @@ class CpuMeter:
         self._name, was_leader = _step_name(event), node.leads
         if profile := self.profile if was_leader else None:
             profile.enable()
-        began = self._clock() - self._collections_s
+        began = self._began = self._clock() - self._collections_s
         try:
             event.context.run(event.callback, *event.args)
         finally:
-            took_s = self._clock() - self._collections_s - began
+            took_s, self._began = self._clock() - self._collections_s - began, None
             if profile:
                 profile.disable()
         if was_leader or node.leads:
