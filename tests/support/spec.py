@@ -189,7 +189,8 @@ class Example:
         message, request = bind(method, *arguments)
         assert message.evaluate is not None
         try:
-            return finish(collect(message.evaluate(self.pool, request)))
+            result = message.evaluate(self.pool, request)
+            return finish(result if message.has_steps else collect(result))
         except XenApiError as refusal:
             assert_documented(method, refusal.wire_code)
             raise

@@ -1,8 +1,10 @@
 """API methods that query the failover planner and the pending restarts."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Annotated
 
+from pool_master.core.apply.record import apply
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.ha.headroom import Headroom
 from pool_master.core.ha.planner import (
@@ -13,8 +15,8 @@ from pool_master.core.ha.planner import (
     guest_of,
     is_protected,
     layout_of,
-    max_failures,
     plan_exists,
+    prepare_layout,
 )
 from pool_master.core.ha.restart_plan import avoid_impaired_hosts, with_conditions
 from pool_master.core.ha.restart_throttle import awaited_hosts
@@ -27,6 +29,7 @@ from pool_master.core.rules.lookup import host_of, vm_of
 from pool_master.core.rules.scheduling.scheduler import HostAssignments
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
+from pool_master.core.schema.streaming import RECORDS_PER_PART, Steps, batches
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.limits.ranges import HOST_FAILURES_RANGE
@@ -49,25 +52,34 @@ def _simulate(pool: Pool, events: list[ev.Event]) -> Pool:
     return transaction.pool
 
 
-@call(query, returns=BOOL)
-def ha_failover_plan_exists(pool: Pool, n: Annotated[int, HOST_FAILURES_RANGE]) -> bool:
+@call(query, returns=BOOL, has_steps=True)
+def ha_failover_plan_exists(pool: Pool, n: Annotated[int, HOST_FAILURES_RANGE]) -> Steps[bool]:
     """Return true if a VM failover plan exists for up to 'n' host failures. XenAPI reference 6.4."""
+    for _ in prepare_layout(pool):
+        yield
     return plan_exists(layout_of(pool), n)
 
 
-@call(query, returns=INT)
-def ha_compute_max_host_failures_to_tolerate(pool: Pool) -> int:
+@call(query, returns=INT, has_steps=True)
+def ha_compute_max_host_failures_to_tolerate(pool: Pool) -> Steps[int]:
     """Return the maximum number of host failures after which all protected VMs can be restarted.
 
     XenAPI reference 6.4.
     """
-    return max_failures(layout_of(pool))
+    for _ in prepare_layout(pool):
+        yield
+    layout = layout_of(pool)
+    for failures in range(len(layout.guests)):
+        yield
+        if not plan_exists(layout, failures + 1):
+            return failures
+    return len(layout.guests)
 
 
-@call(query, returns=INT)
+@call(query, returns=INT, has_steps=True)
 def ha_compute_hypothetical_max_host_failures_to_tolerate(
     pool: Pool, configuration: dict[VmRef, str]
-) -> int:
+) -> Steps[int]:
     """Return the maximum number of tolerable host failures for the given restart priorities.
 
     VMs that are not in the configuration count as unprotected. XenAPI reference 6.4.
@@ -76,16 +88,33 @@ def ha_compute_hypothetical_max_host_failures_to_tolerate(
         vm_of(pool, ref)
         if priority not in PRIORITIES:
             raise InvalidValue("ha_restart_priority", priority)
-    events: list[ev.Event] = []
-    for vm in pool.vms.values():
-        priority = configuration.get(vm.ref, "")
+    return _max_failures_with(pool, configuration)
+
+
+def _max_failures_with(pool: Pool, priorities: dict[VmRef, str]) -> Steps[int]:
+    actor = ev.Actor(ev.ActorKind.MASTER, pool.master)
+    # Unlike a plain fork, a view stays valid between the steps.
+    with pool.view() as draft:
+        for refs in batches(draft.vms, RECORDS_PER_PART):
+            for event in [*_priority_changes(draft, refs, priorities)]:
+                header = (draft.sequence + 1, draft.term, draft.time_us, actor)
+                apply(draft, ev.RecordedEvent(*header, "", "what if", event))
+            yield
+        return (yield from ha_compute_max_host_failures_to_tolerate(draft))
+
+
+def _priority_changes(
+    pool: Pool, refs: list[VmRef], priorities: dict[VmRef, str]
+) -> Iterator[ev.Event]:
+    """Yield the events that give these VMs their priorities. Templates are never protected."""
+    for vm in (pool.vms[ref] for ref in refs if not pool.vms[ref].config.is_a_template):
+        priority = priorities.get(vm.ref, "")
         for name, value in (
             ("ha_restart_priority", priority),
             ("ha_always_run", priority == RESTART),
         ):
             if getattr(vm.config, name) != value:
-                events.append(ev.FieldSet(object_class="VM", ref=vm.ref, field=name, value=value))
-    return max_failures(layout_of(_simulate(pool, events)))
+                yield ev.FieldSet(object_class="VM", ref=vm.ref, field=name, value=value)
 
 
 @call(query, returns=map_of(ref_to("VM"), map_of(STRING, STRING)))

@@ -396,6 +396,7 @@ class ApiMethod:
             restart elsewhere from now on.
         queries_hosts: if the pool's state permits the call, the shell also checks it with the hosts,
             except in the Async form.
+        has_steps: `evaluate` returns `Steps`, between which the pool may change.
         has_async: the method has an Async form. Most do. The exceptions include the methods of
             `session` and `event`, field accessors, and methods that return a task or handle secrets.
         audit: what is recorded for a call. Only a method of kind SHELL can disclose anything but
@@ -419,6 +420,7 @@ class ApiMethod:
     reaches_hosts: bool = False
     queries_hosts: bool = False
     has_async: bool = True
+    has_steps: bool = False
     is_hidden: bool = False
     audit: Audit = Audit.NOTHING
 

@@ -229,7 +229,8 @@ class Pool:
         """Provide the current state, which stays the same while further events are applied.
 
         Opening a view takes constant time. While it is open, each commit saves the entries that it
-        replaces, so close it soon. A view has stamps, but no tombstones. Only read it.
+        replaces, so close it soon. A view has stamps, but no tombstones. Events that are
+        applied to it change neither the pool nor the view's stamps.
 
         An iterator over a view's table is invalid after a commit, so copy the keys first, as in
         `list(view.vms)`. Their order is that of the table only until the first commit.

@@ -20,7 +20,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.revocation import subject_digests
 from pool_master.core.rules.access.roles import assert_role
-from pool_master.core.schema.datamodel import ApiMethod, Audit, ClassModel, MethodKind
+from pool_master.core.schema.datamodel import ApiMethod, Audit, ClassModel, Decider, MethodKind
 from pool_master.core.schema.marshal import to_wire
 from pool_master.core.schema.streaming import collect
 from pool_master.core.state.pool import Pool
@@ -41,7 +41,7 @@ from pool_master.shell.api.event_calls import long_poll_timeout_s
 from pool_master.shell.api.large_reads import LargeReads, Read
 from pool_master.shell.api.leader import LEADER_POLL_INTERVAL_S, LeaderTracker
 from pool_master.shell.api.merge_cancellation import cancel_merges_for
-from pool_master.shell.api.outcomes import has_succeeded, outcome_of, result_of
+from pool_master.shell.api.outcomes import has_succeeded, outcome_decision, outcome_of, result_of
 from pool_master.shell.api.redaction import redact_result
 from pool_master.shell.api.repeated_calls import (
     RepeatedCalls,
@@ -400,11 +400,17 @@ class Api:
         """Return the result of a query, or for an `Async.` query the task that has the result."""
         request = parse_request(caller.method, caller.api_method, caller.values)
         assert caller.api_method.evaluate is not None
+        assert caller.read is not None
+        evaluate = caller.api_method.evaluate
+        if caller.api_method.has_steps:
+            computation = caller.read.compute(partial(evaluate, services.writer.pool, request))
+            if not is_async:
+                return await computation
+            outcome = outcome_decision(await outcome_of(caller.method, computation))
+            return await self._record_query(caller, request, outcome, services)
         if not is_async:
             if caller.api_method.queries_hosts:
                 return await self._shell_calls.execute(caller, services)
-            assert caller.read is not None
-            evaluate = caller.api_method.evaluate
 
             def compute(pool: Pool) -> Any:
                 result = evaluate(pool, request)
@@ -414,12 +420,17 @@ class Api:
             return await caller.read.evaluate(services.writer.pool, compute)
 
         def decide(pool: Pool, _request: Any, context: Context) -> list[ev.Event]:
-            assert caller.api_method.evaluate is not None
-            value = to_wire(caller.api_method.evaluate(pool, request), caller.api_method.returns)
+            value = to_wire(evaluate(pool, request), caller.api_method.returns)
             if rights := restricted_view_of(caller.session, pool):
                 value = rights.redact(value)  # Once encoded as text, it cannot be redacted.
             return [ev.TaskSucceeded(task=context.task, result=value_text(value))]
 
+        return await self._record_query(caller, request, decide, services)
+
+    async def _record_query(
+        self, caller: Caller, request: Any, decide: Decider, services: LeaderServices
+    ) -> TaskRef:
+        """Record the task of an `Async.` query, which `decide` finishes, and return its reference."""
         proposal = caller.proposal(task_decision(caller, request, decide, services.now))
         await self._submit(caller, proposal, services)
         return caller.context(services.now).task

@@ -7,11 +7,17 @@ meanwhile. All reads take turns, so that their number does not lengthen the even
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    suppress,
+)
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from pool_master.core.schema.streaming import Streamed
+from pool_master.core.schema.streaming import Steps, Streamed
 from pool_master.core.state.pool import Pool
 from shared.limits.quotas import LARGE_READS, SlotPool
 from shared.process.slices import Pacer
@@ -25,6 +31,7 @@ class LargeReads:
     def __init__(self) -> None:
         self.pacer = Pacer()
         self.slots = SlotPool(LARGE_READS)
+        self.computing = asyncio.Lock()
         self._released = asyncio.Event()
         # Only the first in each user's queue is woken when a slot is released.
         self._queues = WeakValueDictionary[str, asyncio.Lock]()
@@ -77,6 +84,14 @@ class Read:
         del result
         await self.admit()
         return compute(self.hold(pool))
+
+    async def compute(self, start: Callable[[], Steps[Any]]) -> Any:
+        """Return the result of a long computation. Only one runs at a time, to limit the memory."""
+        with ExitStack() as resources:
+            await self._reads.admit(self._owner, resources)
+            async with self._reads.computing:
+                await self.pacer.wait()
+                return await self.pacer.run(resources.enter_context(closing(start())))
 
     async def admit(self) -> None:
         """Wait for the slot that `hold` requires; raise ServerBusy if none becomes free."""

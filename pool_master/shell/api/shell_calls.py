@@ -207,7 +207,8 @@ class ShellCalls:
         await caller.read.admit()
         async with self._audit.past.state_at(position, current=current) as past:
             await caller.read.pacer.wait()
-            return evaluate(caller.read.hold(past), request)
+            result = evaluate(caller.read.hold(past), request)
+            return await caller.read.pacer.run(result) if caller.api_method.has_steps else result
 
     async def check_new_sr(self, caller: Caller, services: LeaderServices) -> None:
         """Raise a XenApiError if a call of SR.create would erase a LUN that any host uses."""

@@ -157,3 +157,14 @@ def test_a_scoped_user_sees_the_same_however_small_the_parts_are(
         assert teams.web in str(whole)
         assert teams.db not in str(whole)
         assert teams.disk_of(teams.db) not in str(whole)
+
+
+def test_a_hypothetical_failover_plan_changes_nothing() -> None:
+    method = "pool.ha_compute_hypothetical_max_host_failures_to_tolerate"
+    with two_teams() as teams:
+        call, before = teams.pool.call, teams.pool.records("VM")
+        tolerated = call(method, {teams.web: "restart"})
+        assert tolerated < call(method, {}) == len(teams.pool.records("host"))
+        task = teams.pool.record("task", call(f"Async.{method}", {teams.web: "restart"}))
+        assert task["result"] == f"<value>{tolerated}</value>"
+        assert teams.pool.records("VM") == before
