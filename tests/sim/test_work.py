@@ -42,8 +42,9 @@ VMS_PER_HOST: Final = 14
 SETTLE_DELAY_S: Final = 16.0
 # Every controller runs within this time.
 ROUND_DELAY_S: Final = 5.5
-# A host's periodic inventory lists all its guests, whether an operation has run or not.
-UNCOUNTED_FUNCTION: Final = "reconcile_inventory"
+# Periodic work whose frequency does not depend on operations: a host's inventory lists all its
+# guests, and the check for duplicate addresses compares all reports if one has changed.
+UNCOUNTED_FUNCTIONS: Final = ("reconcile_inventory", "_shared_addresses")
 
 # The executed lines by operation and function.
 Work = Counter[tuple[str, str]]
@@ -182,7 +183,7 @@ class LineCounter:
             or file.endswith(("/table.py", "/cache.py"))
         ):
             return None
-        if frame.f_code.co_name == UNCOUNTED_FUNCTION:
+        if frame.f_code.co_name in UNCOUNTED_FUNCTIONS:
             self._is_paused = True
             return self._resume_on_return
         return self._count

@@ -19,7 +19,7 @@ from shared.process.control_characters import sanitize_line
 from shared.protocol.fields import struct_from
 from shared.protocol.guest_limits import printable
 from shared.protocol.messages import HostDependencies, HostNetwork
-from shared.xenapi.refs import HostRef, PbdRef, VifRef
+from shared.xenapi.refs import HostRef, NetworkRef, PbdRef, VifRef
 
 DETAIL_LENGTH_MAX: Final = 500
 # Per dependency, for subjects that are neither an SR nor a network of the pool.
@@ -52,6 +52,12 @@ def decide_conditions(pool: Pool, ref: HostRef, reported: Iterable[HostCondition
 
 
 @cached
+def _guest_networks(pool: Pool, host: HostRef) -> frozenset[NetworkRef]:
+    guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
+    vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
+    return frozenset(vif.config.network for vif in vifs if vif.currently_attached)
+
+
 def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     """Return the plugged SRs and the networks that a host must probe, and its recorded conditions.
 
@@ -62,11 +68,9 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host))
     srs = (storage_config(pool, pbd.SR, host) for pbd in pbds if pbd.currently_attached)
     pifs = {pif.network: pif for pif in pifs_of(pool, host)}
-    guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
-    vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
     networks = {pif.network for pif in pifs.values() if pif.currently_attached}
     networks |= {x for x in pifs if pifs[x].has_vanished and pool.linked_refs("network.VIFs", x)}
-    networks |= {vif.config.network for vif in vifs if vif.currently_attached}
+    networks |= _guest_networks(pool, host)
     return HostDependencies(
         srs=tuple(filter(None, srs)),
         networks=tuple(_expected_link(pool.networks[x], pifs.get(x)) for x in sorted(networks)),
