@@ -51,6 +51,7 @@ class MemoryService:
     async def close(self) -> None:
         """Unsubscribe, and cancel the handlers that are still running."""
         self._bus.broker.remove_responders(lambda server: server is self._responder)
+        self._bus.services = [x for x in self._bus.services if x is not self]
         responses = tuple(self._pending_responses)
         for response in responses:
             response.cancel()
@@ -90,7 +91,7 @@ class MemoryBus:
         self.name = name
         self.is_closed = False
         self.arrivals: contextvars.Context | None = None
-        self._services: list[MemoryService] = []
+        self.services: list[MemoryService] = []
         # Pending requests by timeout, in order, so that each timeout needs only one timer.
         self._waiting: dict[float, deque[_PendingRequest]] = {}
         broker.clients.append(self)
@@ -100,7 +101,7 @@ class MemoryBus:
         self.is_closed = True
         if self in self.broker.clients:
             self.broker.clients.remove(self)
-        for service in self._services:
+        for service in self.services:
             await service.close()
 
     async def request(self, subject: str, data: bytes, *, timeout_s: float) -> bytes:
@@ -148,7 +149,7 @@ class MemoryBus:
         broker's `internal_errors`.
         """
         service = MemoryService(self, subject, handler)
-        self._services.append(service)
+        self.services.append(service)
         return service
 
     async def publish(

@@ -61,7 +61,7 @@ class Event(msgspec.Struct, eq=False):
 
     def cancel(self) -> None:
         self.is_cancelled = True
-        self.args = ()  # Releases the arguments now.
+        self.callback, self.args = bool, ()  # Releases the callback and its arguments now.
 
     def cancelled(self) -> bool:
         return self.is_cancelled
