@@ -95,10 +95,18 @@ def _max_failures_with(pool: Pool, priorities: dict[VmRef, str]) -> Steps[int]:
     actor = ev.Actor(ev.ActorKind.MASTER, pool.master)
     # Unlike a plain fork, a view stays valid between the steps.
     with pool.view() as draft:
-        for refs in batches(draft.vms, RECORDS_PER_PART):
-            for event in [*_priority_changes(draft, refs, priorities)]:
+        for _ in prepare_layout(draft):
+            yield
+        # The cache recomputes all outdated results together, so it must follow each batch. Going
+        # host by host keeps the number of hosts per batch small.
+        residents = [ref for host in draft.hosts for ref in draft.residents_of(host)]
+        for refs in batches(dict.fromkeys([*residents, *draft.vms]), RECORDS_PER_PART):
+            events = [*_priority_changes(draft, refs, priorities)]
+            for event in events:
                 header = (draft.sequence + 1, draft.term, draft.time_us, actor)
                 apply(draft, ev.RecordedEvent(*header, "", "what if", event))
+            if events:
+                layout_of(draft)
             yield
         return (yield from ha_compute_max_host_failures_to_tolerate(draft))
 
