@@ -35,6 +35,7 @@ LIMITERS = {
     "host_agent/shell/transfers/nbd_server.py": "NBD_CONNECTIONS",
     "pool_master/shell/api/findings.py": "one limiter per call",
     "pool_master/shell/api/migration_checks.py": "one limiter per call",
+    "pool_master/shell/audit/past_state.py": "LARGE_READS",
     "pool_master/shell/audit/queries.py": "a slot is held for one page, in the order of arrival",
     "pool_master/shell/hosts/fence_checks.py": "used by the leader alone",
     "pool_master/shell/hosts/power_fencing.py": "only status queries, each with a time limit",
