@@ -279,8 +279,8 @@ API: Final = (
     Mutant(
         rule="event.from omits no change since the token",
         file="pool_master/core/api/event_from.py",
-        old="        if stamp.changed <= since:\n",
-        new="        if stamp.changed <= since + 1:\n",
+        old="item[1].changed > since, reversed",
+        new="item[1].changed > since + 1, reversed",
         tests=(f"{_CORE}/api/test_event_from.py",),
     ),
 )

@@ -7,7 +7,7 @@ module decides that a replica is overdue, and the decision is recorded in the ev
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from pool_master.core.apply.backup import vm_backup_ref
 from pool_master.core.log import events as ev
@@ -23,7 +23,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
 from pool_master.core.rules.replica_queries import is_unchanged
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
-from pool_master.core.schema.streaming import in_parts
+from pool_master.core.schema.streaming import Steps, batches
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
@@ -65,13 +65,18 @@ class CopyStatus(NamedTuple):
     quiescence: Quiescence = Quiescence.UNKNOWN
 
 
-@call(query, returns=set_of(map_of(STRING, STRING)), has_async=False)
-def get_all_protection_statuses(pool: Pool) -> Any:
+@call(query, returns=set_of(map_of(STRING, STRING)), has_steps=True)
+def get_all_protection_statuses(pool: Pool) -> Steps[list[dict[str, str]]]:
     """vmpool extension: return the location, time and status of all replicas and backups.
 
     A VM without replicas or backups has one entry without a `location`. XenAPI reference 6.9.
     """
-    return in_parts(pool.vms, _VMS_PER_PART, partial(_statuses_of, pool))
+    found: list[dict[str, str]] = []
+    with pool.view() as view:
+        for refs in batches(view.vms, _VMS_PER_PART):
+            found += _statuses_of(view, refs)
+            yield
+    return found
 
 
 def _statuses_of(pool: Pool, refs: list[VmRef]) -> list[dict[str, str]]:

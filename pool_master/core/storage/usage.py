@@ -13,7 +13,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.storage.disks import layers_of, vbds_of_vdi
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
-from pool_master.core.schema.streaming import Part, Streamed, batches, collect, finish
+from pool_master.core.schema.streaming import Part, Steps, Streamed, batches, collect
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, Vdi
 from shared.xenapi.refs import NULL_VM, VdiRef, VmRef
@@ -24,16 +24,16 @@ SHARED: Final = "images that several VMs share"
 _VDIS_PER_PART: Final = 200
 
 
-@call(query, returns=set_of(map_of(STRING, STRING)), has_async=False)
-def get_usage(pool: Pool, self: Sr) -> Any:
+@call(query, returns=set_of(map_of(STRING, STRING)), has_steps=True)
+def get_usage(pool: Pool, self: Sr) -> Steps[Any]:
     """vmpool extension: return the used space of the SR by VM, largest first.
 
     Each entry has `name_label`, the reference `VM`, and the bytes that its `disks` and its
     `snapshots` occupy. `VM` is null for a disk without a VM. It is also null for ISOs and for
     images that several VMs share, which have the key `is_shared`.
     """
-    usage = Streamed(False, _usage_parts(pool, self))
-    return usage if len(pool.vdis) > _VDIS_PER_PART else finish(collect(usage))
+    with pool.view() as view:
+        return (yield from collect(Streamed(False, _usage_parts(view, self))))
 
 
 def _usage_parts(pool: Pool, sr: Sr) -> Iterator[Part]:

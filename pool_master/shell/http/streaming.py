@@ -17,6 +17,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from operator import length_hint
 from typing import Any, Final
 
 import orjson
@@ -199,6 +200,7 @@ class _Body:
             found.append(piece)
             size += len(piece)
             if size >= SLICE_BYTES_MAX or time.perf_counter() >= deadline:
+                self.has_ended = length_hint(self._pieces, 1) == 0
                 break
         else:
             self.has_ended = True

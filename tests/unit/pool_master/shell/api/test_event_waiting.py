@@ -1,17 +1,19 @@
 """event.from waits for a change, and returns as soon as one occurs."""
 
 import asyncio
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from pool_master.core.api.event_from import parse_subscription, token_of
+from pool_master.core.api.event_from import token_of
 from pool_master.core.log import events as ev
 from pool_master.shell.api.event_calls import BATCH_DELAY_S, EventCalls
+from pool_master.shell.api.large_reads import LargeReads, Read
 from pool_master.shell.log.changes import ANY, ChangeNotifier
 from tests.support.facts import VM, a_pool, vm_created
-from tests.support.spec import Example, given
+from tests.support.spec import Example, given, request_for
 from vmpool.simulator.world.virtual_time import run_virtual
 
 TIMEOUT_S = 20.0
@@ -63,7 +65,13 @@ async def wait_for_a_change(example: Example, changes: ChangeNotifier, subscribe
         SimpleNamespace(ref="s", grants={}),
     )
     api = EventCalls(cast("Any", sessions), cast("Any", None))
-    asked = parse_subscription([subscribed]), token_of(example.pool.sequence)
-    assert await api._wait_for_changes(
-        cast("Any", session), *asked, cast("Any", services), TIMEOUT_S
+    request = request_for(
+        "event.from",
+        classes=(subscribed,),
+        token=token_of(example.pool.sequence),
+        timeout=TIMEOUT_S,
     )
+    with ExitStack() as resources:
+        caller = SimpleNamespace(session=session, read=Read(LargeReads(), "rita", resources))
+        batch = await api.execute(cast("Any", caller), request, cast("Any", services))
+    assert batch["events"]
