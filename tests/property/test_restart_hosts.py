@@ -84,9 +84,8 @@ def change_a_host(example: spec.Example, rng: Random) -> None:
     described = host_described(number, cpu_count=rng.choice((2, 4)), capabilities=capabilities)
     subjects = {Dependency.STORAGE: SR_UUID, Dependency.NETWORK: bridge}
     dependency = rng.choice([*Dependency, *subjects])
-    began = condition_began(
-        host, dependency, rng.choice(list(Failure)), subjects.get(dependency, "")
-    )
+    subject = rng.choice((subjects[dependency], "unrelated")) if dependency in subjects else ""
+    began = condition_began(host, dependency, rng.choice(list(Failure)), subject)
     ends = ev.HostDisabled(host=host), ev.HostDeclaredDead(host=host, evidence="no lease")
     example.record([rng.choice((described, described, began, began, began, rng.choice(ends)))])
 
