@@ -41,7 +41,7 @@ class IndexRule(NamedTuple):
     """The definition of an index; see `derived.Index`."""
 
     table: str
-    key_of: Callable[..., Hashable]
+    key_of: Callable[..., Any]
     weight_of: Callable[[Any], int] | None = None
     link: str = ""
 
@@ -404,7 +404,7 @@ class Cache:
                 index.pending[row[1]] = None
         return index
 
-    def _key(self, rule: IndexRule, row: Any, record: Any) -> Hashable:
+    def _key(self, rule: IndexRule, row: Any, record: Any) -> Any:
         if rule.link:
             return rule.key_of(record, self.tables["links"].get((rule.link, row), ()))
         return rule.key_of(record)

@@ -16,7 +16,7 @@ ms. A table with more than UNSPLIT_ENTRIES_MAX entries is therefore split: its d
 existing entries, and new entries go to many small dicts and lists.
 """
 
-from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, ValuesView
+from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from itertools import chain, filterfalse
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -24,8 +24,10 @@ from msgspec import Struct
 
 K = TypeVar("K")
 V = TypeVar("V")
+T = TypeVar("T")
 
 _DELETED: Final = object()
+_RAISE: Final[Any] = object()
 # A write to a table: the table's name, the key, and whether the key was inserted.
 Change = tuple[str, Any, bool]
 
@@ -60,7 +62,7 @@ class Table(dict[K, V]):
     popitem = MutableMapping.popitem
     clear = MutableMapping.clear
 
-    def __init__(self, entries: Iterable[tuple[K, V]] | dict[K, V] = ()) -> None:
+    def __init__(self, entries: Iterable[tuple[K, V]] | Mapping[K, V] = ()) -> None:
         super().__init__(entries)
         # The pool's cache sets these, and every write is then appended to the log.
         self.name = ""
@@ -74,11 +76,21 @@ class Table(dict[K, V]):
     def __delitem__(self, key: K) -> None:
         self.pop(key)
 
-    def pop(self, key: K, *default: Any) -> Any:  # type: ignore[override]
-        """Remove the key and return its value, or the default."""
-        if self.log is not None and key in self:
-            self.log.append((self.name, key, False))
-        return _first_pop(self, key, *default)
+    def pop(self, key: K, default: T = _RAISE) -> V | T:
+        """Remove the key and return its value, or the default.
+
+        Raises KeyError if the key is missing and no default is given.
+        """
+        if key in self:
+            if self.log is not None:
+                self.log.append((self.name, key, False))
+            return self._take(key)
+        if default is _RAISE:
+            raise KeyError(key)
+        return default
+
+    def _take(self, key: K) -> V:
+        return _first_pop(self, key)
 
     def fork(self) -> "Fork[K, V]":
         """Return a copy-on-write fork in constant time. The table must not change meanwhile."""
@@ -148,21 +160,11 @@ class SplitTable(Table[K, V]):
             self._sweep()
             self._parts.append([])
 
-    def pop(self, key: K, *default: Any) -> Any:  # type: ignore[override]
-        """Remove the key and return its value, or the default.
-
-        Raises KeyError if the key is missing and no default is given.
-        """
-        if self.log is not None and key in self:
-            self.log.append((self.name, key, False))
+    def _take(self, key: K) -> Any:
         value = _first_pop(self, key, _DELETED)
         if value is not _DELETED:
             return value
-        entry = self._shards[hash(key) & _SHARD_MASK].pop(key, None)
-        if entry is None:
-            if default:
-                return default[0]
-            raise KeyError(key)
+        entry = self._shards[hash(key) & _SHARD_MASK].pop(key)
         self._length -= 1
         value, entry.value = entry.value, _DELETED
         return value

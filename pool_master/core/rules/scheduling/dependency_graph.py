@@ -79,7 +79,13 @@ def depends_on(pool: Pool, start: VmRef, target: VmRef, visited: set[VmRef]) -> 
 @cached
 def _parse_needs(pool: Pool, ref: VmRef) -> tuple[VmRef, ...]:
     uuids = dict.fromkeys(NEEDS.value_in(pool.vms[ref].config.other_config)[:NEEDS_MAX])
-    return tuple(vm.ref for vm in map(pool.vm_of_uuid, uuids) if vm is not None and is_guest(vm))
+    return tuple(needed for uuid in uuids if (needed := _guest_with(pool, uuid)))
+
+
+@cached
+def _guest_with(pool: Pool, uuid: str) -> VmRef | None:
+    vm = pool.vm_of_uuid(uuid)
+    return vm.ref if vm is not None and is_guest(vm) else None
 
 
 def _evaluate_from(pool: Pool, root: VmRef, nodes: dict[VmRef, NeedsNode]) -> None:
