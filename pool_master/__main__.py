@@ -260,8 +260,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 secrets=_secrets(bus, topics),
                 savepoints=_savepoint_runner(config),
                 on_leading=partial(_on_leading, config, url),
-                collect_garbage=_collect_garbage,
-                measures_loop_lag=True,
+                has_own_process=True,
                 # After a hang of this length, another master has taken over.
                 leader_tasks=(partial(exit_on_hang, config.authority_s),),
                 host_ca=partial(_host_ca, config),
@@ -269,8 +268,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_jobs=(*calls.jobs, incoming.abandon_stalled),
                 wait_for_complete_log=wait_for_log,
             )
-            tasks = _background_tasks(config, signer, parts, audit)
-            await _run_with_background_tasks(Master(parts), api, *tasks)
+            await _run_with_tasks(parts, *_background_tasks(config, signer, parts, audit))
     finally:
         await replica.close()
 
@@ -296,15 +294,15 @@ async def _open_replica(config: MasterConfig) -> LogReplica:
     return await LogReplica.open(_replica_path(config), is_synced=config.nats_replicas == 1)
 
 
-async def _run_with_background_tasks(
-    master: Master,
-    api: Api,
+async def _run_with_tasks(
+    parts: MasterParts,
     *background_tasks: Callable[[PeriodicJobs], AbstractAsyncContextManager[None]],
 ) -> None:
     """Run the master until it stops, with all `background_tasks` active during that time.
 
     Installs SIGTERM and SIGINT handlers that stop the master, and closes `api.leader` at the end.
     """
+    master, api = Master(parts), parts.api
     with contextlib.closing(api.leader):  # Answers waiting calls before the server closes.
         async with contextlib.AsyncExitStack() as stack:
             for start_task in background_tasks:
@@ -630,12 +628,6 @@ def _on_leading(config: MasterConfig, url: str) -> None:
     # master for 100 ms with 100,000 VMs.
     gc.freeze()
     _write_ready_file(config, url)
-
-
-def _collect_garbage() -> None:
-    """Run a full garbage collection, which includes the objects that `_on_leading` has frozen."""
-    gc.unfreeze()
-    gc.collect()
 
 
 def _write_ready_file(config: MasterConfig, url: str) -> None:

@@ -27,6 +27,7 @@ its services. Neither step waits for the local disk.
 
 import asyncio
 import contextlib
+import gc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -135,10 +136,8 @@ class MasterParts:
     # Saves a savepoint in another process. If it is None, the follower saves savepoints itself.
     savepoints: Callable[[], Awaitable[None]] | None = None
     on_leading: Callable[[], None] = lambda: None
-    # Frees the state of an earlier term, which is part of reference cycles.
-    collect_garbage: Callable[[], None] = lambda: None
-    # Simulations do not measure the lag, because the probes would slow them down.
-    measures_loop_lag: bool = False
+    # The master measures its loop's lag and collects garbage. Simulations would be slowed down.
+    has_own_process: bool = False
     # Additional services that run only while this master leads.
     leader_tasks: tuple[Callable[[], Awaitable[None]], ...] = ()
     # Additional periodic jobs that run only while this master leads.
@@ -260,9 +259,15 @@ class Master:
         await self._follower.flush_batch()
         parts = self._parts
         self._follower = Follower(self._log, parts.replica, parts.savepoints)
-        parts.collect_garbage()
+        self._collect_garbage()
         await self._load()
-        parts.collect_garbage()  # API calls may still have been using the old state.
+        self._collect_garbage()  # API calls may still have been using the old state.
+
+    def _collect_garbage(self) -> None:
+        """Free the state of an earlier term, which is part of frozen reference cycles."""
+        if self._parts.has_own_process:
+            gc.unfreeze()
+            gc.collect()
 
     async def _campaign_and_lead(self) -> None:
         """Campaign, lead for one term, and release the leader key if it is still held."""
@@ -484,7 +489,7 @@ class Master:
         parts.flooding.clear()  # The previous leader has reported these.
         lag = LoopLag(writer, parts.metrics)
         return [
-            *((lag.measure, jobs.runner(lag.report)) if parts.measures_loop_lag else ()),
+            *((lag.measure, jobs.runner(lag.report)) if parts.has_own_process else ()),
             jobs.runner(expire_tasks, writer),
             jobs.runner(parts.secrets.chap.delete_unused, writer),
             jobs.runner(run_backup_schedules, writer, {}),

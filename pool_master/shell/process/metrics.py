@@ -33,15 +33,11 @@ class Metrics:
             registry,
         )
         self.loop_lag = duration_histogram(
-            "vmpool_loop_lag",
-            "Time by which a timer of the leader's event loop fires late, sampled four times a "
-            "second. A standby master takes over at 3 s",
-            registry,
+            "vmpool_loop_lag", "Delay of a periodic timer on the leader's event loop", registry
         )
         self.log_findings = Gauge(
             "vmpool_log_findings",
-            "Number of problems that the last verification found in the event log or the log "
-            "replica",
+            "Number of problems that the last verification found in the event log or its replica",
             registry=registry,
         )
         self.host_commands = duration_histogram(
