@@ -1,1 +1,1 @@
-import"./chunk-7776FLKE.js";
+import"./chunk-LAM6FLBJ.js";

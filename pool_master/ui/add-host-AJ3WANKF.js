@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-BZRXJFSH.js";import"./chunk-7776FLKE.js";export{o as addHost};

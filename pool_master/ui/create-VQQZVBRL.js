@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-7M3W7INF.js";import"./chunk-SZBQIKT2.js";import"./chunk-VW6OCYHW.js";import"./chunk-WWTUDQSD.js";import"./chunk-PBL4MYMG.js";import"./chunk-7776FLKE.js";export{o as CreateVm,m as images,r as isos};

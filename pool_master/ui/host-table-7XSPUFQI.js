@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-XFZOBHX3.js";import"./chunk-3ZN3PJ7G.js";import"./chunk-YWOPO5VW.js";import"./chunk-7EKQ7ZJU.js";import"./chunk-4NSCSPL4.js";import"./chunk-7776FLKE.js";export{o as HostTable};

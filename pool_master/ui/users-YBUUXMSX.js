@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-QVYNWGA3.js";import"./chunk-ER4JJBGZ.js";import"./chunk-AFF2DE2X.js";import"./chunk-QIRZHM64.js";import"./chunk-BD6VFNBN.js";import"./chunk-4NSCSPL4.js";import"./chunk-7776FLKE.js";export{o as UsersView,r as issueToken};
