@@ -32,9 +32,7 @@ class Metrics:
             "startup and after losing the leadership",
             registry,
         )
-        self.loop_lag = duration_histogram(
-            "vmpool_loop_lag", "Delay of a periodic timer on the leader's event loop", registry
-        )
+        self.loop_lag = duration_histogram("vmpool_loop_lag", "Lag of the leader's loop", registry)
         self.log_findings = Gauge(
             "vmpool_log_findings",
             "Number of problems that the last verification found in the event log or its replica",
