@@ -11,10 +11,10 @@ import asyncio
 import cProfile
 import gc
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from vmpool.simulator.world.cluster import Cluster
 from vmpool.simulator.world.processes import WORLD, Process
@@ -30,8 +30,8 @@ NAME_FRAMES_MAX: Final = 3
 class LeaderSteps:
     """The CPU seconds of the leader's steps, by the name of the step. A step is one callback."""
 
-    total_s: Counter[str] = field(default_factory=Counter)
-    longest_s: Counter[str] = field(default_factory=Counter)
+    total_s: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+    longest_s: dict[str, float] = field(default_factory=lambda: defaultdict(float))
 
 
 class CpuMeter:
@@ -52,7 +52,8 @@ class CpuMeter:
         cluster.loop.runner, cluster.broker.on_response = self._run, self._on_response
         gc.callbacks.append(self._on_collection)
         self._began: float | None = None
-        self._virtual_time, cluster.loop.time = cluster.loop.time, self._time
+        self._virtual_time = cluster.loop.time
+        cluster.loop.time = self._time  # type: ignore[method-assign]
 
     def close(self) -> None:
         self._loop.runner = None
@@ -109,8 +110,9 @@ def _step_name(event: Event) -> str:
     task = getattr(event.callback, "__self__", None)
     if not isinstance(task, asyncio.Task):
         return getattr(event.callback, "__qualname__", "callback")
-    coroutine, names = task.get_coro(), []
-    outermost = coroutine.__qualname__
+    coroutine: Any = task.get_coro()
+    names: list[str] = []
+    outermost: str = coroutine.__qualname__
     while frame := getattr(coroutine, "cr_frame", None):
         if "pool_master" in frame.f_code.co_filename:
             names.append(coroutine.__qualname__)

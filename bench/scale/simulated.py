@@ -81,7 +81,7 @@ class Run:
 
     @property
     def cpu_s(self) -> float:
-        return self.steps.total_s.total()
+        return sum(self.steps.total_s.values())
 
     @property
     def longest_step_s(self) -> float:
@@ -307,7 +307,7 @@ class SimulatedPool:
             flush=True,
         )
         if self._options.shows_steps:
-            total_s, longest_s = run.steps.total_s, run.steps.longest_s
+            total_s, longest_s = Counter(run.steps.total_s), Counter(run.steps.longest_s)
             worst = [*longest_s.most_common(STEPS_SHOWN // 2), *total_s.most_common(STEPS_SHOWN)]
             for step in dict(worst):
                 print(f"    {total_s[step]:8.3f} s in all, {longest_s[step]:.3f} s at most: {step}")

@@ -18,8 +18,7 @@ class Metrics:
         )
         self.calls = duration_histogram(
             "vmpool_api_call",
-            "Duration of API calls, from the parsed request to the response, by XenAPI class and "
-            "method",
+            "Duration of API calls, from the parsed request to the response, by class and method",
             registry,
             ["class", "method"],
         )
