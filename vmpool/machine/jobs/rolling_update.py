@@ -38,7 +38,7 @@ from pool_master.core.hosts.update_order import (
 )
 from shared.settings.definitions import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
 from shared.settings.ha_timeout import PLANNED_RESTART_S
-from vmpool.client.errors import ApiError, ClientError, Interrupted, OperationError
+from vmpool.client.errors import ApiError, ClientError, Interrupted, NotFound, OperationError
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import Notice, Progress
 from vmpool.client.retry import (
@@ -174,8 +174,7 @@ class RollingUpdate:
                 self._disable_others(client, batch)
                 tasks = self._begin_evacuations(client, batch)
                 for machine, task in zip(batch, tasks, strict=True):
-                    label = f"Moving all VMs off {machine.name}"
-                    follow_task(client, self._progress, "host.evacuate", task, label=label)
+                    self._await_evacuation(client, machine, task)
         except (ClientError, KeyboardInterrupt) as error:
             # A host cannot be enabled again during its evacuation.
             with suppress(ClientError), open_client(self._target) as client:
@@ -222,6 +221,15 @@ class RollingUpdate:
         client.call("host.assert_can_evacuate", host, self._allow_overcommit)
         _mark_evacuated(client, machine)
         return start_task(client, "host.evacuate", host, NULL, 0, self._allow_overcommit)
+
+    def _await_evacuation(self, client: PoolClient, machine: Machine, task: str) -> None:
+        label = f"Moving all VMs off {machine.name}"
+        follow = partial(follow_task, client, self._progress, "host.evacuate", label=label)
+        try:
+            follow(task)
+        except NotFound:
+            # The task has expired during a slower evacuation. A new one shows that no VM is left.
+            follow(self._begin_evacuation(client, machine))
 
     def _check_updated(self, before: Machine, client: PoolClient) -> Machine:
         """Return the machine's new state after its update.
