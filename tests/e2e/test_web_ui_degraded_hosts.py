@@ -96,6 +96,21 @@ def test_a_host_that_loses_an_sr_is_degraded_for_the_vms_that_use_it(
         page.get_by_role("dialog").get_by_text("do not start on such a host").wait_for()
 
 
+def test_the_panel_does_not_call_a_disabled_host_available(page: Any) -> None:
+    reload_with(page, "host", enabled=False)
+    page.get_by_role("link", name="host1", exact=True).click()
+    page.get_by_role("complementary", name="host1").get_by_text("Status: disabled").wait_for()
+
+
+def test_a_full_system_disk_is_as_critical_on_the_dashboard_as_its_alert(page: Any) -> None:
+    text = "the system disk is full"
+    condition = {"dependency": "system_disk", "effect": "degraded", "text": text}
+    reload_with(page, "host", conditions={"system_disk": condition})
+    open_view(page, "Dashboard")
+    row = region(page, "Pool status").get_by_role("listitem").filter(has_text=text)
+    row.get_by_role("img", name="Critical").wait_for()
+
+
 def test_the_free_memory_agrees_with_the_pool(
     page: Any, xenapi: Any, hosts: dict[str, str], make_vm: MakeVm
 ) -> None:

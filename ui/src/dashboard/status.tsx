@@ -61,7 +61,8 @@ function* conditionProblems(): Iterable<Problem> {
   for (const [text, affected] of Map.groupBy(all, ({ text }) => text)) {
     const { effect, uuid } = affected[0]!;
     yield {
-      severity: effect === "blocked" ? "critical" : "warning",
+      // The row replaces an alert, so it has that alert's severity.
+      severity: effect === "blocked" || effect === "degraded" ? "critical" : "warning",
       text: `On ${formatNames(affected, HOST_NAMES_MAX)}, ${text}.`,
       remedy:
         affected.length > 1

@@ -9,7 +9,6 @@ import { AuditLog } from "../history/audit-log";
 import { Explanation } from "../history/explanation";
 import { RequirePermission } from "../require-permission";
 import { PropertyList, Panel, type Tab } from "../panel";
-import { statusOf } from "./unresponsive";
 import {
   updateRoute,
   linkTo,
@@ -61,7 +60,7 @@ export function HostPanel({ host }: { host: HostView }) {
         />
       }
       status={[
-        statusOf(host) || host.isDegraded ? `Status: ${stateOf(host)}` : "Available",
+        stateOf(host) === "available" ? "Available" : `Status: ${stateOf(host)}`,
         host.isLeader && "pool leader",
         pluralize(host.vms.length, "VM"),
       ]
