@@ -1,8 +1,8 @@
 """Consolidates metric samples into the rows of coarser archives, as RRDtool does.
 
 A row covers the `step_s` seconds that end at its timestamp. It is computed from the rows of the
-next finer archive as soon as a sample of a later period arrives, so a restart in between loses
-nothing.
+next finer archive as soon as a sample of a later period arrives, so a clean restart in between
+loses nothing.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
