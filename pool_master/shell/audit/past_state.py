@@ -90,8 +90,10 @@ class PoolHistory:
         if position < self._position:
             await self._discard()
         savepoint = await self._replica.latest_savepoint(before=position + 1)
-        is_usable = savepoint is not None and savepoint.schema == SAVEPOINT_SCHEMA
-        if savepoint is not None and is_usable and savepoint.position > self._position:
+        # The version before an update may have written the newest savepoints.
+        while savepoint is not None and savepoint.schema != SAVEPOINT_SCHEMA:
+            savepoint = await self._replica.latest_savepoint(before=savepoint.position)
+        if savepoint is not None and savepoint.position > self._position:
             await self._discard()
             opened = await open_if_usable(savepoint, self._replica, similar=current)
             if opened is not None:

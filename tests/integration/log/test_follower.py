@@ -90,6 +90,23 @@ async def test_past_states_are_correct_in_any_order_of_requests(
             assert await past.query_at(position, encode_pool) == encode_pool(then)
 
 
+async def test_a_past_state_starts_from_the_newest_savepoint_of_this_version(
+    tmp_path: Path,
+) -> None:
+    example = an_example()
+    records = records_of(example)
+    await follow_and_save(tmp_path, records, len(records) - 1, len(records))
+    change(
+        tmp_path,
+        "UPDATE savepoints SET schema = 3 WHERE position = (SELECT max(position) FROM savepoints)",
+    )
+    # A replay from the beginning would fail.
+    change(tmp_path, "UPDATE records SET data = zeroblob(length(data)) WHERE position = 1")
+    async with copy_in(tmp_path) as replica:
+        past = await PoolHistory(replica).query_at(len(records), encode_pool)
+    assert past == encode_pool(example.pool)
+
+
 async def test_savepoints_of_an_older_version_are_skipped(tmp_path: Path) -> None:
     example = an_example()
     records = records_of(example)
