@@ -33,6 +33,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from pool_master.core.schema.streaming import Streamed
 from pool_master.shell.http import jsonrpc, xmlrpc
 from pool_master.shell.http.bodies import (
+    SMALL_BODY_BYTES,
     BodyLimits,
     BufferAccount,
     RequestRejected,
@@ -445,6 +446,8 @@ class _Endpoints:
         except XenApiError as error:
             return error_response(error)
         content = generate_latest(self.registry) + await self.extra_metrics()
+        if len(content) > SMALL_BODY_BYTES:
+            request.scope["state"]["body"].grow(len(content))
         response = make_response(content, CONTENT_TYPE_LATEST)
         # The request may have been accepted without credentials, so a browser must not expose the
         # response to other sites.

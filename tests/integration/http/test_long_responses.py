@@ -11,11 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pool_master.core.schema.streaming import Part, Streamed
-from pool_master.shell.http import jsonrpc, streaming, xmlrpc
+from pool_master.shell.http import bodies, jsonrpc, streaming, xmlrpc
 from pool_master.shell.http.calls import Call, Success
 from pool_master.shell.http.peers import Peer
 from pool_master.shell.http.streaming import PLACEHOLDER, divide
-from tests.support.http import LOOPBACK, TIMEOUT_S, FakeApi, serving
+from pool_master.shell.server.app import make_app
+from pool_master.shell.server.server import TcpListener, serve_http
+from tests.support.http import LIMITS, LOOPBACK, TIMEOUT_S, FakeApi, serving
 
 REQUEST: Final = {"jsonrpc": "2.0", "id": 1, "method": "VM.get_all", "params": []}
 TEXT: Final = 50_000 * "x"
@@ -115,3 +117,16 @@ async def test_a_client_that_stops_reading_stops_the_work(
         await api.released.wait()
         writer.close()
     assert api.produced < 2_000
+
+
+async def test_unread_metrics_count_against_the_buffer_limit() -> None:
+    app = make_app(FakeApi(), LIMITS, extra_metrics=lambda: asyncio.sleep(0, TEXT.encode()))
+    async with (
+        serve_http(app, [TcpListener(host=LOOPBACK)], LIMITS) as server,
+        httpx.AsyncClient(timeout=TIMEOUT_S) as client,
+    ):
+        url, totals = f"http://{LOOPBACK}:{server.port}/metrics", server.connections.bodies
+        assert (await client.get(url)).status_code == 200
+        assert totals.total == 0
+        totals.total += bodies.BUFFERED_BYTES_MAX
+        assert (await client.get(url)).status_code == 503
