@@ -16,6 +16,7 @@ from typing import Final, cast
 
 from pool_master.core.api.accessors import table_of
 from pool_master.core.api.classes import CLASSES
+from pool_master.core.schema.marshal import assert_storable
 from pool_master.core.schema.streaming import batches
 from pool_master.core.state.pool import Pool, Stamp, Tombstone
 from pool_master.core.state.table import Fork
@@ -72,7 +73,9 @@ def parse_subscription(names: Sequence[str]) -> Subscription:
 
     Raises:
         EventSubscriptionParseFailure: a name has none of these forms.
+        ValueNotSupported: there are too many names.
     """
+    assert_storable(names, "classes")
     classes, objects = set(), set()
     for name in names:
         match name.split("/"):
@@ -194,10 +197,13 @@ def _changed_stamps(
 ) -> Iterable[tuple[str, Stamp]]:
     """Return (reference, stamp) of the candidates that changed after `since`, the latest first.
 
-    The candidates are all objects, unless the subscription includes only single objects.
+    The candidates are all objects, unless the subscription includes only single objects, and
+    fewer than have changed.
     """
-    latest = _stamps_since(pool.origin or pool, since)
-    if subscription.names_only_objects:
+    current = pool.origin or pool
+    latest = _stamps_since(current, since)
+    excess = islice(_stamps_since(current, since), len(subscription.objects), None)
+    if subscription.names_only_objects and next(excess, None) is not None:
         refs = dict.fromkeys(ref for _, ref in sorted(subscription.objects))
     elif isinstance(stamps := cast("object", pool.stamps), Fork):
         # A view also has the objects that have been deleted since it was opened.

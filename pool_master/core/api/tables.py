@@ -74,6 +74,24 @@ def tables_of(
     return map_with({"tables": finish(collect(tables)) if is_small else tables, "token": token})
 
 
+def known_fields(fields: Mapping[str, tuple[str, ...]]) -> dict[str, tuple[str, ...]]:
+    """Return the `fields` of event.from without unknown or repeated names.
+
+    A client's list may be huge, and is read for each record and cached with it. A class with an
+    empty list is omitted, because that selects all fields.
+    """
+    return {
+        name: tuple(x for x in dict.fromkeys(names) if x in _field_names(_CLASSES[name]))
+        for name, names in fields.items()
+        if names and name in _CLASSES
+    }
+
+
+@functools.cache
+def _field_names(object_class: str) -> frozenset[str]:
+    return frozenset(field.name for field in CLASS_BY_NAME[object_class].fields)
+
+
 def _select(
     table: Records[str, Any], refs: tuple[str, ...], visible: Container[str] | None
 ) -> Generator[Part, None, list[Any]]:

@@ -42,7 +42,7 @@ from pool_master.core.api.guards.visibility import (
     grants_fingerprint,
     visible_changes,
 )
-from pool_master.core.api.tables import tables_of
+from pool_master.core.api.tables import known_fields, tables_of
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
 from pool_master.core.rules.access.rights import Rights
@@ -167,10 +167,8 @@ class EventCalls:
         """Execute `event.from`, limited to the objects that the user may see."""
         timeout_s = min(max(request.timeout, 0.0), EVENT_FROM_TIMEOUT_MAX_S)
         subscription = parse_subscription(request.classes)
-        batch = await self._next_batch(
-            caller, _Poll(subscription, request.token, timeout_s, request.fields), services
-        )
-        return map_with(batch)
+        poll = _Poll(subscription, request.token, timeout_s, known_fields(request.fields))
+        return map_with(await self._next_batch(caller, poll, services))
 
     async def _get_tables(self, caller: Caller, request: EventGetTables, pool: Pool) -> Any:
         """Execute `event.get_tables`: return the visible objects' fields, and an event token.
@@ -423,7 +421,7 @@ def event_batch(
 
     A large result is streamed. `fields` limits the records of some classes to the named fields.
     """
-    return map_with(_batch_members(pool, subscription, since, fields))
+    return map_with(_batch_members(pool, subscription, since, known_fields(fields)))
 
 
 def _batch_members(
@@ -481,6 +479,6 @@ def _event_record(pool: Pool, change: Change, fields: Fields) -> dict[str, Any]:
         record = pool.tables[change.object_class][change.ref]
         snapshot = RECORD_BUILDERS[change.object_class](pool, record)
         names = fields.get(event["class"])
-        event["snapshot"] = snapshot.select_fields(names) if names else snapshot
+        event["snapshot"] = snapshot if names is None else snapshot.select_fields(names)
         event["obj_uuid"] = record.uuid
     return event

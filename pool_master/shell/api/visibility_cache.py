@@ -16,6 +16,7 @@ from pool_master.core.rules.access.rights import Rights
 from pool_master.shell.api.large_reads import Read
 from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.writer import Writer
+from shared.limits.quotas import ServerBusy
 from shared.process.cache import evict_oldest
 from shared.process.slices import Pacer
 from shared.xenapi.errors import EventsLost, InvalidValue
@@ -73,7 +74,7 @@ class VisibilityCache:
         The result is empty if `sequence` is not positive, or is beyond the end of the event log.
 
         Raises:
-            EventsLost: the pool state at that event is no longer available.
+            EventsLost: the pool state at that event is not available.
         """
         if not 0 < sequence <= writer.pool.sequence:
             return VisibleObjects(-1, {})
@@ -84,11 +85,12 @@ class VisibilityCache:
                 return await self.current(Rights(view, rights.user, rights.grants), read.pacer)
         try:
             position = await self._audit.position_of(str(sequence), writer)
-        except InvalidValue as error:
+            async with self._audit.past.state_at(position, current=writer.pool) as past:
+                steps = visible_objects(Rights(past, rights.user, rights.grants))
+                visible = VisibleObjects(sequence, (await read.pacer.run(steps)).classes)
+        except (InvalidValue, ServerBusy) as error:
+            # Another user's slow read can occupy the past state for hours.
             raise EventsLost() from error
-        async with self._audit.past.state_at(position, current=writer.pool) as past:
-            steps = visible_objects(Rights(past, rights.user, rights.grants))
-            visible = VisibleObjects(sequence, (await read.pacer.run(steps)).classes)
         self.remember(rights, visible)
         self._evict(is_new=True)
         return visible

@@ -3,19 +3,26 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import Any, Final, cast
 
 import pytest
 
 from pool_master.core.api import event_from
 from pool_master.core.log import events as ev
+from pool_master.core.rules.access.rights import Rights
 from pool_master.core.schema import marshal
+from pool_master.core.schema.sizes import MEMBERS_MAX
 from pool_master.core.schema.streaming import RECORDS_PER_PART, Streamed
+from pool_master.core.state.subject import Grant
 from pool_master.shell.api import large_reads
+from pool_master.shell.api.visibility_cache import VisibilityCache
+from pool_master.shell.audit import past_state
 from pool_master.shell.http import streaming
 from pool_master.shell.http.calls import Call, Failure, Success
 from shared.limits.quotas import LARGE_READS
 from shared.xenapi.enums import Role
+from shared.xenapi.errors import EventsLost
 from shared.xenapi.refs import VmRef, derive, derive_ref
 from tests.support.facts import a_pool, vm_created
 from tests.support.scopes import WEB, two_teams
@@ -168,3 +175,42 @@ def test_a_hypothetical_failover_plan_changes_nothing() -> None:
         task = teams.pool.record("task", call(f"Async.{method}", {teams.web: "restart"}))
         assert task["result"] == f"<value>{tolerated}</value>"
         assert teams.pool.records("VM") == before
+
+
+@pytest.mark.parametrize("known", [("uuid",), ()])
+async def test_a_long_list_of_fields_is_not_cached_with_the_records(known: tuple[str, ...]) -> None:
+    reader = Reader()
+    batch = await reader.read("event.from", ["vm"], "", 0.0, {"vm": 100 * ["unknown", *known]})
+    assert {tuple(event["snapshot"]) for event in batch["events"]} == {known}
+    assert [names for names, _ in reader.example.pool.wire_records[vm(0)]._parts] == [known]
+
+
+async def test_a_subscription_has_a_limited_size() -> None:
+    reader, classes = Leader(), [f"vm/{x}" for x in range(MEMBERS_MAX + 1)]
+    refused = await reader.call("event.from", await reader.log_in("rita"), classes, "", 0.0)
+    assert isinstance(refused, Failure)
+    assert refused.description[0] == "VALUE_NOT_SUPPORTED"
+
+
+def test_a_waiting_call_examines_the_changes_and_not_all_subscribed_objects() -> None:
+    example = given(*a_pool(1), *map(created, range(10)))
+    subscription = event_from.parse_subscription([f"vm/{vm(x)}" for x in range(10)])
+    since = example.pool.sequence
+    example.and_given(ev.ObjectTouched(object_class="VM", ref=vm(3)))
+    stamps, looked_up = example.pool.stamps, list[str]()
+    example.pool.stamps = cast("Any", SimpleNamespace(items=stamps.items, get=looked_up.append))
+    assert [x.ref for x in event_from.changes_since(example.pool, subscription, since)] == [vm(3)]
+    assert not looked_up
+
+
+async def test_a_scoped_user_starts_again_while_another_user_occupies_the_past_state(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(past_state, "VIEWS_TIMEOUT_S", 0.0)
+    leader, history = Leader(), past_state.PoolHistory(cast("Any", None))
+    history._position = 2
+    audit: Any = SimpleNamespace(past=history, position_of=lambda *_: asyncio.sleep(0, 1))
+    rights = Rights(leader.writer.pool, "anna", (Grant(Role.VM_ADMIN, (WEB,)),))
+    read = large_reads.Read(leader.api.reads, "anna", ExitStack())
+    with history._pool.view(), pytest.raises(EventsLost):
+        await VisibilityCache(audit).at_sequence(rights, 1, writer=leader.writer, read=read)
