@@ -317,8 +317,8 @@ def _background_tasks(
     """Return the factories of the background tasks that every master runs.
 
     The tasks sign checkpoints, verify the event log against the checkpoints and the log replica,
-    update the audit index, free the cached past state, and
-    write the state of the periodic jobs to a file.
+    update the audit index, free the cached past state, and write the state of the periodic jobs to
+    a file.
     """
     log_check = LogCheck(
         parts.event_log,
