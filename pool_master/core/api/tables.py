@@ -97,10 +97,10 @@ def _select(
 ) -> Generator[Part, None, list[Any]]:
     """Return the visible records with these references, or all if `refs` is empty.
 
-    Unknown references are skipped. Only empty parts are yielded.
+    Unknown and repeated references are skipped. Only empty parts are yielded.
     """
     records: list[Any] = []
-    for batch in batches(refs or table, VALUES_PER_PART):
+    for batch in batches(dict.fromkeys(refs) or table, VALUES_PER_PART):
         records += filter(None, [table.get(x) for x in batch if visible is None or x in visible])
         yield {}
     return records

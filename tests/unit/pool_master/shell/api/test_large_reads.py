@@ -214,3 +214,8 @@ async def test_a_scoped_user_starts_again_while_another_user_occupies_the_past_s
     read = large_reads.Read(leader.api.reads, "anna", ExitStack())
     with history._pool.view(), pytest.raises(EventsLost):
         await VisibilityCache(audit).at_sequence(rights, 1, writer=leader.writer, read=read)
+
+
+async def test_repeated_references_do_not_multiply_a_table() -> None:
+    result = await Reader().read("event.get_tables", {"vm": ["uuid"]}, 3 * [vm(1), vm(0)])
+    assert result["tables"]["vm"]["ref"] == [vm(1), vm(0)]
