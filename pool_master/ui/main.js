@@ -1,1 +1,1 @@
-import"./chunk-LAM6FLBJ.js";
+import"./chunk-W752KWUY.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-3DD5JGCM.js";import"./chunk-Q6HZ2VEY.js";import"./chunk-73J6HYWQ.js";import"./chunk-6QJZFIUW.js";import"./chunk-Y2PCM5AW.js";import"./chunk-LAM6FLBJ.js";export{o as CreateVm,m as images,r as isos};

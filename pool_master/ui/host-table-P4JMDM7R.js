@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-2XPIQPPU.js";import"./chunk-DUVIGKV5.js";import"./chunk-ZCKZOUJ7.js";import"./chunk-3EOMZEX6.js";import"./chunk-JDCCDBMK.js";import"./chunk-LAM6FLBJ.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-X5FX3UOR.js";import"./chunk-SASMV3DG.js";import"./chunk-SHTHPNAZ.js";import"./chunk-MWLYETIU.js";import"./chunk-ZDUTZOS4.js";import"./chunk-JDCCDBMK.js";import"./chunk-LAM6FLBJ.js";export{o as UsersView,r as issueToken};
