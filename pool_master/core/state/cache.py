@@ -283,12 +283,16 @@ class Cache:
                     self._mark_base_readers(base, source)
         while function not in self._refreshed:
             self._refreshed[function] = None
-            for each in list(self._inputs.get(function, ())):
-                if isinstance(each, IndexRule):
-                    self._index(each)
-                else:
-                    self._refresh(each)
-                    self._recompute_dirty(each)
+            try:
+                for each in list(self._inputs.get(function, ())):
+                    if isinstance(each, IndexRule):
+                        self._index(each)
+                    else:
+                        self._refresh(each)
+                        self._recompute_dirty(each)
+            except BaseException:
+                self._refreshed.clear()  # The next read would otherwise return a stale result.
+                raise
 
     def _recompute_dirty(self, function: Function) -> None:
         """Recompute the function's dirty results that have readers, and discard the others."""

@@ -152,3 +152,13 @@ def test_a_result_that_reads_outside_the_pool_is_reported_as_stale() -> None:
     cached(lambda _pool: outside[0])(pool)
     outside[0] = 2
     assert list(pool.cache.stale_entries()) == ["<lambda>()"]
+
+
+def test_an_error_in_an_index_never_leaves_a_stale_result() -> None:
+    pool, index = a_pool(), Index[int]("uuids", lambda x: 2 // x)
+    count = cached(lambda pool: index.total(pool, 1))
+    assert count(pool) == len(KEYS)
+    table(pool)["a"] = 0
+    for _ in range(2):
+        with pytest.raises(ZeroDivisionError):
+            count(pool)
