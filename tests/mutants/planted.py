@@ -272,8 +272,8 @@ API: Final = (
     Mutant(
         rule="two guests never write to one disk",
         file="pool_master/core/rules/storage/disks.py",
-        old="        if writes or vbd.config.mode is VbdMode.RW:\n",
-        new="        if writes and vbd.config.mode is VbdMode.RO:\n",
+        old="    return any(vm != for_vm for vm in users)\n",
+        new="    return not writes and any(vm != for_vm for vm in users)\n",
         tests=(f"{_CORE}/devices/test_vm_disks.py",),
     ),
     Mutant(

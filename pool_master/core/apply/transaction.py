@@ -1,6 +1,6 @@
 """Transactions, which apply events to a fork of the pool while a decision is being made.
 
-Only here are events applied before they are in the event log, except in what-if queries.
+This is the only place where events are applied before they are in the event log.
 """
 
 from collections.abc import Iterable

@@ -317,10 +317,13 @@ def _connected_hosts(pool: Pool, sr: SrRef) -> list[HostRef]:
     return [pool.pbds[PbdRef(ref)].host for ref in pool.linked_refs("SR.PBDs", sr)]
 
 
-def layout_of(pool: Pool) -> Layout:
+def layout_of(pool: Pool, protected: Iterable[Guest] | None = None) -> Layout:
     """Return the pool's current layout. A VM that awaits its restart counts on its reserved host.
 
     The work grows with the number of hosts, and with the VMs of the hosts that have changed.
+
+    Args:
+        protected: the VMs to plan for, instead of those that are protected now.
     """
     capacity = HostCapacity({}, members=dict(_group_members(pool)))
     guests: dict[HostRef, tuple[Guest, ...]] = {}
@@ -328,8 +331,16 @@ def layout_of(pool: Pool) -> Layout:
         memory, cpu, guests[host] = _host_vms(pool, host)
         if size is not None:
             capacity.add(host, size.memory - memory, size.cpu, cpu)
+    if protected is None:
+        residents = (_stored_resident(pool, x) for x in _without_host(pool, guests))
+        waiting = list(_guests_of(pool, residents))
+    else:
+        by_host, waiting = {host: list[Guest]() for host in guests}, []
+        for guest in protected:
+            by_host.get(_assigned_host(pool.vms[guest.vm]), waiting).append(guest)
+        guests = {host: HostGuests(own) for host, own in by_host.items()}
     unplaced = []
-    for guest in _guests_of(pool, (_stored_resident(pool, x) for x in _without_host(pool, guests))):
+    for guest in waiting:
         reserved = reserved_host(pool, pool.vms[guest.vm])
         if capacity.can_place(guest, reserved):
             capacity.assign(guest, reserved)
@@ -465,7 +476,9 @@ def _exhaustive_steps(layout: Layout, failures: int) -> int:
     if factorial(failures) > SIMULATION_STEPS_MAX:
         return factorial(failures)
     guests = sum(len(host_guests) for host_guests in layout.guests.values())
-    return _count_failure_sequences(len(layout.guests), failures) * guests
+    hosts = len(layout.guests)
+    # Each case copies the capacity of all hosts, however few VMs it places.
+    return _count_failure_sequences(hosts, failures) * max(guests, hosts // HOSTS_PER_STEP)
 
 
 def _count_failure_sequences(hosts: int, failures: int) -> int:

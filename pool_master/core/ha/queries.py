@@ -1,10 +1,8 @@
 """API methods that query the failover planner and the pending restarts."""
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Annotated
 
-from pool_master.core.apply.record import apply
 from pool_master.core.apply.transaction import Transaction
 from pool_master.core.ha.headroom import Headroom
 from pool_master.core.ha.planner import (
@@ -26,12 +24,13 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.impairments import usage_of
 from pool_master.core.rules.host_conditions import blocking_condition, describe_condition
 from pool_master.core.rules.lookup import host_of, vm_of
-from pool_master.core.rules.scheduling.scheduler import HostAssignments
+from pool_master.core.rules.scheduling.scheduler import Guest, HostAssignments
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
 from pool_master.core.schema.streaming import RECORDS_PER_PART, Steps, batches
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import HOST_FAILURES_RANGE
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import (
@@ -68,7 +67,11 @@ def ha_compute_max_host_failures_to_tolerate(pool: Pool) -> Steps[int]:
     """
     for _ in prepare_layout(pool):
         yield
-    layout = layout_of(pool)
+    return (yield from _max_failures(layout_of(pool)))
+
+
+def _max_failures(layout: Layout) -> Steps[int]:
+    """Return `planner.max_failures`, with one step for each number of failures."""
     for failures in range(len(layout.guests)):
         yield
         if not plan_exists(layout, failures + 1):
@@ -92,37 +95,24 @@ def ha_compute_hypothetical_max_host_failures_to_tolerate(
 
 
 def _max_failures_with(pool: Pool, priorities: dict[VmRef, str]) -> Steps[int]:
-    actor = ev.Actor(ev.ActorKind.MASTER, pool.master)
-    # Unlike a plain fork, a view stays valid between the steps.
-    with pool.view() as draft:
-        for _ in prepare_layout(draft):
+    # The priorities are not applied to the view. After each commit, its cache would recompute the
+    # results for all changed VMs in one step.
+    with pool.view() as view:
+        for _ in prepare_layout(view):
             yield
-        # The cache recomputes all outdated results together, so it must follow each batch. Going
-        # host by host keeps the number of hosts per batch small.
-        residents = [ref for host in draft.hosts for ref in draft.residents_of(host)]
-        for refs in batches(dict.fromkeys([*residents, *draft.vms]), RECORDS_PER_PART):
-            events = [*_priority_changes(draft, refs, priorities)]
-            for event in events:
-                header = (draft.sequence + 1, draft.term, draft.time_us, actor)
-                apply(draft, ev.RecordedEvent(*header, "", "what if", event))
-            if events:
-                layout_of(draft)
+        protected: list[Guest] = []
+        wanted = (ref for ref, priority in priorities.items() if priority == RESTART)
+        for refs in batches(wanted, RECORDS_PER_PART):
+            vms = filter(None, map(view.vms.get, refs))
+            protected += (guest_of(view, vm) for vm in vms if _can_be_protected(vm))
             yield
-        return (yield from ha_compute_max_host_failures_to_tolerate(draft))
+        layout = layout_of(view, protected)
+    return (yield from _max_failures(layout))
 
 
-def _priority_changes(
-    pool: Pool, refs: list[VmRef], priorities: dict[VmRef, str]
-) -> Iterator[ev.Event]:
-    """Yield the events that give these VMs their priorities. Templates are never protected."""
-    for vm in (pool.vms[ref] for ref in refs if not pool.vms[ref].config.is_a_template):
-        priority = priorities.get(vm.ref, "")
-        for name, value in (
-            ("ha_restart_priority", priority),
-            ("ha_always_run", priority == RESTART),
-        ):
-            if getattr(vm.config, name) != value:
-                yield ev.FieldSet(object_class="VM", ref=vm.ref, field=name, value=value)
+def _can_be_protected(vm: Vm) -> bool:
+    config = with_changes(vm.config, ha_restart_priority=RESTART, ha_always_run=True)
+    return is_protected(with_changes(vm, config=config))
 
 
 @call(query, returns=map_of(ref_to("VM"), map_of(STRING, STRING)))

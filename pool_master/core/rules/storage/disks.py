@@ -121,12 +121,15 @@ def has_conflicting_user(pool: Pool, vdi: Vdi, *, for_vm: VmRef, writes: bool) -
         return True
     if vdi.config.sharable:
         return False
-    for vbd in vbds_of_vdi(pool, vdi.ref):
-        if for_vm == vbd.config.VM or not is_vbd_in_use(pool, vbd):
-            continue
-        if writes or vbd.config.mode is VbdMode.RW:
-            return True
-    return False
+    users = (x.config.VM for x in users_of(pool, vdi)) if writes else _writers_of(pool, vdi.ref)
+    return any(vm != for_vm for vm in users)
+
+
+@cached
+def _writers_of(pool: Pool, vdi: VdiRef) -> tuple[VmRef, ...]:
+    """Return the VMs that may be writing to the disk. Thousands of readers of an ISO share this."""
+    writable = (vbd for vbd in vbds_of_vdi(pool, vdi) if vbd.config.mode is VbdMode.RW)
+    return tuple(vbd.config.VM for vbd in writable if is_vbd_in_use(pool, vbd))
 
 
 def users_of(pool: Pool, vdi: Vdi) -> list[Vbd]:
@@ -338,7 +341,9 @@ def missing_sr(pool: Pool, vm: Vm, host: HostRef) -> SrRef | None:
 
 def hosts_with_access(pool: Pool, srs: list[SrRef]) -> list[HostRef]:
     """Return the live hosts that can access all these SRs. Impaired hosts come last."""
-    hosts = (host for host in pool.hosts if all(can_access_sr(pool, host, sr) for sr in srs))
+    hosts = list(pool.hosts)
+    for with_sr in (hosts_with_sr(pool, sr) for sr in srs):
+        hosts = [host for host in hosts if host in with_sr]
     return reachable_hosts(pool, hosts, srs)
 
 

@@ -7,7 +7,7 @@ from typing import Final
 import pytest
 
 from pool_master.core.ha.plan_bound import KINDS_MAX, PlanBound
-from pool_master.core.ha.planner import Layout, plan_exists
+from pool_master.core.ha.planner import SIMULATION_STEPS_MAX, Layout, plan_exists, simulation_steps
 from pool_master.core.rules.scheduling.scheduler import GroupRule, Guest, HostCapacity
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef
 
@@ -93,4 +93,12 @@ def test_the_work_of_a_check_is_limited_however_different_the_vms_are() -> None:
     bound = PlanBound(layout.guests)
     assert bound.unproven_hosts(layout.capacity, 1)
     assert bound.steps <= KINDS_MAX * len(hosts)
+    assert plan_exists(layout, 1)
+
+
+def test_two_failures_among_many_hosts_are_not_simulated_even_for_one_vm() -> None:
+    layout = filled(100, 0, gibs=EQUAL, largest=2, pairs=(0, 0))
+    hosts = list(layout.guests)[-2:]
+    layout = with_pinned_vm(layout, "a", hosts)
+    assert simulation_steps(layout, 2, hosts[:1]) > SIMULATION_STEPS_MAX
     assert plan_exists(layout, 1)

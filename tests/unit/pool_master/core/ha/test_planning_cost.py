@@ -5,13 +5,17 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.ha import planner
+from pool_master.core.ha import planner, queries
 from pool_master.core.log import events as ev
 from pool_master.core.recovery import restarts
 from pool_master.core.recovery.restarts import STARTS_MAX, WAITING_CHECKS_MAX, prepare_restarts
 from pool_master.core.rules.capacity import placement
+from pool_master.core.rules.storage import disks
+from shared.xenapi.enums import VbdMode, VbdType
+from shared.xenapi.refs import VbdRef, derive_ref
 from tests.support.facts import GIB, HOST, POOL, a_pool, host_ref, vm_created
 from tests.support.spec import Example, given
+from tests.support.storage import SR, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.ha.restarts import (
     ENABLED,
     PROTECTED,
@@ -76,3 +80,41 @@ def test_a_decision_examines_few_of_the_restarts_that_wait_for_a_slot(
         assert len(examined) <= STARTS_MAX + WAITING_CHECKS_MAX
     assert started == 100
     assert example.pool.record.ha_plan_exists_for == 1
+
+
+def test_a_change_of_one_vm_does_not_affect_the_others_with_the_same_cd(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = a_prepared_pool(3, 5).and_given(*an_sr(1, 2, 3), vdi_created(read_only=True))
+    vms = [vm.ref for vm in example.pool.vms.values() if planner.is_protected(vm)]
+    for vm in vms:
+        drive = VbdRef(derive_ref(vm, "VBD"))
+        example.record([vbd_created(drive, vm=vm, mode=VbdMode.RO, type=VbdType.CD)])
+    planner.layout_of(example.pool)
+    facts = count_calls(monkeypatch, planner, "_resident")
+    example.record([ev.VmPaused(vm=vms[0])])
+    planner.layout_of(example.pool)
+    assert len(facts) == 1
+
+
+def test_finding_the_hosts_of_a_local_sr_examines_no_other_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The plan has this result for each replicated VM, and records every row that it reads."""
+    example = given(*a_pool(10), *an_sr(1))
+    examined = count_calls(monkeypatch, disks, "pbd_of")
+    assert disks.hosts_with_access(example.pool, [SR]) == [HOST]
+    assert len(examined) <= 1
+
+
+def test_a_hypothetical_plan_repeats_no_work_when_the_pool_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = a_prepared_pool(3, 5)
+    facts = count_calls(monkeypatch, planner, "_resident")
+    priorities = {vm_ref("vm0-0"): planner.RESTART}
+    for _ in queries.ha_compute_hypothetical_max_host_failures_to_tolerate(
+        example.pool, priorities
+    ):
+        example.record([ev.FieldSet(object_class="pool", ref=POOL, field="name_label", value="")])
+    assert not facts
