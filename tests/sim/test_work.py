@@ -158,7 +158,8 @@ async def run_operations(loop: SimulationLoop, pool: Pool) -> Work:
 class LineCounter:
     """Counts the lines of the master's code that one process executes.
 
-    The tables and their cache are left out, because their callers show every scan.
+    The tables and their cache are left out, because their callers show every loop over records.
+    A scan inside a built-in function, such as the sorting in `Index.refs`, is not counted.
     """
 
     def __init__(self, process: str) -> None:
