@@ -90,6 +90,7 @@ class ReplicationChecks:
         # For each replicated VM, by UUID: the time and number of each write that no failover has
         # lost.
         self.written: dict[str, list[tuple[float, int]]] = {}
+        cluster.san_guests.excluded = self.written  # A VM can fail over to a replica on the SAN.
         # The disks whose data exists only on a failed host, with the number that each one holds.
         self._unique_data: dict[VdiRef, int] = {}
         self._exchanged: list[sev.VdisSwapped] = []

@@ -8,7 +8,7 @@ the array stays queued even if the guest is killed. A write that fails pauses th
 import asyncio
 import errno
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import count
 from typing import Final, NamedTuple
@@ -49,11 +49,13 @@ class SanGuests:
     Attributes:
         on_wrong_data: Receives a description of each read or write that has harmed a guest.
         on_late_write: Receives the host of each write that arrives after its guest has ended.
+        excluded: The UUIDs of the VMs whose data another check writes and verifies.
     """
 
     def __init__(self, san: MemorySan, fabric: SimulatedFabric, store: WatchedStore) -> None:
         self.on_wrong_data: Callable[[str], None] = lambda _text: None
         self.on_late_write: Callable[[str], None] = lambda _host: None
+        self.excluded: Container[str] = ()
         # By storage key, the size that a volume needs before its guest can write again.
         self._needed_bytes: dict[str, int] = {}
         self._san, self._fabric, self._store = san, fabric, store
@@ -153,7 +155,8 @@ class SanGuests:
             for host in self._san.hosts.values():
                 if host.mappings and not self._store.is_dead(host.name):
                     for domain in self._fabric.domains(host.name):
-                        self._use_disks(host, domain)
+                        if domain.config.vm_uuid not in self.excluded:
+                            self._use_disks(host, domain)
 
     def _use_disks(self, host: Initiator, domain: SimulatedDomain) -> None:
         guest = host.name, domain.config.vm_uuid
