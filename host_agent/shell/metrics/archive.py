@@ -2,7 +2,8 @@
 
 ARCHIVE_ROWS sets the number of rows for each resolution. All methods block, so they must run in a
 thread, and a lock serializes them. Metrics are expendable: a damaged file is replaced, and writes
-do not wait for the disk.
+do not wait for the disk. While an intact file cannot be opened, as on a full disk, the archive is
+held in memory, and the file is tried again every minute.
 
 The samples themselves are held in memory, and are written only when the archive is closed. The file
 therefore changes once a minute, and a crash loses only the finest resolution and the last minute.
@@ -11,7 +12,7 @@ therefore changes once a minute, and a crash loses only the finest resolution an
 import sqlite3
 import threading
 from collections.abc import Generator, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,6 +49,9 @@ _SETUP: Final = (
         PRIMARY KEY (step_s, at_s, vm_uuid)
     )""",
 )
+# SQLITE_ERROR means that the table has other columns.
+_DAMAGE_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+_PRIMARY_CODE_MASK: Final = 0xFF
 _INSERT: Final = "INSERT OR REPLACE INTO rows VALUES (?, ?, ?, ?)"
 # Encoded `_Spans` by time and VM UUID, in the order of their arrival.
 _Samples = dict[int, dict[str, bytes]]
@@ -65,12 +69,13 @@ class MetricsArchive:
     """The metrics of one host and its guests, stored in the SQLite file `path`."""
 
     def __init__(self, path: Path) -> None:
+        self._path, self._has_file = path, True
         try:
-            self._connection, self._samples, self._last_sample_s = _open_archive(path)
-        except sqlite3.DatabaseError as error:
-            log.warning("metrics.archive_reset", why=str(error))
-            path.unlink(missing_ok=True)
-            self._connection, self._samples, self._last_sample_s = _open_archive(path)
+            opened = _open_or_replace(path)
+        except (sqlite3.Error, OSError) as error:
+            log.warning("metrics.archive_unavailable", why=str(error))
+            opened, self._has_file = _open_archive(":memory:"), False
+        self._connection, self._samples, self._last_sample_s = opened
         self._lock = threading.Lock()
         self._prune_pause_samples = 0
 
@@ -115,11 +120,20 @@ class MetricsArchive:
             while len(self._samples) > ARCHIVE_ROWS[SAMPLE_INTERVAL_S]:
                 del self._samples[next(iter(self._samples))]
             if last_s and (periods := list(completed_periods(last_s, at_s))):
+                if not self._has_file:
+                    self._retry_file()
                 with self._connection:
                     for period in periods:
                         self._consolidate(period)
                     if not self._prune_pause_samples:
                         self._prune(at_s)
+
+    def _retry_file(self) -> None:
+        """Switch to the file if it can be opened. The periods that are in memory are then lost."""
+        with suppress(sqlite3.Error, OSError):
+            connection = _open_or_replace(self._path)[0]
+            self._connection.close()
+            self._connection, self._has_file = connection, True
 
     def _consolidate(self, period: CompletedPeriod) -> None:
         """Write one row per VM for a completed period, from the rows of the finer resolution."""
@@ -185,7 +199,21 @@ class MetricsArchive:
             yield from found
 
 
-def _open_archive(path: Path) -> tuple[sqlite3.Connection, _Samples, int]:
+def _open_or_replace(path: Path) -> tuple[sqlite3.Connection, _Samples, int]:
+    """Return `_open_archive(path)`, and delete the file first if it is damaged."""
+    try:
+        return _open_archive(path)
+    except sqlite3.DatabaseError as error:
+        # The module's own errors, such as for text that is not UTF-8, have no code.
+        code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
+        if code & _PRIMARY_CODE_MASK not in _DAMAGE_CODES:
+            raise
+        log.warning("metrics.archive_reset", why=str(error))
+    path.unlink(missing_ok=True)
+    return _open_archive(path)
+
+
+def _open_archive(path: Path | str) -> tuple[sqlite3.Connection, _Samples, int]:
     """Open or create the archive, and return the connection, the samples and their latest time.
 
     After a crash, the time is the end of the last stored minute. It is 0 if the archive is empty.

@@ -138,3 +138,30 @@ def test_the_samples_in_memory_are_limited_whatever_the_clock_does(tmp_path: Pat
     with kept(tmp_path) as measurements:
         add_samples(measurements, 0, 200 * DAY_S, DAY_S)
         assert len(measurements._samples) == ARCHIVE_ROWS[5]
+
+
+def test_a_file_that_cannot_be_written_is_kept_and_used_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with kept(tmp_path) as measurements:
+        for at_s in (5, 65):
+            measurements.add(BEGIN_S + at_s, {"vm": {"cpu0": 0.5}})
+        (stored,) = measurements.read(ReadMetrics(step_s=60)).rows
+    # SQLite reports this limit as a full disk.
+    full = ("PRAGMA max_page_count = 1", "CREATE TABLE more (x)")
+    with monkeypatch.context() as patch:
+        connect = sqlite3.connect
+
+        def connect_when_full(path: Path | str, *, check_same_thread: bool) -> sqlite3.Connection:
+            patch.setattr(archive, "_SETUP", setup if path == ":memory:" else full)
+            return connect(path, check_same_thread=check_same_thread)
+
+        setup = archive._SETUP
+        patch.setattr(sqlite3, "connect", connect_when_full)
+        measurements = MetricsArchive(tmp_path / "measurements.sqlite")
+        for at_s in (70, 125):
+            measurements.add(BEGIN_S + at_s, {"vm": {"cpu0": 0.5}})
+        assert len(measurements.read(ReadMetrics()).rows) == 2
+    with closing(measurements):
+        measurements.add(BEGIN_S + 185, {"vm": {"cpu0": 0.5}})
+        assert stored in measurements.read(ReadMetrics(step_s=60)).rows
