@@ -5,8 +5,9 @@ connection is discarded but never closed.
 """
 
 import sqlite3
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import aiosqlite
 
@@ -14,10 +15,19 @@ import aiosqlite
 BUSY_TIMEOUT_S: Final = 5.0
 FETCH_ROWS: Final = 64
 
+T = TypeVar("T")
 
-async def open_database(
-    path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOUT_S
-) -> aiosqlite.Connection:
+
+class Database(aiosqlite.Connection):
+    """A connection that also gives access to the parts of sqlite3 that aiosqlite does not wrap."""
+
+    async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
+        """Run `function` on the connection's thread, and return its result."""
+        result: T = await self._execute(function, self._conn)  # type: ignore[no-untyped-call]
+        return result
+
+
+async def open_database(path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOUT_S) -> Database:
     """Return a connection in autocommit mode, which the caller must close.
 
     A `path` that is a string is an SQLite URI.
@@ -34,7 +44,9 @@ async def open_database(
         uri=isinstance(path, str),
     )
     try:
-        return await aiosqlite.Connection(lambda: connection, FETCH_ROWS)
+        database = Database(lambda: connection, FETCH_ROWS)
+        await database
     except BaseException:
         connection.close()
         raise
+    return database

@@ -157,3 +157,14 @@ async def test_truncating_drops_the_data_derived_from_the_records(opened: Opener
         assert left is not None
         assert left.position == 1
         await replica.append(records[1:], [index_row(n, "vm-1") for n in range(3, 7)])
+
+
+async def test_a_savepoint_is_selected_by_position_and_schema(opened: Opener) -> None:
+    other = Savepoint(position=3, sequence=6, schema=2, data=b"other")
+    async with opened() as replica:
+        for each in (savepoint(1), other):
+            await replica.save_savepoint(each)
+        await replica.save_savepoint(savepoint(2))
+        assert await replica.latest_savepoint(after=2) == other
+        assert await replica.latest_savepoint(schema=1) == savepoint(2)
+        assert await replica.latest_savepoint(after=2, schema=1) is None

@@ -85,11 +85,12 @@ class VisibilityCache:
                 return await self.current(Rights(view, rights.user, rights.grants), read.pacer)
         try:
             position = await self._audit.position_of(str(sequence), writer)
-            async with self._audit.past.state_at(position, current=writer.pool) as past:
+            state = self._audit.past.state_at(position, current=writer.pool, is_optional=True)
+            async with state as past:
                 steps = visible_objects(Rights(past, rights.user, rights.grants))
                 visible = VisibleObjects(sequence, (await read.pacer.run(steps)).classes)
         except (InvalidValue, ServerBusy) as error:
-            # Another user's slow read can occupy the past state for hours.
+            # Another user's slow read or long replay can occupy the past state for hours.
             raise EventsLost() from error
         self.remember(rights, visible)
         self._evict(is_new=True)

@@ -29,7 +29,7 @@ import aiosqlite
 from pool_master.shell.archive.records import ReplicaRecord, archived_record
 from pool_master.shell.archive.segments import Archive, ArchiveDamaged
 from shared.process.background import shield
-from shared.process.sqlite import open_database
+from shared.process.sqlite import Database, open_database
 from shared.protocol.version import earlier_build_error
 
 SCHEMA_VERSION: Final = 3
@@ -196,7 +196,7 @@ class LogReplica:
     def __init__(
         self,
         writer: "_WriteConnection",
-        reader: aiosqlite.Connection,
+        reader: Database,
         archive: Archive,
         *,
         is_synced: bool,
@@ -516,19 +516,32 @@ class LogReplica:
 
         await self._write(write)
 
-    async def latest_savepoint(self, *, before: int = POSITION_MAX) -> Savepoint | None:
-        """Return the newest savepoint at a position below `before`, or None if there is none."""
-        with _translate_errors():
-            row = await _fetch_one(
-                self._reader,
-                "SELECT position, sequence, schema, data FROM savepoints"
-                " WHERE position < ? ORDER BY position DESC LIMIT 1",
-                before,
+    async def latest_savepoint(
+        self, *, before: int = POSITION_MAX, after: int = -1, schema: int | None = None
+    ) -> Savepoint | None:
+        """Return the newest savepoint between two positions (exclusive), or None if there is none.
+
+        With `schema`, savepoints of other schemas are skipped without being read.
+        """
+
+        def read(connection: sqlite3.Connection) -> Savepoint | None:
+            query = (
+                "SELECT position, sequence, schema FROM savepoints WHERE position < ?"
+                " AND position > ? AND schema = coalesce(?, schema) ORDER BY position DESC LIMIT 1"
             )
-        if row is None:
-            return None
-        position, sequence, schema, data = row
-        return Savepoint(position=position, sequence=sequence, schema=schema, data=data)
+            connection.execute("BEGIN")  # Another process may delete the row.
+            try:
+                if (row := connection.execute(query, (before, after, schema)).fetchone()) is None:
+                    return None
+                # Unlike a SELECT, this releases the interpreter's lock while it copies the data.
+                with connection.blobopen("savepoints", "data", row[0], readonly=True) as blob:
+                    data = blob.read()
+                return Savepoint(position=row[0], sequence=row[1], schema=row[2], data=data)
+            finally:
+                connection.commit()
+
+        with _translate_errors():
+            return await self._reader.run(read)
 
     async def truncate_from(self, position: int) -> None:
         """Delete the records from `position` on, with their index rows and savepoints.

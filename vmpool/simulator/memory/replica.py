@@ -146,12 +146,17 @@ class MemoryLogReplica:
             retained = savepoints_to_keep(schemas, savepoint.schema)
             self._disk.savepoints = {at: self._disk.savepoints[at] for at in retained}
 
-    async def latest_savepoint(self, *, before: int = POSITION_MAX) -> Savepoint | None:
+    async def latest_savepoint(
+        self, *, before: int = POSITION_MAX, after: int = -1, schema: int | None = None
+    ) -> Savepoint | None:
         await asyncio.sleep(0)
-        position = max((at for at in self._disk.savepoints if at < before), default=0)
-        if not position and self._disk.origin is not None and before > 1:
-            return self._disk.origin.savepoint
-        return self._disk.savepoints.get(position)
+        origin = [self._disk.origin.savepoint] if self._disk.origin else []
+        found = (
+            x
+            for x in (*self._disk.savepoints.values(), *origin)
+            if after < x.position < before and schema in {None, x.schema}
+        )
+        return max(found, key=lambda x: x.position, default=None)
 
     async def truncate_from(self, position: int) -> None:
         async with self._write_lock:

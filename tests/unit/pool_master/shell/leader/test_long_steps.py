@@ -15,6 +15,7 @@ from pool_master.core.log.hash_chain import EMPTY_TAIL
 from pool_master.core.rules.alerts import active_alerts
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import encode_pool
+from pool_master.shell.audit import past_state
 from pool_master.shell.audit.past_state import PoolHistory
 from pool_master.shell.election.leadership import TAKEOVER_TIMEOUT_S
 from pool_master.shell.leader import reconcile_loop
@@ -22,11 +23,12 @@ from pool_master.shell.leader.loop_lag import WINDOW_S, LoopLag
 from pool_master.shell.leader.reconcile_loop import Controller, ReconcileLoop
 from pool_master.shell.log import follower
 from pool_master.shell.log.follower import SLICE_EVENTS, Follower
-from pool_master.shell.log.replica import LogReplica
+from pool_master.shell.log.replica import LogReplica, Savepoint
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.metrics import prometheus
 from pool_master.shell.process.metrics import Metrics
 from shared.alerts import catalog
+from shared.limits.quotas import ServerBusy
 from shared.process.background import in_background
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import EPOCH
@@ -180,6 +182,41 @@ async def test_a_past_state_is_loaded_in_slices_and_expires() -> None:
     await history.expire()
     assert not history._pool.hosts
     assert await history.query_at(position, encode_pool) == encode_pool(example.pool)
+
+
+@pytest.mark.parametrize("is_optional", [False, True])
+@virtual
+async def test_a_query_waits_for_the_past_state_for_a_limited_time(*, is_optional: bool) -> None:
+    history, began = PoolHistory(cast("LogReplica", None)), loop_time()
+    async with history.state_at(0), asyncio.timeout(2 * past_state.WAIT_TIMEOUT_S):
+        await history.expire()
+        with pytest.raises(ServerBusy):
+            await history.state_at(0, is_optional=is_optional).__aenter__()
+    assert (loop_time() - began < past_state.WAIT_TIMEOUT_S / 2) == is_optional
+    assert await history.query_at(0, lambda pool: pool.sequence) == 0
+
+
+@virtual
+async def test_a_past_state_reads_only_what_it_uses() -> None:
+    records = records_of(given(*a_pool(3)))
+    replica = cast("LogReplica", MemoryLogReplica(MemoryReplicaDisk()))
+    await (master := Follower(MemoryLog(MemoryRecords(records)), replica)).load()
+    await master.flush_all()
+    await replica.save_savepoint(Savepoint(position=1, sequence=1, schema=0, data=b""))
+    history, latest, read = PoolHistory(replica), replica.latest_savepoint, list[object]()
+
+    async def counting(**arguments: int) -> Savepoint | None:
+        read.append(found := await latest(**arguments))
+        return found
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(replica, "latest_savepoint", counting)
+        patch.setattr(past_state, "OPTIONAL_RECORDS_MAX", 0)
+        await history.query_at(len(records), id)
+        with pytest.raises(ServerBusy):
+            await history.state_at(1, is_optional=True).__aenter__()
+        assert history._position == len(records)
+    assert not any(read)
 
 
 @virtual
