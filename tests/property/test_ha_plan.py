@@ -22,6 +22,7 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_all_or_most,
     violates_strict_group,
 )
+from pool_master.core.schema.streaming import finish
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef
 from tests.support.failover_plans import without_exhaustive_simulation
 
@@ -160,7 +161,7 @@ def test_the_bound_of_large_pools_never_promises_what_a_full_play_would_not(
     if layout is not None:
         # The backtracking search gives up early in a large pool, so the plan must not rely on it.
         with patch.object(planner, "SEARCH_STEPS_MAX", 0):
-            assert ha_plan._survives(layout, failures)
+            assert finish(ha_plan._survives(layout, failures))
         assert bears_all_at_once(layout, failures)
 
 
@@ -193,9 +194,9 @@ def test_fewer_steps_only_make_the_planner_more_conservative(layout: Layout, fai
         patch.object(planner, "SEARCH_STEPS_MAX", 3),
         patch.object(ha_plan, "SIMULATION_STEPS_MAX", 3),
     ):
-        plan_exists.cache_clear()
+        ha_plan._cached_verdict.cache_clear()
         hasty = plan_exists(layout, failures)
-    plan_exists.cache_clear()
+    ha_plan._cached_verdict.cache_clear()
     if hasty:
         assert bears_all_at_once(layout, failures)
 

@@ -10,11 +10,11 @@ from pool_master.core.ha import planner
 @contextmanager
 def without_exhaustive_simulation() -> Iterator[None]:
     """Let only `PlanBound`, and the greedy simulation of single failures, prove a plan."""
-    planner.plan_exists.cache_clear()
+    planner._cached_verdict.cache_clear()
     try:
         with patch.object(
             planner, "_exhaustive_steps", lambda *_: planner.SIMULATION_STEPS_MAX + 1
         ):
             yield
     finally:
-        planner.plan_exists.cache_clear()
+        planner._cached_verdict.cache_clear()

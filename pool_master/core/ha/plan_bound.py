@@ -15,7 +15,7 @@ two counts holds for the worst choice of failed hosts:
 A VM that is restarted twice occupies only one remaining host, so both counts also cover successive
 failures. For each VM that a strict anti-affinity group keeps apart from the VM, the host with the
 most free memory does not count. VMs that strict affinity groups tie together count as one VM, as in
-`scheduler.place_greedily`.
+`scheduler.placing_greedily`.
 """
 
 from collections.abc import Mapping

@@ -49,14 +49,16 @@ from pool_master.core.rules.scheduling.scheduler import (
     Guest,
     HostAssignments,
     HostCapacity,
-    place_all,
-    place_all_or_most,
-    place_greedily,
+    placing_all,
+    placing_all_or_most,
+    placing_greedily,
 )
 from pool_master.core.rules.storage.disks import disks_of, srs_of_vm, vdi_in
+from pool_master.core.schema.streaming import Work, finish
 from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from shared.hardware.machine_types import MachineType
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import (
@@ -141,10 +143,14 @@ class Layout:
         return Layout(capacity, guests, tuple(unplaced))
 
     def choose_hosts(self) -> HostAssignments:
+        """Return the result of `choosing_hosts`."""
+        return finish(self.choosing_hosts())
+
+    def choosing_hosts(self) -> Work[HostAssignments]:
         """Return hosts for as many unplaced VMs as possible. Real restarts use exactly these hosts."""
         hosts = self.capacity.memory.keys()
         possible = (guest for guest in self.unplaced if not hosts.isdisjoint(guest.may_boot_on))
-        return place_all_or_most(sorted(possible, key=_BY_VM), self.capacity)
+        return placing_all_or_most(sorted(possible, key=_BY_VM), self.capacity)
 
     def with_placements(self, placements: HostAssignments) -> "Layout":
         """Return the layout after the unplaced VMs have been assigned to the given hosts."""
@@ -158,10 +164,14 @@ class Layout:
         return Layout(capacity, guests, tuple(unplaced))
 
     def with_all_placed(self) -> "Layout | None":
+        """Return the result of `placing_all`."""
+        return finish(self.placing_all())
+
+    def placing_all(self) -> "Work[Layout | None]":
         """Return the layout with every unplaced VM assigned to a host, or None if they do not fit."""
         if not self.unplaced:
             return self
-        placements = place_all(sorted(self.unplaced, key=_BY_VM), self.capacity)
+        placements = yield from placing_all(sorted(self.unplaced, key=_BY_VM), self.capacity)
         return None if placements is None else self.with_placements(placements)
 
     def protectable_subset(self) -> "Layout":
@@ -347,6 +357,27 @@ def prepare_layout(pool: Pool) -> Iterator[object]:
     yield _PROTECTED.total(pool)
 
 
+def protecting_only(pool: Pool, refs: Iterable[VmRef]) -> Work[Layout]:
+    """Return the layout that the pool would have if only these VMs had the priority `restart`."""
+    present, wanted = layout_of(pool), dict[VmRef, Guest]()
+    for vm in (pool.vms[ref] for ref in refs):
+        config = with_changes(vm.config, ha_restart_priority=RESTART, ha_always_run=True)
+        if is_protected(with_changes(vm, config=config)):
+            wanted[vm.ref] = guest_of(pool, vm)
+        yield 1
+    capacity, guests = present.capacity.without(), {}
+    for host, host_guests in present.guests.items():
+        residents = pool.residents_of(host)
+        own = [x for x in residents if _assigned_host(pool.vms[x]) == host]
+        for guest in (x for x in host_guests if x.vm not in residents):  # It has a reservation.
+            own.append(guest.vm)
+            if guest.vm not in wanted:
+                capacity.assign(guest, host, -1)
+        guests[host] = HostGuests([wanted.pop(ref) for ref in own if ref in wanted])
+        yield len(own)
+    return Layout(capacity, guests, tuple(wanted.values()))
+
+
 def _without_host(pool: Pool, guests: Mapping[HostRef, tuple[Guest, ...]]) -> list[VmRef]:
     """Return the protected VMs that are not among `guests`, in the pool's order."""
     if sum(map(len, guests.values())) == _PROTECTED.total(pool):
@@ -401,8 +432,12 @@ def _assigned_host(vm: Vm) -> HostRef:
     return vm.resident_on if vm.resident_on != NULL_HOST else vm.scheduled_to_be_resident_on
 
 
-@functools.lru_cache(maxsize=64)
 def plan_exists(layout: Layout, failures: int) -> bool:
+    """Return the result of `checking_plan`."""
+    return finish(checking_plan(layout, failures))
+
+
+def checking_plan(layout: Layout, failures: int) -> Work[bool]:
     """Return whether every protected VM can be restarted after any `failures` hosts have failed.
 
     The result is cached, because every decision needs it and the simulation is slow. The layout
@@ -411,7 +446,20 @@ def plan_exists(layout: Layout, failures: int) -> bool:
     The result is False if the pool is too large to simulate and `PlanBound` does not hold, even
     though a plan may exist.
     """
-    placed = layout.with_all_placed()
+    verdict = _cached_verdict(layout, failures)
+    if not verdict:
+        verdict[:] = [(yield from _has_plan(layout, failures))]
+    return verdict[0]
+
+
+@functools.lru_cache(maxsize=64)
+def _cached_verdict(_layout: Layout, _failures: int) -> list[bool]:
+    """Return the list in which the first check that finishes stores its result."""
+    return []
+
+
+def _has_plan(layout: Layout, failures: int) -> Work[bool]:
+    placed = yield from layout.placing_all()
     if placed is None:
         return False
     if failures <= 0:
@@ -419,10 +467,10 @@ def plan_exists(layout: Layout, failures: int) -> bool:
     has_guests = any(placed.guests.values())
     if failures > len(placed.guests) or (has_guests and failures == len(placed.guests)):
         return False
-    return _is_proven(placed, failures)
+    return (yield from _is_proven(placed, failures))
 
 
-def _is_proven(placed: Layout, failures: int) -> bool:
+def _is_proven(placed: Layout, failures: int) -> Work[bool]:
     """Return whether the bound, or a simulation within its limit, shows that a plan exists."""
     unproven = PlanBound(placed.guests).unproven_hosts(placed.capacity, failures)
     if not unproven:
@@ -430,17 +478,25 @@ def _is_proven(placed: Layout, failures: int) -> bool:
     if simulation_steps(placed, failures, unproven) > SIMULATION_STEPS_MAX:
         return False
     if _exhaustive_steps(placed, failures) <= SIMULATION_STEPS_MAX:
-        return _survives(placed, failures)
-    cases = (placed.without_hosts([host]) for host in unproven)
-    return all(place_greedily(sorted(x.unplaced, key=_BY_VM), x.capacity) for x in cases)
+        return (yield from _survives(placed, failures))
+    for case in (placed.without_hosts([host]) for host in unproven):
+        if not (yield from placing_greedily(sorted(case.unplaced, key=_BY_VM), case.capacity)):
+            return False
+    return True
 
 
 def max_failures(layout: Layout, at_most: int | None = None) -> int:
+    """Return the result of `counting_failures`."""
+    return finish(counting_failures(layout, at_most))
+
+
+def counting_failures(layout: Layout, at_most: int | None = None) -> Work[int]:
     """Return the largest number of host failures for which a plan exists, up to `at_most`."""
     limit = len(layout.guests) if at_most is None else min(at_most, len(layout.guests))
     found = 0
-    while found < limit and plan_exists(layout, found + 1):
+    while found < limit and (yield from checking_plan(layout, found + 1)):
         found += 1
+        yield len(layout.guests)  # The bound examines each host.
     return found
 
 
@@ -479,14 +535,14 @@ def _count_failure_sequences(hosts: int, failures: int) -> int:
     )
 
 
-def _survives(layout: Layout, failures: int) -> bool:
+def _survives(layout: Layout, failures: int) -> Work[bool]:
     """Return whether all protected VMs can be placed in every sequence of `failures` host failures."""
     for group_size in range(1, failures + 1):
         for lost in combinations(layout.guests, group_size):
-            after = layout.without_hosts(lost).with_all_placed()
+            after = yield from layout.without_hosts(lost).placing_all()
             if after is None:
                 return False
             remaining = min(failures - group_size, len(after.guests))
-            if remaining and not _survives(after, remaining):
+            if remaining and not (yield from _survives(after, remaining)):
                 return False
     return True

@@ -1,24 +1,24 @@
 """API methods that query the failover planner and the pending restarts."""
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Annotated
 
 from pool_master.core.apply.record import apply
-from pool_master.core.apply.transaction import Transaction
 from pool_master.core.ha.headroom import Headroom
 from pool_master.core.ha.planner import (
     BEST_EFFORT,
     PRIORITIES,
     RESTART,
     Layout,
+    checking_plan,
+    counting_failures,
     guest_of,
     is_protected,
     layout_of,
-    plan_exists,
     prepare_layout,
+    protecting_only,
 )
-from pool_master.core.ha.restart_plan import avoid_impaired_hosts, with_conditions
+from pool_master.core.ha.restart_plan import avoiding_impaired_hosts, with_conditions
 from pool_master.core.ha.restart_throttle import awaited_hosts
 from pool_master.core.log import events as ev
 from pool_master.core.rules.allowed.vm_operations import restart_error
@@ -29,7 +29,7 @@ from pool_master.core.rules.lookup import host_of, vm_of
 from pool_master.core.rules.scheduling.scheduler import HostAssignments
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
-from pool_master.core.schema.streaming import RECORDS_PER_PART, Steps, batches
+from pool_master.core.schema.streaming import Steps, Work, in_steps
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.limits.ranges import HOST_FAILURES_RANGE
@@ -44,12 +44,11 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
 
-def _simulate(pool: Pool, events: list[ev.Event]) -> Pool:
-    """Return a fork of the pool with these events applied."""
-    transaction = Transaction(pool, term=pool.term, now_us=pool.time_us)
-    actor = ev.Actor(ev.ActorKind.MASTER, pool.master)
-    transaction.record(events, actor=actor, command_id="", cause="what if")
-    return transaction.pool
+def _declare_dead(draft: Pool, host: HostRef) -> None:
+    header = (draft.sequence + 1, draft.term, draft.time_us)
+    actor = ev.Actor(ev.ActorKind.MASTER, draft.master)
+    event = ev.HostDeclaredDead(host=host, evidence="what if")
+    apply(draft, ev.RecordedEvent(*header, actor, "", "what if", event))
 
 
 @call(query, returns=BOOL, has_steps=True)
@@ -57,7 +56,7 @@ def ha_failover_plan_exists(pool: Pool, n: Annotated[int, HOST_FAILURES_RANGE]) 
     """Return true if a VM failover plan exists for up to 'n' host failures. XenAPI reference 6.4."""
     for _ in prepare_layout(pool):
         yield
-    return plan_exists(layout_of(pool), n)
+    return (yield from in_steps(checking_plan(layout_of(pool), n)))
 
 
 @call(query, returns=INT, has_steps=True)
@@ -68,12 +67,7 @@ def ha_compute_max_host_failures_to_tolerate(pool: Pool) -> Steps[int]:
     """
     for _ in prepare_layout(pool):
         yield
-    layout = layout_of(pool)
-    for failures in range(len(layout.guests)):
-        yield
-        if not plan_exists(layout, failures + 1):
-            return failures
-    return len(layout.guests)
+    return (yield from in_steps(counting_failures(layout_of(pool))))
 
 
 @call(query, returns=INT, has_steps=True)
@@ -88,47 +82,21 @@ def ha_compute_hypothetical_max_host_failures_to_tolerate(
         vm_of(pool, ref)
         if priority not in PRIORITIES:
             raise InvalidValue("ha_restart_priority", priority)
-    return _max_failures_with(pool, configuration)
+    return _max_failures_with(pool, [x for x in configuration if configuration[x] == RESTART])
 
 
-def _max_failures_with(pool: Pool, priorities: dict[VmRef, str]) -> Steps[int]:
-    actor = ev.Actor(ev.ActorKind.MASTER, pool.master)
-    # Unlike a plain fork, a view stays valid between the steps.
-    with pool.view() as draft:
-        for _ in prepare_layout(draft):
-            yield
-        # The cache recomputes all outdated results together, so it must follow each batch. Going
-        # host by host keeps the number of hosts per batch small.
-        residents = [ref for host in draft.hosts for ref in draft.residents_of(host)]
-        for refs in batches(dict.fromkeys([*residents, *draft.vms]), RECORDS_PER_PART):
-            events = [*_priority_changes(draft, refs, priorities)]
-            for event in events:
-                header = (draft.sequence + 1, draft.term, draft.time_us, actor)
-                apply(draft, ev.RecordedEvent(*header, "", "what if", event))
-            if events:
-                layout_of(draft)
-            yield
-        return (yield from ha_compute_max_host_failures_to_tolerate(draft))
+def _max_failures_with(pool: Pool, protected: list[VmRef]) -> Steps[int]:
+    for _ in prepare_layout(pool):
+        yield
+    with pool.view() as view:
+        layout = yield from in_steps(protecting_only(view, (x for x in protected if x in view.vms)))
+    return (yield from in_steps(counting_failures(layout)))
 
 
-def _priority_changes(
-    pool: Pool, refs: list[VmRef], priorities: dict[VmRef, str]
-) -> Iterator[ev.Event]:
-    """Yield the events that give these VMs their priorities. Templates are never protected."""
-    for vm in (pool.vms[ref] for ref in refs if not pool.vms[ref].config.is_a_template):
-        priority = priorities.get(vm.ref, "")
-        for name, value in (
-            ("ha_restart_priority", priority),
-            ("ha_always_run", priority == RESTART),
-        ):
-            if getattr(vm.config, name) != value:
-                yield ev.FieldSet(object_class="VM", ref=vm.ref, field=name, value=value)
-
-
-@call(query, returns=map_of(ref_to("VM"), map_of(STRING, STRING)))
+@call(query, returns=map_of(ref_to("VM"), map_of(STRING, STRING)), has_steps=True)
 def ha_compute_vm_failover_plan(
     pool: Pool, failed_hosts: tuple[HostRef, ...], failed_vms: tuple[VmRef, ...]
-) -> dict[str, dict[str, str]]:
+) -> Steps[dict[str, dict[str, str]]]:
     """Return a VM failover plan for the case that these hosts and VMs fail.
 
     XenAPI reference 6.4. The result gives each VM's new host and the reason for the choice, or the
@@ -142,27 +110,40 @@ def ha_compute_vm_failover_plan(
     until an operator declares the VM's host dead. That host has no working fence agent, and either
     has no watchdog or uses a LUN without persistent reservations for the VM.
     """
-    failed = {ref: vm_of(pool, ref) for ref in failed_vms}
+    for _ in prepare_layout(pool):
+        yield
+    hosts = dict.fromkeys(failed_hosts)
+    # Unlike a plain fork, a view stays valid between the steps.
+    with pool.view() as view, pool.view() as after:
+        failed = {ref: vm_of(view, ref) for ref in failed_vms}
+        return (yield from in_steps(_failover_plan(view, after, hosts=hosts, failed=failed)))
+
+
+def _failover_plan(
+    pool: Pool, after: Pool, *, hosts: dict[HostRef, None], failed: dict[VmRef, Vm]
+) -> Work[dict[str, dict[str, str]]]:
+    """Return the plan. `after` is a copy of the pool, in which the hosts are then declared dead."""
     before = layout_of(pool)
-    for host in failed_hosts:
+    for host in hosts:
         host_guests = before.guests.get(host_of(pool, host).ref, ())
         vms = (pool.vms[ref] for ref in (*pool.residents_of(host), *(x.vm for x in host_guests)))
         failed |= {
             vm.ref: vm for vm in vms if is_protected(vm) and vm.resident_on in {host, NULL_HOST}
         }
-    layout = before.without_hosts(failed_hosts).without_guests(lambda guest, _: guest.vm in failed)
+        _declare_dead(after, host)
+        yield 1 + len(pool.residents_of(host))
+    layout = before.without_hosts(hosts).without_guests(lambda guest, _: guest.vm in failed)
     due = tuple(x for x in layout.unplaced if x.vm in failed or x.vm in pool.restarts)
     layout = replace(layout, unplaced=due)
     others = [vm for vm in failed.values() if not is_protected(vm)]
     for vm in (vm for vm in others if vm.resident_on in layout.capacity.memory):
         layout.capacity.assign(guest_of(pool, vm), vm.resident_on, -1)
-    placements = _place_protected(pool, layout)
-    lost: list[ev.Event] = [
-        ev.HostDeclaredDead(host=host, evidence="what if") for host in failed_hosts
-    ]
-    after = _simulate(pool, lost)
+        yield 1
+    placements = yield from _place_protected(pool, layout)
     # Unprotected VMs get only the capacity that protected ones leave.
-    unprotected, held = _place_unprotected(after, layout.with_placements(placements), others)
+    unprotected, held = yield from _place_unprotected(
+        after, layout.with_placements(placements), others
+    )
     placements |= unprotected
     waits = {"awaits_hosts": "true"} if awaited_hosts(after) else {}
     plan = {}
@@ -175,25 +156,27 @@ def ha_compute_vm_failover_plan(
         elif vm.ref in placements:
             reason = layout.capacity.explain_choice(guest, placements[vm.ref])
             plan[str(vm.ref)] = {"host": str(placements[vm.ref]), "reason": reason, **waits}
-            if vm.resident_on in failed_hosts and not _can_be_fenced(pool, vm):
+            if vm.resident_on in hosts and not _can_be_fenced(pool, vm):
                 plan[str(vm.ref)]["awaits_confirmation"] = "true"
         elif vm.ref in held:
             plan[str(vm.ref)] = {"error_code": HaOperationWouldBreakFailoverPlan.code}
         else:
-            plan[str(vm.ref)] = _refusal(vm, has_host=not guest.may_boot_on <= {*failed_hosts})
+            plan[str(vm.ref)] = _refusal(vm, has_host=not guest.may_boot_on <= hosts.keys())
+        yield 1
     return plan
 
 
-def _place_protected(pool: Pool, layout: Layout) -> HostAssignments:
+def _place_protected(pool: Pool, layout: Layout) -> Work[HostAssignments]:
     """Return the hosts that real restarts would reserve for the unplaced VMs of the layout."""
     due = frozenset(guest.vm for guest in layout.unplaced)
-    placed = avoid_impaired_hosts(pool, layout.with_placements(layout.choose_hosts()), due)
+    placed = layout.with_placements((yield from layout.choosing_hosts()))
+    placed = yield from avoiding_impaired_hosts(pool, placed, due)
     return {x.vm: host for host, guests in placed.guests.items() for x in guests if x.vm in due}
 
 
 def _place_unprotected(
     pool: Pool, layout: Layout, vms: list[Vm]
-) -> tuple[HostAssignments, set[VmRef]]:
+) -> Work[tuple[HostAssignments, set[VmRef]]]:
     """Return hosts for unprotected VMs, and the VMs that `Headroom` would hold back.
 
     The pool restarts best-effort VMs one by one. The others are placed as if a user started them.
@@ -218,7 +201,9 @@ def _place_unprotected(
             else:
                 capacity.assign(guest, host)
                 placements[vm.ref] = host
-    return placements | Layout(capacity, layout.guests, tuple(manual)).choose_hosts(), held
+        yield 1
+    placements |= yield from Layout(capacity, layout.guests, tuple(manual)).choosing_hosts()
+    return placements, held
 
 
 def _can_be_fenced(pool: Pool, vm: Vm) -> bool:

@@ -10,10 +10,21 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from pool_master.core.ha.headroom import remaining_failures
-from pool_master.core.ha.planner import Layout, layout_of, max_failures, plan_exists
+from pool_master.core.ha.planner import (
+    Layout,
+    checking_plan,
+    counting_failures,
+    layout_of,
+)
 from pool_master.core.rules.capacity.impairments import impaired_hosts
 from pool_master.core.rules.host_conditions import Effect, conditions_of, without_impaired
-from pool_master.core.rules.scheduling.scheduler import Guest, HostAssignments, place_all
+from pool_master.core.rules.scheduling.scheduler import (
+    Guest,
+    HostAssignments,
+    place_all,
+    placing_all,
+)
+from pool_master.core.schema.streaming import Work, finish
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, VmRef
 
@@ -25,7 +36,7 @@ def plan_restarts(pool: Pool, waiting: Sequence[VmRef]) -> HostAssignments:
     layout, wanted = layout_of(pool), frozenset(waiting)
     layout = replace(layout, unplaced=tuple(x for x in layout.unplaced if x.vm in wanted))
     layout = layout.with_placements(layout.choose_hosts())
-    layout = avoid_impaired_hosts(pool, layout, wanted)
+    layout = finish(avoiding_impaired_hosts(pool, layout, wanted))
     return _avoid_failed_hosts(pool, layout, wanted)
 
 
@@ -61,7 +72,7 @@ def _avoid_failed_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -
     return placements
 
 
-def avoid_impaired_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -> Layout:
+def avoiding_impaired_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -> Work[Layout]:
     """Return the layout with the waiting VMs moved off hosts whose conditions affect them.
 
     The layout is returned unchanged if the VMs do not all fit, or if fewer host failures could be
@@ -75,15 +86,16 @@ def avoid_impaired_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) 
             others = [x for x in layout.capacity.memory if x in guest.may_boot_on]
             if guest.impaired and host not in without_impaired(others, guest.impaired):
                 affected[guest.vm] = guest
+            yield 1
     if not affected:
         return layout
     released = replace(layout, unplaced=()).without_guests(lambda guest, _: guest.vm in affected)
-    placements = place_all(affected.values(), released.capacity)
+    placements = yield from placing_all(affected.values(), released.capacity)
     if placements is None:
         return layout
     moved = released.with_placements(placements)
-    failures = max_failures(layout.protectable_subset(), remaining_failures(pool))
-    return moved if plan_exists(moved.protectable_subset(), failures) else layout
+    failures = yield from counting_failures(layout.protectable_subset(), remaining_failures(pool))
+    return moved if (yield from checking_plan(moved.protectable_subset(), failures)) else layout
 
 
 def _failed_hosts(pool: Pool, guest: Guest) -> frozenset[HostRef]:

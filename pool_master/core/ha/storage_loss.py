@@ -33,6 +33,7 @@ from pool_master.core.rules.storage.disks import disks_of, vbds_of_vm, vdi_in
 from pool_master.core.rules.storage.sr_access import access_of, has_no_path, storage_losses
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import STRING, map_of, query, ref_to
+from pool_master.core.schema.streaming import RECORDS_PER_PART, Steps, batches
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import Pbd, Sr
@@ -246,13 +247,17 @@ def _after_halt(pool: Pool, vm: Vm) -> Pool:
     return transaction.pool
 
 
-@call(query, returns=map_of(ref_to("VM"), STRING))
-def ha_compute_storage_loss_exceptions(pool: Pool) -> dict[str, str]:
+@call(query, returns=map_of(ref_to("VM"), STRING), has_steps=True)
+def ha_compute_storage_loss_exceptions(pool: Pool) -> Steps[dict[str, str]]:
     """vmpool extension: return the protected VMs that a storage loss on a live host never restarts.
 
     Each value says why the VM's pending writes could not be fenced. Such a VM gets only an alert,
     whatever the pool's setting `ha-storage-loss` is.
     """
-    protected = (vm for vm in pool.vms.values() if is_protected(vm))
-    found = ((x, next(_lasting_obstacles(pool, x, written_srs(pool, x)), "")) for x in protected)
-    return {vm.ref: why for vm, why in found if why}
+    reasons: dict[str, str] = {}
+    for refs in batches(pool.vms, 4 * RECORDS_PER_PART):
+        for vm in filter(is_protected, filter(None, map(pool.vms.get, refs))):
+            if why := next(_lasting_obstacles(pool, vm, written_srs(pool, vm)), ""):
+                reasons[vm.ref] = why
+        yield
+    return reasons

@@ -8,6 +8,7 @@ done no work yet. The shell then calls the method again with a view of the pool 
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TypeAlias, TypeVar
@@ -16,6 +17,9 @@ T = TypeVar("T")
 
 # A computation that yields wherever it may be interrupted, and then returns its result.
 Steps: TypeAlias = Generator[None, None, T]
+# The same for a computation with steps of any size: it yields the number of VMs handled in each.
+Work: TypeAlias = Generator[int, None, T]
+VMS_PER_STEP: Final = 50
 
 # The wire records that one part builds, and the stored values that one part reads.
 RECORDS_PER_PART: Final = 50
@@ -103,7 +107,22 @@ def collect(value: Any) -> Steps[Any]:
     return whole
 
 
-def finish(steps: Steps[T]) -> T:
+def in_steps(work: Work[T]) -> Steps[T]:
+    """Run the work, yield whenever it has handled VMS_PER_STEP VMs, and return its result."""
+    count = 0
+    with closing(work):
+        while True:
+            try:
+                count += next(work)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            if count >= VMS_PER_STEP:
+                count = 0
+                yield
+
+
+def finish(steps: Generator[object, None, T]) -> T:
     """Run all steps without interruption, and return the result."""
     while True:
         try:

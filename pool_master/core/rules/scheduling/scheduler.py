@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from pool_master.core.rules.host_conditions import without_impaired
+from pool_master.core.schema.streaming import VMS_PER_STEP, Work, finish
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef
 
 # The step limit of the backtracking search, which runs if greedy placement fails.
@@ -220,33 +221,41 @@ class HostCapacity:
 
 
 def place_all(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignments | None:
+    """Return the result of `placing_all`."""
+    return finish(placing_all(guests, capacity))
+
+
+def placing_all(guests: Iterable[Guest], capacity: HostCapacity) -> Work[HostAssignments | None]:
     """Return a host for every guest, or None if no complete placement is found.
 
-    If `place_greedily` fails, a backtracking search runs for a limited number of steps. As a last
+    If `placing_greedily` fails, a backtracking search runs for a limited number of steps. As a last
     resort, both are repeated without avoiding impaired hosts. `capacity` is not changed.
     """
     as_given = sorted(guests, key=lambda guest: guest.need, reverse=True)
-    found = place_greedily(as_given, capacity)
+    found = yield from placing_greedily(as_given, capacity)
     if found is None:
-        found = _Search([_without_preferences(x) for x in as_given], capacity.without()).run()
+        search = _Search([_without_preferences(x) for x in as_given], capacity.without())
+        found = yield from search.run()
     if found is None and any(guest.impaired for guest in as_given):
         # The search is limited, and must not miss the placement on which the failover plan relies.
-        return place_all((replace(guest, impaired=()) for guest in as_given), capacity)
+        return (yield from placing_all((replace(x, impaired=()) for x in as_given), capacity))
     return found
 
 
-def place_greedily(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignments | None:
+def placing_greedily(
+    guests: Iterable[Guest], capacity: HostCapacity
+) -> Work[HostAssignments | None]:
     """Return a host for every guest without backtracking, or None. `capacity` is not changed.
 
     Guests are placed biggest first. If that fails, host preferences and non-strict groups are
     ignored, and guests that must share a host are placed as one.
     """
     biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
-    assignments, unplaced = place_most(biggest_first, capacity)
+    assignments, unplaced = yield from _placing_most(biggest_first, capacity)
     if unplaced and any(guest.preferred or guest.ties for guest in biggest_first):
         units = colocated_units(map(_without_preferences, biggest_first))
         merged = sorted(map(merge_guests, units), key=lambda guest: guest.need, reverse=True)
-        hosts, unplaced = place_most(merged, capacity)
+        hosts, unplaced = yield from _placing_most(merged, capacity)
         if not unplaced:
             return {guest.vm: hosts[unit[0].vm] for unit in units for guest in unit}
     return None if unplaced else assignments
@@ -300,26 +309,35 @@ def _without_preferences(guest: Guest) -> Guest:
 
 
 def place_all_or_most(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssignments:
+    """Return the result of `placing_all_or_most`."""
+    return finish(placing_all_or_most(guests, capacity))
+
+
+def placing_all_or_most(guests: Iterable[Guest], capacity: HostCapacity) -> Work[HostAssignments]:
     """Return a host for every guest if possible, and otherwise for those that fit, biggest first."""
     biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
-    return place_all(biggest_first, capacity) or place_most(biggest_first, capacity)[0]
+    found = yield from placing_all(biggest_first, capacity)
+    return found or (yield from _placing_most(biggest_first, capacity))[0]
 
 
-def place_most(
-    biggest_first: Iterable[Guest], capacity: HostCapacity
-) -> tuple[HostAssignments, list[Guest]]:
+def _placing_most(
+    biggest_first: list[Guest], capacity: HostCapacity
+) -> Work[tuple[HostAssignments, list[Guest]]]:
     """Place the guests greedily in the given order; return the assignments and the unplaced guests.
 
     `capacity` is not changed.
     """
     capacity, assignments, unplaced = capacity.without(), HostAssignments(), []
-    for guest in biggest_first:
+    for number, guest in enumerate(biggest_first, 1):
+        if not number % VMS_PER_STEP:
+            yield VMS_PER_STEP
         host = capacity.choose(guest)
         if host is None:
             unplaced.append(guest)
         else:
             capacity.assign(guest, host)
             assignments[guest.vm] = host
+    yield len(biggest_first) % VMS_PER_STEP
     return assignments, unplaced
 
 
@@ -340,13 +358,13 @@ class _Search:
         self._assignments = HostAssignments()
         self._steps = SEARCH_STEPS_MAX
 
-    def run(self) -> HostAssignments | None:
+    def run(self) -> Work[HostAssignments | None]:
         free = sum(free for free in self._capacity.memory.values() if free > 0)
         if sum(guest.need for guest in self._guests) > free:
             return None
-        return self._assignments if self._fits(0) else None
+        return self._assignments if (yield from self._fits(0)) else None
 
-    def _fits(self, number: int) -> bool:
+    def _fits(self, number: int) -> Work[bool]:
         """Try to place the guests from index `number` on, and return whether that succeeded."""
         if number == len(self._guests):
             return True
@@ -355,13 +373,15 @@ class _Search:
             self._steps -= 1
             if self._steps < 0:
                 return False
+            if not self._steps % VMS_PER_STEP:
+                yield VMS_PER_STEP
             kind = self._equivalence_key(host, number)
             if kind in seen or not self._capacity.can_place(guest, host):
                 continue
             seen.append(kind)
             self._capacity.assign(guest, host)
             self._assignments[guest.vm] = host
-            if self._fits(number + 1):
+            if (yield from self._fits(number + 1)):
                 return True
             self._capacity.assign(guest, host, -1)
         return False

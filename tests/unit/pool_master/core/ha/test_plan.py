@@ -5,9 +5,12 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.apply.transaction import Transaction
+from pool_master.core.ha import planner, storage_loss
+from pool_master.core.ha.plan_bound import PlanBound
 from pool_master.core.ha.planner import Layout, guest_of, layout_of, max_failures, plan_exists
 from pool_master.core.log import events as ev
 from pool_master.core.rules.scheduling.scheduler import Guest, HostCapacity, place_all
+from pool_master.core.schema.streaming import VMS_PER_STEP, finish
 from shared.xenapi.enums import VbdType
 from shared.xenapi.refs import HostRef, SrRef, VmRef, derive, derive_ref
 from tests.support.facts import (
@@ -27,7 +30,7 @@ from tests.support.facts import (
     vm_created,
     vm_started,
 )
-from tests.support.spec import Example, given, request_for
+from tests.support.spec import Example, bind, given, request_for
 from tests.support.storage import OTHER_VBD, OTHER_VDI, an_sr, pbd_ref, vbd_created, vdi_created
 
 ENABLED: Final = ev.HaEnabled(pool=POOL)
@@ -309,3 +312,56 @@ def test_the_cache_of_eligible_hosts_is_invalidated(fact: ev.Event) -> None:
     assert guest_of(example.pool, example.vm()).may_boot_on == before
     example.and_given(fact)
     assert guest_of(example.pool, example.vm()).may_boot_on == tried
+
+
+@pytest.fixture(scope="module")
+def crowded() -> Example:
+    """Many hosts with six protected VMs each."""
+    return given(*a_pool(60), *(x for host in range(1, 61) for x in guests(6, host, 1024)))
+
+
+@pytest.mark.parametrize(
+    "name", ["failover_plan_exists", "compute_vm_failover_plan", "compute_storage_loss_exceptions"]
+)
+def test_a_query_handles_a_limited_number_of_vms_per_step(
+    crowded: Example, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    counts = [0]
+
+    def count(owner: Any, attribute: str) -> None:
+        def counted(*arguments: Any) -> Any:
+            counts[-1] += 1
+            return function(*arguments)
+
+        function = getattr(owner, attribute)
+        monkeypatch.setattr(owner, attribute, counted)
+
+    count(HostCapacity, "best_for")
+    count(HostCapacity, "explain_choice")
+    count(storage_loss, "written_srs")
+    monkeypatch.setattr(PlanBound, "unproven_hosts", lambda _, capacity, __: [*capacity.memory])
+    planner._cached_verdict.cache_clear()
+    arguments: dict[str, list[Any]] = {
+        "failover_plan_exists": ["1"],
+        "compute_vm_failover_plan": [[], list(crowded.pool.vms)],
+    }
+    method, request = bind(f"pool.ha_{name}", *arguments.get(name, ()))
+    assert method.evaluate is not None
+    for _ in method.evaluate(crowded.pool, request):
+        counts.append(0)  # noqa: PERF401 - the steps change the last count
+    assert sum(counts) >= 360
+    assert max(counts) <= 4 * VMS_PER_STEP
+
+
+def test_a_failover_plan_shows_one_state_while_the_pool_changes() -> None:
+    example = given(*a_pool(3), *guests(60, 1, 1024), *guests(60, 2, 1024, is_protected=False))
+    call = "pool.ha_compute_vm_failover_plan", [HOST], list(example.pool.residents_of(HOST_2))
+    before, (method, request) = example.answer(*call), bind(*call)
+    assert method.evaluate is not None
+    steps = method.evaluate(example.pool, request)
+    while not example.pool.views:
+        next(steps)
+    for mib in (1100, 1101, 1102):
+        example.and_given(*guests(1, 3, mib))
+        next(steps)
+    assert finish(steps) == before != example.answer(*call)
