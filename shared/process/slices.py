@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable
 from itertools import islice
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 T = TypeVar("T")
 
@@ -36,11 +37,23 @@ async def run_in_slices(steps: Iterable[object], size: int) -> None:
 class Pacer:
     """Lets any number of tasks take turns, so that the loop runs only one slice per iteration."""
 
-    def __init__(self) -> None:
-        self._turn = asyncio.Lock()
+    def __init__(self, parent: "Pacer | None" = None) -> None:
+        self._turn, self._parent = asyncio.Lock(), parent
+        self._shares = WeakValueDictionary[str, Pacer]()
+
+    def share_of(self, owner: str) -> "Pacer":
+        """Return the pacer for one owner's tasks, which queue for a turn one at a time.
+
+        Owners thus alternate, however many tasks each of them has.
+        """
+        return self._shares.get(owner) or self._shares.setdefault(owner, Pacer(self))
 
     async def wait(self) -> None:
         """Wait for a turn. Return immediately if no task has had one in this iteration."""
+        if self._parent is not None:
+            async with self._turn:
+                await self._parent.wait()
+            return
         await self._turn.acquire()
         asyncio.get_running_loop().call_soon(self._turn.release)
 

@@ -12,7 +12,13 @@ from datetime import UTC, datetime
 from typing import Any, Final, get_type_hints
 
 from pool_master.core.schema.datamodel import MANDATORY, ClassModel, Field, Kind, WireType
-from pool_master.core.schema.sizes import MEMBERS_MAX, NAME_BYTES_MAX, NAME_FIELDS, VALUE_BYTES_MAX
+from pool_master.core.schema.sizes import (
+    ARGUMENT_MEMBERS_MAX,
+    MEMBERS_MAX,
+    NAME_BYTES_MAX,
+    NAME_FIELDS,
+    VALUE_BYTES_MAX,
+)
 from shared.limits.ranges import clamp_time
 from shared.protocol.codec import encode
 from shared.xenapi.errors import FieldTypeError, InvalidValue, ValueNotSupported
@@ -180,7 +186,10 @@ def from_wire(value: Any, wire_type: WireType, name: str) -> Any:  # noqa: PLR09
         FieldTypeError: the value has the wrong type.
         InvalidValue: the value is not a member of the enum, an integer beyond 64 bits, a non-finite
             float, or a string that is not valid Unicode.
+        ValueNotSupported: the value has more than ARGUMENT_MEMBERS_MAX members.
     """
+    if wire_type.item and (count := _member_count(value, wire_type.item)) > ARGUMENT_MEMBERS_MAX:
+        raise ValueNotSupported(name, f"{count} members", f"the limit is {ARGUMENT_MEMBERS_MAX}")
     match wire_type.kind:
         case Kind.STRING:
             return _expect(value, str, name)
@@ -203,6 +212,16 @@ def from_wire(value: Any, wire_type: WireType, name: str) -> Any:  # noqa: PLR09
             return _map(value, wire_type, name)
         case Kind.VOID:
             return None
+
+
+def _member_count(value: Any, item: WireType) -> int:
+    """Return the number of members of a set or map. Nested ones count unless it is too large."""
+    if not isinstance(value, list | dict):
+        return 0
+    if item.item is None or len(value) > ARGUMENT_MEMBERS_MAX:
+        return len(value)
+    members = value.values() if isinstance(value, dict) else value
+    return len(value) + sum(_member_count(x, item.item) for x in members)
 
 
 def assert_storable(value: Any, name: str) -> None:

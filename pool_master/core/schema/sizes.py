@@ -15,6 +15,9 @@ from typing import Final
 VALUE_BYTES_MAX: Final = 256 * 1024
 # The members of one set or map. Large collections are slow to write.
 MEMBERS_MAX: Final = 2_000
+# The members of one argument, including nested ones, which are converted in one step. A request of
+# 1 MiB has room for 21,000 references.
+ARGUMENT_MEMBERS_MAX: Final = 25_000
 # Names have a lower limit, because they are copied into clones, tasks and alerts.
 NAME_BYTES_MAX: Final = 4 * 1024
 NAME_FIELDS: Final = ("name_label", "new_name", "label")

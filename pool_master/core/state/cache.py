@@ -27,6 +27,8 @@ from pool_master.core.state.table import Change, Fork, Records
 
 # The cache is emptied at this size, in case a function is called with ever new arguments.
 RESULTS_MAX: Final = 500_000
+# After each commit, a view's cache is rebuilt from the rows that differ, in about 5 µs per row.
+VIEW_ROWS_MAX: Final = 10_000
 # Two sources that stand for a whole table: its keys with their order, and all its rows.
 _KEYS: Final = object()
 _ROWS: Final = object()
@@ -35,6 +37,13 @@ Function = Callable[..., Any]
 # A table's name with a key, an index with a key, or a cached function with its arguments.
 Source = tuple[Any, Any]
 Sources = dict[Source, None]
+
+
+class ViewOutdated(Exception):
+    """More than VIEW_ROWS_MAX rows have changed since a view was opened.
+
+    This is not a XenAPI error, because a rule could mistake that for the refusal of an operation.
+    """
 
 
 class IndexRule(NamedTuple):
@@ -246,11 +255,13 @@ class Cache:
             base._changes or base._generation != self._base_generation
         ):
             # This is a view, whose tables have preserved the rows that have changed in the base.
+            tables = cast("Iterable[Fork[Any, Any]]", self.tables.values())
+            if sum(len(table.changed_keys()) for table in tables) > VIEW_ROWS_MAX:
+                raise ViewOutdated("the pool has changed too much during this read")
             base.note_changes()
             self._clear()
             self._attach(base)
-            for table in self.tables.values():
-                assert isinstance(table, Fork)
+            for table in tables:
                 table.log_differences()
         if self._changes:
             self.note_changes()

@@ -229,8 +229,9 @@ class Pool:
         """Provide the current state, which stays the same while further events are applied.
 
         Opening a view takes constant time. While it is open, each commit saves the entries that it
-        replaces, so close it soon. A view has stamps, but no tombstones. Events that are
-        applied to it change neither the pool nor the view's stamps.
+        replaces, so close it soon: beyond VIEW_ROWS_MAX entries, its indexes and cached functions
+        raise `ViewOutdated`. A view has stamps, but no tombstones. Events that are applied to
+        it change neither the pool nor the view's stamps, and count as such entries.
 
         An iterator over a view's table is invalid after a commit, so copy the keys first, as in
         `list(view.vms)`. Their order is that of the table only until the first commit.

@@ -16,7 +16,15 @@ ms. A table with more than UNSPLIT_ENTRIES_MAX entries is therefore split: its d
 existing entries, and new entries go to many small dicts and lists.
 """
 
-from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
+from collections.abc import (
+    Collection,
+    ItemsView,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    ValuesView,
+)
 from itertools import chain, filterfalse
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -261,7 +269,7 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         twin._reinserted = dict(self._reinserted)
         return twin
 
-    def changed_keys(self) -> Iterable[K]:
+    def changed_keys(self) -> Collection[K]:
         """Return the keys that `merge` would write, or that were passed to `preserve`."""
         return self._changes.keys()
 

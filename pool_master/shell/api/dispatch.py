@@ -217,7 +217,8 @@ class Api:
             return await self._execute(call, peer, call.resources)
         with ExitStack() as resources:
             result = await self._execute(call, peer, resources)
-            return await self.reads.pacer.run(collect(result))
+            owner = self.quota_owner(str(call.parameters[0])) if call.parameters else None
+            return await self.reads.pacer.share_of(owner or "").run(collect(result))
 
     def _metric_labels(self, method: str) -> tuple[str, str]:
         """Return the class and the method of a call as metric labels.

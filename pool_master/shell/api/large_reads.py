@@ -3,6 +3,7 @@
 A large read holds a view and some buffers until its client has received the response. Their number
 is therefore limited, in total and per user. Further reads wait for a slot, and hold nothing
 meanwhile. All reads take turns, so that their number does not lengthen the event loop's steps.
+The turns alternate between users.
 """
 
 import asyncio
@@ -18,7 +19,9 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from pool_master.core.schema.streaming import Steps, Streamed
+from pool_master.core.state.cache import ViewOutdated
 from pool_master.core.state.pool import Pool
+from pool_master.shell.http.streaming import retry_error
 from shared.limits.quotas import LARGE_READS, SlotPool
 from shared.process.slices import Pacer
 
@@ -61,7 +64,10 @@ class LargeReads:
         """Wait for a slot, and provide a view of the pool while the block runs."""
         with ExitStack() as resources:
             await self.admit(owner, resources)
-            yield resources.enter_context(pool.view())
+            try:
+                yield resources.enter_context(pool.view())
+            except ViewOutdated as error:
+                raise retry_error(error) from error
 
 
 class Read:
@@ -73,7 +79,7 @@ class Read:
 
     def __init__(self, reads: LargeReads, owner: str, resources: ExitStack) -> None:
         self._reads, self._owner, self._resources = reads, owner, resources
-        self.pacer = reads.pacer
+        self.pacer = reads.pacer.share_of(owner)
         self.pool: Pool | None = None
 
     async def evaluate(self, pool: Pool, compute: Callable[[Pool], Any]) -> Any:

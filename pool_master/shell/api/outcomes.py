@@ -8,9 +8,11 @@ import structlog
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.schema.datamodel import ApiMethod, Decider
+from pool_master.core.state.cache import ViewOutdated
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from pool_master.shell.http.calls import Failure, Success
+from pool_master.shell.http.streaming import retry_error
 from pool_master.shell.http.xmlrpc import value_text
 from shared.xenapi.enums import TaskStatus
 from shared.xenapi.errors import InternalError, ReportedError, XenApiError
@@ -63,6 +65,8 @@ async def outcome_of(method: str, call: Awaitable[Any]) -> Success | Failure:
         return Success(await call)
     except XenApiError as error:
         return Failure(error.description)
+    except ViewOutdated as error:
+        return Failure(retry_error(error).description)
     except Exception as error:  # A bug in vmpool. The details go to the service log only.
         log.exception("api.internal_error", method=method)
         return Failure(InternalError(f"{method}: {type(error).__name__}").description)

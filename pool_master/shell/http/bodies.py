@@ -70,7 +70,7 @@ class BufferAccount:
     def __init__(self, totals: BufferTotals) -> None:
         self.address = ""
         self._totals = totals
-        self._owner: str | None = None
+        self.owner: str | None = None
         self.size = 0
 
     def charge_to(self, owner: str | None) -> None:
@@ -79,7 +79,7 @@ class BufferAccount:
         This has no effect once bytes have been counted for the request.
         """
         if not self.size:
-            self._owner = owner
+            self.owner = owner
 
     def grow(self, count: int) -> None:
         """Count `count` more buffered bytes.
@@ -89,21 +89,21 @@ class BufferAccount:
                 pool's own jobs are exempt from the server's limit.
         """
         totals = self._totals
-        if self._owner is None:
-            self._owner = f"address {self.address}"
-        if totals.by_owner[self._owner] >= BUFFERED_BYTES_PER_OWNER_MAX:
+        if self.owner is None:
+            self.owner = f"address {self.address}"
+        if totals.by_owner[self.owner] >= BUFFERED_BYTES_PER_OWNER_MAX:
             raise _buffer_limit_error(f"{BUFFERED_BYTES_PER_OWNER_MAX >> 20} MiB per user")
-        if self._owner != POOL and totals.total >= BUFFERED_BYTES_MAX:
+        if self.owner != POOL and totals.total >= BUFFERED_BYTES_MAX:
             raise _buffer_limit_error(f"{BUFFERED_BYTES_MAX >> 20} MiB for all users")
         self.size += count
         totals.total += count
-        totals.by_owner[self._owner] += count
+        totals.by_owner[self.owner] += count
 
     def release(self) -> None:
         """Subtract this connection's bytes from the totals, and reset the owner."""
         totals, size, self.size = self._totals, self.size, 0
         totals.total -= size
-        owner, self._owner = self._owner, None
+        owner, self.owner = self.owner, None
         totals.by_owner[owner] -= size
         if not totals.by_owner[owner]:
             del totals.by_owner[owner]

@@ -7,8 +7,8 @@ Mechanism: a response is encoded in slices, and buffered up to BUFFERED_RESPONSE
 ends before that, it is sent with its length, as XenServer does. The rest of a longer response is
 computed only as fast as the client reads it, and is sent with chunked encoding.
 
-Safety: a client that reads too slowly is disconnected. A response that fails after its beginning
-has been sent lacks its last chunk, so a client cannot mistake it for a complete one.
+Safety: a client that reads too slowly, or whose view is outdated, is disconnected. A response that
+fails after its beginning has been sent lacks its last chunk, so it cannot seem complete.
 """
 
 import asyncio
@@ -27,9 +27,16 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from pool_master.core.schema.streaming import Member, Part, Streamed, batches
-from pool_master.shell.http.bodies import SMALL_BODY_BYTES, BufferAccount
+from pool_master.core.state.cache import ViewOutdated
+from pool_master.shell.http.bodies import (
+    BUFFERED_BYTES_PER_OWNER_MAX,
+    SMALL_BODY_BYTES,
+    BufferAccount,
+    RequestRejected,
+)
 from pool_master.shell.http.peers import wait_for_disconnect
 from pool_master.shell.http.responses import make_response
+from shared.limits.quotas import ServerBusy
 from shared.network.progress import ProgressBudget
 from shared.process.event_loop import loop_time
 from shared.process.slices import Pacer
@@ -130,6 +137,11 @@ class Syntax:
         yield end
 
 
+def retry_error(error: ViewOutdated) -> ServerBusy:
+    """Return the error for a client whose read has outlasted its view."""
+    return ServerBusy(f"{error}. Try again")
+
+
 async def sliced_response(
     request: Request,
     pieces: Iterator[bytes],
@@ -144,15 +156,21 @@ async def sliced_response(
     pieces while it is being sent.
 
     Raises:
-        RequestRejected: too much data is already buffered for clients.
+        RequestRejected: too much data is already buffered for clients, or the response is too
+            large for HTTP/1.0.
     """
     account: BufferAccount = request.scope["state"]["body"]
     can_chunk = request.scope["http_version"] != "1.0"
-    body = _Body(pieces, pacer, may_compress=may_compress)
+    body = _Body(
+        pieces, pacer.share_of(account.owner or account.address), may_compress=may_compress
+    )
     buffered, size = deque[bytes](), 0
     while not (body.has_ended or (can_chunk and size >= BUFFERED_RESPONSE_BYTES_MAX)):
         buffered.append(await body.read())
         size += len(buffered[-1])
+        if not can_chunk and account.size >= BUFFERED_BYTES_PER_OWNER_MAX:
+            limit = BUFFERED_BYTES_PER_OWNER_MAX >> 20
+            raise RequestRejected(505, f"A response above {limit} MiB requires HTTP/1.1.\n")
         if size > SMALL_BODY_BYTES:
             account.grow(len(buffered[-1]))
     if len(buffered) == 1 and body.has_ended:
@@ -221,8 +239,8 @@ class _LongResponse(Response):
         disconnected = asyncio.create_task(wait_for_disconnect(receive))
         try:
             await self._send_all(send, disconnected.done)
-        except TimeoutError:
-            log.warning("http.client_too_slow", client=scope.get("client"))
+        except (TimeoutError, ViewOutdated) as error:
+            log.warning("http.client_too_slow", client=scope.get("client"), why=repr(error))
             scope["state"]["abort"]()
             await disconnected  # Otherwise the server would log an unfinished response.
         finally:

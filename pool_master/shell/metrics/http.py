@@ -81,7 +81,7 @@ async def _as_large_read(handler: Handler, requester: Requester, request: Reques
     reads = requester.api.reads
     with ExitStack() as resources:
         await reads.admit(requester.session.quota_owner, resources)
-        await reads.pacer.wait()
+        await reads.pacer.share_of(requester.session.quota_owner).wait()
         response = await handler(requester, request)
     if len(response.body) > SMALL_BODY_BYTES:
         request.scope["state"]["body"].charge_to(requester.session.quota_owner)

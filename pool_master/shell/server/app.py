@@ -31,6 +31,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pool_master.core.schema.streaming import Streamed
+from pool_master.core.state.cache import ViewOutdated
 from pool_master.shell.http import jsonrpc, xmlrpc
 from pool_master.shell.http.bodies import (
     SMALL_BODY_BYTES,
@@ -58,7 +59,7 @@ from pool_master.shell.http.responses import (
     make_response,
     text_response,
 )
-from pool_master.shell.http.streaming import PLACEHOLDER, divide, sliced_response
+from pool_master.shell.http.streaming import PLACEHOLDER, divide, retry_error, sliced_response
 from pool_master.shell.server.deduplication import ConnectionCalls
 from pool_master.shell.server.protocol import CONSOLE_PATH, HttpLimits
 from pool_master.shell.server.web_ui import UI_PATH, web_ui_routes
@@ -294,6 +295,8 @@ class _Endpoints:
             )
         except RequestRejected:
             raise
+        except ViewOutdated as outdated:
+            return make_response(encode(Failure(retry_error(outdated).description)), content_type)
         except Exception:  # A bug in vmpool. The details go to the service log only.
             log.exception("api.result_not_serializable", method=call.method)
             error = InternalError(f"the result of {call.method} cannot be encoded")

@@ -132,14 +132,15 @@ async def _export(path: str, caller: TransferCaller, request: Request, response:
             for vtpm in vtpms_of(caller.pool, vm)
         }
         reads = caller.requester.api.reads
+        pacer = reads.pacer.share_of(caller.session.quota_owner)
         async with reads.view(caller.session.quota_owner, caller.pool) as view:
             refs = [vm_of(view, vm.ref).ref for vm in vms]
-            records = await reads.pacer.run(collect_records(view, refs, vtpms))
+            records = await pacer.run(collect_records(view, refs, vtpms))
             if rights := restricted_view_of(caller.session, view):
                 for ref, (name, record) in records.items():
-                    await reads.pacer.wait()
+                    await pacer.wait()
                     redacted = collect(redact_in_parts(rights, record))
-                    records[ref] = name, await reads.pacer.run(redacted)
+                    records[ref] = name, await pacer.run(redacted)
         export = await asyncio.to_thread(build_export, records)
         if path == EXPORT_METADATA_PATH:
             export = replace(export, disks={})

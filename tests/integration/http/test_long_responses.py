@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pool_master.core.schema.streaming import Part, Streamed
+from pool_master.core.state.cache import ViewOutdated
 from pool_master.shell.http import bodies, jsonrpc, streaming, xmlrpc
 from pool_master.shell.http.calls import Call, Success
 from pool_master.shell.http.peers import Peer
@@ -94,6 +95,31 @@ async def test_an_http_1_0_client_gets_no_chunks() -> None:
         response = await reader.read()
         writer.close()
     assert json.loads(response.partition(b"\r\n\r\n")[2])["result"] == 100 * [TEXT]
+
+
+async def test_a_response_that_http_1_0_can_never_deliver_says_so(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for module in (bodies, streaming):
+        monkeypatch.setattr(module, "BUFFERED_BYTES_PER_OWNER_MAX", 30 * len(TEXT))
+    async with serving(api := LongApi(1_000)) as server:
+        reader, writer = await asyncio.open_connection(LOOPBACK, server.port)
+        writer.write(raw_request("1.0"))
+        response = await reader.read()
+        writer.close()
+    assert response.split()[1] == b"505"
+    assert api.produced < 50
+
+
+async def test_a_response_ends_when_its_view_is_outdated() -> None:
+    class Outdated(LongApi):
+        def _parts(self) -> Iterator[Part]:
+            yield from super()._parts()
+            raise ViewOutdated
+
+    assert (await post(Outdated(10))).json()["error"]["message"] == "OPERATION_NOT_ALLOWED"
+    with pytest.raises(httpx.TransportError):
+        await post(Outdated(90))
 
 
 async def test_a_response_that_fails_does_not_look_complete() -> None:

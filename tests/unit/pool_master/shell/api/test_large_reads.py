@@ -12,8 +12,9 @@ from pool_master.core.api import event_from
 from pool_master.core.log import events as ev
 from pool_master.core.rules.access.rights import Rights
 from pool_master.core.schema import marshal
-from pool_master.core.schema.sizes import MEMBERS_MAX
+from pool_master.core.schema.sizes import ARGUMENT_MEMBERS_MAX, MEMBERS_MAX
 from pool_master.core.schema.streaming import RECORDS_PER_PART, Streamed
+from pool_master.core.state import cache
 from pool_master.core.state.subject import Grant
 from pool_master.shell.api import large_reads
 from pool_master.shell.api.visibility_cache import VisibilityCache
@@ -30,6 +31,7 @@ from tests.support.spec import Example, given
 from tests.unit.pool_master.shell.api.callers import PEER, Leader
 
 VMS: Final = 4 * RECORDS_PER_PART
+FAILOVER_PLAN: Final = "pool.ha_compute_vm_failover_plan"
 READS: Final[list[tuple[Any, ...]]] = [
     ("VM.get_all_records",),
     ("VM.get_all_records_where", 'field "is_a_snapshot" = "false"'),
@@ -207,7 +209,8 @@ async def test_a_scoped_user_starts_again_while_another_user_occupies_the_past_s
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(past_state, "VIEWS_TIMEOUT_S", 0.0)
-    leader, history = Leader(), past_state.PoolHistory(cast("Any", None))
+    replica: Any = SimpleNamespace(latest_savepoint=lambda **_: asyncio.sleep(0))
+    leader, history = Leader(), past_state.PoolHistory(replica)
     history._position = 2
     audit: Any = SimpleNamespace(past=history, position_of=lambda *_: asyncio.sleep(0, 1))
     rights = Rights(leader.writer.pool, "anna", (Grant(Role.VM_ADMIN, (WEB,)),))
@@ -219,3 +222,57 @@ async def test_a_scoped_user_starts_again_while_another_user_occupies_the_past_s
 async def test_repeated_references_do_not_multiply_a_table() -> None:
     result = await Reader().read("event.get_tables", {"vm": ["uuid"]}, 3 * [vm(1), vm(0)])
     assert result["tables"]["vm"]["ref"] == [vm(1), vm(0)]
+
+
+async def test_a_read_fails_once_too_much_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    reader, replayed = Reader(), list[int]()
+    note_changes = cache.Cache.note_changes
+
+    def count(self: cache.Cache) -> None:
+        replayed.append(len(self._changes) if self._base else 0)
+        note_changes(self)
+
+    monkeypatch.setattr(cache, "VIEW_ROWS_MAX", 10)
+    monkeypatch.setattr(cache.Cache, "note_changes", count)
+    monkeypatch.setattr("pool_master.core.schema.streaming.VMS_PER_STEP", 1)
+    events, method, session = changes(), FAILOVER_PLAN, await reader.log_in("root")
+    reading = asyncio.create_task(reader.call(method, session, [], [*map(vm, range(40))]))
+    while not reading.done():
+        if reader.example.pool.views:
+            reader.example.and_given(next(events))
+        await asyncio.sleep(0)
+    assert 0 < max(replayed) <= 10
+    assert isinstance(refused := reading.result(), Failure)
+    assert refused.description[0] == "OPERATION_NOT_ALLOWED"
+    assert not reader.example.pool.views
+    assert isinstance(await reader.call(method, session, [], [vm(0)]), Success)
+
+
+async def test_one_users_queries_do_not_delay_those_of_another() -> None:
+    reader = Reader()
+    rita, root = await reader.log_in("rita"), await reader.log_in("root")
+    many = [asyncio.create_task(reader.call("VM.get_uuid", rita, vm(0))) for _ in range(100)]
+    await asyncio.sleep(0)
+    assert isinstance(await reader.call("VM.get_uuid", root, vm(0)), Success)
+    assert sum(task.done() for task in many) <= 5
+    assert all(isinstance(x, Success) for x in await asyncio.gather(*many))
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        (FAILOVER_PLAN, [], (ARGUMENT_MEMBERS_MAX + 1) * [""]),
+        ("event.get_tables", {x: ARGUMENT_MEMBERS_MAX // 2 * [""] for x in ("vm", "sr")}),
+    ],
+    ids=["flat", "nested"],
+)
+async def test_a_huge_argument_is_refused_before_it_is_converted(
+    monkeypatch: pytest.MonkeyPatch, call: tuple[Any, ...]
+) -> None:
+    leader, converted = Leader(), list[str]()
+    session = await leader.log_in("root")
+    monkeypatch.setattr(marshal, "_check_text", lambda text, _: converted.append(text))
+    refused = await leader.call(call[0], session, *call[1:])
+    assert not converted
+    assert isinstance(refused, Failure)
+    assert refused.description[0] == "VALUE_NOT_SUPPORTED"
