@@ -77,18 +77,28 @@ class SustainedUsage:
     Attributes:
         amount: the usage in bytes, as a multiple of the step; None before the first reading.
         candidate: the value closest to `amount` that all readings have reached since `since_s`.
+        is_short: whether memory was low or full at the last reading.
     """
 
     amount: int | None = None
     candidate: int = 0
     since_s: float = math.inf
+    is_short: bool = False
 
     def with_reading(self, reading: MemoryReading, reserve: int, *, now: float) -> "SustainedUsage":
         """Return the state after a reading at the monotonic time `now`.
 
         The amount rises after GROWTH_DELAY_S. It falls after RELEASE_DELAY_S, and only if the usage
-        is at least half a step below the lower value.
+        is at least half a step below the lower value. It falls immediately when a shortage has
+        ended: the host would otherwise refuse all VMs long after a runaway process was killed.
         """
+        is_short = memory_shortage(reading.total, reading.available, previous=None) is not None
+        release_delay_s = 0.0 if self.is_short and not is_short else RELEASE_DELAY_S
+        return replace(self._advance(reading, reserve, now, release_delay_s), is_short=is_short)
+
+    def _advance(
+        self, reading: MemoryReading, reserve: int, now: float, release_delay_s: float
+    ) -> "SustainedUsage":
         step = step_of(reading.total)
         excess = reading.total - reading.available - reading.guests - reserve // 2
         needed, with_margin = (max(0, -(-x // step)) * step for x in (excess, excess + step // 2))
@@ -99,7 +109,7 @@ class SustainedUsage:
             continues, delay_s = is_pending and self.candidate > self.amount, GROWTH_DELAY_S
             candidate = min(needed, self.candidate) if continues else needed
         elif with_margin < self.amount:
-            continues, delay_s = is_pending and self.candidate < self.amount, RELEASE_DELAY_S
+            continues, delay_s = is_pending and self.candidate < self.amount, release_delay_s
             candidate = max(with_margin, self.candidate) if continues else with_margin
         else:
             return SustainedUsage(self.amount)

@@ -57,6 +57,12 @@ def test_memory_is_offered_again_only_after_it_has_stayed_free() -> None:
     assert amounts == [4096] * 24 + [0]
 
 
+def test_memory_is_offered_again_as_soon_as_a_shortage_has_ended() -> None:
+    runaway = TOTAL // MIB - 10
+    amounts = amounts_mib([3000, runaway, runaway, runaway - 300, 2500, 500])
+    assert amounts == [2048, 2048, 31744, 31744, 1792, 1792]
+
+
 def test_usage_that_wavers_around_a_step_changes_the_capacity_once() -> None:
     draw = random.Random(1)
     amounts = amounts_mib([2000, *(2048 + draw.randint(-100, 100) for _ in range(5000))])
