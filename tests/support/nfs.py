@@ -44,10 +44,10 @@ def fake_nfs_mount(server: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shares, "MOUNT_HELPER", commands / "mount")
 
 
-def fake_nfs_mount_on(machine: BootedMachine) -> None:
-    """Make mounts of nas:/NAME on a lab machine bind-mount the shared directory /srv/NAME."""
+def fake_nfs_mount_on(machine: BootedMachine, server: str = "/srv") -> None:
+    """Make mounts of nas:/NAME on a lab machine bind-mount its directory `server`/NAME."""
     command = machine.directory / "usr/sbin/mount.nfs"
-    command.write_text('#!/bin/sh\nexec mount --bind "/srv/${1#*:}" "$2"\n')
+    command.write_text(f'#!/bin/sh\nexec mount --bind "{server}/${{1#*:}}" "$2"\n')
     command.chmod(0o755)
 
 

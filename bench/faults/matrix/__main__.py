@@ -27,7 +27,7 @@ def main() -> int:
     results: dict[Cell, CellResult] = {}
     for cell in cells:
         result = results[cell] = simulate_cell(cell)
-        print(f"{cell}: {_format_result(result)}", *result.problems, sep="\n  ", flush=True)
+        print(f"{cell}: {result}", *result.problems, sep="\n  ", flush=True)
     if options.page:
         before, after = split_at_markers(options.page, BEGIN)
         options.page.write_text(f"{before}{BEGIN}\n{format_table(results)}\n{END}{after}")
@@ -40,19 +40,13 @@ def format_table(results: Mapping[Cell, CellResult]) -> str:
         ["Fault", "Alert", *(variant.capitalize() for variant in Variant)],
         ["---", "---", *["--:"] * len(Variant)],
         *(
-            [f"`{x.name}`", f"`{x.alert}`", *(_format_result(results[Cell(x, y)]) for y in Variant)]
+            [f"`{x.name}`", f"`{x.alert}`", *(str(results[Cell(x, y)]) for y in Variant)]
             for x in FAULTS
         ),
     ]
     passed = sum(not result.problems for result in results.values())
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
     return f"{passed} of {len(results)} cells passed in the simulator.\n\n{table}"
-
-
-def _format_result(result: CellResult) -> str:
-    times = (result.alert_s, result.restart_s, result.recovery_s)
-    text = " / ".join("-" if seconds is None else f"{seconds:.0f}" for seconds in times)
-    return "**failed**" if result.problems else text
 
 
 if __name__ == "__main__":

@@ -60,6 +60,7 @@ class DependencyFault:
         needs_san: Whether the SR is on a LUN with persistent reservations, instead of on NFS.
         blocks_journal: Whether the agent cannot store commands. It then cannot promise never to
             execute a start that it has received (I1, I14), so that start waits for the repair.
+        is_self_healing: Whether the pool ends the fault, and so the alert, before the repair.
     """
 
     name: str
@@ -69,12 +70,13 @@ class DependencyFault:
     prevents_starts: bool = True
     needs_san: bool = False
     blocks_journal: bool = False
+    is_self_healing: bool = False
 
 
 FAULTS: Final = (
     DependencyFault(name="hypervisor hangs", dependency=Dependency.HYPERVISOR),
     DependencyFault(name="hypervisor fails", dependency=Dependency.HYPERVISOR),
-    DependencyFault(name="deadlock", dependency=Dependency.HYPERVISOR),
+    DependencyFault(name="deadlock", dependency=Dependency.HYPERVISOR, is_self_healing=True),
     DependencyFault(name="emulator hangs", dependency=Dependency.HYPERVISOR),
     DependencyFault(name="emulator fails", dependency=Dependency.HYPERVISOR),
     DependencyFault(name="storage hangs", alert=catalog.SR_INACCESSIBLE, impact=Impact.PAUSES),

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from bench.faults.matrix.cells import GUESTS, Cell, DependencyFault, Guest, Variant
+from bench.faults.matrix.cells import GUESTS, HOSTS, Cell, DependencyFault, Guest, Variant
 
 POLL_INTERVAL_S: Final = 0.5
 ALERT_TIMEOUT_S: Final = 60.0
@@ -71,19 +71,26 @@ class CellResult:
     restart_s: float | None = None
     recovery_s: float | None = None
 
+    def __str__(self) -> str:
+        times = (self.alert_s, self.restart_s, self.recovery_s)
+        text = " / ".join("-" if seconds is None else f"{seconds:.0f}" for seconds in times)
+        return "**failed**" if self.problems else text
+
 
 class _Unmet(Exception):
     """The pool has missed the expectations in `args`, so the rest of the cell is skipped."""
 
 
-async def run_cell(cell: Cell, pool: MatrixPool) -> CellResult:
-    """Inject the cell's faults, repair them, and check the pool throughout.
+async def run_cell(
+    cell: Cell, pool: MatrixPool, *, duration_s: float = FAULT_DURATION_S
+) -> CellResult:
+    """Inject the cell's faults, repair them after `duration_s`, and check the pool throughout.
 
     The dead host stays off until the others have recovered. Faults may remain if a problem is found.
     """
     run = _CellRun(cell, pool)
     try:
-        await run.break_hosts()
+        await run.break_hosts(duration_s)
         await run.repair_hosts()
     except _Unmet as unmet:
         run.result.problems += unmet.args
@@ -99,9 +106,10 @@ class _CellRun:
         self.began_at = self.now()
         self.guests: dict[str, GuestState] = {}
         self.alerts: list[ActiveAlert] = []
+        self.dead_hosts: list[str] = []
 
-    async def break_hosts(self) -> None:
-        """Inject the faults, and check the alert and the restarts until FAULT_DURATION_S."""
+    async def break_hosts(self, duration_s: float) -> None:
+        """Inject the faults, and check the alert and the restarts for `duration_s`."""
         cell, result = self.cell, self.result
         for host in cell.faulty_hosts:
             await self.pool.inject(cell.fault, host)
@@ -109,12 +117,14 @@ class _CellRun:
             result.alert_s = await self._wait(self._missing_alerts, ALERT_TIMEOUT_S)
         for host in cell.dead_hosts:
             await self.pool.set_power(host, is_on=False)
+            self.dead_hosts.append(host)
         died_at = self.now()
-        while (elapsed_s := self.now() - self.began_at) < FAULT_DURATION_S:
+        while (elapsed_s := self.now() - self.began_at) < duration_s:
             await self._poll()
             if result.alert_s is None and not any(self._missing_alerts()):
                 result.alert_s = self.now() - self.began_at
-            if result.alert_s is None and elapsed_s > ALERT_TIMEOUT_S:
+            must_last = result.alert_s is not None and not cell.fault.is_self_healing
+            if must_last or (result.alert_s is None and elapsed_s > ALERT_TIMEOUT_S):
                 self._fail(self._missing_alerts())
             if result.restart_s is None and self._has_restarted():
                 result.restart_s = self.now() - died_at
@@ -130,7 +140,7 @@ class _CellRun:
                 self._fail(iter([f"a new VM does not start on {host}: {error}"]))
         for host in self.cell.dead_hosts:
             await self.pool.set_power(host, is_on=True)
-        await self._wait(lambda: (f"{x} is still active" for x in self.alerts), RECOVERY_TIMEOUT_S)
+        await self._wait(self._final_problems, RECOVERY_TIMEOUT_S)
 
     async def _wait(self, problems: Callable[[], Iterator[str]], timeout_s: float) -> float:
         """Poll the pool until there are no `problems`, and return the time that this took."""
@@ -146,6 +156,7 @@ class _CellRun:
         await asyncio.sleep(POLL_INTERVAL_S)
         self.guests, self.alerts = await self.pool.guests(), await self.pool.alerts()
         self._fail(text for guest in GUESTS for text in self._harm(guest))
+        self._fail(self._false_alerts())
 
     def _fail(self, problems: Iterator[str]) -> None:
         if texts := [f"after {self.now() - self.began_at:.0f} s: {text}" for text in problems]:
@@ -159,7 +170,8 @@ class _CellRun:
         if state.starts > 1 + self.cell.is_restarted(guest):
             yield f"{guest.name} was started too often: {state}"
         hosts = [*state.running_on, *(state.paused_on if self.cell.may_pause(guest) else ())]
-        if not self.cell.is_restarted(guest) and hosts != [guest.host]:
+        awaits_death = guest.host in self.cell.dead_hosts and guest.host not in self.dead_hosts
+        if (awaits_death or not self.cell.is_restarted(guest)) and hosts != [guest.host]:
             yield f"{guest.name} has stopped on {guest.host}: {state}"
 
     def _cause_alerts(self) -> list[ActiveAlert]:
@@ -171,6 +183,10 @@ class _CellRun:
         for host in self.cell.surviving_faulty_hosts:
             if not any(host in alert.body for alert in self._cause_alerts()):
                 yield f"no alert {self.cell.fault.alert} names the cause on {host}: {self.alerts}"
+
+    def _false_alerts(self) -> Iterator[str]:
+        for host in (x for x in HOSTS if x not in self.cell.faulty_hosts):
+            yield from (f"{x} blames {host}" for x in self._cause_alerts() if host in x.body)
 
     def _has_restarted(self) -> bool:
         states = [self.guests[x.name] for x in GUESTS if self.cell.is_restarted(x)]
@@ -185,3 +201,7 @@ class _CellRun:
     def _recovery_problems(self) -> Iterator[str]:
         yield from (f"{x} does not run: {y}" for x, y in self.guests.items() if not y.running_on)
         yield from (f"{alert} is still active" for alert in self._cause_alerts())
+
+    def _final_problems(self) -> Iterator[str]:
+        yield from self._recovery_problems()
+        yield from (f"{alert} is still active" for alert in self.alerts)

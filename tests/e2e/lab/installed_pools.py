@@ -44,14 +44,20 @@ def installs(package: Path) -> Callable[[BootedMachine], object]:
 
 
 def become_a_pool(
-    machines: Sequence[BootedMachine], install: Callable[[BootedMachine], object]
+    machines: Sequence[BootedMachine],
+    install: Callable[[BootedMachine], object],
+    *,
+    shared: Sequence[str] = ("/srv/vms", "--allow-local-disk"),
 ) -> None:
-    """Do what the how-to says, with storage and a network that all machines share."""
+    """Do what the how-to says, with storage and a network that all machines share.
+
+    `shared` are the arguments of `pool init` after `--shared`.
+    """
     first, *others = machines
     for machine in machines:
         machine.boot()
         install(machine)
-    told = first.vmpool("pool", "init", "--shared", "/srv/vms", "--allow-local-disk", "--bridge")
+    told = first.vmpool("pool", "init", "--shared", *shared, "--bridge")
     until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
     for machine in others:
         machine.vmpool("pool", "join", told.split()[-1], "--bridge")
