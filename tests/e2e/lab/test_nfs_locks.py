@@ -7,6 +7,7 @@ start is in progress.
 """
 
 import re
+import signal
 import struct
 import subprocess
 import time
@@ -23,6 +24,7 @@ import XenAPI
 from deploy.lab.hosts import Lab, LabHost
 from deploy.lab.preflight import lab_unavailable_reason
 from host_agent.shell.lease.watchdog_guests import is_frozen
+from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_DEFAULT
 from tests.support.http import short_directory
 from tests.support.lab.networks import own_network
 from tests.support.nfs import CAN_SERVE, running_nfs_server
@@ -56,6 +58,7 @@ class LabPool:
     """A pool of two hosts with a shared SR, whose images are below `images` on this machine."""
 
     api: Any
+    services: RunningPool
     lab: Lab
     sr: str
     images: Path
@@ -164,7 +167,7 @@ def lab_pool(*, has_nfs: bool) -> Iterator[LabPool]:
             lambda: sum(map(api.PBD.get_currently_attached, api.SR.get_PBDs(sr))) == 2,
             what="both hosts have plugged the SR",
         )
-        yield LabPool(api=api, lab=lab, sr=sr, images=images)
+        yield LabPool(api=api, services=pool, lab=lab, sr=sr, images=images)
 
 
 @pytest.fixture(scope="module")
@@ -177,6 +180,16 @@ def client_folder(host: LabHost) -> Path:
     """Return the directory in which the NFS server describes this client."""
     clients = Path("/proc/fs/nfsd/clients").iterdir()
     return next(x for x in clients if f'"{host.address}:' in (x / "info").read_text())
+
+
+@contextmanager
+def dropped_nfs_responses(host: LabHost) -> Iterator[None]:
+    rule = ["to", host.address, "ipproto", "tcp", "sport", "2049", "blackhole"]
+    subprocess.run(["ip", "rule", "add", *rule], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["ip", "rule", "delete", *rule], check=True)
 
 
 def is_qemu(pid: int) -> bool:
@@ -245,6 +258,37 @@ def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: Lab
         until(lambda: image.stat().st_mtime_ns > written_at, what="the guest writes")  # noqa: B023
     metrics = api.host.get_metrics(nfs_pool.host_ref(second))
     until(lambda: api.host_metrics.get_live(metrics), what="the second host is live again")
+    assert is_qemu(qemu), "the guest was restarted"
+    assert api.event.get_log({"type": "HostDeclaredDead"}) == []
+    api.VM.hard_shutdown(vm)
+    api.pool.disable_ha()
+
+
+@needs_nfs
+def test_a_guest_survives_a_restart_of_its_agent_during_an_nfs_outage(nfs_pool: LabPool) -> None:
+    api, services, host = nfs_pool.api, nfs_pool.services, nfs_pool.lab.hosts[0]
+    api.pool.enable_ha([], {})
+    vm = nfs_pool.start_vm("stalled", WRITE_AT_EVERY_TICK)
+    api.VM.set_ha_restart_priority(vm, "restart")
+    (image,) = nfs_pool.images.rglob(nfs_pool.image_name_of(vm))
+    (qemu,) = (pid for pid in nfs_pool.lab.processes_on(host) if is_qemu(pid))
+
+    def is_reported() -> bool:
+        conditions = api.host.get_conditions(nfs_pool.host_ref(host)).values()
+        return any(x["dependency"] == "storage" for x in conditions)
+
+    with dropped_nfs_responses(host):
+        until(is_reported, what="the host reports the outage")
+        agent = services.pids[host.name]
+        services.kill(host.name, signal.SIGTERM)
+        until(lambda: services.pids.get(host.name, agent) != agent, what="a new agent runs")
+        time.sleep(TIMEOUT_S_DEFAULT + 2 * RECONNECT_MARGIN_S)  # The rest of the outage.
+        assert is_reported()
+        assert not is_frozen(qemu)
+        written_at = image.stat().st_mtime_ns
+
+    until(lambda: image.stat().st_mtime_ns > written_at, what="the guest writes")
+    until(lambda: not is_reported(), what="the condition ends")
     assert is_qemu(qemu), "the guest was restarted"
     assert api.event.get_log({"type": "HostDeclaredDead"}) == []
     api.VM.hard_shutdown(vm)
