@@ -108,7 +108,7 @@ def guest_state(
         (guest_state("victim", ["host3"], [], 3), "victim was started too often"),
         (guest_state("victim", ["host1"], [], 2), "victim does not run on host3"),
         (guest_state("victim", [], [], 1, after_s=10), "victim has stopped"),
-        (guest_state("victim", [], [], 2, after_s=131), "victim does not run:"),
+        (guest_state("victim", [], [], 2, after_s=130.7), "victim does not run:"),
         (guest_state("resident", [], ["host1"], 1), "resident has stopped"),
         (guest_state("bystander2", ["host3"], [], 2), "bystander2 was started too often"),
         (lambda pool, at_s: at_s < 62 and pool.active.clear(), "no alert"),
