@@ -36,7 +36,6 @@ ALERT_POLL_INTERVAL_S: Final = 1.0
 ALERT_RESPONSE_TIMEOUT_S: Final = 3.0
 # A host reports its allocatable memory every 50 s.
 START_TIMEOUT_S: Final = 60.0
-# An agent learns of a new SR or network within 15 s, and does not probe it before.
 WARM_UP_S: Final = 16.0
 
 
@@ -81,6 +80,8 @@ class InstalledPool:
 
     def populate(self) -> None:
         """Name the hosts, enable HA, and start the guests."""
+        time.sleep(WARM_UP_S)  # Agents restart after the last machine has joined.
+        until(self._is_complete, what="the pool is complete", timeout_s=RECOVERY_TIMEOUT_S)
         with client_of(self._all) as client:
             for host, machine in self._machines.items():
                 (self._hosts[host],) = client.call("host.get_by_name_label", machine.name)
@@ -94,8 +95,8 @@ class InstalledPool:
                 self._guests[guest.name] = self._create_guest(client, guest.name, priority)
             client.call("pool.set_ha_host_failures_to_tolerate", pool, "1")
         self._place_guests()
-        time.sleep(WARM_UP_S)
-        self._permanent_alerts = {(x.name, x.about) for x in self._active_alerts()}
+        time.sleep(WARM_UP_S)  # Agents do not probe a new SR or network immediately.
+        self._permanent_alerts = {(x.name, x.about) for x in self.active_alerts()}
 
     def _create_guest(self, client: PoolClient, name: str, priority: str = "") -> RealGuest:
         boot = {"PV_kernel": GUEST_KERNEL, "PV_args": f"vmpool.mark={name}"}
@@ -142,13 +143,14 @@ class InstalledPool:
         until(self._is_healthy, what="no alert is active", timeout_s=RECOVERY_TIMEOUT_S)
 
     def _is_healthy(self) -> bool:
+        return not self.active_alerts() and self._is_complete()
+
+    def _is_complete(self) -> bool:
         with suppress(ClientError):
-            if not self._active_alerts():
-                masters = self.alert_client.call("pool.get_masters").values()
-                hosts = self.alert_client.call("host_metrics.get_all_records").values()
-                is_replicated = all(x["log_store_state"] == "complete" for x in masters)
-                return is_replicated and all(x["live"] for x in hosts)
-        time.sleep(ALERT_POLL_INTERVAL_S)
+            masters = self.alert_client.call("pool.get_masters").values()
+            hosts = self.alert_client.call("host_metrics.get_all_records").values()
+            is_replicated = all(x["log_store_state"] == "complete" for x in masters)
+            return is_replicated and all(x["live"] for x in hosts)
         return False
 
     def _observer_of_running(self, guests: dict[str, RealGuest]) -> GuestObserver:
@@ -220,9 +222,10 @@ class InstalledPool:
 
     async def alerts(self) -> list[ActiveAlert]:
         """Return the active alerts that can be resolved."""
-        return self._active_alerts()
+        return self.active_alerts()
 
-    def _active_alerts(self) -> list[ActiveAlert]:
+    def active_alerts(self) -> list[ActiveAlert]:
+        """Return the result of `alerts` without an event loop."""
         return [
             ActiveAlert(x["name"], x["about"], x["body"])
             for x in self._alerts.values()

@@ -30,6 +30,8 @@ GUEST_KERNEL: Final = "/var/lib/vmpool/kernel/guest"
 # The guests' network is separate from the management network.
 BRIDGE: Final = "br1"
 UPLINK: Final = "eth1"
+# All disks are in memory, so that other users of the real disk delay no check.
+SYSTEM_DISKS_SIZE: Final = "4G"
 EXPORT_SIZE: Final = "512M"
 AGENT_DISK_SIZE: Final = "128M"
 _FUSE_MOUNT: Final = "/mnt/nas"
@@ -136,12 +138,12 @@ def matrix_machines(package: Path, name: str) -> Iterator[dict[str, MatrixMachin
     """
     folder = Path(tempfile.mkdtemp(prefix="vmpool-matrix-"))
     export = folder / "export"
-    export.mkdir()
     with ExitStack() as stack:
-        # After an interruption, a directory of the test machine may still be mounted in there.
-        stack.callback(run, "rm", "--recursive", "--one-file-system", str(folder))
-        run("mount", "-t", "tmpfs", "-o", f"size={EXPORT_SIZE},mode=755", "export", str(export))
-        stack.callback(run, "umount", "--lazy", str(export))
+        stack.callback(folder.rmdir)
+        for directory, size in ((folder, SYSTEM_DISKS_SIZE), (export, EXPORT_SIZE)):
+            directory.mkdir(exist_ok=True)
+            run("mount", "-t", "tmpfs", "-o", f"size={size},mode=755", "matrix", str(directory))
+            stack.callback(run, "umount", "--lazy", str(directory))
         (export / SHARE.partition(":/")[2]).mkdir()
         machines = stack.enter_context(clean_machines(folder, name, len(HOSTS), MatrixMachine))
         become_a_pool(machines, lambda machine: machine.install(package), shared=(SHARE,))

@@ -118,7 +118,7 @@ def _try_reset(pool: InstalledPool) -> bool:
     try:
         pool.reset()
     except (AssertionError, ClientError) as error:
-        print(f"A pool is replaced, because it has not recovered: {error}", flush=True)
+        print(f"A pool is replaced: {error}", *pool.active_alerts(), sep="\n  ", flush=True)
         return False
     return True
 
