@@ -69,7 +69,7 @@ class InstalledPool:
         self._guests: dict[str, RealGuest] = {}
         self._faults = {host: ExitStack() for host in machines}
         self._alerts: dict[str, Any] = {}
-        # The alerts that a healthy lab has, such as that about the missing kernel watchdog.
+        # The alerts that a healthy lab has, such as that about the missing KVM.
         self._permanent_alerts: set[tuple[str, str]] = set()
         self._numbers = count()
 

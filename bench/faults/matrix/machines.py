@@ -18,6 +18,7 @@ from deploy.lab.guest import build_guest
 from deploy.lab.hosts import default_cache
 from deploy.package.rootfs import run
 from shared.process.programs import die_with_parent
+from shared.storage.drivers.directory import mount_point_of
 from tests.e2e.lab.installed_pools import SHARE, become_a_pool
 from tests.support.lab.booted import BootedMachine
 from tests.support.lab.machines import clean_machines
@@ -26,7 +27,8 @@ from tests.support.pool import until
 
 AGENT_DATA: Final = "/var/lib/vmpool/agent"
 AGENT_UNIT: Final = "vmpool-agent.service"
-GUEST_KERNEL: Final = "/var/lib/vmpool/kernel/guest"
+SR_MOUNT: Final = mount_point_of(SHARE)
+GUEST_KERNEL: Final = f"{SR_MOUNT}/kernel/guest"
 # The guests' network is separate from the management network.
 BRIDGE: Final = "br1"
 UPLINK: Final = "eth1"
@@ -89,12 +91,9 @@ class MatrixMachine(BootedMachine):
         super().remove()
 
     def install(self, package: Path) -> None:
-        """Install the package and the guest's kernel, and create the guests' bridge."""
+        """Install the package, and create the guests' bridge."""
         super().install(package)
         fake_nfs_mount_on(self, _FUSE_MOUNT)
-        kernel = self.directory / GUEST_KERNEL.lstrip("/")
-        kernel.parent.mkdir(exist_ok=True)
-        shutil.copy(build_guest(default_cache()), kernel)
         self.add_interfaces(UPLINK)
         run("ip", "link", "set", self.uplink_cable, "nomaster")
         self.shell(f"ip link add {BRIDGE} up type bridge; ip link set {UPLINK} master {BRIDGE}")
@@ -144,9 +143,11 @@ def matrix_machines(package: Path, name: str) -> Iterator[dict[str, MatrixMachin
             directory.mkdir(exist_ok=True)
             run("mount", "-t", "tmpfs", "-o", f"size={size},mode=755", "matrix", str(directory))
             stack.callback(run, "umount", "--lazy", str(directory))
-        (export / SHARE.partition(":/")[2]).mkdir()
+        (share := export / SHARE.partition(":/")[2]).mkdir()
         machines = stack.enter_context(clean_machines(folder, name, len(HOSTS), MatrixMachine))
         become_a_pool(machines, lambda machine: machine.install(package), shared=(SHARE,))
+        (share / "kernel").mkdir(exist_ok=True)
+        shutil.copy(build_guest(default_cache()), share / "kernel/guest")
         by_name = dict(zip(HOSTS, machines, strict=True))
         by_name[FAULTY_HOST].replace_agent_disk()
         yield by_name

@@ -17,11 +17,9 @@ from threading import Timer
 from typing import Final, NamedTuple
 
 from bench.faults.matrix.cells import FAULTS, Cell, Variant
-from bench.faults.matrix.machines import AGENT_DATA, AGENT_UNIT, BRIDGE, MatrixMachine
+from bench.faults.matrix.machines import AGENT_DATA, AGENT_UNIT, BRIDGE, SR_MOUNT, MatrixMachine
 from bench.faults.matrix.procedure import FAULT_DURATION_S
 from deploy.package.rootfs import run
-from shared.storage.drivers.directory import mount_point_of
-from tests.e2e.lab.installed_pools import SHARE
 
 # For faults after whose alert the pool has no further timer.
 SHORT_DURATION_S: Final = 70.0
@@ -178,7 +176,6 @@ def _cell(fault: str, variant: Variant, *, name: str = "") -> Cell:
     return Cell(replace(found, name=name or fault), variant)
 
 
-_SR: Final = mount_point_of(SHARE)
 # The longest cells come first, so that concurrent pools finish at about the same time.
 _REAL_CELLS: Final = (
     RealCell(
@@ -224,7 +221,7 @@ _REAL_CELLS: Final = (
     RealCell(
         _cell("storage fails", Variant.ONE_EARLY_DEATH),
         "A read-only mount over the SR",
-        partial(_scripts, f"mount --bind -o ro {_SR} {_SR}", f"umount --lazy {_SR}"),
+        partial(_scripts, f"mount --bind -o ro {SR_MOUNT} {SR_MOUNT}", f"umount --lazy {SR_MOUNT}"),
         FAULT_DURATION_S,
     ),
     RealCell(_cell("processes full", Variant.ONE), "`pids.max` of the agent is 1", _no_more_tasks),
