@@ -55,8 +55,11 @@ class DaemonSupervisor:
 
     async def run(self) -> None:
         """Restart the daemon whenever that is due, until cancelled."""
+        began_at = anyio.current_time()
         while self._daemon is not None:
-            await anyio.sleep(ROUND_INTERVAL_S)
+            # Observing a hung daemon takes a part of the round.
+            await anyio.sleep_until(began_at + ROUND_INTERVAL_S)
+            began_at = anyio.current_time()
             self._rounds = self._rounds + 1 if await self._needs_restart(self._daemon) else 0
             now, restarts = anyio.current_time(), self._restarted_at
             is_permitted = len(restarts) < RESTARTS_MAX or now - restarts[0] >= RESTART_WINDOW_S

@@ -8,6 +8,7 @@ import pytest
 from host_agent.config import AgentConfig
 from host_agent.shell.daemon_supervisor import RESTART_WINDOW_S, RESTARTS_MAX, DaemonSupervisor
 from host_agent.shell.hypervisors import daemon_of
+from host_agent.shell.libvirtd import RESPONSE_TIMEOUT_S
 from host_agent.shell.ports.daemon import DaemonState
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
@@ -19,10 +20,12 @@ IDLE, HYPERVISOR = DaemonState.IDLE, Dependency.HYPERVISOR
 
 
 class IncurableDaemon:
-    def __init__(self, states: list[DaemonState]) -> None:
+    def __init__(self, states: list[DaemonState], response_timeout_s: float = 0) -> None:
         self._states, self.restarts = cycle(states), 0
+        self.response_timeout_s = response_timeout_s
 
     async def observe(self) -> DaemonState:
+        await anyio.sleep(self.response_timeout_s)
         return next(self._states)
 
     async def restart(self) -> None:
@@ -52,6 +55,18 @@ def test_only_a_hung_or_missing_daemon_is_restarted_and_not_endlessly(
 
     run_virtual(supervise())
     assert daemon.restarts == restarts
+
+
+def test_the_wait_for_a_hung_daemons_response_does_not_postpone_its_restart() -> None:
+    daemon = IncurableDaemon([IDLE], RESPONSE_TIMEOUT_S)
+
+    async def supervise() -> None:
+        hypervisor = SimulatedHypervisor(SimulatedFabric(), "a")
+        with anyio.move_on_after(65):
+            await DaemonSupervisor(daemon, hypervisor, is_impaired=HYPERVISOR.__eq__).run()
+
+    run_virtual(supervise())
+    assert daemon.restarts == 1
 
 
 @pytest.mark.parametrize(
