@@ -227,7 +227,7 @@ class LibvirtConnection:
         """Return the host's name, memory, CPUs and software versions."""
         with self._translate_errors("", Operation.CHANGE):
             _, memory_mib, cpu_count, *_ = self._connection.getInfo()
-            version = version_text(self._connection.getVersion())
+            version = self._hypervisor_version()
             if version not in self._machine_types:  # QEMU can be upgraded while the agent runs.
                 self._machine_types = {
                     version: read_machine_types(self._connection.getCapabilities())
@@ -243,6 +243,15 @@ class LibvirtConnection:
                 hypervisor_version=version,
                 machine_types=self._machine_types[version],
             )
+
+    def _hypervisor_version(self) -> str:
+        """Return QEMU's version, or the last known one while QEMU is missing or cannot run."""
+        try:
+            return version_text(self._connection.getVersion())
+        except libvirt.libvirtError:
+            if not self._machine_types:
+                raise
+            return next(iter(self._machine_types))
 
     def networks(self) -> list[HostNetwork]:
         """Return the bridges of libvirt's active networks, if the driver supports networks."""

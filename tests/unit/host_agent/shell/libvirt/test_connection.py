@@ -1,5 +1,7 @@
 """Reading domains that change concurrently, on libvirt's test driver."""
 
+from contextlib import closing
+
 import libvirt
 import pytest
 
@@ -19,17 +21,21 @@ CONFIG = DomainConfig(
 )
 
 
-def test_a_guest_that_stops_during_a_query_has_a_consistent_status(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Given a guest that powers off right after libvirt was asked for its state: never half of both."""
-    connection = LibvirtConnection(
+def open_connection() -> LibvirtConnection:
+    return LibvirtConnection(
         "test:///default",
         on_event=lambda *_: None,
         on_lost=lambda: None,
         on_lifecycle=lambda *_: None,
         on_rtc_change=lambda *_: None,
     )
+
+
+def test_a_guest_that_stops_during_a_query_has_a_consistent_status(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Given a guest that powers off right after libvirt was asked for its state: never half of both."""
+    connection = open_connection()
     connection.start(VM, 1, domain_xml(CONFIG, DomainEmulation(driver="test")), paused=False)
     state_of = libvirt.virDomain.state
 
@@ -53,3 +59,13 @@ def test_a_guest_that_stops_during_a_query_has_a_consistent_status(
         (DomainState.RUNNING, True, None),
         (DomainState.SHUTOFF, False, DomainChange.POWERED_OFF),
     ]
+
+
+def test_the_host_is_still_described_while_qemu_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_connection: libvirt.virConnect) -> int:
+        raise libvirt.libvirtError("Cannot check QEMU binary")
+
+    with closing(open_connection()) as connection:
+        version = connection.facts().hypervisor_version
+        monkeypatch.setattr(libvirt.virConnect, "getVersion", fail)
+        assert connection.facts().hypervisor_version == version
