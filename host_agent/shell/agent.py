@@ -74,6 +74,7 @@ from shared.messaging.bus import Bus, serve_until_cancelled
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
 from shared.process.internal_errors import InternalErrorHandler, function_name
+from shared.process.threads import is_thread_shortage
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     OLD_JOURNAL,
@@ -547,6 +548,8 @@ class Agent:
     # --- internal errors ------------------------------------------------------------------------
 
     def _queue_internal_error(self, activity: str, error: Exception) -> None:
+        if is_thread_shortage(error):
+            return  # That is no bug, and a host condition reports it if it lasts.
         self._unreported_errors.append(
             internal_error_report(activity, f"{type(error).__name__}: {error}")
         )

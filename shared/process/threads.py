@@ -14,8 +14,9 @@ been cancelled. Retries after timeouts therefore cannot accumulate threads.
 import asyncio
 import os
 from collections.abc import Callable, Hashable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from pathlib import Path
+from threading import RLock
 from typing import Final, TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
 
@@ -29,6 +30,11 @@ THREADS_PER_SR_MAX: Final = 16
 _THREADS_MAX: Final = 1_024
 # How long a cancelled caller waits for its call. An agent that stops no longer renews its lease.
 _CANCEL_GRACE_PERIOD_S: Final = 1.0
+
+
+def is_thread_shortage(error: Exception) -> bool:
+    """Return whether the error means that no thread could be started. It has no type of its own."""
+    return isinstance(error, RuntimeError) and error.args == ("can't start new thread",)
 
 
 class PartitionedThreads:
@@ -55,7 +61,11 @@ class PartitionedThreads:
     async def start(
         self, partition: Hashable, call: Callable[[*Ts], T], *arguments: *Ts
     ) -> asyncio.Future[T]:
-        """Wait for a thread of the partition, and start the call. Do not cancel the result."""
+        """Wait for a thread of the partition, and start the call. Do not cancel the result.
+
+        Raises:
+            RuntimeError: The process cannot start another thread. The call never runs.
+        """
         slots = self._slots_of(partition)
 
         def release(done: asyncio.Future[T]) -> None:
@@ -63,12 +73,22 @@ class PartitionedThreads:
             if not done.cancelled():
                 done.exception()  # Otherwise asyncio logs the error of an abandoned call.
 
+        def call_unless_refused() -> T:
+            with submitting:
+                if is_refused:
+                    raise CancelledError
+            return call(*arguments)
+
         await slots.acquire()
-        try:
-            future = asyncio.get_running_loop().run_in_executor(self._executor, call, *arguments)
-        except RuntimeError:  # The process cannot start another thread.
-            slots.release()
-            raise
+        is_refused, loop = False, asyncio.get_running_loop()
+        with (submitting := RLock()):
+            try:
+                future = loop.run_in_executor(self._executor, call_unless_refused)
+            except RuntimeError:
+                # The executor has already queued the call, and its next idle thread would run it.
+                is_refused = True
+                slots.release()
+                raise
         future.add_done_callback(release)
         return future
 

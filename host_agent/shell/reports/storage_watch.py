@@ -42,6 +42,8 @@ class StorageWatch:
         self._mounts = mounts
         self._report = report
         self._probe_started_at: dict[str, float] = {}
+        # The mounts whose last probe got no thread. They are neither stalled nor responding.
+        self._unprobed: set[str] = set()
         self._reported: dict[str, tuple[str, ...]] = {}
         # The guests that the previous agent may have reported as stalled. None before the first probe.
         self._inherited: set[str] | None = None
@@ -64,17 +66,14 @@ class StorageWatch:
         The data for `responding_since` is updated too.
         """
         stalled = self._stalled_mounts(now)
-        probed = {mount for held in self._last_mounts.values() for mount in held}
+        probed = {mount for held in self._last_mounts.values() for mount in held} - self._unprobed
         self._responding_since = {
             mount: self._responding_since.get(mount, now) for mount in probed - stalled
         }
         responded = probed - {*self._probe_started_at}
         self._last_mounts = mounts
         self._inherited = {*mounts} if self._inherited is None else self._inherited & {*mounts}
-        for mount, file in {pair for held in mounts.values() for pair in held.items()}:
-            if mount not in self._probe_started_at:
-                self._probe_started_at[mount] = now
-                Thread(target=self._run_probe, args=(mount, file), daemon=True).start()
+        self._start_probes(mounts, now)
         for vm_uuid, files in mounts.items():
             seen = tuple(sorted(stalled & files.keys()))
             is_confirmed = vm_uuid in self._inherited and files.keys() <= responded
@@ -91,10 +90,21 @@ class StorageWatch:
         times and `now` are in seconds on the event loop's clock.
         """
         files = self._last_mounts.get(vm_uuid, {})
-        mounts = {
-            mount for mount, file in files.items() if not is_iso(file)
-        } - self._stalled_mounts(now)
+        mounts = {mount for mount, file in files.items() if not is_iso(file)} - (
+            self._stalled_mounts(now) | self._unprobed
+        )
         return {mount: self._responding_since.get(mount, now) for mount in mounts}
+
+    def _start_probes(self, mounts: Mounts, now: float) -> None:
+        self._unprobed = set()
+        for mount, file in {x: y for held in mounts.values() for x, y in held.items()}.items():
+            if mount not in self._probe_started_at:
+                self._probe_started_at[mount] = now
+                try:
+                    Thread(target=self._run_probe, args=(mount, file), daemon=True).start()
+                except RuntimeError:  # The process cannot start another thread.
+                    del self._probe_started_at[mount]
+                    self._unprobed.add(mount)
 
     def _stalled_mounts(self, now: float) -> set[str]:
         return {

@@ -5,9 +5,26 @@ import signal
 import subprocess
 import threading
 
+import pytest
+
 from shared.process.background import start_process
-from shared.process.threads import PartitionedThreads
+from shared.process.threads import PartitionedThreads, is_thread_shortage
 from tests.support.pool import until
+
+
+def refuse_thread(_thread: threading.Thread) -> None:
+    raise RuntimeError("can't start new thread")
+
+
+def test_a_shortage_of_threads_is_recognized() -> None:
+    previous = threading.stack_size(1 << 60)  # More than any address space.
+    try:
+        with pytest.raises(RuntimeError) as raised:
+            threading.Thread().start()
+    finally:
+        threading.stack_size(previous)
+    assert is_thread_shortage(raised.value)
+    assert not is_thread_shortage(RuntimeError("a bug"))
 
 
 async def test_an_abandoned_call_keeps_its_thread_until_it_returns() -> None:
@@ -21,6 +38,16 @@ async def test_an_abandoned_call_keeps_its_thread_until_it_returns() -> None:
     finally:
         recovered.set()
     assert await threads.run("stalled", int, "2") == 2
+
+
+async def test_a_call_that_got_no_thread_never_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    threads, calls = PartitionedThreads(1, "test"), list[str]()
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse_thread)
+        with pytest.raises(RuntimeError):
+            await threads.run("vm", calls.append, "refused")
+    await threads.run("vm", calls.append, "accepted")
+    assert calls == ["accepted"]
 
 
 async def test_a_process_that_starts_after_a_cancellation_is_killed() -> None:

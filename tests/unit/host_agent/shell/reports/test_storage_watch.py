@@ -1,7 +1,7 @@
 """Guests whose storage does not respond are reported once, and once more when it does again."""
 
 from pathlib import Path
-from threading import Event
+from threading import Event, Thread
 
 import anyio
 import anyio.lowlevel
@@ -60,6 +60,27 @@ async def test_a_new_agent_reports_once_that_the_storage_of_its_guests_responds(
             await anyio.lowlevel.checkpoint()
     await watch.probe({VM: files, "started-later": files}, 2.0)
     assert reports == [StorageStalled(vm_uuid=VM)]
+
+
+async def test_a_probe_that_gets_no_thread_is_neither_a_stall_nor_a_response(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    reports: list[StorageStalled] = []
+
+    async def report(said: StorageStalled) -> None:
+        reports.append(said)
+
+    def refuse(_thread: Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    watch, mounts = StorageWatch(dict, report), {VM: {"/": str(tmp_path)}}
+    with monkeypatch.context() as patch:
+        patch.setattr(Thread, "start", refuse)
+        for now in (0.0, STALL_THRESHOLD_S):
+            await watch.probe(mounts, now)
+            assert (reports, watch.responding_since(VM, now)) == ([], {})
+    await watch.probe(mounts, 2 * STALL_THRESHOLD_S)
+    assert (reports, watch.responding_since(VM, 2 * STALL_THRESHOLD_S).keys()) == ([], {"/"})
 
 
 async def test_an_iso_library_does_not_count_as_storage_with_a_guests_locks() -> None:
