@@ -9,7 +9,13 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from bench.faults.matrix.cells import GUESTS, HA_TIMEOUT_S, STORAGE_LOSS_DELAY_S, DependencyFault
+from bench.faults.matrix.cells import (
+    FAULTY_HOST,
+    GUESTS,
+    HA_TIMEOUT_S,
+    STORAGE_LOSS_DELAY_S,
+    DependencyFault,
+)
 from bench.faults.matrix.machines import BRIDGE, GUEST_KERNEL, MatrixMachine, matrix_machines
 from bench.faults.matrix.procedure import (
     RECOVERY_TIMEOUT_S,
@@ -23,7 +29,7 @@ from bench.faults.matrix.real_guests import GuestObserver, RealGuest
 from pool_master.core.ha.planner import RESTART
 from shared.alerts import catalog
 from shared.alerts.alert_type import Kind
-from shared.settings.definitions import STORAGE_LOSS_DELAY
+from shared.settings.definitions import FAILBACK_DELAY, STORAGE_LOSS_DELAY
 from tests.e2e.lab.pools import client_of, target_of
 from tests.support.pool import polling_in_background, until
 from tests.support.vms import vm_record
@@ -89,10 +95,13 @@ class InstalledPool:
             (pool,) = client.call("pool.get_all")
             delay = STORAGE_LOSS_DELAY.key, str(STORAGE_LOSS_DELAY_S)
             client.call("pool.add_to_other_config", pool, *delay)
+            client.call("pool.add_to_other_config", pool, FAILBACK_DELAY.key, "0")
             client.call("pool.enable_ha", [], {"timeout": str(HA_TIMEOUT_S)})
             for guest in GUESTS:
                 priority = RESTART if guest.is_protected else ""
                 self._guests[guest.name] = self._create_guest(client, guest.name, priority)
+            # The hosts share a kernel, so their free memory would not steer a restart there.
+            client.call("VM.set_affinity", self._guests["victim"].ref, self._hosts[FAULTY_HOST])
             client.call("pool.set_ha_host_failures_to_tolerate", pool, "1")
         self._place_guests()
         time.sleep(WARM_UP_S)  # Agents do not probe a new SR or network immediately.
