@@ -80,7 +80,7 @@ async def test_a_probe_that_gets_no_thread_is_neither_a_stall_nor_a_response(
             await watch.probe(mounts, now)
             assert (reports, watch.responding_since(VM, now)) == ([], {})
     await watch.probe(mounts, 2 * STALL_THRESHOLD_S)
-    assert (reports, watch.responding_since(VM, 2 * STALL_THRESHOLD_S).keys()) == ([], {"/"})
+    assert (reports, [*watch.responding_since(VM, 2 * STALL_THRESHOLD_S)]) == ([], ["/"])
 
 
 async def test_an_iso_library_does_not_count_as_storage_with_a_guests_locks() -> None:
