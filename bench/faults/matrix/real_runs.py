@@ -10,7 +10,6 @@ import re
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from queue import Empty, Queue
@@ -71,16 +70,23 @@ def run_cells(
 ) -> None:
     """Run the cells on concurrent pools, and begin none after the monotonic time `deadline`."""
     results.mkdir(parents=True, exist_ok=True)
-    with multiprocessing.Manager() as manager, ProcessPoolExecutor(pools) as processes:
+    with multiprocessing.Manager() as manager:
         queue: Queue[str] = manager.Queue()
         for name in names:
             queue.put(name)
+        # After Ctrl-C, an executor would kill its processes while they remove their machines.
         runs = [
-            processes.submit(_run_queue, queue, package, results, f"matrix{n}-", deadline)
+            multiprocessing.Process(
+                target=_run_queue, args=(queue, package, results, f"matrix{n}-", deadline)
+            )
             for n in range(min(pools, len(names)))
         ]
         for each in runs:
-            each.result()
+            each.start()
+        for each in runs:
+            each.join()
+    if any(each.exitcode for each in runs):
+        raise ChildProcessError("a pool has failed; its traceback is printed above")
 
 
 def _run_queue(
