@@ -180,7 +180,7 @@ def test_the_time_limit_omits_only_pairs_and_counts_them(monkeypatch: pytest.Mon
     monkeypatch.setattr(
         forecast_run,
         "forecast_case",
-        lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind),
+        lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind, machines=x.machines),
     )
     monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
     limited = make_forecast(pool(), ForecastRequest(log="", time_limit_s=0))
@@ -343,7 +343,7 @@ def test_the_verdict_is_not_ok_if_the_cases_do_not_cover_the_pool(
     monkeypatch.setattr(
         forecast_run,
         "forecast_case",
-        lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind),
+        lambda _, x, **_options: CaseForecast(name=x.name, kind=x.kind, machines=x.machines),
     )
     monkeypatch.setattr(forecast_run.gc, "collect", lambda: 0)  # type: ignore[attr-defined]
     result = make_forecast(incident_of([*events_of(), event]), ForecastRequest(log=""))

@@ -231,9 +231,16 @@ def _(
     is_same = host.can_migrate == described.can_migrate
     vms = [] if is_same else [("VM", ref) for ref in pool.residents_of(host.ref)]
     touched = pool.put(described) + pool.put(metrics)
+    if event.address != host.address:
+        touched += _pifs_of(pool, host.ref)
     if event.usb_devices != host.usb_devices:
         touched += sync_usb_devices(pool, host.ref, event.usb_devices)
     return [*touched, *cpus, *vms, *update_master_host(pool)]
+
+
+def _pifs_of(pool: Pool, host: str) -> Touched:
+    """Return the host's PIFs as touched, because `PIF.management` depends on its address."""
+    return [("PIF", ref) for ref in pool.linked_refs("host.PIFs", host)]
 
 
 @applies
@@ -422,6 +429,8 @@ def _(
     if event.object_class in {"SR", "network"} and event.field == "name_label":
         # The texts of conditions contain these names.
         touched += [("host", ref) for ref in pool.hosts if conditions_of(pool, ref)]
+    if (event.object_class, event.field) == ("host", "address"):
+        touched += _pifs_of(pool, event.ref)
     if isinstance(record, Vm) and event.field == "is_a_template" and not value:
         touched += _record_install_time(pool, record, recorded)
     return touched

@@ -136,6 +136,8 @@ def test_the_interface_with_the_hosts_address_is_for_management() -> None:
         (host, "255.255.255.0", True),
         ("", "", False),
     ]
+    pool.when_called("host.set_address", HOST, "192.0.2.99").then_apply()
+    assert not any(pif["management"] for pif in pool.answer("PIF.get_all_records").values())
 
 
 # --- the certificate
