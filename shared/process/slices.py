@@ -34,13 +34,13 @@ async def run_in_slices(steps: Iterable[object], size: int) -> None:
 
 
 class Pacer:
-    """Lets any number of tasks take turns, so that the loop runs only one slice per iteration."""
+    """Lets any number of tasks take turns, so that the loop runs only `turns` per iteration."""
 
-    def __init__(self) -> None:
-        self._turn = asyncio.Lock()
+    def __init__(self, turns: int = 1) -> None:
+        self._turn = asyncio.Semaphore(turns)
 
     async def wait(self) -> None:
-        """Wait for a turn. Return immediately if no task has had one in this iteration."""
+        """Wait for a turn. Return immediately if one is left in this iteration."""
         await self._turn.acquire()
         asyncio.get_running_loop().call_soon(self._turn.release)
 

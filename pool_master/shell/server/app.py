@@ -24,6 +24,7 @@ import msgspec
 import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, CollectorRegistry, generate_latest
 from starlette.applications import Starlette
+from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
@@ -107,6 +108,9 @@ class ApiPort(Protocol):
         ...
 
 
+# This many requests begin in one iteration of the event loop. Each takes about a millisecond.
+REQUESTS_PER_ITERATION: Final = 16
+_HEALTH_PATH: Final = "/health"
 _RESOURCES: Final = "vmpool.resources"
 _LEADERLESS: Final = Failure(HostStillBooting().description)
 _OVERVIEW: Final = """vmpool: a pool of virtual machines, managed through XenAPI.
@@ -163,7 +167,7 @@ def make_app(
             Route("/RPC2", xml_rpc, methods=["POST"]),
             Route("/jsonrpc", json_rpc, methods=["POST"]),
             Route("/json", json_rpc, methods=["POST"]),
-            Route("/health", endpoints.health, methods=["GET"]),
+            Route(_HEALTH_PATH, endpoints.health, methods=["GET"]),
             Route("/metrics", endpoints.metrics, methods=["GET"]),
             *web_ui_routes(lambda: api.health().masters),
             *([Route(CONSOLE_PATH, console, methods=["GET", "CONNECT"])] if console else []),
@@ -173,6 +177,7 @@ def make_app(
             Route(any_path, xml_rpc, methods=["POST"]),
             *root,
         ],
+        middleware=[Middleware(_PacedApp)],
         exception_handlers={RequestRejected: _handle_rejection},
     )
 
@@ -187,6 +192,18 @@ class LocalRootApp:
         """Mark the request as local root's, and handle it."""
         scope[PEER] = LocalRoot()
         await self.app(scope, receive, send)
+
+
+class _PacedApp:
+    """Lets requests take turns, so that a burst cannot stall the loop. Health checks never wait."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app, self._pacer = app, Pacer(REQUESTS_PER_ITERATION)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope.get("path") != _HEALTH_PATH:
+            await self._pacer.wait()
+        await self._app(scope, receive, send)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,7 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from pool_master.shell.server.app import LocalRootApp
+from pool_master.shell.server.handshakes import Handshakes
 from pool_master.shell.server.protocol import (
     BoundedHttpProtocol,
     Connections,
@@ -68,6 +69,7 @@ class HttpServer:
             auth_timeout_s=None,
         )
         self._listener = LimitedListener("HTTP", connection_limits)
+        self._handshakes = Handshakes()
         self._servers: list[asyncio.Server] = []
         self._unix_paths: list[Path] = []
 
@@ -81,6 +83,8 @@ class HttpServer:
         loop = asyncio.get_running_loop()
         match listener:
             case TcpListener(host=host, port=port, tls=tls):
+                if tls:
+                    self._handshakes.limit(tls)
                 serve = partial(self._serve, self.protocol_factory(app), tls)
                 self.ports.append(self._listener.listen(host, port, serve))
             case UnixListener(path=path):
@@ -101,12 +105,19 @@ class HttpServer:
         client: ClientConnection,
     ) -> None:
         """Serve an accepted TCP connection, including its TLS handshake, until it closes."""
+        timeout_s = self._limits.tls_handshake_timeout_s
+        if tls:
+            try:
+                await self._handshakes.wait_for_turn(client.connection, timeout_s)
+            except BaseException:
+                client.connection.close()  # No transport owns it yet.
+                raise
         protocol = protocol_factory()
         await asyncio.get_running_loop().connect_accepted_socket(
             lambda: protocol,
             client.connection,
             ssl=tls,
-            ssl_handshake_timeout=self._limits.tls_handshake_timeout_s if tls else None,
+            ssl_handshake_timeout=timeout_s if tls else None,
         )
         client.mark_authenticated(as_long_as=partial(is_active, protocol))
         await protocol.ended.wait()
