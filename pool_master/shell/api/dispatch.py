@@ -269,7 +269,7 @@ class Api:
                 now_us = services.writer.now_us()
                 values = await services.chap_passwords.hide(name, caller.values, now_us)
                 caller = replace(caller, values=values)
-            read = Read(self.reads, caller.session.quota_owner, resources)
+            read = Read(self.reads, caller.session, resources)
             # The ID has a digest of the parameters, from which a password could be guessed.
             caller = replace(caller, command_id=self._command_id(call, caller), read=read)
             return await self._execute_as(caller, services, poll_deadline)

@@ -3,6 +3,9 @@
 A large read holds a view and some buffers until its client has received the response. Their number
 is therefore limited, in total and per user. Further reads wait for a slot, and hold nothing
 meanwhile. All reads take turns, so that their number does not lengthen the event loop's steps.
+
+A session gets one response at a time. Xen Orchestra requests all classes at once, and would
+otherwise take all slots of its user, who may also be using the web UI.
 """
 
 import asyncio
@@ -17,12 +20,14 @@ from contextlib import (
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from pool_master.core.api.accounts.session import Session
 from pool_master.core.schema.streaming import Steps, Streamed
 from pool_master.core.state.pool import Pool
 from shared.limits.quotas import LARGE_READS, SlotPool
 from shared.process.slices import Pacer
 
-SLOT_TIMEOUT_S: Final = 30.0
+# Reading a large pool takes minutes. Xen Orchestra gives up after five without a response.
+SLOT_TIMEOUT_S: Final = 240.0
 
 
 class LargeReads:
@@ -35,21 +40,31 @@ class LargeReads:
         self._released = asyncio.Event()
         # Only the first in each user's queue is woken when a slot is released.
         self._queues = WeakValueDictionary[str, asyncio.Lock]()
+        self._sessions = WeakValueDictionary[str, asyncio.Lock]()
 
-    async def admit(self, owner: str, resources: ExitStack) -> None:
+    async def admit(self, owner: str, resources: ExitStack, *, session: str = "") -> None:
         """Wait for a slot, which is released when `resources` is closed.
+
+        If a session's reference is given, wait for the end of its earlier reads first.
 
         Raises:
             ServerBusy: no slot has become free within SLOT_TIMEOUT_S.
         """
-        if self.slots.refusal(owner):
-            queue = self._queues.setdefault(owner, asyncio.Lock())
-            with suppress(TimeoutError):
-                async with asyncio.timeout(SLOT_TIMEOUT_S), queue:
-                    while self.slots.refusal(owner):
-                        await self._released.wait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SLOT_TIMEOUT_S):
+                if session:
+                    turn = self._sessions.setdefault(session, asyncio.Lock())
+                    await turn.acquire()
+                    resources.callback(turn.release)
+                await self._wait_for_slot(owner)
         self.slots.acquire(owner)
         resources.callback(self._release, owner)
+
+    async def _wait_for_slot(self, owner: str) -> None:
+        if self.slots.refusal(owner):
+            async with self._queues.setdefault(owner, asyncio.Lock()):
+                while self.slots.refusal(owner):
+                    await self._released.wait()
 
     def _release(self, owner: str) -> None:
         self.slots.release(owner)
@@ -71,8 +86,9 @@ class Read:
     result is computed, or None if the call has none.
     """
 
-    def __init__(self, reads: LargeReads, owner: str, resources: ExitStack) -> None:
-        self._reads, self._owner, self._resources = reads, owner, resources
+    def __init__(self, reads: LargeReads, session: Session, resources: ExitStack) -> None:
+        self._reads, self._resources = reads, resources
+        self._owner, self._session = session.quota_owner, session.ref
         self.pacer = reads.pacer
         self.pool: Pool | None = None
 
@@ -95,7 +111,7 @@ class Read:
 
     async def admit(self) -> None:
         """Wait for the slot that `hold` requires; raise ServerBusy if none becomes free."""
-        await self._reads.admit(self._owner, self._resources)
+        await self._reads.admit(self._owner, self._resources, session=self._session)
 
     def hold(self, pool: Pool) -> Pool:
         """Return a view of the pool that stays open until the result has been sent."""

@@ -62,7 +62,7 @@ async def wait_for_a_change(example: Example, changes: ChangeNotifier, subscribe
     writer = SimpleNamespace(pool=example.pool, is_open=True)
     services, session = (
         SimpleNamespace(writer=writer, changes=changes),
-        SimpleNamespace(ref="s", grants={}),
+        SimpleNamespace(ref="s", grants={}, quota_owner="rita"),
     )
     api = EventCalls(cast("Any", sessions), cast("Any", None))
     request = request_for(
@@ -72,6 +72,7 @@ async def wait_for_a_change(example: Example, changes: ChangeNotifier, subscribe
         timeout=TIMEOUT_S,
     )
     with ExitStack() as resources:
-        caller = SimpleNamespace(session=session, read=Read(LargeReads(), "rita", resources))
+        read = Read(LargeReads(), cast("Any", session), resources)
+        caller = SimpleNamespace(session=session, read=read)
         batch = await api.execute(cast("Any", caller), request, cast("Any", services))
     assert batch["events"]

@@ -125,7 +125,8 @@ async def test_a_user_with_too_many_unread_responses_waits_and_others_do_not(
     rita, root = await reader.log_in("rita"), await reader.log_in("root")
     with ExitStack() as unread:
         for _ in range(LARGE_READS.per_user_max):
-            call = Call(method="VM.get_all_records", parameters=[rita], resources=unread)
+            session = await reader.log_in("rita")
+            call = Call(method="VM.get_all_records", parameters=[session], resources=unread)
             outcome: Any = await reader.api.call(call, PEER)
             assert isinstance(outcome.value, Streamed)
         waiting = asyncio.create_task(reader.call("VM.get_all_records", rita))
@@ -137,6 +138,21 @@ async def test_a_user_with_too_many_unread_responses_waits_and_others_do_not(
         assert isinstance(refused, Failure)
         assert refused.description[0] == "OPERATION_NOT_ALLOWED"
     assert isinstance(await waiting, Success)
+
+
+async def test_one_session_cannot_take_all_slots_of_its_user() -> None:
+    reader = Reader()
+    greedy, other = await reader.log_in("rita"), await reader.log_in("rita")
+    with ExitStack() as unread:
+        call = Call(method="VM.get_all_records", parameters=[greedy], resources=unread)
+        await reader.api.call(call, PEER)
+        calls = (reader.call("VM.get_all_records", greedy) for _ in range(LARGE_READS.per_user_max))
+        waiting = [asyncio.create_task(each) for each in calls]
+        await asyncio.sleep(0)
+        assert len(reader.api.reads.slots) == 1
+        assert isinstance(await reader.call("VM.get_all_records", other), Success)
+        assert not any(each.done() for each in waiting)
+    assert all(isinstance(each, Success) for each in await asyncio.gather(*waiting))
 
 
 def test_a_scoped_user_sees_the_same_however_small_the_parts_are(
