@@ -1,5 +1,6 @@
 """Clients that load a real leader, and a probe that measures how long its event loop stalls."""
 
+import asyncio
 import http.client
 import itertools
 import os
@@ -11,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,7 +21,7 @@ import orjson
 from bench.scale.cluster import FORK, RealisticCluster, child_process
 from pool_master.core.api.classes import method_table
 from tests.support.cluster import PASSWORD, USER
-from tests.support.keys import connection_to
+from tests.support.keys import client_tls, connection_to
 from tests.support.pool import WAIT_TIMEOUT_S
 from tests.support.realistic_pool import vm_name
 
@@ -31,6 +33,10 @@ EVENT_TIMEOUT_S: Final = 2.0
 PAUSE_S: Final = 1.0
 # Real clients have their own machines, so these must not take the masters' cores.
 NICE: Final = 5
+# Nearly the quota of one user.
+LONG_POLLS: Final = 900
+CONNECTS_AT_ONCE: Final = 150
+LONG_POLL_WAIT_S: Final = 5.0
 PROBE_INTERVAL_S: Final = 0.02
 
 
@@ -39,7 +45,7 @@ class CallFailed(Exception):
 
 
 class Clients:
-    """The clients of one leader, all of which log in as the same user.
+    """The clients of one leader. All log in as the same user, and each large read has a session.
 
     Attributes:
         durations_s: The duration of each completed piece of work, by its name.
@@ -64,7 +70,7 @@ class Clients:
             while not self._stopping.is_set():
                 try:
                     work()
-                except (CallFailed, OSError, http.client.HTTPException) as error:
+                except (CallFailed, OSError, EOFError, http.client.HTTPException) as error:
                     self.failures[f"{work.__name__}: {error!r}"[:200]] += 1
                 self._stopping.wait(PAUSE_S)
 
@@ -81,18 +87,19 @@ class Clients:
         """Get a token, fetch the records of all classes concurrently, and follow the events."""
         methods = [name for name in method_table() if name.endswith(".get_all_records")]
         token = self._call("event.inject", "pool", self._pool)
+        call = partial(self._call, session=self._log_in())
         with self._timed("reading all records"), ThreadPoolExecutor(len(methods)) as threads:
-            list(threads.map(self._call, methods))
+            list(threads.map(call, methods))
         deadline = time.monotonic() + FOLLOW_S
         while token and time.monotonic() < deadline and not self._stopping.is_set():
-            token = (self._call("event.from", ["*"], token, EVENT_TIMEOUT_S) or {}).get("token")
+            token = (call("event.from", ["*"], token, EVENT_TIMEOUT_S) or {}).get("token")
 
     def first_event_from(self) -> None:
         with self._timed("the first event.from"):
-            self._call("event.from", ["*"], "", EVENT_TIMEOUT_S)
+            self._call("event.from", ["*"], "", EVENT_TIMEOUT_S, session=self._log_in())
 
     def records_as_xml(self) -> None:
-        body = xmlrpc.client.dumps((self._session,), "VM.get_all_records").encode()
+        body = xmlrpc.client.dumps((self._log_in(),), "VM.get_all_records").encode()
         with self._timed("VM.get_all_records over XML-RPC"):
             if b"Success" not in (response := self._request("/", body))[:400]:
                 raise CallFailed(response[:400])
@@ -100,6 +107,33 @@ class Clients:
     def prometheus(self) -> None:
         with self._timed("a Prometheus scrape"):
             self._request("/metrics", None)
+
+    def long_polls(self) -> None:
+        """Open LONG_POLLS connections, send a long poll on all at once, and wake them all."""
+        token = self._call("event.from", ["pool"], "", 0.0)["token"]
+        body = _encode_call("event.from", self._session, ["pool"], token, WAIT_TIMEOUT_S)
+        request = b"POST /jsonrpc HTTP/1.1\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+        host, _, port = self._server.removeprefix("https://").partition(":")
+        connect = partial(asyncio.open_connection, host, port, ssl=client_tls())
+
+        async def poll() -> None:
+            streams: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+            try:
+                while len(streams) < LONG_POLLS:
+                    streams += await asyncio.gather(*(connect() for _ in range(CONNECTS_AT_ONCE)))
+                for _, writer in streams:
+                    writer.write(request)
+                await asyncio.sleep(LONG_POLL_WAIT_S)
+                self._call("event.inject", "pool", self._pool)
+                for reader, _ in streams:
+                    if b'"token"' not in (response := await reader.readuntil(b'"id":1')):
+                        raise CallFailed(response[-100:])
+            finally:
+                for _, writer in streams:
+                    writer.transport.abort()
+
+        with self._timed(f"a burst of {LONG_POLLS} long polls"):
+            asyncio.run(asyncio.wait_for(poll(), WAIT_TIMEOUT_S))
 
     def operator(self) -> None:
         """Take a snapshot of a VM, and restart the VM. The last VM is left to the web UI."""
@@ -114,10 +148,12 @@ class Clients:
         yield
         self.durations_s.setdefault(name, []).append(time.monotonic() - began)
 
-    def _call(self, method: str, *values: Any) -> Any:
+    def _log_in(self) -> str:
+        return str(self._call("session.login_with_password", PASSWORD, session=USER))
+
+    def _call(self, method: str, *values: Any, session: str = "") -> Any:
         """Make a JSON-RPC call, and return its result, or None if that is large."""
-        call = {"jsonrpc": "2.0", "id": 1, "method": method, "params": [self._session, *values]}
-        content = self._request("/jsonrpc", orjson.dumps(call))
+        content = self._request("/jsonrpc", _encode_call(method, session or self._session, *values))
         if len(content) >= KEPT_BYTES:
             return None
         if "error" in (response := orjson.loads(content)):
@@ -136,6 +172,10 @@ class Clients:
         if response.status != http.HTTPStatus.OK:
             raise CallFailed(path, response.status, content[:100])
         return content
+
+
+def _encode_call(method: str, *values: Any) -> bytes:
+    return orjson.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": values})
 
 
 @contextmanager

@@ -10,10 +10,11 @@ import gc
 import json
 import math
 import multiprocessing
+import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,8 @@ from bench.scale.pools import Size, replica_records, write_replica
 from host_agent.shell.simulated.machine import SimulatedTimings
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, seal_savepoint
+from pool_master.shell.archive.records import ReplicaRecord
+from pool_master.shell.audit.index import INDEX_FILE, AuditIndex
 from pool_master.shell.log.replica import Savepoint
 from pool_master.shell.log.stream import JetStreamLog
 from shared.messaging.nats_bus import connect
@@ -137,7 +140,7 @@ def child_process(function: Callable[..., object], *arguments: object) -> Iterat
 
 
 async def _install_log(cluster: RealisticCluster, log: PoolLog) -> None:
-    """Append the log to the log store, and give each master a replica with a savepoint."""
+    """Append the log to the log store, and give each master a replica and an audit index."""
     records = replica_records(log)
     cluster.generated_records = len(records)
     bus, topics = await cluster.nats_of("master1"), Topics(POOL)
@@ -154,9 +157,16 @@ async def _install_log(cluster: RealisticCluster, log: PoolLog) -> None:
         schema=SAVEPOINT_SCHEMA,
         data=seal_savepoint(log.pool, records[-1].hash),
     )
+    _write_audit_index(cluster.data / INDEX_FILE, records)
     for master in cluster.addresses:
         cluster.state(master).mkdir(parents=True, exist_ok=True)
+        shutil.copy(cluster.data / INDEX_FILE, cluster.state(master))
         await write_replica(cluster.state(master) / "log.sqlite", records, savepoint)
+
+
+def _write_audit_index(path: Path, records: list[ReplicaRecord]) -> None:
+    with closing(AuditIndex(path)) as index:
+        index.add([(record.position, record.data) for record in records])
 
 
 class _RealTimeLoop(asyncio.SelectorEventLoop):

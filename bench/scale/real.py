@@ -35,24 +35,24 @@ IDLE_GIB_GOAL: Final = 2.0
 UI_S_GOAL: Final = 10.0
 UI_TIMEOUT_S: Final = 60.0
 READERS: Final = 5
-IDLE_SAMPLES: Final = 5
+IDLE_SAMPLES: Final = 3
 
 
 def measure_leader(data: Path, size: Size, duration_s: float) -> list[BenchmarkResult]:
     """Measure one master while it is idle, and then while clients make the largest requests.
 
-    A new master first indexes the log, so only the last of IDLE_SAMPLES counts. Each of them takes
-    half of `duration_s`, and the clients run for `duration_s`.
+    A master verifies the log after its start, so only the last of IDLE_SAMPLES counts. Each of them
+    takes `duration_s`, as do the clients, which then finish their requests.
     """
     with running_realistic_pool(data, size, masters=1) as cluster:
         pid = cluster.leader_pid
-        percents = [round(cpu_percent(pid, duration_s / 2), 1) for _ in range(IDLE_SAMPLES)]
+        percents = [round(cpu_percent(pid, duration_s), 1) for _ in range(IDLE_SAMPLES)]
         print(f"{size}: the idle leader's CPU usage in percent: {percents}", flush=True)
         percent, idle_gib = percents[-1], memory_bytes(pid) / GIB
         clients = Clients(cluster)
-        rounds = [clients.xen_orchestra] * READERS
-        rounds += [clients.first_event_from, clients.records_as_xml, clients.prometheus]
-        with probing_stalls(cluster) as stall_s, clients.running([*rounds, clients.operator]):
+        rounds = [clients.xen_orchestra, clients.first_event_from, clients.records_as_xml]
+        rounds += [clients.prometheus, clients.long_polls, clients.operator]
+        with probing_stalls(cluster) as stall_s, clients.running(rounds):
             time.sleep(duration_s)
         rows = [
             ("idle leader, CPU", percent, "% of a core", IDLE_PERCENT_GOAL),
