@@ -97,6 +97,15 @@ def test_one_call_gets_what_is_shown_first_and_others_the_rest_in_parts(api: Poo
     assert all(0 < len(refs) <= OBJECTS_AT_A_TIME for refs in parts)
 
 
+def test_changes_are_polled_while_the_rest_is_loading(page: Any, api: PoolApi) -> None:
+    def methods() -> list[str]:
+        return [call.method for call, _ in api.calls if call.method in {TABLES, "event.from"}]
+
+    while len(methods()) < 3:
+        page.wait_for_timeout(10)
+    assert methods()[:3] == [TABLES, TABLES, "event.from"]
+
+
 def test_no_answer_is_large(page: Any) -> None:
     assert max(page.evaluate(SIZES)) < ANSWER_BYTES_PER_VM_MAX * VMS
 

@@ -7,6 +7,7 @@ import {
   withDisplayName,
   loadTables,
   type ClassName,
+  type Loaded,
   type Snapshot,
   type Table,
   type Tables,
@@ -163,18 +164,20 @@ function priorityRefs(): Ref[] {
 
 /**
  * Load all records of the given classes, and return the token for event.from. Sets `connection` to
- * "live" after the first response, and resolves `initialLoad` at the end.
+ * "live" after the first response, and resolves `initialLoad` at the end. Loading a large pool takes
+ * minutes, so changes are applied between the batches.
  */
 async function loadInitialRecords(names: ClassName[]): Promise<string> {
   // Each batch has its own timeout. The whole load may take minutes, and might never finish under a single timeout.
-  const { token, loadRemaining } = await loadTables(
-    currentRecords,
-    names,
-    (...call) => callWithDeadline(AbortSignal.timeout(BULK_TIMEOUT_MS), ...call),
-    priorityRefs,
-  );
+  const callApi = <Result>(...call: [string, ...unknown[]]) =>
+    callWithDeadline<Result>(AbortSignal.timeout(BULK_TIMEOUT_MS), ...call);
+  let { token, loadRemaining } = await loadTables(currentRecords, names, callApi, priorityRefs);
   connection.value = "live";
-  await loadRemaining();
+  await loadRemaining(async (loaded) => {
+    const eventBatch = await callApi<EventBatch>("event.from", names, token, 0, REQUESTED_FIELDS);
+    applyEvents(eventBatch, loaded);
+    token = eventBatch.token;
+  });
   if (names === DETAIL_CLASSES) hasDetails.value = true;
   initialLoad.resolve();
   return token;
@@ -206,17 +209,18 @@ export async function loadHistoricalRecords(session: Ref, abortSignal: AbortSign
 }
 
 /**
- * Apply a batch of events to the current records, in one update. An event without a snapshot
- * deletes its record. A VM with a blank name gets its UUID as its name.
+ * Apply a batch of events to the current records, in one update, and to `loaded`. An event without
+ * a snapshot deletes its record. A VM with a blank name gets its UUID as its name.
  */
-function applyEvents({ events }: EventBatch): void {
+function applyEvents({ events }: EventBatch, loaded?: Loaded): void {
   const changed = new Map<ClassName, Map<Ref, Snapshot>>();
   for (const { class: name, ref, obj_uuid: uuid, snapshot } of events) {
     const table = changed.get(name) ?? new Map<Ref, Snapshot>(currentRecords[name].peek());
     changed.set(name, table);
     const record = snapshot && Object.assign(snapshot, { ref, uuid });
-    if (record) table.set(ref, name === "vm" ? withDisplayName(record) : record);
-    else table.delete(ref);
+    for (const each of [table, loaded?.get(name)])
+      if (record) each?.set(ref, name === "vm" ? withDisplayName(record) : record);
+      else each?.delete(ref);
   }
   batch(() => {
     for (const [name, table] of changed) (currentRecords[name] as Signal<unknown>).value = table;

@@ -28,6 +28,12 @@ interface Result {
   tables: Partial<Record<ClassName, { ref: Ref[] } & Record<string, unknown[]>>>;
 }
 
+/** The records that are being loaded, by class. They replace the published tables. */
+export type Loaded = Map<ClassName, Map<Ref, Snapshot>>;
+
+/** Loads the remaining fields, and awaits `betweenBatches` before each batch except the first. */
+type LoadRemaining = (betweenBatches?: (loaded: Loaded) => Promise<void>) => Promise<void>;
+
 /** The number of objects per request in the second phase. Small batches keep the browser and the master responsive. */
 const BATCH_SIZE = 500;
 
@@ -46,7 +52,7 @@ export async function loadTables(
   names: ClassName[],
   callApi: ApiCall,
   priorityRefs: () => Ref[],
-): Promise<{ token: string; loadRemaining: () => Promise<void> }> {
+): Promise<{ token: string; loadRemaining: LoadRemaining }> {
   const fields = names.map((name) => [name, INITIAL_FIELDS[name] ?? REQUESTED_FIELDS[name] ?? []]);
   const response = callApi<Result>("event.get_tables", Object.fromEntries(fields));
   // Create the collator while the request is in flight. The request is sent only after this function has yielded.
@@ -63,13 +69,14 @@ export async function loadTables(
   if (tables.vm) await sleep(0); // yield, so that the browser handles user input before it renders
   publish(names.filter((name) => name === "vm" || !INITIAL_FIELDS[name]));
 
-  async function loadRemaining(): Promise<void> {
+  const loadRemaining: LoadRemaining = async (betweenBatches) => {
     const pending = new Map(
       names
         .filter((name) => INITIAL_FIELDS[name])
         .flatMap((name) => [...loaded.get(name)!.keys()].map((ref) => [ref, name])),
     );
     for (let isFirst = true; pending.size > 0; isFirst = false) {
+      if (!isFirst) await betweenBatches?.(loaded);
       const urgent = priorityRefs().filter((ref) => pending.has(ref));
       const batchRefs = [...urgent];
       if (urgent.length === 0)
@@ -87,7 +94,7 @@ export async function loadTables(
       const [next] = pending.values();
       publish(classes.filter((name) => name !== next || isFirst || urgent.length > 0));
     }
-  }
+  };
   return { token, loadRemaining };
 }
 
