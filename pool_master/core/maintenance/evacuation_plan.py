@@ -7,14 +7,17 @@ migrate after that operation.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from pool_master.core.ha.desired_state import STOPPING
 from pool_master.core.ha.planner import BEST_EFFORT, RESTART
-from pool_master.core.migration.acceptance import destination_error
+from pool_master.core.ha.restart_hosts import RestartHosts, restart_requirements
+from pool_master.core.migration.acceptance import destination_error, transfer_error
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.capacity.impairments import usage_of
 from pool_master.core.rules.capacity.placement import (
+    HostRequirements,
     capacity_of,
     guest_to_place,
     memory_needed,
@@ -22,12 +25,14 @@ from pool_master.core.rules.capacity.placement import (
 )
 from pool_master.core.rules.host_conditions import Effect, prefer_healthy
 from pool_master.core.rules.managed_state import is_test_vm, is_validation
+from pool_master.core.rules.networks.vifs import is_internal
 from pool_master.core.rules.scheduling.scheduler import (
     Guest,
     HostAssignments,
     HostCapacity,
     place_all,
     place_all_or_most,
+    violates_strict_group,
 )
 from pool_master.core.rules.storage.disks import attach_error, hosts_with_sr, srs_of_vm
 from pool_master.core.state.evacuation import MigrationFailures
@@ -112,8 +117,9 @@ def plan_evacuation(
     others = _other_hosts(pool, host)
     errors: dict[VmRef, XenApiError] = {}
     guests: list[Guest] = []
+    checks = _DestinationChecks(pool, others, network)
     for vm in guests_to_evacuate(pool, host):
-        refusals = _destination_errors(pool, vm, others, network)
+        refusals = checks.errors_of(vm)
         eligible = [
             other
             for other, refusal in refusals.items()
@@ -212,23 +218,48 @@ def _forced_error(
     return _migration_error(pool, vm)
 
 
-def _destination_errors(
-    pool: Pool, vm: Vm, others: list[HostRef], network: str
-) -> dict[HostRef, XenApiError | None]:
-    """Return for each other host why it cannot receive the VM, or None. Ignores memory."""
-    needs, are_free = requirements_of(pool, vm), attach_error(pool, vm) is None
-    return {
-        other: destination_error(
-            pool,
+class _DestinationChecks:
+    """Checks the guests of one plan against the other hosts. Ignores memory.
+
+    Sets of hosts that many VMs share prove most destinations valid. Only the others are checked
+    individually.
+    """
+
+    def __init__(self, pool: Pool, others: list[HostRef], network: str) -> None:
+        self._pool, self._others, self._network = pool, others, network
+        self._eligible = RestartHosts(pool)
+        self._healthy = [host for host in others if not pool.hosts[host].reported_conditions]
+        self._receivers: dict[object, frozenset[HostRef]] = {}
+
+    def errors_of(self, vm: Vm) -> dict[HostRef, XenApiError | None]:
+        """Return for each other host why it cannot receive the VM, or None."""
+        needs, are_free = requirements_of(self._pool, vm), attach_error(self._pool, vm) is None
+        proven = self._proven_hosts(needs) if are_free else frozenset()
+        check = partial(
+            destination_error,
+            self._pool,
             vm,
-            other,
             is_memory_counted=False,
             are_disks_free=are_free,
             needs=needs,
-            network=network,
+            network=self._network,
         )
-        for other in others
-    }
+        return {host: None if host in proven else check(host) for host in self._others}
+
+    def _proven_hosts(self, needs: HostRequirements) -> frozenset[HostRef]:
+        pool, vm = self._pool, needs.vm
+        shared = restart_requirements(pool, vm, list(needs.srs))
+        networks = (pool.networks[vif.config.network] for vif in needs.vifs)
+        if shared is None or any(is_internal(pool, network) for network in networks):
+            return frozenset()
+        kind = vm.resident_on, tuple(vm.last_boot_CPU_flags.items())
+        if kind not in self._receivers:
+            self._receivers[kind] = frozenset(
+                x for x in self._healthy if not transfer_error(pool, vm, x, network=self._network)
+            )
+        hosts = self._receivers[kind] & self._eligible.meeting(shared)
+        barred = (x for x in hosts if violates_strict_group(needs.ties, needs.members, x))
+        return hosts.difference(barred) if needs.ties else hosts
 
 
 def _migration_error(pool: Pool, vm: Vm) -> XenApiError | None:

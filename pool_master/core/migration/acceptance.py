@@ -73,6 +73,17 @@ def destination_error(
         return error
     if not are_disks_free and (error := attach_error(pool, vm)):
         return error
+    return transfer_error(pool, vm, host, is_forced=is_forced, network=network)
+
+
+def transfer_error(
+    pool: Pool, vm: Vm, host: HostRef, *, is_forced: bool = False, network: str = ""
+) -> XenApiError | None:
+    """Return why the running guest cannot be sent to a host that meets the VM's requirements.
+
+    Whether there is an error may depend only on the VM's `resident_on` and `last_boot_CPU_flags`,
+    because an evacuation plan checks one VM for all that are equal in these.
+    """
     if vm.resident_on == host:
         return None
     if not pool.hosts[host].can_migrate:
