@@ -1,7 +1,7 @@
 """The context of a command: its sender, time and ID."""
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
@@ -48,3 +48,8 @@ class Context:
         """A pseudo-random number in [0, 1) derived from the command ID, used to spread load."""
         digest = hashlib.sha256(self.command_id.encode()).digest()
         return int.from_bytes(digest[:8], "big") / 2**64
+
+    @property
+    def chance_at_this_time(self) -> float:
+        """Like `chance`, but for controllers, whose command ID repeats while the log is unchanged."""
+        return replace(self, command_id=self.now.isoformat()).chance

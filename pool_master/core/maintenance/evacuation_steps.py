@@ -153,7 +153,7 @@ def _within_budget(
     blocked evacuation does not starve the others. The first one may exceed the budget.
     """
     tasks = list(evacuations)
-    first = int(len(tasks) * replace(context, command_id=context.now.isoformat()).chance)
+    first = int(len(tasks) * context.chance_at_this_time)
     rotated = [evacuations[task] for task in (*tasks[first:], *tasks[:first])]
     chosen, spent = set[TaskRef](), 0
     for each in sorted(rotated, key=lambda x: len(x.moves) >= x.batch_size):

@@ -10,7 +10,7 @@ event log records the downtime, so neither a new leader nor a dismissed alert ca
 """
 
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
@@ -46,6 +46,7 @@ from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
 from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import MessageClass
+from shared.xenapi.refs import VmRef
 
 ALERT_DELAY: Final = timedelta(seconds=30)
 # For causes that normally end without an operator. It outlasts the locks of an NFS server (90 s).
@@ -54,6 +55,9 @@ REPEAT_INTERVAL: Final = timedelta(minutes=5)
 ALERTS_PER_DOWNTIME_MAX: Final = 5
 # A limit for the whole pool, so that a large outage does not displace all other alerts.
 ALERTS_PER_INTERVAL_MAX: Final = 100
+# These keep a decision short. Finding a cause may check the VM against every host.
+HOST_CHECKS_MAX: Final = 600
+EVENTS_MAX: Final = 1_000
 
 
 def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
@@ -76,8 +80,11 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
         for x in ALERTS_BY_NAME.find(pool, catalog.HA_PROTECTED_VM_DOWN.name)
     )
     quota = ALERTS_PER_INTERVAL_MAX - sum(recent)
+    explained = _vms_to_explain(pool, vms, context) if quota > 0 else set()
     # VMs without an alert get the quota first.
     for vm in sorted(vms, key=lambda vm: vm.downtime.alerts if vm.downtime else 0):
+        if len(draft.recorded) >= EVENTS_MAX:
+            break
         if host := overdue.get(vm.ref):
             new_downtime = Downtime(since=host.evacuated[vm.ref].left_at, awaits_return=True)
             explain = partial(return_cause, pool, context, vm, host)
@@ -88,13 +95,37 @@ def decide_downtime_alerts(pool: Pool, context: Context) -> list[Event]:
             draft.add(VmDowntimeChanged(vm=vm.ref, downtime=new_downtime))
         elif host is None and not is_down(pool, vm):
             draft.add(*_end_downtime(pool, vm, vm.downtime, context))
-        elif quota > 0 and (cause := _cause_to_report(draft, vm, vm.downtime, explain)):
+        elif (
+            quota > 0
+            and vm.ref in explained
+            and (cause := _cause_to_report(draft, vm, vm.downtime, explain))
+        ):
             # An internal error leaves the cause unknown, even if the VM's return is overdue.
             awaits_return = host is not None and cause is not UNKNOWN
             downtime = with_changes(vm.downtime, awaits_return=awaits_return)
             draft.add(*_report_downtime(vm, downtime, cause, context))
             quota -= 1
     return draft.events
+
+
+def _vms_to_explain(pool: Pool, vms: list[Vm], context: Context) -> set[VmRef]:
+    """Return the VMs for which an alert may be due, or as many as HOST_CHECKS_MAX allows.
+
+    VMs without an alert are preferred. The choice is random, because a cause may lead to no alert.
+    """
+    due = {
+        vm.ref: vm.downtime.alerts
+        for vm in vms
+        if vm.downtime and _is_due(vm.downtime, context.now)
+    }
+    count = 1 + HOST_CHECKS_MAX // max(1, len(pool.hosts))
+    refs, first = list(due), int(len(due) * context.chance_at_this_time)
+    return set(sorted(refs[first:] + refs[:first], key=lambda ref: due[ref] > 0)[:count])
+
+
+def _is_due(downtime: Downtime, now: datetime) -> bool:
+    is_too_early = now < max(downtime.since + ALERT_DELAY, downtime.alerted_at + REPEAT_INTERVAL)
+    return not is_too_early and downtime.alerts < ALERTS_PER_DOWNTIME_MAX
 
 
 def is_down(pool: Pool, vm: Vm) -> bool:
@@ -115,16 +146,12 @@ def _is_watched(vm: Vm) -> bool:
 def _cause_to_report(
     draft: Draft, vm: Vm, downtime: Downtime, explain: Callable[[], Cause]
 ) -> Cause | None:
-    """Return the cause of the VM's downtime if an alert is due, or else None.
+    """Return the cause of the VM's downtime if it needs an alert, or else None.
 
-    Alerts are delayed, rate-limited, and repeated only for a different cause. `explain` computes
-    the cause. If it raises an exception, an internal error alert is added to `draft`, and the cause
-    is UNKNOWN.
+    Alerts are repeated only for a different cause. `explain` computes the cause. If it raises an
+    exception, an internal error alert is added to `draft`, and the cause is UNKNOWN.
     """
     now = draft.context.now
-    is_too_early = now < max(downtime.since + ALERT_DELAY, downtime.alerted_at + REPEAT_INTERVAL)
-    if is_too_early or downtime.alerts >= ALERTS_PER_DOWNTIME_MAX:
-        return None
     subject = step_of_vm("explanation of the downtime", vm)
     cause = isolate(draft, subject, explain, UNKNOWN)
     since = downtime.since

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 from enum import StrEnum
 from functools import cached_property
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from pool_master.core.ha.pause import is_paused
@@ -210,8 +211,8 @@ def _start_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
         )
     if error := operation_error(vm, VmOperation.START):
         yield Cause(error.code, f"Its start is refused with {error.code}.")
-    errors = [boot_error(pool, vm, host) for host in pool.hosts]
-    if all(errors):
+    errors = list(takewhile(bool, (boot_error(pool, vm, host) for host in pool.hosts)))
+    if len(errors) == len(pool.hosts):
         codes = sorted({error.code for error in errors if error} - {HostNotLive.code})
         hosts = sorted(pool.hosts.values(), key=lambda host: not pool.is_reachable(host.ref))
         text = f"No host can start it: {join_truncated(boot_obstacles(pool, vm, hosts), LISTED_HOSTS_MAX)}."
