@@ -43,7 +43,7 @@ from pool_master.core.rules.scheduling.affinity import (
     group_rules_of,
     preferred_hosts,
 )
-from pool_master.core.rules.scheduling.reservations import reserved_host
+from pool_master.core.rules.scheduling.reservations import RESTARTS_BY_HOST, reserved_vms
 from pool_master.core.rules.scheduling.scheduler import (
     GroupRule,
     Guest,
@@ -54,7 +54,7 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_greedily,
 )
 from pool_master.core.rules.storage.disks import disks_of, srs_of_vm, vdi_in
-from pool_master.core.state.derived import Index, cached
+from pool_master.core.state.derived import Index, cached, refresh_inputs
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.hardware.machine_types import MachineType
@@ -328,21 +328,27 @@ def layout_of(pool: Pool) -> Layout:
         memory, cpu, guests[host] = _host_vms(pool, host)
         if size is not None:
             capacity.add(host, size.memory - memory, size.cpu, cpu)
-    unplaced = []
-    for guest in _guests_of(pool, (_stored_resident(pool, x) for x in _without_host(pool, guests))):
-        reserved = reserved_host(pool, pool.vms[guest.vm])
-        if capacity.can_place(guest, reserved):
-            capacity.assign(guest, reserved)
-            guests[reserved] = (*guests[reserved], guest)
-        else:
-            unplaced.append(guest)
-    return Layout(capacity, guests, tuple(unplaced))
+    for host in RESTARTS_BY_HOST.keys(pool):
+        fitting = []
+        for guest in _reserved_guests(pool, host) if host in capacity.memory else ():
+            if capacity.can_place(guest, host):
+                capacity.assign(guest, host)
+                fitting.append(guest)
+        if fitting:
+            guests[host] = (*guests[host], *fitting)
+    unplaced = (_stored_resident(pool, ref) for ref in _without_host(pool, guests))
+    return Layout(capacity, guests, tuple(_guests_of(pool, unplaced)))
 
 
 def prepare_layout(pool: Pool) -> Iterator[object]:
     """Compute the cached parts of `layout_of`, and yield after each. The pool may change meanwhile."""
+    yield from refresh_inputs(pool, _host_vms)
     for host in list(pool.hosts):
         yield _host_vms(pool, host)
+    for host in RESTARTS_BY_HOST.keys(pool):
+        yield _reserved_guests(pool, host)
+    for ref in RESTARTS_BY_HOST.refs(pool, NULL_HOST):
+        yield ref in pool.vms and _stored_resident(pool, ref)
     yield _group_members(pool)
     yield _PROTECTED.total(pool)
 
@@ -375,6 +381,13 @@ def _host_vms(pool: Pool, host: HostRef) -> _HostVms:
         cpu=sum(x.guest.cpu for x in residents),
         guests=HostGuests(_guests_of(pool, (x for x in residents if x.home == host))),
     )
+
+
+@cached
+def _reserved_guests(pool: Pool, host: HostRef) -> tuple[Guest, ...]:
+    """Return the protected VMs for whose restarts the host is reserved."""
+    residents = (_stored_resident(pool, vm.ref) for vm in reserved_vms(pool, host))
+    return tuple(_guests_of(pool, (x for x in residents if x.home == NULL_HOST)))
 
 
 @cached

@@ -22,6 +22,8 @@ def is_active(pool: Pool, restart: Restart) -> bool:
     is protected, the VM starts with its host, or the restart `is_unconditional`. It also
     continues after the VM's host was down: the storage may return later than the hosts.
     """
+    if not restart.is_abandoned:
+        return True
     vm = pool.vms[restart.vm]
     has_late_attempts = (
         restart.is_unconditional
@@ -29,4 +31,4 @@ def is_active(pool: Pool, restart: Restart) -> bool:
         or is_protected(vm)
         or starts_with_its_host(pool, vm)
     )
-    return not restart.is_abandoned or (has_late_attempts and restart.attempts < LATE_ATTEMPTS_MAX)
+    return has_late_attempts and restart.attempts < LATE_ATTEMPTS_MAX

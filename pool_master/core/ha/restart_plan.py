@@ -8,14 +8,19 @@ VM, has a condition that affects the VM, or has failed to start the VM.
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final
 
 from pool_master.core.ha.headroom import remaining_failures
 from pool_master.core.ha.planner import Layout, layout_of, max_failures, plan_exists
 from pool_master.core.rules.capacity.impairments import impaired_hosts
 from pool_master.core.rules.host_conditions import Effect, conditions_of, without_impaired
 from pool_master.core.rules.scheduling.scheduler import Guest, HostAssignments, place_all
+from pool_master.core.state.derived import Index
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, VmRef
+
+_TRIED: Final = Index[Restart]("restarts", lambda x: bool(x.tried))
 
 
 def plan_restarts(pool: Pool, waiting: Sequence[VmRef]) -> HostAssignments:
@@ -44,7 +49,8 @@ def _avoid_failed_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef]) -
         if x.vm in waiting
     }
     capacity = layout.capacity.without()
-    for guest in guests:
+    tried = set(_TRIED.refs(pool))
+    for guest in (x for x in guests if x.vm in tried):
         failed = _failed_hosts(pool, guest)
         if placements[guest.vm] not in failed or guest.may_boot_on <= failed:
             continue

@@ -266,7 +266,7 @@ def decide_declare_dead(pool: Pool, ref: HostRef, reason: str, context: Context)
     draft.add(*decide_host_dead(draft.pool, ref, evidence))
     if pool.record.ha_enabled:
         draft.add(*decide_awaited_hosts(draft.pool))
-        reset_vms_of_dead_hosts(draft)
+        reset_vms_of_dead_hosts(draft, first=ref)
     for vm in _residents(draft.pool, ref):
         draft.add(*_reset_if_safe(draft.pool, vm))
     if host.enabled:

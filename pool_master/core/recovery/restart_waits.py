@@ -36,7 +36,7 @@ def limit_wait(pool: Pool, restart: Restart, *, now: datetime, is_blocked: bool)
     order delay the restart.
     """
     vm = pool.vms[restart.vm]
-    if restart.waits_until != EPOCH or now < restart.due_at + DEADLINE_SET_AFTER:
+    if not needs_deadline(restart, now):
         return []
     is_waiting = (
         is_blocked
@@ -46,6 +46,11 @@ def limit_wait(pool: Pool, restart: Restart, *, now: datetime, is_blocked: bool)
         return []
     deadline = now + TOTAL_WAIT_MAX - DEADLINE_SET_AFTER
     return [VmRestartWaitLimited(vm=vm.ref, until_us=datetime_to_us(deadline))]
+
+
+def needs_deadline(restart: Restart, now: datetime) -> bool:
+    """Return whether the restart has been due for DEADLINE_SET_AFTER, and has no deadline."""
+    return restart.waits_until == EPOCH and now >= restart.due_at + DEADLINE_SET_AFTER
 
 
 def is_overdue(restart: Restart, now: datetime) -> bool:

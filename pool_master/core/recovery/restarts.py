@@ -38,10 +38,11 @@ Safety:
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import timedelta
 from enum import Enum
 from functools import partial
 from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
@@ -52,6 +53,7 @@ from pool_master.core.ha.planner import (
     ALIVE,
     BEST_EFFORT,
     RESTART,
+    guest_of,
     is_protected,
     prepare_layout,
 )
@@ -70,11 +72,19 @@ from pool_master.core.protection.host_replication.failover import decide_automat
 from pool_master.core.recovery.crashes import restarts_after_crash, schedule_ha_crash_restart
 from pool_master.core.recovery.locked_disks import expects_release
 from pool_master.core.recovery.reset import reset
+from pool_master.core.recovery.restart_queue import (
+    QueuedRestart,
+    is_down,
+    is_restarted_by_ha,
+    prepare_queue,
+    queued_restarts,
+)
 from pool_master.core.recovery.restart_waits import (
     delays_later_orders,
     is_overdue,
     is_starting,
     limit_wait,
+    needs_deadline,
 )
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import usage_of
@@ -83,6 +93,7 @@ from pool_master.core.rules.capacity.placement import (
     choose_among,
     choose_host,
     hosts_if_memory_freed,
+    memory_available,
     memory_needed,
     possible_hosts,
 )
@@ -90,12 +101,9 @@ from pool_master.core.rules.hardware.sizes import resize_events
 from pool_master.core.rules.host_conditions import Effect, prefer_healthy
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
 from pool_master.core.rules.managed_state import is_test_vm
-from pool_master.core.rules.scheduling.affinity import effective_host
 from pool_master.core.rules.scheduling.dependencies import (
     DependencyWait,
-    StartOrder,
     dependency_wait,
-    start_order,
 )
 from pool_master.core.rules.scheduling.dependency_graph import prepare_graph
 from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS, HostAssignments
@@ -125,10 +133,16 @@ BACKOFF_MAX_S: Final = 120.0
 # the pool is configured to tolerate.
 STARTS_MAX: Final = 32
 STORM_STARTS_MAX: Final = 4
-# These two keep a decision short. It examines at most this many restarts after it has reached the
-# limit on starts, and leaves the failover plan to the next decision if it has this many events.
+# These keep a decision short. It examines at most this many restarts after it has reached the limit
+# on starts. With this many events, it leaves the failover plan, or the starts, to the next decision.
 WAITING_CHECKS_MAX: Final = 50
-EVENTS_WITH_PLAN_MAX: Final = 100
+EVENTS_WITH_PLAN_MAX: Final = 50
+EVENTS_WITH_STARTS_MAX: Final = 300
+# One decision resets the VMs of further dead hosts only up to this number of events.
+RESET_EVENTS_MAX: Final = 200
+# Recording an obstacle or a deadline checks the VM against every host. A decision makes at most
+# this many of these checks, and leaves the other records to the next one.
+RECORDING_CHECKS_MAX: Final = 2_000
 # The subject of the alert about an internal error in the planner. Restarts then continue without a
 # plan.
 PLANNING: Final = "failover planning"
@@ -164,13 +178,17 @@ def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
     draft = Draft(pool, context)
     if pool.record.ha_enabled:
         draft.add(*decide_awaited_hosts(draft.pool))
-        reset_vms_of_dead_hosts(draft)
+        if not reset_vms_of_dead_hosts(draft):
+            return draft.events  # The VMs of the other hosts may have to start first.
         _schedule_halted_protected_vms(draft)
+    if len(draft.recorded) >= EVENTS_WITH_STARTS_MAX:
+        return draft.events
     _end_obsolete_restarts(draft)
     if pool.record.ha_enabled:
         _fail_over(draft)
         isolate(draft, PLANNING, partial(_reserve_hosts, draft), HostAssignments())
-    if context.now >= pool.record.ha_restarts_held_until:
+    is_held = context.now < pool.record.ha_restarts_held_until
+    if not is_held and len(draft.recorded) < EVENTS_WITH_STARTS_MAX:
         _begin_starts(draft)
     is_settled = context.now >= pool.record.conditions_settle_at
     if pool.record.ha_enabled and is_settled and len(draft.recorded) < EVENTS_WITH_PLAN_MAX:
@@ -182,35 +200,47 @@ def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
 
 def prepare_restarts(pool: Pool) -> Iterator[object]:
     """Compute the cached results that `decide_restarts` needs after a failure, and yield between them."""
-    if pool.record.ha_enabled:
-        yield from prepare_layout(pool)
-        yield vms_where(pool, _is_protected_and_down)
-        yield from prepare_graph(pool)
+    # Also without HA, because the first calls after it is enabled would compute the whole layout.
+    yield from prepare_layout(pool)
+    yield vms_where(pool, _is_protected_and_down)
+    yield from prepare_graph(pool)
+    yield from prepare_queue(pool)
 
 
-def reset_vms_of_dead_hosts(draft: Draft) -> None:
+def reset_vms_of_dead_hosts(draft: Draft, *, first: HostRef = NULL_HOST) -> bool:
     """Reset the VMs of dead hosts to Halted, and schedule the necessary restarts.
 
     Nothing is reset while no host is reachable. Hosts for which the pool waits after simultaneous
     failures are skipped. A VM that may still run is not reset. A VM is restarted if its settings
     ask for that, or if its host may have self-fenced it. The events are added to `draft`, and
     include host reservations for protected VMs.
+
+    No further host is handled after RESET_EVENTS_MAX events, and the result is then False. The
+    failover plan covers this, because it holds for successive failures too. The host `first` is
+    always handled.
     """
     due: dict[VmRef, HostRef] = {}
+    pool, limit = draft.pool, len(draft.recorded) + RESET_EVENTS_MAX
     if not any(draft.pool.is_reachable(host) for host in draft.pool.hosts):
         # No host could start a VM. The first host to return reports in its inventory which guests
         # it still runs.
-        return
-    for host in draft.pool.hosts:
-        if not draft.pool.is_lost(host) or host in draft.pool.record.ha_awaited_hosts:
-            continue
+        return True
+    dead = [x for x in pool.hosts if pool.is_lost(x) and x not in pool.record.ha_awaited_hosts]
+    dead.sort(key=lambda host: host != first)
+    while dead and len(draft.recorded) < limit:
+        host = dead.pop(0)
         for ref in draft.pool.residents_of(host):
             vm = draft.pool.vms[ref]
             if vm.resident_on == host:
                 subject = step_of_vm("reset", vm)
                 isolate(draft, subject, partial(_reset, draft, vm, due), None)
-    if not due:
-        return
+    if due:
+        _schedule_after_reset(draft, due)
+    return not dead
+
+
+def _schedule_after_reset(draft: Draft, due: dict[VmRef, HostRef]) -> None:
+    """Schedule the restarts of the VMs in `due`, which has the former host of each."""
     # Place all VMs before starting any, so that small VMs do not take the memory that large ones
     # need.
     protected = [ref for ref in due if is_protected(draft.pool.vms[ref])]
@@ -238,17 +268,14 @@ def _reserve_hosts(draft: Draft, new: Sequence[VmRef] = ()) -> HostAssignments:
     released.
     """
     pool = draft.pool
-    idle = [x for x in pool.restarts.values() if _is_without_host(pool, x.vm) and x.vm not in new]
-    waiting = [x.vm for x in idle if is_protected(pool.vms[x.vm]) and is_active(pool, x)]
+    skipped = frozenset(new)
+    idle = [x for x in queued_restarts(pool) if x.is_without_host and x.restart.vm not in skipped]
+    waiting = [x.restart.vm for x in idle if x.is_protected and is_active(pool, x.restart)]
     reservations = plan_restarts(pool, [*waiting, *new])
-    for restart in idle:
+    for restart in (x.restart for x in idle):
         if (host := reservations.get(restart.vm, NULL_HOST)) != restart.host:
             draft.add(ev.VmRestartMemoryReserved(vm=restart.vm, host=host))
     return reservations
-
-
-def _is_without_host(pool: Pool, vm: VmRef) -> bool:
-    return vm in pool.vms and effective_host(pool.vms[vm]) == NULL_HOST
 
 
 def _reset(draft: Draft, vm: Vm, due: dict[VmRef, HostRef]) -> None:
@@ -317,23 +344,22 @@ def _fail_over(draft: Draft) -> None:
 
     Only halted, idle VMs whose settings ask for a restart after a host failure are considered.
     """
-    for restart in list(draft.pool.restarts.values()):
+    for restart in [x.restart for x in queued_restarts(draft.pool) if x.may_fail_over]:
         vm = draft.pool.vms[restart.vm]
-        if _is_down(vm) and restarts_after_host_failure(draft.pool, vm):
+        if is_down(vm) and restarts_after_host_failure(draft.pool, vm):
             decide = partial(decide_automatic_failover, draft.pool, vm, draft.context)
             draft.add(*isolate(draft, step_of_vm("failover", vm), decide, list[ev.Event]()))
 
 
 def _is_protected_and_down(vm: Vm) -> bool:
-    return _is_down(vm) and is_protected(vm)
-
-
-def _is_down(vm: Vm) -> bool:
-    return vm.power_state is PowerState.HALTED and not vm.current_operations
+    return is_down(vm) and is_protected(vm)
 
 
 def _end_obsolete_restarts(draft: Draft) -> None:
-    for restart in list(draft.pool.restarts.values()):
+    has_ha = draft.pool.record.ha_enabled
+    for restart in (
+        x.restart for x in queued_restarts(draft.pool) if not (has_ha and x.only_waits)
+    ):
         vm = draft.pool.vms.get(restart.vm)
         subject = step_of_vm("restart", vm) if vm else f"restart of {restart.vm}"
         if reason := isolate(
@@ -344,10 +370,7 @@ def _end_obsolete_restarts(draft: Draft) -> None:
 
 def restarts_after_host_failure(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM's settings ask for a restart after its host has failed."""
-    by_ha = is_protected(vm) or vm.config.ha_restart_priority == BEST_EFFORT
-    return (pool.record.ha_enabled and by_ha and not is_test_vm(vm)) or starts_with_its_host(
-        pool, vm
-    )
+    return (pool.record.ha_enabled and is_restarted_by_ha(vm)) or starts_with_its_host(pool, vm)
 
 
 def _obsolete_reason(pool: Pool, restart: Restart, vm: Vm | None, context: Context) -> str:
@@ -361,7 +384,7 @@ def _obsolete_reason(pool: Pool, restart: Restart, vm: Vm | None, context: Conte
     if vm.power_state is PowerState.HALTED or vm.current_operations:
         # The pool has made its one start. If it had stopped the guest again, there would be a new
         # restart.
-        task = pool.tasks.get(restart.task) if restart.is_unconditional and _is_down(vm) else None
+        task = pool.tasks.get(restart.task) if restart.is_unconditional and is_down(vm) else None
         is_done = task is not None and task.status is TaskStatus.SUCCESS
         return "it was started, and has stopped since" if is_done else ""
     is_complete = vm.power_state not in ALIVE or vm.booted_at + start_delay(vm) <= context.now
@@ -374,37 +397,30 @@ def _begin_starts(draft: Draft) -> None:
     Concurrent starts are limited to STARTS_MAX, or STORM_STARTS_MAX after too many host failures.
     The last group also waits while an evacuation is in flight.
     """
-    restarts = [
-        restart for restart in draft.pool.restarts.values() if is_active(draft.pool, restart)
-    ]
-    in_flight = sum(
-        is_starting(draft.pool, draft.pool.vms[x.vm], draft.context.now) for x in restarts
-    )
+    restarts = [x for x in queued_restarts(draft.pool) if is_active(draft.pool, x.restart)]
+    busy = (draft.pool.vms[x.restart.vm] for x in restarts if x.is_busy)
+    in_flight = sum(is_starting(draft.pool, vm, draft.context.now) for vm in busy)
     protected, best_effort, with_host = _by_priority(draft.pool, restarts)
-    unprotected = [restart.vm for restart in (*best_effort, *with_host)]
+    unprotected = [x.restart.vm for x in (*best_effort, *with_host)]
     headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance, context=draft.context)
     starts = _StartBatch(draft, _starts_max(draft.pool) - in_flight, headroom)
     is_blocked = starts.begin_in_order(protected, is_blocked=False)
-    starts.begin(best_effort, is_blocked=is_blocked)
+    starts.begin([x.restart for x in best_effort], is_blocked=is_blocked)
     # Evacuations need the memory, so VMs without high availability wait.
     is_blocked |= bool(draft.pool.in_flight(Evacuation))
     starts.begin_in_order(with_host, is_blocked=is_blocked)
 
 
-def _by_priority(pool: Pool, restarts: list[Restart]) -> tuple[list[Restart], ...]:
+def _by_priority(pool: Pool, restarts: list[QueuedRestart]) -> tuple[list[QueuedRestart], ...]:
     """Split the restarts into three lists: protected, best-effort, and all other VMs.
 
     Without high availability, all restarts are in the third list.
     """
-    groups: tuple[list[Restart], ...] = ([], [], [])
-    for restart in restarts:
-        vm = pool.vms[restart.vm]
-        if not pool.record.ha_enabled:
-            groups[2].append(restart)
-        elif is_protected(vm):
-            groups[0].append(restart)
-        else:
-            groups[1 if vm.config.ha_restart_priority == BEST_EFFORT else 2].append(restart)
+    if not pool.record.ha_enabled:
+        return [], [], restarts
+    groups: tuple[list[QueuedRestart], ...] = ([], [], [])
+    for each in restarts:
+        groups[0 if each.is_protected else 1 if each.is_best_effort else 2].append(each)
     return groups
 
 
@@ -413,21 +429,10 @@ def _starts_max(pool: Pool) -> int:
     return STORM_STARTS_MAX if is_storm else STARTS_MAX
 
 
-def _by_order(pool: Pool, restarts: list[Restart]) -> Iterator[list[Restart]]:
-    """Yield the restarts in groups of equal `order`, lowest first and negative last.
-
-    Within a group, larger VMs come first. Retries for a disk lock come last, in round-robin order.
-    """
-
-    def order(restart: Restart) -> StartOrder:
-        return start_order(pool, pool.vms[restart.vm])
-
-    def rank(restart: Restart) -> tuple[datetime, int]:
-        retry_at = restart.not_before if restart.is_locked else EPOCH
-        return retry_at, -memory_needed(pool.vms[restart.vm])
-
-    for _, group in groupby(sorted(restarts, key=lambda x: (order(x), rank(x))), key=order):
-        yield list(group)
+def _by_order(restarts: list[QueuedRestart]) -> Iterator[list[Restart]]:
+    """Yield the restarts in groups of equal `order`, lowest first and negative last."""
+    for _, group in groupby(sorted(restarts, key=attrgetter("order", "rank")), attrgetter("order")):
+        yield [x.restart for x in group]
 
 
 class _StartBatch:
@@ -438,18 +443,20 @@ class _StartBatch:
         self._free_slots = free_slots
         self._headroom = headroom
         self._waiting_checks = 0
+        self._recordings_left = 1 + RECORDING_CHECKS_MAX // max(1, len(draft.pool.hosts))
+        self._most_memory: int | None = None  # The most available on any host, if it is known.
         # Hosts on which a waiting protected VM lacks only memory. Memory that an operator frees
         # there must not go to best-effort VMs piece by piece.
         self._claimed: set[HostRef] = set()
 
-    def begin_in_order(self, restarts: list[Restart], *, is_blocked: bool) -> bool:
+    def begin_in_order(self, restarts: list[QueuedRestart], *, is_blocked: bool) -> bool:
         """Begin the possible restarts of one priority, in start order.
 
         `is_blocked` means that VMs of a higher priority must be awaited, so only overdue restarts
         begin. The result is whether VMs of a lower priority must wait.
         """
         is_behind_lock = False
-        for group in _by_order(self._draft.pool, restarts):
+        for group in _by_order(restarts):
             is_blocked |= self.begin(group, is_blocked=is_blocked or is_behind_lock)
             is_behind_lock |= any(expects_release(x, self._draft.context.now) for x in group)
         return is_blocked
@@ -482,7 +489,10 @@ class _StartBatch:
         """
         now = self._draft.context.now
         is_blocked = is_blocked or self._fits_only_on_claimed_hosts(restart)
-        self._draft.add(*limit_wait(self._draft.pool, restart, now=now, is_blocked=is_blocked))
+        if self._recordings_left > 0 and needs_deadline(restart, now) and self._may_fit(restart):
+            deadline = limit_wait(self._draft.pool, restart, now=now, is_blocked=is_blocked)
+            self._recordings_left -= len(deadline)
+            self._draft.add(*deadline)
         if is_blocked and not is_overdue(restart, now):
             return False
         if self._is_exhausted(restart):
@@ -510,7 +520,7 @@ class _StartBatch:
         """Return the restart's status, with the best host if READY and otherwise NULL_HOST."""
         pool, now = self._draft.pool, self._draft.context.now
         vm = pool.vms[restart.vm]
-        if not _is_down(vm):
+        if not is_down(vm):
             is_awaited = delays_later_orders(pool, vm, now)
             return RestartStatus.BUSY if is_awaited else RestartStatus.LATER, NULL_HOST
         # The merge controller cancels any merge of the VM's disks, so the restart only waits.
@@ -526,7 +536,7 @@ class _StartBatch:
         now = self._draft.context.now
         if not restart.tried and not restart.attempts and self._fits_on_reserved_host(restart):
             return RestartStatus.READY, restart.host
-        fitting = self._candidates(restart)
+        fitting = self._candidates(restart) if self._may_fit(restart) else []
         untried = [host for host in fitting if host not in restart.tried]
         if not fitting:
             return RestartStatus.NO_HOST, NULL_HOST
@@ -534,6 +544,20 @@ class _StartBatch:
         if not skips_backoff and now < restart.tried_at + _retry_delay(restart.attempts):
             return RestartStatus.LATER, NULL_HOST
         return RestartStatus.READY, self._choose(restart, untried or fitting)
+
+    def _may_fit(self, restart: Restart) -> bool:
+        """Return False if the VM certainly has no `possible_hosts`, without checking each host.
+
+        Thousands of VMs may wait for their storage or for memory, in every decision.
+        """
+        pool = self._draft.pool
+        vm = pool.vms[restart.vm]
+        if restart.host != NULL_HOST or not is_down(vm) or restart_error(vm):
+            return True
+        if self._most_memory is None:
+            hosts = (x.ref for x in pool.hosts.values() if x.enabled and pool.is_reachable(x.ref))
+            self._most_memory = max((memory_available(pool, x) for x in hosts), default=0)
+        return memory_needed(vm) <= self._most_memory and bool(guest_of(pool, vm).may_boot_on)
 
     def _fits_on_reserved_host(self, restart: Restart) -> bool:
         """Return whether the reserved host is among `_candidates`, without checking other hosts."""
@@ -543,8 +567,10 @@ class _StartBatch:
 
     def _claim_hosts(self, vm: Vm) -> None:
         """Keep best-effort VMs off the hosts on which this protected VM lacks only memory."""
-        if is_protected(vm) and self._draft.pool.record.ha_enabled:
-            self._claimed.update(hosts_if_memory_freed(self._draft.pool, vm))
+        pool = self._draft.pool
+        is_claiming = is_protected(vm) and pool.record.ha_enabled
+        if is_claiming and not guest_of(pool, vm).may_boot_on <= self._claimed:
+            self._claimed.update(hosts_if_memory_freed(pool, vm))
 
     def _barred_hosts(self, restart: Restart) -> set[HostRef]:
         """Return the hosts that a best-effort VM must leave to protected VMs that lack memory.
@@ -557,7 +583,9 @@ class _StartBatch:
 
     def _fits_only_on_claimed_hosts(self, restart: Restart) -> bool:
         pool, barred = self._draft.pool, self._barred_hosts(restart)
-        possible = possible_hosts(pool, pool.vms[restart.vm]) if barred else []
+        possible = (
+            possible_hosts(pool, pool.vms[restart.vm]) if barred and self._may_fit(restart) else []
+        )
         return bool(possible) and barred.issuperset(possible)
 
     def _admit(self, restart: Restart, best: HostRef) -> HostRef:
@@ -599,13 +627,17 @@ class _StartBatch:
         known = restart.obstacle
         if (restart.attempts and not obstacle) or (known and obstacle in {"", known}):
             return
+        if self._recordings_left <= 0:
+            return
         vm = self._draft.pool.vms[restart.vm]
+        obstacle = obstacle or _obstacle(self._draft.pool, vm)
+        self._recordings_left -= 1
         self._draft.add(
             ev.VmRestartScheduled(
                 vm=vm.ref,
                 cause=restart.cause,
                 failed_host_name=restart.failed_host_name,
-                obstacle=obstacle or _obstacle(self._draft.pool, vm),
+                obstacle=obstacle,
                 host=restart.host,
                 is_unconditional=restart.is_unconditional,
                 keeps_attempts=restart.attempts > 0,
@@ -615,7 +647,7 @@ class _StartBatch:
     def _is_exhausted(self, restart: Restart) -> bool:
         """Return whether the restart has used all its regular attempts, and must be abandoned."""
         vm = self._draft.pool.vms[restart.vm]
-        return _is_down(vm) and not restart.is_abandoned and restart.attempts >= _attempts_max(vm)
+        return is_down(vm) and not restart.is_abandoned and restart.attempts >= _attempts_max(vm)
 
     def _choose(self, restart: Restart, hosts: list[HostRef]) -> HostRef:
         """Return the restart's reserved host if it is in `hosts`, or else the scheduler's choice.
@@ -637,6 +669,7 @@ class _StartBatch:
         accepted = accept_restart(vm, host, self._draft.context)
         tried = ev.VmRestartAttempted(vm=vm.ref, host=host, task=accepted.task)
         self._draft.add(accepted, tried)
+        self._most_memory = None  # The start may have released a reservation on another host.
 
     def _apply_pending_size(self, vm: Vm, host: HostRef) -> None:
         """Apply the VM's pending size if a user could start it on `host` with that size.

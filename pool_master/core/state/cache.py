@@ -171,6 +171,23 @@ class Cache:
         result = self._clean_result(call)
         return self._compute(call) if result is None else result.value
 
+    def refresh_inputs(self, function: Function) -> Iterator[None]:
+        """Recompute the dirty results that the function reads, and yield after each.
+
+        The next `call` would do all of this in one step. The tables may change between the steps.
+        """
+        for each in list(self._inputs.get(function, ())):
+            if isinstance(each, IndexRule):
+                continue
+            yield from self.refresh_inputs(each)
+            self._begin_read()
+            self._refresh(each)
+            for call in list(self._dirty.get(each, ())):
+                self._begin_read()
+                self._refresh(each)
+                self._recompute(call)
+                yield
+
     def rows(self, rule: IndexRule, key: Hashable) -> list[Any]:
         """Return the table keys of the rows that have this key in the index, in the table's order."""
         self._begin_read()
@@ -288,20 +305,19 @@ class Cache:
                     self._index(each)
                 else:
                     self._refresh(each)
-                    self._recompute_dirty(each)
+                    for call in list(self._dirty.get(each, ())):
+                        self._recompute(call)
 
-    def _recompute_dirty(self, function: Function) -> None:
-        """Recompute the function's dirty results that have readers, and discard the others."""
-        dirty = self._dirty.get(function, {})
-        for call in list(dirty):
-            if call not in dirty:
-                continue
-            if call in self._readers or (self._base is not None and call in self._base._readers):
-                # The readers may no longer need this result. If they do, they get the error.
-                with suppress(LookupError):
-                    self._compute(call)
-            else:
-                self._discard(call)
+    def _recompute(self, call: Source) -> None:
+        """Recompute a result that is still dirty if it has readers, and otherwise discard it."""
+        if call not in self._dirty.get(call[0], ()):
+            return
+        if call in self._readers or (self._base is not None and call in self._base._readers):
+            # The readers may no longer need this result. If they do, they get the error.
+            with suppress(LookupError):
+                self._compute(call)
+        else:
+            self._discard(call)
 
     def _clean_result(self, call: Source) -> _Result | None:
         if call in self._dirty.get(call[0], ()):

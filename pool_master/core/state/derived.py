@@ -8,7 +8,8 @@ same results as a computation from scratch. Declare them at the top level of a m
 """
 
 import functools
-from collections.abc import Callable, Hashable
+import inspect
+from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 from pool_master.core.state.cache import IndexRule
@@ -37,6 +38,11 @@ def cached(function: Callable[Concatenate[Pool, P], R]) -> Callable[Concatenate[
         return pool.cache.call(function, arguments)
 
     return cast("Callable[Concatenate[Pool, P], R]", read)
+
+
+def refresh_inputs(pool: Pool, function: Callable[..., object]) -> Iterator[None]:
+    """Recompute the outdated results that a cached function reads, and yield after each."""
+    return pool.cache.refresh_inputs(inspect.unwrap(function))
 
 
 class Index(Generic[R]):

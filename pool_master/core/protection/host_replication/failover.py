@@ -277,6 +277,12 @@ def _reverse_replication(pool: Pool, vm: Vm, replica: Vm, context: Context) -> l
     return [*snapshotted, ev.VmReplicationAdvanced(vm=vm.ref, replication=reverse)]
 
 
+def has_replica_or_cd(pool: Pool, vm: Vm) -> bool:
+    """Return whether `decide_automatic_failover` can have any events for the VM."""
+    drives = (x for x in vbds_of_vm(pool, vm.ref) if x.config.type is VbdType.CD)
+    return not all(map(has_no_disk, drives)) or bool(replicas_of(pool, vm))
+
+
 def decide_automatic_failover(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     """Return the events that fail a halted VM over to its newest usable replica, if needed.
 
@@ -290,8 +296,7 @@ def decide_automatic_failover(pool: Pool, vm: Vm, context: Context) -> list[ev.E
     The result is empty if no replica is usable, or if the newest usable replica is busy. An older
     replica would lose more data.
     """
-    drives = (x for x in vbds_of_vm(pool, vm.ref) if x.config.type is VbdType.CD)
-    if all(map(has_no_disk, drives)) and not replicas_of(pool, vm):
+    if not has_replica_or_cd(pool, vm):
         return []
     srs = list(dict.fromkeys(vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)))
     inaccessible = [sr for sr in srs if not hosts_with_access(pool, [sr])]

@@ -42,7 +42,11 @@ from pool_master.core.rules.scheduling.affinity import (
     migration_sources,
     preferred_hosts,
 )
-from pool_master.core.rules.scheduling.reservations import members_with_reservations, reserved_host
+from pool_master.core.rules.scheduling.reservations import (
+    members_with_reservations,
+    reserved_host,
+    reserved_vms,
+)
 from pool_master.core.rules.scheduling.scheduler import (
     COARSE_BANDS,
     FINE_BANDS,
@@ -59,8 +63,7 @@ from pool_master.core.rules.storage.disks import (
     persistent_disk_error,
     srs_of_vm,
 )
-from pool_master.core.state.derived import Index, cached
-from pool_master.core.state.ha.restart import Restart
+from pool_master.core.state.derived import cached
 from pool_master.core.state.host import HARDWARE_VERSIONS, RecordedCondition
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
@@ -167,13 +170,9 @@ def committed_memory(pool: Pool, host: HostRef) -> int:
     return committed_resources(pool, host).memory
 
 
-_RESTARTS_BY_HOST: Final = Index[Restart]("restarts", lambda x: x.host)
-
-
 @cached
 def _restart_reservations(pool: Pool, host: HostRef) -> int:
-    vms = (pool.vms.get(ref) for ref in _RESTARTS_BY_HOST.refs(pool, host))
-    return sum(memory_needed(vm) for vm in vms if vm and reserved_host(pool, vm) != NULL_HOST)
+    return sum(map(memory_needed, reserved_vms(pool, host)))
 
 
 def memory_reserved(pool: Pool, host: HostRef, *, without: Vm | None = None) -> int:
