@@ -444,7 +444,7 @@ class _StartBatch:
         self._headroom = headroom
         self._waiting_checks = 0
         self._recordings_left = 1 + RECORDING_CHECKS_MAX // max(1, len(draft.pool.hosts))
-        self._most_memory: int | None = None  # The most available on any host, if it is known.
+        self._most_memory: int | None = None  # No host has more available, if it is known.
         # Hosts on which a waiting protected VM lacks only memory. Memory that an operator frees
         # there must not go to best-effort VMs piece by piece.
         self._claimed: set[HostRef] = set()
@@ -557,7 +557,13 @@ class _StartBatch:
         if self._most_memory is None:
             hosts = (x.ref for x in pool.hosts.values() if x.enabled and pool.is_reachable(x.ref))
             self._most_memory = max((memory_available(pool, x) for x in hosts), default=0)
-        return memory_needed(vm) <= self._most_memory and bool(guest_of(pool, vm).may_boot_on)
+        return memory_needed(vm) <= self._most_memory and bool(self._eligible_hosts(vm))
+
+    def _eligible_hosts(self, vm: Vm) -> frozenset[HostRef]:
+        """Return the hosts that the planner considers for the VM, or all if the planner fails."""
+        pool = self._draft.pool
+        guest = isolate(self._draft, PLANNING, partial(guest_of, pool, vm), None)
+        return frozenset(pool.hosts) if guest is None else guest.may_boot_on
 
     def _fits_on_reserved_host(self, restart: Restart) -> bool:
         """Return whether the reserved host is among `_candidates`, without checking other hosts."""
@@ -569,7 +575,7 @@ class _StartBatch:
         """Keep best-effort VMs off the hosts on which this protected VM lacks only memory."""
         pool = self._draft.pool
         is_claiming = is_protected(vm) and pool.record.ha_enabled
-        if is_claiming and not guest_of(pool, vm).may_boot_on <= self._claimed:
+        if is_claiming and not self._eligible_hosts(vm) <= self._claimed:
             self._claimed.update(hosts_if_memory_freed(pool, vm))
 
     def _barred_hosts(self, restart: Restart) -> set[HostRef]:
@@ -669,7 +675,8 @@ class _StartBatch:
         accepted = accept_restart(vm, host, self._draft.context)
         tried = ev.VmRestartAttempted(vm=vm.ref, host=host, task=accepted.task)
         self._draft.add(accepted, tried)
-        self._most_memory = None  # The start may have released a reservation on another host.
+        if restart.host not in {host, NULL_HOST}:
+            self._most_memory = None  # The start has released memory on the reserved host.
 
     def _apply_pending_size(self, vm: Vm, host: HostRef) -> None:
         """Apply the VM's pending size if a user could start it on `host` with that size.
