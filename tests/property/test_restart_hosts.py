@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from pool_master.core.ha.planner import guest_of, srs_needed_for_failover
 from pool_master.core.log import events as ev
+from pool_master.core.maintenance.evacuation_plan import plan_evacuation
+from pool_master.core.migration.acceptance import destination_error
 from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import eligible_hosts
 from pool_master.core.rules.hardware.virtual_hardware import SECURE_BOOT_CAPABILITY, UEFI
@@ -20,6 +22,7 @@ from shared.settings.definitions import ALLOWED_HOSTS
 from shared.xenapi.refs import PifRef, SrRef, derive
 from tests.support import spec
 from tests.support.facts import (
+    HOST,
     VM,
     a_pool,
     condition_began,
@@ -27,6 +30,7 @@ from tests.support.facts import (
     host_ref,
     host_uuid,
     vm_created,
+    vm_started,
 )
 from tests.support.storage import SR_UUID, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.networks.interfaces import the_network, with_vif
@@ -100,4 +104,17 @@ def test_the_plan_counts_on_exactly_the_hosts_that_could_start_a_vm(seed: int) -
         srs = srs_needed_for_failover(pool, vm)
         hosts = without_blocked_hosts(pool, eligible_hosts(pool, vm, srs=srs), usage_of(pool, vm))
         assert guest_of(pool, vm).may_boot_on == set(hosts)
+        change_a_host(example, rng)
+
+
+@given(seed=st.integers(0, 2**32))
+def test_an_evacuation_considers_exactly_the_hosts_that_could_receive_a_vm(seed: int) -> None:
+    rng = Random(seed)
+    example = a_vm_with_random_needs(rng).and_given(vm_started())
+    for _ in range(8):
+        pool, vm = example.pool, example.vm()
+        others = (host for host in pool.hosts if host != HOST)
+        hosts = {x for x in others if not destination_error(pool, vm, x, is_memory_counted=False)}
+        guest = plan_evacuation(pool, HOST, is_forced=True).guests.get(VM)
+        assert (guest.may_boot_on if guest else set()) == hosts or pool.is_host_offline(vm)
         change_a_host(example, rng)

@@ -53,7 +53,7 @@ def test_a_scenario_writes_the_same_log_again() -> None:
 
 
 def forgets_the_order(patch: Patch) -> None:
-    patch.setattr(ha_restart, "_by_order", lambda _pool, owed: iter([owed]))
+    patch.setattr(ha_restart, "_by_order", lambda owed: iter([[x.restart for x in owed]]))
 
 
 def ignores_the_start_delay(patch: Patch) -> None:

@@ -7,17 +7,23 @@ import pytest
 
 from pool_master.core.ha import planner
 from pool_master.core.log import events as ev
-from pool_master.core.recovery import restarts
+from pool_master.core.maintenance import evacuation_plan
+from pool_master.core.reconciler.host_death import decide_declare_dead, decide_host_dead
+from pool_master.core.recovery import downtime_alerts, restart_queue, restarts
 from pool_master.core.recovery.restarts import STARTS_MAX, WAITING_CHECKS_MAX, prepare_restarts
 from pool_master.core.rules.capacity import placement
-from tests.support.facts import GIB, HOST, POOL, a_pool, host_ref, vm_created
+from tests.support.controllers import alerts, context_of
+from tests.support.facts import GIB, HOST, MASTER, POOL, a_pool, host_ref, vm_created
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha.restarts import (
+    BEST_EFFORT,
     ENABLED,
     PROTECTED,
     begun,
     guest,
+    kinds,
     look,
+    memory,
     started_there,
     vm_ref,
 )
@@ -67,12 +73,106 @@ def test_a_decision_examines_few_of_the_restarts_that_wait_for_a_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     example = a_prepared_pool(3, 100).when_lost(HOST).then_apply()
-    examined, started = count_calls(monkeypatch, restarts, "limit_wait"), 0
+    examined, started = count_calls(monkeypatch, restarts, "needs_deadline"), 0
     for _ in range(4):
         examined.clear()
         for vm in begun(look(example)):
             started_there(example, vm)
             started += 1
-        assert len(examined) <= STARTS_MAX + WAITING_CHECKS_MAX
+        assert 0 < len(examined) <= STARTS_MAX + WAITING_CHECKS_MAX
     assert started == 100
     assert example.pool.record.ha_plan_exists_for == 1
+
+
+def test_a_decision_summarizes_only_the_restarts_that_have_changed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = a_prepared_pool(3, 100).when_lost(HOST).then_apply()
+    first, *_ = begun(look(example))
+    list(prepare_restarts(example.pool))
+    summaries = count_calls(monkeypatch, restart_queue, "start_order")
+    started_there(example, first)
+    assert len(begun(look(example))) == 1
+    assert 0 < len(summaries) <= 3
+
+
+def test_the_preparation_recomputes_one_vm_in_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    example = a_prepared_pool(3, 10)
+    for ref in [vm_ref(f"vm{host}-{n}") for host in range(3) for n in range(10)]:
+        example.and_given(ev.FieldSet(object_class="VM", ref=ref, field="name_label", value="x"))
+    facts, counts = count_calls(monkeypatch, planner, "_resident"), []
+    for _ in prepare_restarts(example.pool):
+        counts.append(len(facts))
+        facts.clear()
+    assert (max(counts), sum(counts)) == (1, 30)
+
+
+def test_many_dead_hosts_are_reset_in_several_decisions_before_any_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(restarts, "RESET_EVENTS_MAX", 2)
+    example = a_prepared_pool(5, 2)
+    for number in (1, 2, 3):
+        example.record(decide_host_dead(example.pool, host_ref(number), "off"))
+    decisions = [look(example) for _ in range(4)]
+    assert [kinds(x).count("VmPowerStateReset") for x in decisions] == [2, 2, 2, 0]
+    assert not any(map(begun, decisions[:2]))
+    assert any(map(begun, decisions[2:]))
+
+
+def test_a_host_that_is_declared_dead_is_reset_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restarts, "RESET_EVENTS_MAX", 2)
+    example = a_prepared_pool(5, 2).and_given(*guest("last", host_ref(3), **BEST_EFFORT))
+    example.record(decide_host_dead(example.pool, HOST, "off"))
+    example.record(decide_declare_dead(example.pool, host_ref(3), "", context_of(example)))
+    assert vm_ref("last") in example.pool.restarts
+
+
+def a_loss_of_vms_that_fit_nowhere(count: int) -> Example:
+    vms = (event for number in range(count) for event in guest(f"vm{number}", **memory(400)))
+    others = (x for n in range(2, 5) for x in guest(f"other{n}", host_ref(n), **memory(400)))
+    example = given(*a_pool(4, memory_total=512 * GIB), ENABLED, *vms, *others).after(1_000)
+    return example.when_lost(HOST).then_apply()
+
+
+def test_vms_that_fit_nowhere_are_not_all_checked_against_each_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(restarts, "RECORDING_CHECKS_MAX", 4)
+    example, checks = (
+        a_loss_of_vms_that_fit_nowhere(20),
+        count_calls(monkeypatch, placement, "host_error"),
+    )
+    for _ in range(10):
+        checks.clear()
+        look(example)
+        assert len(checks) <= 6 * 4
+    assert [bool(x.obstacle) for x in example.pool.restarts.values()] == [True] * 20
+
+
+def test_a_decision_explains_the_downtime_of_few_vms_and_all_get_their_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(downtime_alerts, "HOST_CHECKS_MAX", 4)
+    example, causes = (
+        a_loss_of_vms_that_fit_nowhere(20),
+        count_calls(monkeypatch, downtime_alerts, "cause_of"),
+    )
+    look(example)
+    for _ in range(11):
+        causes.clear()
+        example.record(
+            downtime_alerts.decide_downtime_alerts(example.pool, context_of(example)), MASTER
+        )
+        example.after(60)
+        assert len(causes) <= 2
+    assert len(alerts(example, "HA_PROTECTED_VM_DOWN")) == 20
+
+
+def test_an_evacuation_plan_does_not_check_each_guest_against_each_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = a_prepared_pool(10, 5)
+    checks = count_calls(monkeypatch, evacuation_plan, "destination_error")
+    assert len(evacuation_plan.plan_evacuation(example.pool, HOST).destinations) == 5
+    assert not checks

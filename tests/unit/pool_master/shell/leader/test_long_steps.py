@@ -147,9 +147,32 @@ async def test_a_controller_decides_again_only_if_the_pool_has_changed(
         before = writer.pool.sequence
         if is_overtaken:
             writer.enqueue(Proposal.from_context(writer.context("other", ""), lambda _: [TOUCH]))
-        await ReconcileLoop(writer)._run_controller(Controller("test", decide))
+        await ReconcileLoop(writer)._run_controller(Controller("test", decide), before)
         assert sequences == ([before, before + 1] if is_overtaken else [before])
         assert writer.pool.sequence == sequences[-1] + 1
+
+
+@virtual
+async def test_a_decision_waits_a_few_rounds_for_a_preparation_that_is_not_overtaken() -> None:
+    calls, has_decided = list[str](), asyncio.Event()
+    flood = [TOUCH] * (reconcile_loop.UNPREPARED_EVENTS_MAX + 1)
+
+    def prepare(_pool: Pool) -> Iterator[None]:
+        calls.append("prepare")
+        done = writer.enqueue(Proposal.from_context(writer.context("x", ""), lambda _: [*flood]))
+        while not done.done():
+            block(0.01)
+            yield
+
+    def decide(_pool: Pool, _context: Context) -> list[ev.Event]:
+        has_decided.set()
+        return []
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(reconcile_loop, "CONTROLLERS", [Controller("test", decide, prepare=prepare)])
+        async with a_writer() as writer, in_background(ReconcileLoop(writer).run):
+            await asyncio.wait_for(has_decided.wait(), 60)
+    assert len(calls) == reconcile_loop.POSTPONED_ROUNDS_MAX + 1
 
 
 @virtual
