@@ -131,8 +131,11 @@ def _idle_results(run: Run) -> list[BenchmarkResult]:
 
 
 def _overall_results(runs: list[Run]) -> list[BenchmarkResult]:
-    """Return results for all runs, including the start and the steps between the parts."""
-    worst = max(runs, key=lambda run: run.longest_step_s)
+    """Return results for all runs, including those between the parts.
+
+    The steps of the start do not count. No time passes within them, so their slices never end.
+    """
+    worst = max(runs[1:] or runs, key=lambda run: run.longest_step_s)
     elections = sum(run.unplanned_elections for run in runs)
     return [
         BenchmarkResult(name="all unplanned elections", value=elections, unit="", goal=0),
