@@ -13,7 +13,7 @@ from pool_master.core.ha import desired_state
 from pool_master.core.leases import authority
 from pool_master.core.leases.authority import PredecessorLimits
 from pool_master.core.leases.lease import LeaseTable
-from pool_master.core.recovery import crashes
+from pool_master.core.recovery import crashes, restart_queue
 from pool_master.core.recovery import restarts as ha_restart
 from pool_master.shell.election.leadership import LeaderKey, Leadership
 from pool_master.shell.hosts import commands
@@ -72,7 +72,8 @@ def _changed(vm: Any, **changes: Any) -> Any:
 
 
 def starts_best_effort_with_the_others(patch: Patch) -> None:
-    patch.setattr(ha_restart, "is_protected", lambda vm: bool(vm.config.ha_restart_priority))
+    for module in (ha_restart, restart_queue):
+        patch.setattr(module, "is_protected", lambda vm: bool(vm.config.ha_restart_priority))
 
 
 def starts_all_at_once(patch: Patch) -> None:

@@ -11,7 +11,7 @@ from pool_master.core.ha import planner
 from pool_master.core.ha.planner import layout_of, plan_exists
 from pool_master.core.log import events as ev
 from pool_master.core.maintenance import evacuation_steps
-from pool_master.core.recovery import power_schedules, restarts
+from pool_master.core.recovery import power_schedules, restart_queue, restarts
 from pool_master.core.recovery.restarts import STORM_STARTS_MAX
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.vm import Vm
@@ -173,6 +173,7 @@ def test_an_internal_error_about_one_vm_does_not_stop_other_restarts(
     function: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     break_for_one_vm(monkeypatch, planner if function == "_resident" else restarts, function)
+    break_for_one_vm(monkeypatch, restart_queue, "has_replica_or_cd")
     example = a_loss(*protected("bad"), *protected("good"))
     assert "good" in busy(example)
     assert len(alerts(example, "INTERNAL_ERROR")) == 1
