@@ -149,11 +149,13 @@ def _disk_error(  # noqa: PLR0911 - one return per case
 
 def _use_error(pool: Pool, vdi: Vdi, operation: VdiOperation) -> XenApiError | None:
     """Return an error if the guests that use the disk prevent the operation, or else None."""
+    if not users_of(pool, vdi):
+        return None
     if vdi.on_boot is OnBoot.RESET and operation in _NEED_GUEST_WRITES and writers_of(pool, vdi):
         return VdiOnBootModeIncompatibleWithOperation()
     is_possible = operation in _READING and _can_copy_consistently(pool, writers_of(pool, vdi))
     is_possible |= operation is _Op.RESIZE and online_resize_vbd(pool, vdi) is not None
-    return VdiInUse(vdi.ref, operation) if users_of(pool, vdi) and not is_possible else None
+    return None if is_possible else VdiInUse(vdi.ref, operation)
 
 
 def _can_copy_consistently(pool: Pool, writers: list[Vbd]) -> bool:
