@@ -16,7 +16,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import length_hint
 from typing import Any, Final
 
@@ -130,12 +130,23 @@ class Syntax:
         yield end
 
 
+@dataclass(frozen=True, slots=True)
+class Pacers:
+    """The turns for the buffered beginnings of responses, and for the rest of the long ones.
+
+    They are separate, so that clients that read everything do not slow down the web UI.
+    """
+
+    beginning: Pacer = field(default_factory=Pacer)
+    rest: Pacer = field(default_factory=Pacer)
+
+
 async def sliced_response(
     request: Request,
     pieces: Iterator[bytes],
     content_type: str,
     *,
-    pacer: Pacer,
+    pacers: Pacers,
     may_compress: bool = False,
 ) -> Response:
     """Return the response whose body consists of `pieces`, and count its buffer against the limits.
@@ -148,7 +159,7 @@ async def sliced_response(
     """
     account: BufferAccount = request.scope["state"]["body"]
     can_chunk = request.scope["http_version"] != "1.0"
-    body = _Body(pieces, pacer, may_compress=may_compress)
+    body = _Body(pieces, pacers.beginning, may_compress=may_compress)
     buffered, size = deque[bytes](), 0
     while not (body.has_ended or (can_chunk and size >= BUFFERED_RESPONSE_BYTES_MAX)):
         buffered.append(await body.read())
@@ -158,6 +169,7 @@ async def sliced_response(
     if len(buffered) == 1 and body.has_ended:
         response = make_response(buffered[0], content_type)
     else:
+        body.pacer = pacers.rest
         response = _LongResponse(buffered, body, content_type)
     if body.is_compressed:
         response.headers["Content-Encoding"] = "gzip"
@@ -168,7 +180,7 @@ class _Body:
     """Joins the pieces of a body to slices, and compresses a large body if that is allowed."""
 
     def __init__(self, pieces: Iterator[bytes], pacer: Pacer, *, may_compress: bool) -> None:
-        self._pieces, self._pacer, self._may_compress = pieces, pacer, may_compress
+        self._pieces, self.pacer, self._may_compress = pieces, pacer, may_compress
         self._compressor: Any = None
         self._held = b""  # The beginning, until its size decides on the compression.
         self._is_first = True
@@ -181,7 +193,7 @@ class _Body:
     async def read(self) -> bytes:
         """Wait for a turn, unless this is the first slice, and return the next slice's bytes."""
         if not self._is_first:
-            await self._pacer.wait()
+            await self.pacer.wait()
         self._is_first = False
         data, self._held = self._held + self._compute_slice(), b""
         if self._may_compress and self._compressor is None:

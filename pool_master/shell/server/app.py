@@ -58,7 +58,7 @@ from pool_master.shell.http.responses import (
     make_response,
     text_response,
 )
-from pool_master.shell.http.streaming import PLACEHOLDER, divide, sliced_response
+from pool_master.shell.http.streaming import PLACEHOLDER, Pacers, divide, sliced_response
 from pool_master.shell.server.deduplication import ConnectionCalls
 from pool_master.shell.server.protocol import CONSOLE_PATH, HttpLimits
 from pool_master.shell.server.web_ui import UI_PATH, web_ui_routes
@@ -232,7 +232,7 @@ class _Endpoints:
     registry: CollectorRegistry
     extra_metrics: MetricsSource
     parse_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    pacer: Pacer = field(default_factory=Pacer)
+    pacers: Pacers = field(default_factory=Pacers)
 
     async def xml_rpc(self, request: Request) -> Response:
         """Execute the XML-RPC call in the request, and return the encoded result.
@@ -306,7 +306,7 @@ class _Endpoints:
             else:
                 pieces = iter([encode(outcome)])
             return await sliced_response(
-                request, pieces, content_type, pacer=self.pacer, may_compress=may_compress
+                request, pieces, content_type, pacers=self.pacers, may_compress=may_compress
             )
         except RequestRejected:
             raise
