@@ -35,10 +35,10 @@ async def run_in_slices(steps: Iterable[object], size: int) -> None:
 
 
 class Pacer:
-    """Lets any number of tasks take turns, so that the loop runs only one slice per iteration."""
+    """Lets any number of tasks take turns, so that the loop runs only `turns` per iteration."""
 
-    def __init__(self, parent: "Pacer | None" = None) -> None:
-        self._turn, self._parent = asyncio.Lock(), parent
+    def __init__(self, turns: int = 1, parent: "Pacer | None" = None) -> None:
+        self._turn, self._parent = asyncio.Semaphore(turns), parent
         self._shares = WeakValueDictionary[str, Pacer]()
 
     def share_of(self, owner: str) -> "Pacer":
@@ -46,10 +46,10 @@ class Pacer:
 
         Owners thus alternate, however many tasks each of them has.
         """
-        return self._shares.get(owner) or self._shares.setdefault(owner, Pacer(self))
+        return self._shares.get(owner) or self._shares.setdefault(owner, Pacer(parent=self))
 
     async def wait(self) -> None:
-        """Wait for a turn. Return immediately if no task has had one in this iteration."""
+        """Wait for a turn. Return immediately if one is left in this iteration."""
         if self._parent is not None:
             async with self._turn:
                 await self._parent.wait()

@@ -24,6 +24,7 @@ import msgspec
 import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, CollectorRegistry, generate_latest
 from starlette.applications import Starlette
+from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
@@ -59,7 +60,13 @@ from pool_master.shell.http.responses import (
     make_response,
     text_response,
 )
-from pool_master.shell.http.streaming import PLACEHOLDER, divide, retry_error, sliced_response
+from pool_master.shell.http.streaming import (
+    PLACEHOLDER,
+    Pacers,
+    divide,
+    retry_error,
+    sliced_response,
+)
 from pool_master.shell.server.deduplication import ConnectionCalls
 from pool_master.shell.server.protocol import CONSOLE_PATH, HttpLimits
 from pool_master.shell.server.web_ui import UI_PATH, web_ui_routes
@@ -109,6 +116,9 @@ class ApiPort(Protocol):
         ...
 
 
+# This many requests begin in one iteration of the event loop. Each takes about a millisecond.
+REQUESTS_PER_ITERATION: Final = 16
+_HEALTH_PATH: Final = "/health"
 _RESOURCES: Final = "vmpool.resources"
 _LEADERLESS: Final = Failure(HostStillBooting().description)
 _OVERVIEW: Final = """vmpool: a pool of virtual machines, managed through XenAPI.
@@ -165,7 +175,7 @@ def make_app(
             Route("/RPC2", xml_rpc, methods=["POST"]),
             Route("/jsonrpc", json_rpc, methods=["POST"]),
             Route("/json", json_rpc, methods=["POST"]),
-            Route("/health", endpoints.health, methods=["GET"]),
+            Route(_HEALTH_PATH, endpoints.health, methods=["GET"]),
             Route("/metrics", endpoints.metrics, methods=["GET"]),
             *web_ui_routes(lambda: api.health().masters),
             *([Route(CONSOLE_PATH, console, methods=["GET", "CONNECT"])] if console else []),
@@ -175,6 +185,7 @@ def make_app(
             Route(any_path, xml_rpc, methods=["POST"]),
             *root,
         ],
+        middleware=[Middleware(_PacedApp)],
         exception_handlers={RequestRejected: _handle_rejection},
     )
 
@@ -189,6 +200,18 @@ class LocalRootApp:
         """Mark the request as local root's, and handle it."""
         scope[PEER] = LocalRoot()
         await self.app(scope, receive, send)
+
+
+class _PacedApp:
+    """Lets requests take turns, so that a burst cannot stall the loop. Health checks never wait."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app, self._pacer = app, Pacer(REQUESTS_PER_ITERATION)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope.get("path") != _HEALTH_PATH:
+            await self._pacer.wait()
+        await self._app(scope, receive, send)
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,7 +240,7 @@ class _Endpoints:
     registry: CollectorRegistry
     extra_metrics: MetricsSource
     parse_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    pacer: Pacer = field(default_factory=Pacer)
+    pacers: Pacers = field(default_factory=Pacers)
 
     async def xml_rpc(self, request: Request) -> Response:
         """Execute the XML-RPC call in the request, and return the encoded result.
@@ -291,7 +314,7 @@ class _Endpoints:
             else:
                 pieces = iter([encode(outcome)])
             return await sliced_response(
-                request, pieces, content_type, pacer=self.pacer, may_compress=may_compress
+                request, pieces, content_type, pacers=self.pacers, may_compress=may_compress
             )
         except RequestRejected:
             raise
