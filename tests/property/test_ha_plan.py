@@ -138,6 +138,25 @@ def random_layout(rng: Random) -> Layout:
     return Layout(room.without(hosts[: rng.random() < 0.15]), guests)
 
 
+def with_restricted_vms(layout: Layout, rng: Random) -> Layout:
+    """Confine the VMs to two clusters, or some of them to their own host and one or two others."""
+    hosts, share = list(layout.guests), rng.choice((0, 0.4, 1))
+    cluster = frozenset(rng.sample(hosts, rng.choice((0, 2, 3)) if share < 1 else 0))
+
+    def restrict(guest: Guest, home: HostRef) -> Guest:
+        eligible = cluster if home in cluster else frozenset(hosts) - cluster
+        if rng.random() < share or len(eligible) < 2:
+            others = [x for x in hosts if x != home]
+            eligible = frozenset(rng.sample(others, rng.choice((1, 1, 2))))
+            eligible |= {home} if rng.random() < 0.8 else set()
+        return replace(guest, may_boot_on=eligible)
+
+    # More VMs on one host compete for the same few hosts.
+    extra = [Guest(VmRef(f"extra{n}"), rng.randint(1, 6), frozenset()) for n in range(3)]
+    guests = {**layout.guests, hosts[-1]: (*layout.guests[hosts[-1]], *extra)[:5]}
+    return Layout(layout.capacity, {x: tuple(restrict(g, x) for g in guests[x]) for x in hosts})
+
+
 def with_least_memory_for_a_plan(layout: Layout, failures: int, rng: Random) -> Layout | None:
     """Add memory to random hosts until the planner reports a plan, which is then barely true."""
     for _ in range(60):
@@ -162,6 +181,27 @@ def test_the_bound_of_large_pools_never_promises_what_a_full_play_would_not(
         with patch.object(planner, "SEARCH_STEPS_MAX", 0):
             assert ha_plan._survives(layout, failures)
         assert bears_all_at_once(layout, failures)
+
+
+@settings(max_examples=min(8 * settings().max_examples, 20_000))
+@given(seed=st.integers(0, 2**32), failures=st.sampled_from((1, 1, 1, 2)))
+def test_the_bound_holds_for_vms_with_few_eligible_hosts(seed: int, failures: int) -> None:
+    rng = Random(seed)
+    restricted = with_restricted_vms(random_layout(rng), rng)
+    restricted = restricted.without_guests(lambda x, home: len(x.may_boot_on - {home}) < failures)
+    restricted = replace(restricted, unplaced=())
+    # The simulation of single failures would report most plans before the bound does.
+    with without_exhaustive_simulation(), patch.object(ha_plan, "SIMULATION_STEPS_MAX", -1):
+        layout = with_least_memory_for_a_plan(restricted, failures, rng)
+    event(f"has a plan for {failures}: {layout is not None}")
+    if layout is None:
+        return
+    with patch.object(planner, "SEARCH_STEPS_MAX", 0):
+        assert ha_plan._survives(layout, failures)
+        # After a real failure, the failed host is no longer eligible.
+        for host, own in layout.guests.items():
+            lost = (replace(x, may_boot_on=x.may_boot_on - {host}) for x in own)
+            assert place_all(lost, layout.capacity.without([host])) is not None
 
 
 @given(layout=layouts())

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from pool_master.core.log.ha_events import HostUnresponsive
 from pool_master.core.log.vm_group_events import VmGroupsSet
 from pool_master.core.rules.capacity.placement import possible_hosts
+from shared.settings.definitions import ALLOWED_HOSTS
 from shared.xenapi.enums import PlacementPolicy, PowerState, VmOperation
 from shared.xenapi.refs import HostRef, VmGroupRef, VmRef, derive
 from tests.support import spec
@@ -60,6 +61,7 @@ class VmSpec:
     blocked: VmOperation | None
     starts_with_host: bool
     is_on_internal_network: bool
+    other_hosts: list[int]  # If any, the VM may run only on these and on `host`.
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ vm_specs = st.builds(
     blocked=rarely(st.sampled_from((VmOperation.START, VmOperation.START_ON)), None, 20),
     starts_with_host=st.booleans(),
     is_on_internal_network=rarely(st.just(value=True), usual=False, one_in=8),
+    other_hosts=rarely(st.lists(st.sampled_from((1, 2, 3)), min_size=1, max_size=2), [], 5),
 )
 failures = st.builds(
     Failure,
@@ -182,6 +185,10 @@ def create_vm(example: spec.Example, number: int, vm: VmSpec, hosts: list[HostRe
     name, ref = f"vm{number}", vm_ref(f"vm{number}")
     needs = dict.fromkeys(derive(f"vm{x % number}", "VM") for x in vm.needs if number)
     keys = {"needs": ",".join(needs), "ready-wait-s": "60", "mac_seed": name}
+    if vm.other_hosts:
+        others = (hosts[(vm.host + 1 + x % (len(hosts) - 1)) % len(hosts)] for x in vm.other_hosts)
+        allowed = dict.fromkeys((hosts[vm.host % len(hosts)], *others))
+        keys[ALLOWED_HOSTS.key] = ",".join(example.pool.hosts[x].uuid for x in allowed)
     config = {
         **memory(vm.gib),
         **({} if vm.prefers is None else {"affinity": hosts[vm.prefers % len(hosts)]}),

@@ -15,11 +15,16 @@ two counts holds for the worst choice of failed hosts:
 A VM that is restarted twice occupies only one remaining host, so both counts also cover successive
 failures. For each VM that a strict anti-affinity group keeps apart from the VM, the host with the
 most free memory does not count. VMs that strict affinity groups tie together count as one VM, as in
-`scheduler.place_greedily`.
+`scheduler.place_greedily`. A failed host adds no demand if none of its VMs may use the VM's hosts.
+
+Both counts fail for a VM with very few eligible hosts, such as a replicated VM. A third count covers
+such VMs for a single failure. As a last resort, `place_greedily` starts with the VMs that have the
+fewest eligible hosts. Only the VMs that come before the VM, and that share a host with it, can then
+take its memory. This does not hold for two failures, because the first can fill any host.
 """
 
 from collections.abc import Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, NamedTuple
 
 from pool_master.core.rules.scheduling.scheduler import (
@@ -28,11 +33,14 @@ from pool_master.core.rules.scheduling.scheduler import (
     HostCapacity,
     colocated_units,
     merge_guests,
+    violates_strict_group,
 )
 from shared.xenapi.refs import HostRef
 
 # The limit on the kinds of VMs that one check examines. VMs of further kinds count as unproven.
 KINDS_MAX: Final = 200
+# The check of one claim takes about as long as the examination of this many hosts.
+STEPS_PER_CLAIM: Final = 4
 
 
 class _Demand(NamedTuple):
@@ -43,12 +51,43 @@ class _Demand(NamedTuple):
         vm_count: their number.
         largest: the size of the largest VM, by eligible hosts and strict anti-affinity groups.
         strict: the number of VMs in each strict group.
+        by_hosts: their memory, by eligible hosts.
+        reach: the hosts that any of them may use.
     """
 
     memory: int
     vm_count: int
     largest: dict[tuple[frozenset[HostRef], tuple[GroupRule, ...]], int]
     strict: dict[GroupRule, int]
+    by_hosts: dict[frozenset[HostRef], int]
+    reach: set[HostRef]
+
+
+class _Claim(NamedTuple):
+    """The needs of one kind of VM after a failure of only its host.
+
+    Attributes:
+        hosts: its other eligible hosts.
+        ties: its strict anti-affinity groups.
+        size: the size of the largest such VM, in bytes.
+        ahead: the most memory that other VMs can take on `hosts` before that VM is placed.
+    """
+
+    hosts: tuple[HostRef, ...]
+    ties: tuple[GroupRule, ...]
+    size: int
+    ahead: int
+
+    def is_met(self, capacity: HostCapacity) -> bool:
+        """Return whether some host still has enough memory. That covers smaller VMs too."""
+        hosts, ties, size, ahead = self
+        for host in hosts:
+            free = capacity.memory.get(host, 0)
+            if free >= size and not (ties and violates_strict_group(ties, capacity.members, host)):
+                ahead -= free - size + 1
+                if ahead < 0:
+                    return True
+        return False
 
 
 class HostGuests(tuple[Guest, ...]):
@@ -68,14 +107,33 @@ class HostGuests(tuple[Guest, ...]):
     def demand(self) -> _Demand:
         """The summary, in which VMs that must share a host count as one."""
         units = [merge_guests(unit) for unit in colocated_units(self)]
-        demand = _Demand(sum(unit.need for unit in units), len(units), {}, {})
+        demand = _Demand(sum(unit.need for unit in units), len(units), {}, {}, {}, set())
         for unit in units:
             strict = [tie for tie in unit.ties if tie.is_strict] if unit.ties else ()
             key = unit.may_boot_on, tuple(tie for tie in strict if tie.is_apart) if strict else ()
             demand.largest[key] = max(unit.need, demand.largest.get(key, 0))
             for tie in strict:
                 demand.strict[tie] = demand.strict.get(tie, 0) + 1
+            demand.by_hosts[unit.may_boot_on] = unit.need + demand.by_hosts.get(unit.may_boot_on, 0)
+        demand.reach.update(*demand.by_hosts)
         return demand
+
+    @cached_property
+    def _claims(self) -> dict[HostRef, list[_Claim]]:
+        return {}
+
+    def claims(self, home: HostRef) -> list[_Claim]:
+        """Return the claims of the VMs if their host `home` fails. They are computed only once."""
+        if home not in self._claims:
+            claims = []
+            for (eligible, ties), size in self.demand.largest.items():
+                # After the failure, a set of eligible hosts may have lost `home`, and so come first.
+                hosts, rank = eligible - {home}, len(eligible) + 1
+                rivals = self.demand.by_hosts.items()
+                total = sum(n for x, n in rivals if len(x) <= rank and not hosts.isdisjoint(x))
+                claims.append(_Claim(tuple(hosts), ties, size, total - size))
+            self._claims[home] = claims
+        return self._claims[home]
 
 
 class _Kind(NamedTuple):
@@ -88,14 +146,13 @@ class _Kind(NamedTuple):
 class PlanBound:
     """The condition for one placement of the protected VMs, with any state of free capacity.
 
-    `steps` counts the hosts that all checks so far have examined.
+    `steps` is the cost of all checks so far, in examined hosts.
     """
 
     def __init__(self, guests: Mapping[HostRef, tuple[Guest, ...]]) -> None:
         self.steps = 0
-        self._demands = {host: HostGuests.of(own).demand for host, own in guests.items()}
-        self._memory = {host: demand.memory for host, demand in self._demands.items()}
-        self._counts = {host: demand.vm_count for host, demand in self._demands.items()}
+        self._guests = {host: HostGuests.of(own) for host, own in guests.items()}
+        self._demands = {host: own.demand for host, own in self._guests.items()}
         self._slot_size = max(
             (n for x in self._demands.values() for n in x.largest.values()), default=1
         )
@@ -109,41 +166,75 @@ class PlanBound:
 
         A plan exists if there are none. `failures` must be between 1 and the number of hosts.
         """
-        unproven: set[HostRef] = set()
-        limit = self.steps + KINDS_MAX * len(self._demands)
-        for eligible, kinds in self._kinds(capacity, unproven).items():
-            # In most pools, one check of the worst size with the worst groups proves all kinds.
-            worst = _Kind(max(x.size for x in kinds), max(x.barred for x in kinds))
-            doubtful = {host for homes in kinds.values() for host in homes} - unproven
-            if not doubtful:
-                continue
-            free = {host: n for host, n in capacity.memory.items() if host in eligible}
-            if len(kinds) > 1 and self.steps < limit:
-                doubtful = self._unproven(free, worst, doubtful, failures=failures)
-            for kind, homes in kinds.items():
-                hosts = doubtful.intersection(homes) - unproven
-                if hosts and self.steps < limit:
-                    hosts = self._unproven(free, kind, hosts, failures=failures)
-                unproven |= hosts
-        return [host for host in self._demands if host in unproven]
-
-    def _kinds(
-        self, capacity: HostCapacity, unproven: set[HostRef]
-    ) -> dict[frozenset[HostRef], dict[_Kind, list[HostRef]]]:
-        """Return the hosts that run each kind of VM, by the VMs' eligible hosts.
-
-        The hosts of a strict affinity group that is spread over several are added to `unproven`.
-        """
         barred: dict[GroupRule, int] = {}
+        spread: set[HostRef] = set()  # No count covers a strict affinity group on several hosts.
         for tie, homes in self._homes.items():
             members = capacity.members.get(tie.group, {})
             others = len([host for host, n in members.items() if n and host not in homes])
             barred[tie] = others + sum(homes.values()) - 1
             if barred[tie] and not tie.is_apart:
-                unproven.update(homes)
+                spread.update(homes)
+        hosts = [host for host in self._demands if host not in spread]
+        checks = [partial(self._unproven_by_kind, barred=barred, failures=failures)]
+        if failures == 1:
+            # The order affects the cost: checks by kind are cheaper unless there are many kinds.
+            sets = {x for demand in self._demands.values() for x in demand.by_hosts}
+            checks.insert(0 if len(sets) > KINDS_MAX else 1, partial(self._unproven_alone))
+        for check in checks:
+            hosts = check(capacity, hosts)
+        unproven = spread.union(hosts)
+        return [host for host in self._demands if host in unproven]
+
+    def _unproven_alone(self, capacity: HostCapacity, hosts: list[HostRef]) -> list[HostRef]:
+        """Return the `hosts` for which the count for a single failure does not hold."""
+        unproven = []
+        for host in hosts:
+            claims = self._guests[host].claims(host)
+            self.steps += STEPS_PER_CLAIM * len(claims)
+            # Members of a strict group that fail together can bar further hosts for each other.
+            has_mates = any(n > 1 for n in self._demands[host].strict.values())
+            if has_mates or not all(claim.is_met(capacity) for claim in claims):
+                unproven.append(host)
+        return unproven
+
+    def _unproven_by_kind(
+        self,
+        capacity: HostCapacity,
+        hosts: list[HostRef],
+        *,
+        barred: dict[GroupRule, int],
+        failures: int,
+    ) -> list[HostRef]:
+        """Return the `hosts` with a VM for which neither the bytes nor the slots suffice.
+
+        `barred` is the number of hosts that each strict group can rule out for a member.
+        """
+        unproven: set[HostRef] = set()
+        limit = self.steps + KINDS_MAX * len(self._demands)
+        for eligible, kinds in self._kinds(hosts, barred).items():
+            doubtful = {host for homes in kinds.values() for host in homes} - unproven
+            if not doubtful or self.steps >= limit:
+                unproven |= doubtful
+                continue
+            free = {host: n for host, n in capacity.memory.items() if host in eligible}
+            if len(kinds) > 1:
+                # In most pools, one check of the worst size with the worst groups proves all kinds.
+                worst = _Kind(max(x.size for x in kinds), max(x.barred for x in kinds))
+                doubtful = self._unproven(free, worst, doubtful, failures=failures)
+            for kind, homes in kinds.items():
+                left = doubtful.intersection(homes) - unproven
+                if left and self.steps < limit:
+                    left = self._unproven(free, kind, left, failures=failures)
+                unproven |= left
+        return [host for host in hosts if host in unproven]
+
+    def _kinds(
+        self, hosts: list[HostRef], barred: dict[GroupRule, int]
+    ) -> dict[frozenset[HostRef], dict[_Kind, list[HostRef]]]:
+        """Return the `hosts` that run each kind of VM, by the VMs' eligible hosts."""
         kinds: dict[frozenset[HostRef], dict[_Kind, list[HostRef]]] = {}
-        for host, demand in self._demands.items():
-            for (eligible, ties), size in demand.largest.items():
+        for host in hosts:
+            for (eligible, ties), size in self._demands[host].largest.items():
                 kind = _Kind(size, sum(map(barred.__getitem__, ties)))
                 kinds.setdefault(eligible, {}).setdefault(kind, []).append(host)
         return kinds
@@ -157,9 +248,14 @@ class PlanBound:
         """
         self.steps += len(self._demands)
         usable = {host: n - kind.size + 1 for host, n in free.items() if n >= kind.size}
-        if homes := homes & _short_hosts(self._memory, usable, kind.barred, failures=failures):
+        if not usable:
+            return homes
+        rivals = {host: x for host, x in self._demands.items() if not x.reach.isdisjoint(usable)}
+        memory = {host: rivals[host].memory if host in rivals else 0 for host in self._demands}
+        if homes := homes & _short_hosts(memory, usable, kind.barred, failures=failures):
             slots = {host: free[host] // self._slot_size for host in usable}
-            homes &= _short_hosts(self._counts, slots, kind.barred, failures=failures)
+            counts = {host: rivals[host].vm_count if host in rivals else 0 for host in memory}
+            homes &= _short_hosts(counts, slots, kind.barred, failures=failures)
         return homes
 
 

@@ -239,17 +239,24 @@ def place_greedily(guests: Iterable[Guest], capacity: HostCapacity) -> HostAssig
     """Return a host for every guest without backtracking, or None. `capacity` is not changed.
 
     Guests are placed biggest first. If that fails, host preferences and non-strict groups are
-    ignored, and guests that must share a host are placed as one.
+    ignored, and guests that must share a host are placed as one. If that fails too, the guests
+    with the fewest eligible hosts are placed first. ha/plan_bound.py relies on both rules.
     """
     biggest_first = sorted(guests, key=lambda guest: guest.need, reverse=True)
     assignments, unplaced = place_most(biggest_first, capacity)
-    if unplaced and any(guest.preferred or guest.ties for guest in biggest_first):
-        units = colocated_units(map(_without_preferences, biggest_first))
-        merged = sorted(map(merge_guests, units), key=lambda guest: guest.need, reverse=True)
-        hosts, unplaced = place_most(merged, capacity)
+    if not unplaced:
+        return assignments
+    has_rules = any(guest.preferred or guest.ties for guest in biggest_first)
+    units = colocated_units(map(_without_preferences, biggest_first))
+    merged = sorted(map(merge_guests, units), key=lambda guest: guest.need, reverse=True)
+    orders = [merged] if has_rules else []
+    if (restricted_first := sorted(merged, key=lambda guest: len(guest.may_boot_on))) != merged:
+        orders.append(restricted_first)
+    for order in orders:
+        hosts, unplaced = place_most(order, capacity)
         if not unplaced:
             return {guest.vm: hosts[unit[0].vm] for unit in units for guest in unit}
-    return None if unplaced else assignments
+    return None
 
 
 def colocated_units(guests: Iterable[Guest]) -> list[list[Guest]]:
@@ -296,6 +303,8 @@ def merge_guests(unit: Sequence[Guest]) -> Guest:
 
 def _without_preferences(guest: Guest) -> Guest:
     """Return the guest without its preferred hosts and its non-strict group rules."""
+    if not (guest.preferred or guest.ties):
+        return guest
     return replace(guest, preferred=(), ties=tuple(tie for tie in guest.ties if tie.is_strict))
 
 

@@ -1,7 +1,9 @@
 """Large pools get a failover plan up to nearly the memory usage that really fits."""
 
 import random
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
 import pytest
@@ -85,13 +87,53 @@ def test_vms_with_a_single_failover_host_leave_a_large_pool_its_plan() -> None:
     assert not plan_exists(layout, 2)
 
 
+# The offset of the only failover host of a host's nth VM, or 0 if the VM can run anywhere.
+REPLICA_OFFSETS: Final[dict[str, Callable[[int], int]]] = {
+    "one VM of each host": lambda n: int(n == 3),
+    "a third of the VMs": lambda n: 0 if n % 3 else 1 + n // 3 % 4,
+    "all VMs, to different hosts": lambda n: 1 + n,
+    "all VMs, to two hosts": lambda n: 1 + n % 2,
+}
+
+
+def hundred_hosts(
+    eligible: Callable[[int, int], Iterable[int]], free: Callable[[int], int]
+) -> Layout:
+    """Return 100 hosts with 50 VMs of 8 GiB each. The functions take the numbers of host and VM."""
+    hosts = [HostRef(f"h{n}") for n in range(100)]
+    sets = cache(lambda numbers: frozenset(hosts[x % 100] for x in numbers))
+    guests = {
+        host: tuple(Guest(VmRef(f"{h}.{n}"), 8, sets(eligible(h, n))) for n in range(50))
+        for h, host in enumerate(hosts)
+    }
+    return Layout(HostCapacity({host: free(h) for h, host in enumerate(hosts)}), guests)
+
+
+@pytest.mark.parametrize(
+    ("shape", "gib"), list(zip(REPLICA_OFFSETS, (15, 40, 8, 200), strict=True))
+)
+def test_5000_vms_with_replicas_have_a_plan_if_the_replicas_fit(shape: str, gib: int) -> None:
+    def eligible(host: int, vm: int) -> Iterable[int]:
+        offset = REPLICA_OFFSETS[shape](vm)
+        return (host, host + offset) if offset else range(100)
+
+    assert plan_exists(hundred_hosts(eligible, lambda _: gib), 1)
+    assert not plan_exists(hundred_hosts(eligible, lambda _: gib // 8 * 8 - 1), 1)
+
+
+def test_failures_in_one_cluster_need_no_memory_in_another() -> None:
+    layout = hundred_hosts(lambda h, _: range(8) if h < 8 else range(8, 100), lambda _: 100)
+    small = {host: own[:25] for host, own in list(layout.guests.items())[:8]}
+    assert plan_exists(replace(layout, guests={**layout.guests, **small}), 2)
+
+
 def test_the_work_of_a_check_is_limited_however_different_the_vms_are() -> None:
     layout = filled(32, 10, gibs=EQUAL, largest=64, pairs=(0, 0))
     hosts, rng = list(layout.guests), random.Random(1)
     for number in range(2 * KINDS_MAX):
         layout = with_pinned_vm(layout, f"pinned{number}", rng.sample(hosts, 16))
     bound = PlanBound(layout.guests)
-    assert bound.unproven_hosts(layout.capacity, 1)
+    assert bound.unproven_hosts(layout.capacity, 2)
     assert bound.steps <= KINDS_MAX * len(hosts)
     assert plan_exists(layout, 1)
 
