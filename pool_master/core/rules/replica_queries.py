@@ -31,7 +31,7 @@ from pool_master.core.rules.storage.disks import (
 )
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.units import format_size
-from pool_master.core.state.derived import vms_where
+from pool_master.core.state.derived import cached, vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
@@ -118,12 +118,16 @@ def _may_exceed_max_loss(pool: Pool, replication: ConfiguredReplication) -> bool
 
     The data loss is counted until the host is declared dead.
     """
+    return bool(
+        replication.loss_s_max
+    ) and not 0 < replication.every_s <= replication.loss_s_max - _detection_s(pool)
+
+
+@cached
+def _detection_s(pool: Pool) -> float:
+    """Return the seconds until a failed host is declared dead. All replicated VMs share this."""
     timeout_s = timeout_of(pool.record.ha_configuration)
-    detection_s = (timeout_s + RECONNECT_MARGIN_S) * (1 + CLOCK_DRIFT) + _LEASE_MARGIN_S
-    return (
-        bool(replication.loss_s_max)
-        and not 0 < replication.every_s <= replication.loss_s_max - detection_s
-    )
+    return (timeout_s + RECONNECT_MARGIN_S) * (1 + CLOCK_DRIFT) + _LEASE_MARGIN_S
 
 
 def failover_hosts(pool: Pool, vm: Vm) -> list[HostRef]:

@@ -39,6 +39,7 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import (
     NULL_HOST,
     NULL_VDI,
+    NULL_VM,
     HostRef,
     PbdRef,
     SrRef,
@@ -301,22 +302,30 @@ def srs_of_vm(
     The SRs of CDs that are inserted, or are being inserted, count only if `with_media` is true.
     Those of suspend images and crash dumps count only if `with_memory` is true.
     """
-    found: dict[SrRef, None] = {}
     if (record := pool.vms.get(vm)) is None:
         refs = []
     elif with_memory:
         refs = held_vdis_of(pool, record)
     else:
         refs = [ref for each in pool.operations_of(record) for ref in destination_vdis(each)]
+    srs = [_sr_of(pool, ref) for ref in refs]
     for vbd in vbds_of_vm(pool, vm):
-        if vbd.config.type is VbdType.CD and not with_media:
-            continue
-        inserting = [operation.vdi for operation in pool.operations_on(vbd.ref)]
-        refs += [vbd.config.VDI, *inserting]
-    for ref in refs:
-        if (vdi := pool.vdis.get(ref)) is not None:
-            found[vdi.config.SR] = None
-    return list(found)
+        is_cd = vbd.config.type is VbdType.CD
+        if with_media or not is_cd:
+            refs = [vbd.config.VDI, *(operation.vdi for operation in pool.operations_on(vbd.ref))]
+            srs += [(_sr_of_medium if is_cd else _sr_of)(pool, ref) for ref in refs]
+    return [sr for sr in dict.fromkeys(srs) if sr is not None]
+
+
+def _sr_of(pool: Pool, ref: VdiRef) -> SrRef | None:
+    vdi = pool.vdis.get(ref)
+    return None if vdi is None else vdi.config.SR
+
+
+@cached
+def _sr_of_medium(pool: Pool, ref: VdiRef) -> SrRef | None:
+    """Return the SR of a CD. Other changes of an ISO thus do not affect thousands of its readers."""
+    return _sr_of(pool, ref)
 
 
 def inaccessible_media(pool: Pool, vm: VmRef, hosts: Sequence[HostRef]) -> list[Vbd]:
@@ -415,8 +424,31 @@ def persistent_disk_error(pool: Pool, vm: Vm) -> XenApiError | None:
     example is the snapshot for each replica.
     """
     vbds = (vbd for vbd in vbds_of_vm(pool, vm.ref) if not has_no_disk(vbd))
-    errors = [disk_error(pool, vbd, ignores_merges=True) for vbd in vbds]
+    doubtful = (vbd for vbd in vbds if not _has_readable_medium(pool, vbd))
+    errors = [disk_error(pool, vbd, ignores_merges=True) for vbd in doubtful]
     return next((x for x in errors if x and not isinstance(x, OtherOperationInProgress)), None)
+
+
+def _has_readable_medium(pool: Pool, vbd: Vbd) -> bool:
+    is_reader = vbd.config.type is VbdType.CD and vbd.config.mode is VbdMode.RO
+    return is_reader and _is_readable(pool, vbd.config.VDI)
+
+
+@cached
+def _is_readable(pool: Pool, ref: VdiRef) -> bool:
+    """Return whether `disk_error` has no lasting error for any reader. Readers of an ISO share this."""
+    vdi = pool.vdis[ref]
+    return not (
+        _content_error(vdi) or has_conflicting_user(pool, vdi, for_vm=NULL_VM, writes=False)
+    )
+
+
+def _content_error(vdi: Vdi) -> XenApiError | None:
+    if vdi.missing:
+        return VdiMissing(vdi.config.SR, vdi.ref)
+    if vdi.config.type is VdiType.CBT_METADATA:
+        return VdiIncompatibleType(vdi.ref, vdi.config.type)
+    return None
 
 
 def disk_error(pool: Pool, vbd: Vbd, *, ignores_merges: bool = False) -> XenApiError | None:
@@ -428,10 +460,8 @@ def disk_error(pool: Pool, vbd: Vbd, *, ignores_merges: bool = False) -> XenApiE
     """
     vdi = pool.vdis[vbd.config.VDI]
     writes = vbd.config.mode is VbdMode.RW
-    if vdi.missing:
-        return VdiMissing(vdi.config.SR, vdi.ref)
-    if vdi.config.type is VdiType.CBT_METADATA:
-        return VdiIncompatibleType(vdi.ref, vdi.config.type)
+    if error := _content_error(vdi):
+        return error
     if writes and vdi.config.read_only:
         return VdiReadonly(vdi.ref)
     if marks := {

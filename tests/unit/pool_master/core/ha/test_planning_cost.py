@@ -15,7 +15,7 @@ from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import VbdRef, derive_ref
 from tests.support.facts import GIB, HOST, POOL, a_pool, host_ref, vm_created
 from tests.support.spec import Example, given
-from tests.support.storage import SR, an_sr, vbd_created, vdi_created
+from tests.support.storage import SR, VDI, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.ha.restarts import (
     ENABLED,
     PROTECTED,
@@ -25,6 +25,7 @@ from tests.unit.pool_master.core.ha.restarts import (
     started_there,
     vm_ref,
 )
+from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
 
 
 def a_prepared_pool(hosts: int, vms_per_host: int) -> Example:
@@ -82,7 +83,7 @@ def test_a_decision_examines_few_of_the_restarts_that_wait_for_a_slot(
     assert example.pool.record.ha_plan_exists_for == 1
 
 
-def test_a_change_of_one_vm_does_not_affect_the_others_with_the_same_cd(
+def test_a_change_of_one_vm_or_its_cd_does_not_affect_other_vms_with_that_cd(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     example = a_prepared_pool(3, 5).and_given(*an_sr(1, 2, 3), vdi_created(read_only=True))
@@ -95,6 +96,21 @@ def test_a_change_of_one_vm_does_not_affect_the_others_with_the_same_cd(
     example.record([ev.VmPaused(vm=vms[0])])
     planner.layout_of(example.pool)
     assert len(facts) == 1
+    example.when_called("VDI.set_name_label", VDI, "renamed").then_apply()
+    planner.layout_of(example.pool)
+    assert len(facts) == 1
+
+
+def test_a_change_of_the_pool_record_does_not_affect_vms_with_a_max_loss(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = ordered(max_loss=600)
+    go_on(example)
+    planner.guest_of(example.pool, example.vm())
+    facts = count_calls(monkeypatch, planner, "_resident")
+    example.record([ev.FieldSet(object_class="pool", ref=POOL, field="name_label", value="new")])
+    planner.guest_of(example.pool, example.vm())
+    assert not facts
 
 
 def test_finding_the_hosts_of_a_local_sr_examines_no_other_host(
