@@ -3,19 +3,21 @@
 import asyncio
 import json
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any, Final
 
 import httpx
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from starlette.requests import Request
 
 from pool_master.core.schema.streaming import Part, Streamed
 from pool_master.shell.http import jsonrpc, streaming, xmlrpc
 from pool_master.shell.http.calls import Call, Success
 from pool_master.shell.http.peers import Peer
 from pool_master.shell.http.streaming import PLACEHOLDER, divide
-from tests.support.http import LOOPBACK, TIMEOUT_S, FakeApi, serving
+from tests.support.http import LOOPBACK, TIMEOUT_S, FakeApi, sdk, serving
 
 REQUEST: Final = {"jsonrpc": "2.0", "id": 1, "method": "VM.get_all", "params": []}
 TEXT: Final = 50_000 * "x"
@@ -35,6 +37,7 @@ class LongApi(FakeApi):
 
     async def call(self, call: Call, peer: Peer) -> Any:
         assert call.resources is not None
+        self.released.clear()
         call.resources.callback(self.released.set)
         value: Any = Streamed(False, self._parts())
         return Success(value)
@@ -83,6 +86,30 @@ async def test_only_a_response_beyond_the_buffer_is_chunked(
     response = await post(LongApi(count), encoding)
     assert response.json()["result"] == count * [TEXT]
     assert ("content-length" in response.headers) == has_length
+
+
+async def test_the_official_sdk_reads_chunks_and_reuses_its_connection() -> None:
+    async with serving(LongApi(100)) as server:
+        with sdk(f"http://{LOOPBACK}:{server.port}") as session:
+            for _ in range(2):
+                response = await asyncio.to_thread(getattr(session, "VM.get_all"))
+                assert response["Value"] == 100 * [TEXT]
+            assert len(server.connections.connections) == 1
+
+
+async def test_the_rest_of_a_long_response_takes_no_turn_from_short_ones() -> None:
+    pacers, sent = streaming.Pacers(), list[Any]()
+    state = {"body": SimpleNamespace(grow=lambda _size: None)}
+    request = Request({"type": "http", "http_version": "1.1", "state": state})
+    pieces = (TEXT.encode() for _ in range(100))
+    response = await streaming.sliced_response(request, pieces, "text/xml", pacers=pacers)
+    pacers.beginning.wait = pytest.fail  # type: ignore[method-assign,assignment]
+
+    async def send(message: Any) -> None:
+        sent.append(message.get("body", b""))
+
+    await response(request.scope, asyncio.Queue[Any]().get, send)
+    assert b"".join(sent) == 100 * TEXT.encode()
 
 
 async def test_an_http_1_0_client_gets_no_chunks() -> None:
