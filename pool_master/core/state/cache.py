@@ -27,6 +27,8 @@ from pool_master.core.state.table import Change, Fork, Records
 
 # The cache is emptied at this size, in case a function is called with ever new arguments.
 RESULTS_MAX: Final = 500_000
+# `refresh_inputs` repeats its work this often for results that become dirty meanwhile.
+REFRESH_PASSES_MAX: Final = 10
 # Two sources that stand for a whole table: its keys with their order, and all its rows.
 _KEYS: Final = object()
 _ROWS: Final = object()
@@ -180,13 +182,16 @@ class Cache:
             if isinstance(each, IndexRule):
                 continue
             yield from self.refresh_inputs(each)
-            self._begin_read()
-            self._refresh(each)
-            for call in list(self._dirty.get(each, ())):
+            for _ in range(REFRESH_PASSES_MAX):
                 self._begin_read()
                 self._refresh(each)
-                self._recompute(call)
-                yield
+                if not self._dirty.get(each):
+                    break
+                for call in list(self._dirty[each]):
+                    self._recompute(call)
+                    yield
+                    self._begin_read()
+                    self._refresh(each)
 
     def rows(self, rule: IndexRule, key: Hashable) -> list[Any]:
         """Return the table keys of the rows that have this key in the index, in the table's order."""

@@ -98,12 +98,15 @@ def test_a_decision_summarizes_only_the_restarts_that_have_changed(
 
 def test_the_preparation_recomputes_one_vm_in_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
     example = a_prepared_pool(3, 10)
-    for ref in [vm_ref(f"vm{host}-{n}") for host in range(3) for n in range(10)]:
-        example.and_given(ev.FieldSet(object_class="VM", ref=ref, field="name_label", value="x"))
+    refs = [vm_ref(f"vm{host}-{n}") for host in range(3) for n in range(10)]
+    renames = [ev.FieldSet(object_class="VM", ref=x, field="name_label", value="x") for x in refs]
+    example.and_given(*renames[:10])
     facts, counts = count_calls(monkeypatch, planner, "_resident"), []
     for _ in prepare_restarts(example.pool):
         counts.append(len(facts))
         facts.clear()
+        if sum(counts) == 1:
+            example.and_given(*renames[10:])
     assert (max(counts), sum(counts)) == (1, 30)
 
 
