@@ -140,9 +140,9 @@ EVENTS_WITH_PLAN_MAX: Final = 50
 EVENTS_WITH_STARTS_MAX: Final = 300
 # One decision resets the VMs of further dead hosts only up to this number of events.
 RESET_EVENTS_MAX: Final = 200
-# Recording an obstacle or a deadline checks the VM against every host. A decision makes at most
-# this many of these checks, and leaves the other records to the next one.
-RECORDING_CHECKS_MAX: Final = 2_000
+# A VM is checked against every host to record an obstacle or a deadline, or to start it without a
+# reservation. A decision makes about this many checks for records, and as many for starts.
+HOST_CHECKS_MAX: Final = 1_200
 # The subject of the alert about an internal error in the planner. Restarts then continue without a
 # plan.
 PLANNING: Final = "failover planning"
@@ -443,7 +443,8 @@ class _StartBatch:
         self._free_slots = free_slots
         self._headroom = headroom
         self._waiting_checks = 0
-        self._recordings_left = 1 + RECORDING_CHECKS_MAX // max(1, len(draft.pool.hosts))
+        self._searches_left = 1 + HOST_CHECKS_MAX // max(1, len(draft.pool.hosts))
+        self._recordings_left = self._searches_left
         self._most_memory: int | None = None  # No host has more available, if it is known.
         # Hosts on which a waiting protected VM lacks only memory. Memory that an operator frees
         # there must not go to best-effort VMs piece by piece.
@@ -469,7 +470,7 @@ class _StartBatch:
         is_busy = False
         for restart in group:
             self._waiting_checks += self._free_slots <= 0
-            if self._waiting_checks > WAITING_CHECKS_MAX:
+            if self._waiting_checks > WAITING_CHECKS_MAX or self._searches_left <= 0:
                 return True
             subject = step_of_vm("restart", self._draft.pool.vms[restart.vm])
             is_busy |= isolate(
@@ -508,6 +509,7 @@ class _StartBatch:
                 self._record_obstacle(restart, HELD_BACK)
                 return False
             self._free_slots -= 1
+            self._searches_left -= admitted != restart.host
             self._start(restart, admitted)
         is_busy = status in {
             RestartStatus.BUSY,
@@ -536,6 +538,8 @@ class _StartBatch:
         now = self._draft.context.now
         if not restart.tried and not restart.attempts and self._fits_on_reserved_host(restart):
             return RestartStatus.READY, restart.host
+        # A VM that cannot start must not count while slots are free, or it would starve later ones.
+        self._searches_left -= self._free_slots <= 0
         fitting = self._candidates(restart) if self._may_fit(restart) else []
         untried = [host for host in fitting if host not in restart.tried]
         if not fitting:

@@ -19,6 +19,7 @@ from tests.unit.pool_master.core.ha.restarts import (
     BEST_EFFORT,
     ENABLED,
     PROTECTED,
+    a_loss,
     begun,
     guest,
     kinds,
@@ -131,6 +132,14 @@ def test_a_host_that_is_declared_dead_is_reset_first(monkeypatch: pytest.MonkeyP
     assert vm_ref("last") in example.pool.restarts
 
 
+def test_a_decision_searches_hosts_for_few_vms_without_a_reservation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(restarts, "HOST_CHECKS_MAX", 3)
+    example = a_loss(*(event for n in range(5) for event in guest(f"vm{n}", **BEST_EFFORT)))
+    assert [len(begun(look(example))) for _ in range(3)] == [2, 2, 1]
+
+
 def a_loss_of_vms_that_fit_nowhere(count: int) -> Example:
     vms = (event for number in range(count) for event in guest(f"vm{number}", **memory(400)))
     others = (x for n in range(2, 5) for x in guest(f"other{n}", host_ref(n), **memory(400)))
@@ -141,7 +150,7 @@ def a_loss_of_vms_that_fit_nowhere(count: int) -> Example:
 def test_vms_that_fit_nowhere_are_not_all_checked_against_each_host(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(restarts, "RECORDING_CHECKS_MAX", 4)
+    monkeypatch.setattr(restarts, "HOST_CHECKS_MAX", 4)
     example, checks = (
         a_loss_of_vms_that_fit_nowhere(20),
         count_calls(monkeypatch, placement, "host_error"),
