@@ -1,1 +1,1 @@
-import"./chunk-W752KWUY.js";
+import"./chunk-R4IT6KWY.js";

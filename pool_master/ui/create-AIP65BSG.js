@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-TDZJO2GY.js";import"./chunk-MOADXCLN.js";import"./chunk-KFH5BZNF.js";import"./chunk-CNRWAM3K.js";import"./chunk-QUF4AQIB.js";import"./chunk-W752KWUY.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-SXDSY6T6.js";import"./chunk-GYJZ6ZCG.js";import"./chunk-7SH5G2U3.js";import"./chunk-VWNFH6ZQ.js";import"./chunk-7T63HXUK.js";import"./chunk-W752KWUY.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-PVSIBGKP.js";import"./chunk-EEW7SNME.js";import"./chunk-J4YFLA6P.js";import"./chunk-3ROI5UDY.js";import"./chunk-ABCZYPVC.js";import"./chunk-7T63HXUK.js";import"./chunk-W752KWUY.js";export{o as UsersView,r as issueToken};
