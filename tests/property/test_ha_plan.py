@@ -198,7 +198,7 @@ def test_the_bound_holds_for_vms_with_few_eligible_hosts(seed: int, failures: in
     if layout is None:
         return
     with patch.object(planner, "SEARCH_STEPS_MAX", 0):
-        assert ha_plan._survives(layout, failures)
+        assert finish(ha_plan._survives(layout, failures))
         # After a real failure, the failed host is no longer eligible.
         for host, own in layout.guests.items():
             lost = (replace(x, may_boot_on=x.may_boot_on - {host}) for x in own)

@@ -102,11 +102,11 @@ async def test_the_official_sdk_reads_chunks_and_reuses_its_connection() -> None
 
 async def test_the_rest_of_a_long_response_takes_no_turn_from_short_ones() -> None:
     pacers, sent = streaming.Pacers(), list[Any]()
-    state = {"body": SimpleNamespace(grow=lambda _size: None)}
+    state = {"body": SimpleNamespace(grow=lambda _size: None, owner="anna")}
     request = Request({"type": "http", "http_version": "1.1", "state": state})
     pieces = (TEXT.encode() for _ in range(100))
     response = await streaming.sliced_response(request, pieces, "text/xml", pacers=pacers)
-    pacers.beginning.wait = pytest.fail  # type: ignore[method-assign,assignment]
+    pacers.beginning.wait = pytest.fail  # type: ignore[method-assign]
 
     async def send(message: Any) -> None:
         sent.append(message.get("body", b""))

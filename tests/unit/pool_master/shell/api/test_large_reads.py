@@ -230,7 +230,8 @@ async def test_a_scoped_user_starts_again_while_another_user_occupies_the_past_s
     history._position = 2
     audit: Any = SimpleNamespace(past=history, position_of=lambda *_: asyncio.sleep(0, 1))
     rights = Rights(leader.writer.pool, "anna", (Grant(Role.VM_ADMIN, (WEB,)),))
-    read = large_reads.Read(leader.api.reads, "anna", ExitStack())
+    session: Any = SimpleNamespace(ref="session", quota_owner="anna")
+    read = large_reads.Read(leader.api.reads, session, ExitStack())
     with history._pool.view(), pytest.raises(EventsLost):
         await VisibilityCache(audit).at_sequence(rights, 1, writer=leader.writer, read=read)
 
