@@ -103,7 +103,7 @@ async def test_the_rest_of_a_long_response_takes_no_turn_from_short_ones() -> No
     request = Request({"type": "http", "http_version": "1.1", "state": state})
     pieces = (TEXT.encode() for _ in range(100))
     response = await streaming.sliced_response(request, pieces, "text/xml", pacers=pacers)
-    pacers.beginning.wait = pytest.fail  # type: ignore[method-assign,assignment]
+    pacers.beginning.wait = pytest.fail  # type: ignore[method-assign]
 
     async def send(message: Any) -> None:
         sent.append(message.get("body", b""))

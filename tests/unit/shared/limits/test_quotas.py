@@ -45,6 +45,7 @@ LIMITERS = {
     "pool_master/shell/transfers/vms.py": "reports the per-user limit of bodies.py",
     "shared/messaging/jetstream.py": "used by the masters alone",
     "shared/messaging/service.py": "HOST_CONSOLES and TRANSFERS",
+    "shared/process/slices.py": "a turn ends with the iteration of the event loop",
     "shared/process/threads.py": "a slot is held for one call, in the order of arrival",
     "shared/limits/quotas.py": "implements the quotas",
 }
