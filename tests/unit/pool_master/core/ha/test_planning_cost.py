@@ -19,6 +19,7 @@ from tests.unit.pool_master.core.ha.restarts import (
     BEST_EFFORT,
     ENABLED,
     PROTECTED,
+    a_loss,
     begun,
     guest,
     kinds,
@@ -98,12 +99,15 @@ def test_a_decision_summarizes_only_the_restarts_that_have_changed(
 
 def test_the_preparation_recomputes_one_vm_in_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
     example = a_prepared_pool(3, 10)
-    for ref in [vm_ref(f"vm{host}-{n}") for host in range(3) for n in range(10)]:
-        example.and_given(ev.FieldSet(object_class="VM", ref=ref, field="name_label", value="x"))
+    refs = [vm_ref(f"vm{host}-{n}") for host in range(3) for n in range(10)]
+    renames = [ev.FieldSet(object_class="VM", ref=x, field="name_label", value="x") for x in refs]
+    example.and_given(*renames[:10])
     facts, counts = count_calls(monkeypatch, planner, "_resident"), []
     for _ in prepare_restarts(example.pool):
         counts.append(len(facts))
         facts.clear()
+        if sum(counts) == 1:
+            example.and_given(*renames[10:])
     assert (max(counts), sum(counts)) == (1, 30)
 
 
@@ -128,6 +132,14 @@ def test_a_host_that_is_declared_dead_is_reset_first(monkeypatch: pytest.MonkeyP
     assert vm_ref("last") in example.pool.restarts
 
 
+def test_a_decision_searches_hosts_for_few_vms_without_a_reservation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(restarts, "HOST_CHECKS_MAX", 3)
+    example = a_loss(*(event for n in range(5) for event in guest(f"vm{n}", **BEST_EFFORT)))
+    assert [len(begun(look(example))) for _ in range(3)] == [2, 2, 1]
+
+
 def a_loss_of_vms_that_fit_nowhere(count: int) -> Example:
     vms = (event for number in range(count) for event in guest(f"vm{number}", **memory(400)))
     others = (x for n in range(2, 5) for x in guest(f"other{n}", host_ref(n), **memory(400)))
@@ -138,7 +150,7 @@ def a_loss_of_vms_that_fit_nowhere(count: int) -> Example:
 def test_vms_that_fit_nowhere_are_not_all_checked_against_each_host(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(restarts, "RECORDING_CHECKS_MAX", 4)
+    monkeypatch.setattr(restarts, "HOST_CHECKS_MAX", 4)
     example, checks = (
         a_loss_of_vms_that_fit_nowhere(20),
         count_calls(monkeypatch, placement, "host_error"),
