@@ -127,6 +127,13 @@ def test_failures_in_one_cluster_need_no_memory_in_another() -> None:
     assert plan_exists(replace(layout, guests={**layout.guests, **small}), 2)
 
 
+def test_one_failover_host_is_too_few_for_two_members_of_a_strict_group() -> None:
+    home, other, rule = HostRef("a"), HostRef("b"), GroupRule(VmGroupRef("dns"), is_strict=True)
+    mates = tuple(Guest(VmRef(x), 1, frozenset((home, other)), ties=(rule,)) for x in "xy")
+    capacity = HostCapacity({home: 8, other: 8}, members={rule.group: {home: 2}})
+    assert PlanBound({home: mates, other: ()}).unproven_hosts(capacity, 1) == [home]
+
+
 def test_the_work_of_a_check_is_limited_however_different_the_vms_are() -> None:
     layout = filled(32, 10, gibs=EQUAL, largest=64, pairs=(0, 0))
     hosts, rng = list(layout.guests), random.Random(1)
