@@ -103,7 +103,7 @@ def hundred_hosts(
     hosts = [HostRef(f"h{n}") for n in range(100)]
     sets = cache(lambda numbers: frozenset(hosts[x % 100] for x in numbers))
     guests = {
-        host: tuple(Guest(VmRef(f"{h}.{n}"), 8, sets(eligible(h, n))) for n in range(50))
+        host: tuple(Guest(VmRef(f"{h}.{n}"), 8, sets(tuple(eligible(h, n)))) for n in range(50))
         for h, host in enumerate(hosts)
     }
     return Layout(HostCapacity({host: free(h) for h, host in enumerate(hosts)}), guests)
