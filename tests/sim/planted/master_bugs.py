@@ -296,7 +296,7 @@ def resets_without_proof(patch: Patch) -> None:
 
 
 def sends_nothing_twice(patch: Patch) -> None:
-    patch.setattr(commands, "plan_all_commands", lambda _pool: [])
+    patch.setattr(commands, "plan_all_commands", lambda _pool, _only=None: [])
 
 
 def accepts_the_word_of_a_former_domain(patch: Patch) -> None:
