@@ -314,7 +314,13 @@ def _(pool: Pool, event: ev.HostConditionBegan, recorded: ev.RecordedEvent, host
 @applies
 def _(pool: Pool, event: ev.HostConditionEnded, recorded: ev.RecordedEvent, host: Host) -> Touched:
     others = (x for x in host.reported_conditions if x.key != (event.dependency, event.subject))
-    return _put_conditions(pool, host, tuple(others), recorded)
+    touched = _put_conditions(pool, host, tuple(others), recorded)
+    # A plug may have failed because of the condition, so its retry does not wait for the backoff.
+    now = datetime_from_us(recorded.time_us)
+    for pbd in [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host.ref)]:
+        if pbd.plug_due > now:
+            touched += pool.put(with_changes(pbd, plug_due=now))
+    return touched
 
 
 def _put_conditions(

@@ -6,6 +6,7 @@ import pytest
 
 from pool_master.core.apply.storage_operation import SCAN_RETRY_DELAY
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.events import HostConditionEnded
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.reconciler.storage.luns import decide_plugs
 from pool_master.core.reconciler.storage.scans import decide_scans, has_pending_scans
@@ -13,6 +14,7 @@ from pool_master.core.rules.storage.luns import attachments
 from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageTask
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
+from shared.hardware.host_conditions import Dependency
 from shared.protocol import messages
 from shared.storage.luns import LunPath
 from shared.xenapi.refs import SrRef, derive_ref
@@ -177,6 +179,14 @@ def test_a_host_that_boots_before_the_san_retries_with_backoff() -> None:
     assert finish_plugs(example.after(300)) == [2]
     assert pbd_on(example, 2).currently_attached
     assert (alerts(example, NO_STORAGE), finish_plugs(example.after(300))) == ([], [])
+
+
+def test_the_end_of_a_condition_ends_the_backoff() -> None:
+    example = report(with_sr(1, 2), 2, is_first=True, boot_id="second")
+    assert finish_plugs(example, UNREACHABLE) == [2]
+    assert finish_plugs(example) == []
+    ended = HostConditionEnded(host=host_ref(2), dependency=Dependency.PROCESSES, subject="")
+    assert finish_plugs(example.and_given(ended)) == [2]
 
 
 @pytest.mark.parametrize(("attached", "retried"), [((1,), [2]), ((), [])])
