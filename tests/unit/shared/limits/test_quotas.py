@@ -39,6 +39,7 @@ LIMITERS = {
     "pool_master/shell/audit/queries.py": "a slot is held for one page, in the order of arrival",
     "pool_master/shell/hosts/fence_checks.py": "used by the leader alone",
     "pool_master/shell/hosts/power_fencing.py": "only status queries, each with a time limit",
+    "pool_master/shell/http/streaming.py": "ends an outdated read, and has no slots",
     "pool_master/shell/leader/readiness.py": "a probe has a time limit",
     "pool_master/shell/server/server.py": "CALLS, EVENT_WAITS and CONSOLES",
     "pool_master/shell/transfers/http.py": "one limiter per transfer",
