@@ -197,6 +197,8 @@ class ReplicationChecks:
                 self._checks.fail(
                     ONE_DISK_WRITER, f"after the migration, {new} lacks data that {old} had"
                 )
+            case sev.VdiMoved(vdi=old, to=new) if old in self._unique_data:
+                self._unique_data[new] = self._unique_data.pop(old)
             case sev.VdisSwapped():
                 self._exchanged.append(recorded.event)
             case AlertRaised(name=catalog.VM_FAILED_OVER.name, obj_uuid=vm_uuid, body=body):
