@@ -100,13 +100,17 @@ class RestartChecks:
         host = self._host(operation.host)
         if not isinstance(operation.arguments, args.Start):
             return not self._is_healthy(host)
+        return self._is_journal_blocked(host) or host.daemon.holds_starts
+
+    def _is_journal_blocked(self, host: Host) -> bool:
         impairments = self._cluster.impairments[host.name]
-        blocks_journal = impairments.has(Component.SYSTEM_DISK, Failure.HANGS, Failure.FULL)
-        return blocks_journal or host.daemon.holds_starts
+        return impairments.has(Component.SYSTEM_DISK, Failure.HANGS, Failure.FULL)
 
     def _has_unfenceable_writes(self, vm: Vm) -> bool:
         """Return whether a guest has lost its storage, and its host may not be fenced (I42)."""
         host, luns = self._without_storage.get(vm.uuid), self._cluster.san.luns.values()
         if host is None:
             return False
+        if self._is_journal_blocked(host):
+            return True  # The host cannot report its paths, or confirm that the guest has stopped.
         return host.initiator.has_path or not all(lun.has_reservations for lun in luns)
