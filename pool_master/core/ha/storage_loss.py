@@ -224,7 +224,7 @@ def _current_obstacles(pool: Pool, pbds: dict[SrRef, Pbd], srs: Sequence[SrRef])
     for sr in (pool.srs[ref] for ref in srs):
         text, pbd = f"pending writes to the SR {sr.name_label} cannot be fenced", pbds.get(sr.ref)
         if pbd is None or not has_no_path(pool, pbd):
-            yield f"{text} while its host still reports a path to that LUN"
+            yield f"{text} until its host reports that it has no path to that LUN"
         elif (access := access_of(pool, sr.uuid, pbd.host)) is None or not access.is_preemptible:
             yield f"{text} until its host has finished registering its reservation key"
 

@@ -183,7 +183,7 @@ OBSTACLES: Final[dict[str, Callable[[], Example]]] = {
     _CANNOT_REFUSE.format("nfs"): lambda: with_second_disk(*an_sr(1, 2, sr=SECOND)),
     _CANNOT_REFUSE.format("rbd"): lambda: with_second_disk(*an_sr(1, 2, sr=SECOND, type="rbd")),
     "is local to its host": lambda: with_second_disk(*an_sr(1, sr=SECOND, type="lvm")),
-    "still reports a path": lambda: with_second_disk(*a_lun(1, 2, sr=SECOND)),
+    "that it has no path": lambda: with_second_disk(*a_lun(1, 2, sr=SECOND)),
     "sharable disk": lambda: a_san_pool(*disk("db", device=1, sharable=True)),
     "registering": lambda: a_san_pool(aev.SrKeyIssued(host=HOST, sr_uuid=SR_UUID, key=9)),
     "must end first": lambda: a_san_pool(operation_accepted(VmOperation.PAUSE, 9, vm=DB)),
@@ -211,7 +211,7 @@ def test_a_vm_that_cannot_be_restarted_keeps_its_guest_and_gets_an_alert(reason:
 def test_requests_that_hang_on_a_working_path_stop_no_guest() -> None:
     example = a_san_pool().and_given(inaccessible(1)).after(DELAY_S)
     assert stops(example) == []
-    assert "still reports a path" in why(example)
+    assert "that it has no path" in why(example)
 
 
 def test_a_vm_on_two_luns_is_stopped_when_both_have_been_lost_for_the_delay() -> None:
