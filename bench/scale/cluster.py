@@ -121,7 +121,7 @@ def child_process(function: Callable[..., object], *arguments: object) -> Iterat
     """Run a function in a forked process, and kill that at the end of the block.
 
     Raises:
-        AssertionError: the process has ended by itself.
+        AssertionError: the process has exited unexpectedly.
     """
 
     def run() -> None:

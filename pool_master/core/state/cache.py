@@ -1,7 +1,7 @@
 """The cache of all results that are derived from the pool's tables: indexes and cached functions.
 
-Problem: a decision about one VM must not scan all VMs or disks, and a list of the events that
-invalidate a result is wrong as soon as somebody adds an event or a rule.
+Problem: a decision about one VM must not scan all VMs or disks, and a manual list of the events
+that invalidate each result would become outdated with every new event or rule.
 
 Mechanism (ADR 119): the tables log the keys that are written. A cached function reads the pool
 through a `Reader`, which records its sources: rows, whole tables, keys of indexes, and other cached
