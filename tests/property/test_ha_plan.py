@@ -12,6 +12,7 @@ from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
 from pool_master.core.ha import planner as ha_plan
+from pool_master.core.ha.plan_bound import PlanBound
 from pool_master.core.ha.planner import Layout, plan_exists
 from pool_master.core.rules.scheduling import scheduler as planner
 from pool_master.core.rules.scheduling.scheduler import (
@@ -119,9 +120,9 @@ def test_the_planner_never_promises_what_cannot_be_kept(layout: Layout, failures
             assert bears_all_at_once(layout, fewer)
 
 
-def random_layout(rng: Random) -> Layout:
+def random_layout(rng: Random, host_count: int = 0) -> Layout:
     """Return unequal, nearly full hosts with mixed VMs. Some group members are not protected."""
-    hosts = [HostRef(f"h{n}") for n in range(rng.randint(3, 5))]
+    hosts = [HostRef(f"h{n}") for n in range(host_count or rng.randint(3, 5))]
     room, guests = HostCapacity({}), dict.fromkeys(hosts, tuple[Guest, ...]())
     for host in hosts:
         room.add(host, rng.choice((-1, 0, 1, 2, 3, 8)), 1, rng.choice((0, 0, 100)))
@@ -158,9 +159,11 @@ def with_restricted_vms(layout: Layout, rng: Random) -> Layout:
     return Layout(layout.capacity, {x: tuple(restrict(g, x) for g in guests[x]) for x in hosts})
 
 
-def with_least_memory_for_a_plan(layout: Layout, failures: int, rng: Random) -> Layout | None:
+def with_least_memory_for_a_plan(
+    layout: Layout, failures: int, rng: Random, steps: int = 60
+) -> Layout | None:
     """Add memory to random hosts until the planner reports a plan, which is then barely true."""
-    for _ in range(60):
+    for _ in range(steps):
         if plan_exists(layout, failures):
             return layout
         layout = replace(layout, capacity=layout.capacity.without())
@@ -203,6 +206,52 @@ def test_the_bound_holds_for_vms_with_few_eligible_hosts(seed: int, failures: in
         for host, own in layout.guests.items():
             lost = (replace(x, may_boot_on=x.may_boot_on - {host}) for x in own)
             assert place_all(lost, layout.capacity.without([host])) is not None
+
+
+def with_competition_for_few_hosts(layout: Layout, failures: int, rng: Random) -> Layout:
+    """Add VMs that can use only a few hosts, and VMs that prefer those hosts or are large."""
+    hosts, guests, capacity = list(layout.guests), dict(layout.guests), layout.capacity.without()
+    few = rng.sample(hosts, failures + 2)
+    for number in range(rng.randint(3, 9)):
+        is_pinned, own = (
+            not number or rng.random() < 0.2,
+            tuple(rng.sample(TIES, rng.random() < 0.1)),
+        )
+        eligible = rng.sample(few, failures + 1 + (rng.random() < 0.3)) if is_pinned else hosts
+        need, home = rng.choice((1, 2, 3, 3, 12)), rng.choice(eligible[: failures + 1])
+        guest = Guest(VmRef(f"rival{number}"), need, frozenset(eligible), 0, tuple(few), own)
+        if home in capacity.memory:
+            capacity.assign(replace(guest, need=0), home)
+            guests[home] += (guest,)
+    for host in [x for x in capacity.memory if x not in few]:
+        capacity.charge(host, -rng.choice((0, 4, 8)))
+    return Layout(capacity, guests)
+
+
+def survives_real_restarts(layout: Layout, failures: int) -> bool:
+    """Whether every sequence of failures ends well. Failed hosts are no longer eligible."""
+    for lost in (x for n in range(failures) for x in combinations(layout.guests, n + 1)):
+        case = layout.without_hosts(lost)
+        due = tuple(replace(x, may_boot_on=x.may_boot_on.difference(lost)) for x in case.unplaced)
+        case = replace(case, unplaced=due)
+        after = case.with_placements(case.choose_hosts())
+        if after.unplaced or not survives_real_restarts(after, failures - len(lost)):
+            return False
+    return True
+
+
+@settings(max_examples=min(settings().max_examples, 3_000))
+@given(seed=st.integers(0, 2**32))
+def test_held_memory_lets_restricted_vms_survive_two_failures(seed: int) -> None:
+    rng = Random(seed)
+    rivals = with_competition_for_few_hosts(random_layout(rng, rng.randint(8, 11)), 2, rng)
+    with without_exhaustive_simulation():
+        layout = with_least_memory_for_a_plan(rivals, 2, rng, steps=150)
+    if layout is not None:
+        bound = PlanBound(layout.guests)
+        event(f"relies on held memory: {bool(bound._unproven_together(layout.capacity, 2))}")
+        with patch.object(planner, "SEARCH_STEPS_MAX", 0):
+            assert survives_real_restarts(layout, 2)
 
 
 @given(layout=layouts())

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.plan_bound import HostGuests
+from pool_master.core.ha.host_guests import HostGuests
 from pool_master.core.ha.planner import (
     Layout,
     layout_of,

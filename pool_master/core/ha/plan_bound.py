@@ -20,120 +20,25 @@ most free memory does not count. VMs that strict affinity groups tie together co
 Both counts fail for a VM with very few eligible hosts, such as a replicated VM. A third count covers
 such VMs for a single failure. As a last resort, `placing_greedily` starts with the VMs that have the
 fewest eligible hosts. Only the VMs that come before the VM, and that share a host with it, can then
-take its memory. This does not hold for two failures, because the first can fill any host.
+take its memory.
+
+For several failures, restarts leave memory free for such restricted VMs (restricted_vms.py). The
+first two counts are then made separately for the restricted VMs and for the others.
 """
 
 from collections.abc import Mapping
-from functools import cached_property, partial
+from functools import partial
 from typing import Final, NamedTuple
 
-from pool_master.core.rules.scheduling.scheduler import (
-    GroupRule,
-    Guest,
-    HostCapacity,
-    colocated_units,
-    merge_guests,
-    violates_strict_group,
-)
+from pool_master.core.ha.host_guests import HostGuests
+from pool_master.core.ha.restricted_vms import Restrictions
+from pool_master.core.rules.scheduling.scheduler import GroupRule, Guest, HostCapacity
 from shared.xenapi.refs import HostRef
 
 # The limit on the kinds of VMs that one check examines. VMs of further kinds count as unproven.
 KINDS_MAX: Final = 200
 # The check of one claim takes about as long as the examination of this many hosts.
 STEPS_PER_CLAIM: Final = 4
-
-
-class _Demand(NamedTuple):
-    """A summary of the protected VMs of one host.
-
-    Attributes:
-        memory: their total memory, in bytes.
-        vm_count: their number.
-        largest: the size of the largest VM, by eligible hosts and strict anti-affinity groups.
-        strict: the number of VMs in each strict group.
-        by_hosts: their memory, by eligible hosts.
-        reach: the hosts that any of them may use.
-    """
-
-    memory: int
-    vm_count: int
-    largest: dict[tuple[frozenset[HostRef], tuple[GroupRule, ...]], int]
-    strict: dict[GroupRule, int]
-    by_hosts: dict[frozenset[HostRef], int]
-    reach: set[HostRef]
-
-
-class _Claim(NamedTuple):
-    """The needs of one kind of VM after a failure of only its host.
-
-    Attributes:
-        hosts: its other eligible hosts.
-        ties: its strict anti-affinity groups.
-        size: the size of the largest such VM, in bytes.
-        ahead: the most memory that other VMs can take on `hosts` before that VM is placed.
-    """
-
-    hosts: tuple[HostRef, ...]
-    ties: tuple[GroupRule, ...]
-    size: int
-    ahead: int
-
-    def is_met(self, capacity: HostCapacity) -> bool:
-        """Return whether some host still has enough memory. That covers smaller VMs too."""
-        hosts, ties, size, ahead = self
-        for host in hosts:
-            free = capacity.memory.get(host, 0)
-            if free >= size and not (ties and violates_strict_group(ties, capacity.members, host)):
-                ahead -= free - size + 1
-                if ahead < 0:
-                    return True
-        return False
-
-
-class HostGuests(tuple[Guest, ...]):
-    """The protected VMs of one host, with a summary that is computed only once."""
-
-    @classmethod
-    def of(cls, guests: tuple[Guest, ...]) -> "HostGuests":
-        """Return the guests as an instance, and keep their summary if they already are one."""
-        return guests if isinstance(guests, HostGuests) else cls(guests)
-
-    @cached_property
-    def are_all_mobile(self) -> bool:
-        """Whether each VM has several eligible hosts, so that none is tied to its own."""
-        return all(len(guest.may_boot_on) > 1 for guest in self)
-
-    @cached_property
-    def demand(self) -> _Demand:
-        """The summary, in which VMs that must share a host count as one."""
-        units = [merge_guests(unit) for unit in colocated_units(self)]
-        demand = _Demand(sum(unit.need for unit in units), len(units), {}, {}, {}, set())
-        for unit in units:
-            strict = [tie for tie in unit.ties if tie.is_strict] if unit.ties else ()
-            key = unit.may_boot_on, tuple(tie for tie in strict if tie.is_apart) if strict else ()
-            demand.largest[key] = max(unit.need, demand.largest.get(key, 0))
-            for tie in strict:
-                demand.strict[tie] = demand.strict.get(tie, 0) + 1
-            demand.by_hosts[unit.may_boot_on] = unit.need + demand.by_hosts.get(unit.may_boot_on, 0)
-        demand.reach.update(*demand.by_hosts)
-        return demand
-
-    @cached_property
-    def _claims(self) -> dict[HostRef, list[_Claim]]:
-        return {}
-
-    def claims(self, home: HostRef) -> list[_Claim]:
-        """Return the claims of the VMs if their host `home` fails. They are computed only once."""
-        if home not in self._claims:
-            claims = []
-            for (eligible, ties), size in self.demand.largest.items():
-                # After the failure, a set of eligible hosts may have lost `home`, and so come first.
-                hosts, rank = eligible - {home}, len(eligible) + 1
-                rivals = self.demand.by_hosts.items()
-                total = sum(n for x, n in rivals if len(x) <= rank and not hosts.isdisjoint(x))
-                claims.append(_Claim(tuple(hosts), ties, size, total - size))
-            self._claims[home] = claims
-        return self._claims[home]
 
 
 class _Kind(NamedTuple):
@@ -166,6 +71,38 @@ class PlanBound:
 
         A plan exists if there are none. `failures` must be between 1 and the number of hosts.
         """
+        unproven = self._unproven_together(capacity, failures)
+        is_proven = unproven and failures > 1 and self._is_proven_apart(capacity, failures)
+        return [] if is_proven else unproven
+
+    def _is_proven_apart(self, capacity: HostCapacity, failures: int) -> bool:
+        """Return whether the counts hold for the restricted VMs and, separately, for the others.
+
+        The others are counted without the memory that is held for restricted VMs. They are
+        therefore placed only on hosts that can still take every restricted VM. A restricted VM
+        fails only if all its hosts were filled by restricted VMs.
+        """
+        if self._has_too_many_kinds():
+            return False
+        restrictions = Restrictions(capacity, self._guests)
+        split = restrictions.split(failures)
+        self.steps += restrictions.steps
+        if split is None:
+            return False
+        restricted, others = map(PlanBound, split)
+        for tie in restricted._homes.keys() & others._homes.keys():
+            # Each count sees the other members only as occupied hosts, one member on each.
+            if not tie.is_apart or max(capacity.members.get(tie.group, {}).values(), default=0) > 1:
+                return False
+        is_proven = not (
+            restricted._unproven_together(capacity, failures)
+            or others._unproven_together(restrictions.without_held_memory(capacity), failures)
+        )
+        self.steps += restricted.steps + others.steps
+        return is_proven
+
+    def _unproven_together(self, capacity: HostCapacity, failures: int) -> list[HostRef]:
+        """Return `unproven_hosts` for any placement, in which no memory is held."""
         barred: dict[GroupRule, int] = {}
         spread: set[HostRef] = set()  # No count covers a strict affinity group on several hosts.
         for tie, homes in self._homes.items():
@@ -178,12 +115,14 @@ class PlanBound:
         checks = [partial(self._unproven_by_kind, barred=barred, failures=failures)]
         if failures == 1:
             # The order affects the cost: checks by kind are cheaper unless there are many kinds.
-            sets = {x for demand in self._demands.values() for x in demand.by_hosts}
-            checks.insert(0 if len(sets) > KINDS_MAX else 1, partial(self._unproven_alone))
+            checks.insert(0 if self._has_too_many_kinds() else 1, partial(self._unproven_alone))
         for check in checks:
             hosts = check(capacity, hosts)
         unproven = spread.union(hosts)
         return [host for host in self._demands if host in unproven]
+
+    def _has_too_many_kinds(self) -> bool:
+        return len({x for demand in self._demands.values() for x in demand.by_hosts}) > KINDS_MAX
 
     def _unproven_alone(self, capacity: HostCapacity, hosts: list[HostRef]) -> list[HostRef]:
         """Return the `hosts` for which the count for a single failure does not hold."""

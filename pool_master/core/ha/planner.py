@@ -14,15 +14,17 @@ subject to self-fencing and are restarted, but no capacity is reserved for them.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from math import comb, factorial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from pool_master.core.ha.plan_bound import HostGuests, PlanBound
+from pool_master.core.ha.host_guests import HostGuests
+from pool_master.core.ha.plan_bound import PlanBound
 from pool_master.core.ha.restart_hosts import Requirement, RestartHosts, restart_requirements
+from pool_master.core.ha.restricted_vms import Restrictions
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import usage_of, without_blocked_hosts
 from pool_master.core.rules.capacity.placement import (
@@ -142,15 +144,23 @@ class Layout:
                     capacity.assign(guest, host, -1)
         return Layout(capacity, guests, tuple(unplaced))
 
-    def choose_hosts(self) -> HostAssignments:
+    def choose_hosts(self, only: Container[VmRef] | None = None) -> HostAssignments:
         """Return the result of `choosing_hosts`."""
-        return finish(self.choosing_hosts())
+        return finish(self.choosing_hosts(only))
 
-    def choosing_hosts(self) -> Work[HostAssignments]:
-        """Return hosts for as many unplaced VMs as possible. Real restarts use exactly these hosts."""
+    def choosing_hosts(self, only: Container[VmRef] | None = None) -> Work[HostAssignments]:
+        """Return hosts for as many unplaced VMs as possible. Real restarts use exactly these hosts.
+
+        With `only`, the other unplaced VMs get no host, but memory is still held for them.
+        """
         hosts = self.capacity.memory.keys()
-        possible = (guest for guest in self.unplaced if not hosts.isdisjoint(guest.may_boot_on))
-        return placing_all_or_most(sorted(possible, key=_BY_VM), self.capacity)
+        wanted = (guest for guest in self.unplaced if only is None or guest.vm in only)
+        possible = sorted((x for x in wanted if not hosts.isdisjoint(x.may_boot_on)), key=_BY_VM)
+        found = yield from self._placing_around_held_memory(possible)
+        return found or (yield from placing_all_or_most(possible, self.capacity))
+
+    def _placing_around_held_memory(self, guests: list[Guest]) -> Work[HostAssignments | None]:
+        return Restrictions(self.capacity, self.guests, self.unplaced).placing(guests)
 
     def with_placements(self, placements: HostAssignments) -> "Layout":
         """Return the layout after the unplaced VMs have been assigned to the given hosts."""
@@ -171,7 +181,9 @@ class Layout:
         """Return the layout with every unplaced VM assigned to a host, or None if they do not fit."""
         if not self.unplaced:
             return self
-        placements = yield from placing_all(sorted(self.unplaced, key=_BY_VM), self.capacity)
+        guests = sorted(self.unplaced, key=_BY_VM)
+        found = yield from self._placing_around_held_memory(guests)
+        placements = found or (yield from placing_all(guests, self.capacity))
         return None if placements is None else self.with_placements(placements)
 
     def protectable_subset(self) -> "Layout":
@@ -229,6 +241,23 @@ def guest_of(pool: Pool, vm: Vm) -> Guest:
     is_stored = pool.vms.get(vm.ref) is vm
     resident = _stored_resident(pool, vm.ref) if is_stored else _resident(pool, vm)
     return next(_guests_of(pool, [resident]))
+
+
+class StartableHosts:
+    """Finds supersets of the hosts on which halted VMs could boot, without checking each host."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool, self._hosts = pool, RestartHosts(pool)
+        self._known: dict[tuple[Requirement, ...], frozenset[HostRef]] = {}
+
+    def of(self, vm: VmRef) -> frozenset[HostRef]:
+        """Return the hosts for a VM. Free memory and VM groups are not considered."""
+        guest, requirements, _, _ = _stored_resident(self._pool, vm)
+        if requirements is None:
+            return guest.may_boot_on
+        if (hosts := self._known.get(requirements)) is None:
+            hosts = self._known[requirements] = self._hosts.meeting_now(requirements)
+        return hosts
 
 
 def _guests_of(pool: Pool, residents: Iterable[_Resident]) -> Iterator[Guest]:
@@ -554,8 +583,12 @@ def _survives(layout: Layout, failures: int) -> Work[bool]:
     """Return whether all protected VMs can be placed in every sequence of `failures` host failures."""
     for group_size in range(1, failures + 1):
         for lost in combinations(layout.guests, group_size):
-            after = yield from layout.without_hosts(lost).placing_all()
-            if after is None:
+            case = layout.without_hosts(lost)
+            guests = sorted(case.unplaced, key=_BY_VM)
+            # After the last failure any placement will do, and this one is the cheapest to find.
+            if group_size == failures and (yield from placing_greedily(guests, case.capacity)):
+                continue
+            if (after := (yield from case.placing_all())) is None:
                 return False
             remaining = min(failures - group_size, len(after.guests))
             if remaining and not (yield from _survives(after, remaining)):

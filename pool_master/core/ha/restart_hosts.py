@@ -39,6 +39,8 @@ class Providers(NamedTuple):
     blocked: frozenset[HostRef]
 
 
+# The hosts that meet several requirements, with and without the blocked ones.
+_Intersection = tuple[frozenset[HostRef], frozenset[HostRef]]
 # A cached function that returns `Providers`, and its argument after the pool.
 Requirement = tuple[Callable[[Pool, Any], Providers], Any]
 
@@ -85,6 +87,14 @@ class RestartHosts:
 
     def meeting(self, requirements: tuple[Requirement, ...]) -> frozenset[HostRef]:
         """Return the hosts that meet all requirements, without the blocked ones unless all are."""
+        hosts, unblocked = self._intersection(requirements)
+        return unblocked or hosts
+
+    def meeting_now(self, requirements: tuple[Requirement, ...]) -> frozenset[HostRef]:
+        """Return the hosts that meet all requirements, and on which no condition blocks one."""
+        return self._intersection(requirements)[1]
+
+    def _intersection(self, requirements: tuple[Requirement, ...]) -> _Intersection:
         known = self._providers
         for each in requirements:
             if each not in known:
@@ -93,9 +103,9 @@ class RestartHosts:
 
 
 @functools.lru_cache(maxsize=1024)
-def _intersection(providers: tuple[Providers, ...]) -> frozenset[HostRef]:
+def _intersection(providers: tuple[Providers, ...]) -> _Intersection:
     hosts = frozenset.intersection(*(x.hosts for x in providers))
-    return _shared(hosts.difference(*(x.blocked for x in providers)) or hosts)
+    return _shared(hosts), _shared(hosts.difference(*(x.blocked for x in providers)))
 
 
 @functools.lru_cache(maxsize=1024)

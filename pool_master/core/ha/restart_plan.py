@@ -8,6 +8,7 @@ VM, has a condition that affects the VM, or has failed to start the VM.
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
 from pool_master.core.ha.headroom import remaining_failures
@@ -39,8 +40,8 @@ def plan_restarts(pool: Pool, waiting: Sequence[VmRef]) -> HostAssignments:
     if not waiting:
         return {}
     layout, wanted = layout_of(pool), frozenset(waiting)
+    layout = layout.with_placements(layout.choose_hosts(wanted))
     layout = replace(layout, unplaced=tuple(x for x in layout.unplaced if x.vm in wanted))
-    layout = layout.with_placements(layout.choose_hosts())
     layout = finish(avoiding_impaired_hosts(pool, layout, wanted))
     return _avoid_failed_hosts(pool, layout, wanted)
 
@@ -85,13 +86,18 @@ def avoiding_impaired_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef
     tolerated afterwards.
     """
     affected: dict[VmRef, Guest] = {}
-    for host, guests in layout.guests.items():
-        if not conditions_of(pool, host):
-            continue
-        for guest in (with_conditions(pool, x) for x in guests if x.vm in waiting):
-            others = [x for x in layout.capacity.memory if x in guest.may_boot_on]
-            if guest.impaired and host not in without_impaired(others, guest.impaired):
-                affected[guest.vm] = guest
+
+    @cache
+    def best(
+        eligible: frozenset[HostRef], impaired: tuple[frozenset[HostRef], ...]
+    ) -> set[HostRef]:
+        return set(without_impaired([x for x in layout.capacity.memory if x in eligible], impaired))
+
+    for host in (x for x in layout.guests if conditions_of(pool, x)):
+        for guest in (x for x in layout.guests[host] if x.vm in waiting):
+            impaired = impaired_hosts(pool, pool.vms[guest.vm])
+            if impaired and host not in best(guest.may_boot_on, impaired):
+                affected[guest.vm] = replace(guest, impaired=impaired)
             yield 1
     if not affected:
         return layout

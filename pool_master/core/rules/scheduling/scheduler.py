@@ -152,6 +152,11 @@ class HostCapacity:
             mates = self.members.get(tie.group, {})
             self.members[tie.group] = {**mates, host: mates.get(host, 0) + count}
 
+    def charge(self, host: HostRef, memory: int) -> None:
+        """Reduce the host's free memory by this number of bytes."""
+        self.memory[host] -= memory
+        self.score[host] -= memory
+
     def can_place(self, guest: Guest, host: HostRef) -> bool:
         """Return whether the host is eligible, has enough memory, and violates no strict group."""
         fits = self.memory.get(host, -1) >= guest.need and host in guest.may_boot_on

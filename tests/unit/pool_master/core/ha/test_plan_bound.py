@@ -87,6 +87,57 @@ def test_vms_with_a_single_failover_host_leave_a_large_pool_its_plan() -> None:
     assert not plan_exists(layout, 2)
 
 
+@pytest.mark.parametrize(
+    ("hosts", "failures", "usable", "percent"),
+    [(12, 2, 3, 70), (16, 3, 4, 68), (100, 2, 3, 85), (100, 2, 6, 85), (100, 2, 14, 80)],
+)
+def test_vms_that_few_hosts_can_take_do_not_lower_the_usage_that_has_a_plan(
+    hosts: int, failures: int, usable: int, percent: int
+) -> None:
+    layout = filled(hosts, percent, gibs=EQUAL, largest=64, pairs=(4, 0))
+    names = list(layout.guests)
+    for first in (0, 2, 5):
+        layout = with_pinned_vm(layout, f"pinned{first}", names[first : first + usable])
+    assert plan_exists(layout, failures)
+
+
+def test_vms_that_fit_only_on_the_largest_hosts_have_a_plan_for_two_failures() -> None:
+    layout = filled(100, 80, gibs=EQUAL, largest=64, pairs=(0, 0))
+    large = [HostRef(f"large{n}") for n in range(4)]
+    anywhere = frozenset((*layout.guests, *large))
+    guests = {
+        host: tuple(replace(x, may_boot_on=anywhere) for x in own)
+        for host, own in layout.guests.items()
+    }
+    for number, host in enumerate(large):
+        sizes = [800] * (number < 2) + [32] * 40
+        guests[host] = tuple(Guest(VmRef(f"{host}.{n}"), x, anywhere) for n, x in enumerate(sizes))
+    free = {x: 3_072 - sum(guest.need for guest in guests[x]) for x in large}
+    assert plan_exists(Layout(HostCapacity(layout.capacity.memory | free), guests), 2)
+
+
+def test_memory_that_is_held_for_a_restricted_vm_is_not_counted_for_others() -> None:
+    hosts = [HostRef(f"h{n}") for n in range(8)]
+    guests = dict.fromkeys(hosts, tuple[Guest, ...]())
+    guests[hosts[0]] = tuple(
+        Guest(VmRef(f"vm{len(x)}"), 4, frozenset(x)) for x in (hosts, hosts[:3])
+    )
+    for host in hosts[3:]:
+        # These make the hosts large enough for both VMs, although they have no free memory.
+        guests[host] = (Guest(VmRef(host), 4, frozenset(hosts)),)
+    capacity = HostCapacity(dict.fromkeys(hosts, 0) | dict.fromkeys(hosts[1:3], 8))
+    capacity.charge(hosts[2], 1)
+    assert PlanBound(guests).unproven_hosts(capacity, 2)
+
+
+def test_restarts_leave_memory_for_a_restricted_vm_that_is_not_due_yet() -> None:
+    hosts = [HostRef(f"h{n}") for n in range(4)]
+    due = Guest(VmRef("due"), 4, frozenset(hosts), preferred=(hosts[0],))
+    later = Guest(VmRef("later"), 4, frozenset(hosts[:1]))
+    layout = Layout(HostCapacity(dict.fromkeys(hosts, 6)), dict.fromkeys(hosts, ()), (due, later))
+    assert layout.choose_hosts({due.vm}) == {due.vm: hosts[1]}
+
+
 # The offset of the only failover host of a host's nth VM, or 0 if the VM can run anywhere.
 REPLICA_OFFSETS: Final[dict[str, Callable[[int], int]]] = {
     "one VM of each host": lambda n: int(n == 3),
