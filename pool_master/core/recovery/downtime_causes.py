@@ -13,7 +13,7 @@ from pool_master.core.ha.planner import is_protected
 from pool_master.core.ha.storage_loss import Obstacle, StorageLosses, lost_srs
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
-from pool_master.core.rules.capacity.placement import boot_error
+from pool_master.core.rules.capacity.placement import boot_errors
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.internal_errors import has_internal_error
 from pool_master.core.rules.scheduling.dependencies import (
@@ -211,7 +211,7 @@ def _start_causes(pool: Pool, vm: Vm, now: datetime) -> Iterator[Cause]:
         )
     if error := operation_error(vm, VmOperation.START):
         yield Cause(error.code, f"Its start is refused with {error.code}.")
-    errors = list(takewhile(bool, (boot_error(pool, vm, host) for host in pool.hosts)))
+    errors = list(takewhile(bool, boot_errors(pool, vm, pool.hosts)))
     if len(errors) == len(pool.hosts):
         codes = sorted({error.code for error in errors if error} - {HostNotLive.code})
         hosts = sorted(pool.hosts.values(), key=lambda host: not pool.is_reachable(host.ref))

@@ -12,7 +12,8 @@ from typing import Final
 from pool_master.core.ha.desired_state import STARTING
 from pool_master.core.log.events import Event
 from pool_master.core.log.ha_events import VmRestartWaitLimited
-from pool_master.core.rules.capacity.placement import possible_hosts
+from pool_master.core.recovery.restart_queue import is_down
+from pool_master.core.recovery.restart_search import HostSearch
 from pool_master.core.rules.scheduling.dependencies import DependencyWait, dependency_wait
 from pool_master.core.rules.scheduling.wait_limits import (
     TOTAL_WAIT_MAX,
@@ -28,7 +29,9 @@ from shared.xenapi.enums import PowerState
 DEADLINE_SET_AFTER: Final = timedelta(minutes=10)
 
 
-def limit_wait(pool: Pool, restart: Restart, *, now: datetime, is_blocked: bool) -> list[Event]:
+def limit_wait(
+    pool: Pool, restart: Restart, search: HostSearch, *, now: datetime, is_blocked: bool
+) -> list[Event]:
     """Return the event that sets a deadline for a restart that waits only for other VMs.
 
     The result is empty if the restart already has a deadline, has been due for less than
@@ -36,13 +39,13 @@ def limit_wait(pool: Pool, restart: Restart, *, now: datetime, is_blocked: bool)
     order delay the restart.
     """
     vm = pool.vms[restart.vm]
-    if not needs_deadline(restart, now):
+    if not (needs_deadline(restart, now) and is_down(vm) and search.may_fit(restart)):
         return []
     is_waiting = (
         is_blocked
         or dependency_wait(pool, vm, since=restart.due_at, now=now) is not DependencyWait.NOTHING
     )
-    if not (is_waiting and vm.power_state is PowerState.HALTED and possible_hosts(pool, vm)):
+    if not (is_waiting and search.possible_hosts(restart)):
         return []
     deadline = now + TOTAL_WAIT_MAX - DEADLINE_SET_AFTER
     return [VmRestartWaitLimited(vm=vm.ref, until_us=datetime_to_us(deadline))]

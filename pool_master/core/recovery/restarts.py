@@ -53,7 +53,6 @@ from pool_master.core.ha.planner import (
     ALIVE,
     BEST_EFFORT,
     RESTART,
-    guest_of,
     is_protected,
     prepare_layout,
 )
@@ -79,6 +78,7 @@ from pool_master.core.recovery.restart_queue import (
     prepare_queue,
     queued_restarts,
 )
+from pool_master.core.recovery.restart_search import PLANNING, HostSearch, has_met_obstacle
 from pool_master.core.recovery.restart_waits import (
     delays_later_orders,
     is_overdue,
@@ -92,10 +92,6 @@ from pool_master.core.rules.capacity.placement import (
     boot_error,
     choose_among,
     choose_host,
-    hosts_if_memory_freed,
-    memory_available,
-    memory_needed,
-    possible_hosts,
 )
 from pool_master.core.rules.hardware.sizes import resize_events
 from pool_master.core.rules.host_conditions import Effect, prefer_healthy
@@ -141,11 +137,8 @@ EVENTS_WITH_STARTS_MAX: Final = 300
 # One decision resets the VMs of further dead hosts only up to this number of events.
 RESET_EVENTS_MAX: Final = 200
 # A VM is checked against every host to record an obstacle or a deadline, or to start it without a
-# reservation. A decision makes about this many checks for records, and as many for starts.
+# reservation. A decision makes about this many checks for each of these purposes.
 HOST_CHECKS_MAX: Final = 1_200
-# The subject of the alert about an internal error in the planner. Restarts then continue without a
-# plan.
-PLANNING: Final = "failover planning"
 
 
 class RestartStatus(Enum):
@@ -402,8 +395,10 @@ def _begin_starts(draft: Draft) -> None:
     in_flight = sum(is_starting(draft.pool, vm, draft.context.now) for vm in busy)
     protected, best_effort, with_host = _by_priority(draft.pool, restarts)
     unprotected = [x.restart.vm for x in (*best_effort, *with_host)]
-    headroom = Headroom(draft.pool, unprotected, chance=draft.context.chance, context=draft.context)
-    starts = _StartBatch(draft, _starts_max(draft.pool) - in_flight, headroom)
+    chance = draft.context.chance_at_this_time
+    headroom = Headroom(draft.pool, unprotected, chance=chance, context=draft.context)
+    free_slots = _starts_max(draft.pool) - in_flight
+    starts = _StartBatch(draft, [x.restart for x in restarts], free_slots, headroom)
     is_blocked = starts.begin_in_order(protected, is_blocked=False)
     starts.begin([x.restart for x in best_effort], is_blocked=is_blocked)
     # Evacuations need the memory, so VMs without high availability wait.
@@ -438,14 +433,16 @@ def _by_order(restarts: list[QueuedRestart]) -> Iterator[list[Restart]]:
 class _StartBatch:
     """Adds the starts of one decision to a draft, at most `free_slots` of them."""
 
-    def __init__(self, draft: Draft, free_slots: int, headroom: Headroom) -> None:
+    def __init__(
+        self, draft: Draft, restarts: list[Restart], free_slots: int, headroom: Headroom
+    ) -> None:
         self._draft = draft
         self._free_slots = free_slots
         self._headroom = headroom
         self._waiting_checks = 0
         self._searches_left = 1 + HOST_CHECKS_MAX // max(1, len(draft.pool.hosts))
         self._recordings_left = self._searches_left
-        self._most_memory: int | None = None  # No host has more available, if it is known.
+        self._search = HostSearch(draft, restarts, self._searches_left)
         # Hosts on which a waiting protected VM lacks only memory. Memory that an operator frees
         # there must not go to best-effort VMs piece by piece.
         self._claimed: set[HostRef] = set()
@@ -472,7 +469,11 @@ class _StartBatch:
             self._waiting_checks += self._free_slots <= 0
             if self._waiting_checks > WAITING_CHECKS_MAX or self._searches_left <= 0:
                 return True
-            subject = step_of_vm("restart", self._draft.pool.vms[restart.vm])
+            vm = self._draft.pool.vms[restart.vm]
+            if is_down(vm) and not self._search.may_examine(restart):
+                is_busy |= not has_met_obstacle(restart)
+                continue
+            subject = step_of_vm("restart", vm)
             is_busy |= isolate(
                 self._draft,
                 subject,
@@ -490,8 +491,10 @@ class _StartBatch:
         """
         now = self._draft.context.now
         is_blocked = is_blocked or self._fits_only_on_claimed_hosts(restart)
-        if self._recordings_left > 0 and needs_deadline(restart, now) and self._may_fit(restart):
-            deadline = limit_wait(self._draft.pool, restart, now=now, is_blocked=is_blocked)
+        if self._recordings_left > 0 and needs_deadline(restart, now):
+            deadline = limit_wait(
+                self._draft.pool, restart, self._search, now=now, is_blocked=is_blocked
+            )
             self._recordings_left -= len(deadline)
             self._draft.add(*deadline)
         if is_blocked and not is_overdue(restart, now):
@@ -525,8 +528,14 @@ class _StartBatch:
         if not is_down(vm):
             is_awaited = delays_later_orders(pool, vm, now)
             return RestartStatus.BUSY if is_awaited else RestartStatus.LATER, NULL_HOST
+        if now < restart.not_before or self._is_backing_off(restart) or restart_error(vm):
+            return RestartStatus.LATER, NULL_HOST
+        # The following checks are too slow for thousands of VMs that wait for their storage.
+        is_recordable = self._recordings_left > 0 and not has_met_obstacle(restart)
+        if not (is_recordable or self._search.may_fit(restart)):
+            return RestartStatus.NO_HOST, NULL_HOST
         # The merge controller cancels any merge of the VM's disks, so the restart only waits.
-        if now < restart.not_before or restart_error(vm) or merge_error(pool, [vm.ref]):
+        if merge_error(pool, [vm.ref]):
             return RestartStatus.LATER, NULL_HOST
         waits = dependency_wait(pool, vm, since=restart.due_at, now=now)
         if waits is not DependencyWait.NOTHING and not is_overdue(restart, now):
@@ -538,9 +547,9 @@ class _StartBatch:
         now = self._draft.context.now
         if not restart.tried and not restart.attempts and self._fits_on_reserved_host(restart):
             return RestartStatus.READY, restart.host
-        # A VM that cannot start must not count while slots are free, or it would starve later ones.
+        # While slots are free, `HostSearch` limits the searches for VMs that cannot start.
         self._searches_left -= self._free_slots <= 0
-        fitting = self._candidates(restart) if self._may_fit(restart) else []
+        fitting = self._candidates(restart)
         untried = [host for host in fitting if host not in restart.tried]
         if not fitting:
             return RestartStatus.NO_HOST, NULL_HOST
@@ -549,25 +558,13 @@ class _StartBatch:
             return RestartStatus.LATER, NULL_HOST
         return RestartStatus.READY, self._choose(restart, untried or fitting)
 
-    def _may_fit(self, restart: Restart) -> bool:
-        """Return False if the VM certainly has no `possible_hosts`, without checking each host.
-
-        Thousands of VMs may wait for their storage or for memory, in every decision.
-        """
-        pool = self._draft.pool
-        vm = pool.vms[restart.vm]
-        if restart.host != NULL_HOST or not is_down(vm) or restart_error(vm):
-            return True
-        if self._most_memory is None:
-            hosts = (x.ref for x in pool.hosts.values() if x.enabled and pool.is_reachable(x.ref))
-            self._most_memory = max((memory_available(pool, x) for x in hosts), default=0)
-        return memory_needed(vm) <= self._most_memory and bool(self._eligible_hosts(vm))
-
-    def _eligible_hosts(self, vm: Vm) -> frozenset[HostRef]:
-        """Return the hosts that the planner considers for the VM, or all if the planner fails."""
-        pool = self._draft.pool
-        guest = isolate(self._draft, PLANNING, partial(guest_of, pool, vm), None)
-        return frozenset(pool.hosts) if guest is None else guest.may_boot_on
+    def _is_backing_off(self, restart: Restart) -> bool:
+        """Return whether the VM waits for a retry on any host, and has no memory to claim."""
+        if restart.attempts < ATTEMPTS_WITHOUT_BACKOFF:
+            return False
+        may_claim = restart.host == NULL_HOST and is_protected(self._draft.pool.vms[restart.vm])
+        retry_at = restart.tried_at + _retry_delay(restart.attempts)
+        return not may_claim and self._draft.context.now < retry_at
 
     def _fits_on_reserved_host(self, restart: Restart) -> bool:
         """Return whether the reserved host is among `_candidates`, without checking other hosts."""
@@ -577,10 +574,8 @@ class _StartBatch:
 
     def _claim_hosts(self, vm: Vm) -> None:
         """Keep best-effort VMs off the hosts on which this protected VM lacks only memory."""
-        pool = self._draft.pool
-        is_claiming = is_protected(vm) and pool.record.ha_enabled
-        if is_claiming and not self._eligible_hosts(vm) <= self._claimed:
-            self._claimed.update(hosts_if_memory_freed(pool, vm))
+        if is_protected(vm) and self._draft.pool.record.ha_enabled:
+            self._claimed.update(self._search.lacking_memory(vm, self._claimed))
 
     def _barred_hosts(self, restart: Restart) -> set[HostRef]:
         """Return the hosts that a best-effort VM must leave to protected VMs that lack memory.
@@ -592,10 +587,8 @@ class _StartBatch:
         return self._claimed if is_barred else set()
 
     def _fits_only_on_claimed_hosts(self, restart: Restart) -> bool:
-        pool, barred = self._draft.pool, self._barred_hosts(restart)
-        possible = (
-            possible_hosts(pool, pool.vms[restart.vm]) if barred and self._may_fit(restart) else []
-        )
+        barred, vm = self._barred_hosts(restart), self._draft.pool.vms[restart.vm]
+        possible = self._search.possible_hosts(restart) if barred and is_down(vm) else []
         return bool(possible) and barred.issuperset(possible)
 
     def _admit(self, restart: Restart, best: HostRef) -> HostRef:
@@ -623,9 +616,11 @@ class _StartBatch:
         a best-effort VM must leave to protected VMs are excluded.
         """
         pool, barred = self._draft.pool, self._barred_hosts(restart)
-        vm = pool.vms[restart.vm]
-        fitting = [host for host in possible_hosts(pool, vm) if host not in barred]
-        wanted = (*prefer_healthy(pool, fitting, usage_of(pool, vm), Effect.DELAYED), restart.host)
+        fitting = [host for host in self._search.possible_hosts(restart) if host not in barred]
+        if not fitting:
+            return []
+        usage = usage_of(pool, pool.vms[restart.vm])
+        wanted = {*prefer_healthy(pool, fitting, usage, Effect.DELAYED), restart.host}
         return [host for host in fitting if host in wanted]
 
     def _record_obstacle(self, restart: Restart, obstacle: str = "") -> None:
@@ -679,8 +674,7 @@ class _StartBatch:
         accepted = accept_restart(vm, host, self._draft.context)
         tried = ev.VmRestartAttempted(vm=vm.ref, host=host, task=accepted.task)
         self._draft.add(accepted, tried)
-        if restart.host not in {host, NULL_HOST}:
-            self._most_memory = None  # The start has released memory on the reserved host.
+        self._search.record_start(restart, host)
 
     def _apply_pending_size(self, vm: Vm, host: HostRef) -> None:
         """Apply the VM's pending size if a user could start it on `host` with that size.

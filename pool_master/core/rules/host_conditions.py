@@ -12,7 +12,7 @@ from collections.abc import Collection, Container, Iterable, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from pool_master.core.state.derived import Index
+from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.host import Host, RecordedCondition
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
@@ -60,6 +60,12 @@ class Impairment(NamedTuple):
 
     effect: Effect
     conditions: dict[HostRef, RecordedCondition]
+    hosts: frozenset[HostRef]
+
+    @property
+    def example(self) -> RecordedCondition:
+        """One of the conditions. All of them have the same `key`."""
+        return next(iter(self.conditions.values()))
 
 
 def effect_of(condition: HostCondition) -> Effect:
@@ -117,13 +123,23 @@ _HOSTS_WITH_CONDITIONS: Final = Index[Host](
 
 def impairments_of(pool: Pool, usage: Usage, at_least: Effect = Effect.WARNING) -> list[Impairment]:
     """Return the impairments of all hosts that affect this work, the most severe first."""
+    own = (x for x in _own_impairments(pool) if usage.includes(x.example))
+    found = [x for x in (*own, *_grouped(_fenced(pool, usage.srs))) if x.effect >= at_least]
+    return sorted(found, key=lambda x: (x.effect, *x.example.key), reverse=True)
+
+
+@cached
+def _own_impairments(pool: Pool) -> list[Impairment]:
+    """Return the impairments for any work. In an outage, every host has several conditions."""
     hosts = _HOSTS_WITH_CONDITIONS.find(pool)
-    own = ((host.ref, x) for host in hosts for x in _own_conditions(host, usage))
+    return _grouped((host.ref, x) for host in hosts for x in _own_conditions(host, None))
+
+
+def _grouped(conditions: Iterable[tuple[HostRef, RecordedCondition]]) -> list[Impairment]:
     found: dict[tuple[Effect, Dependency, str], dict[HostRef, RecordedCondition]] = {}
-    for ref, condition in (*own, *_fenced(pool, usage.srs)):
-        if (effect := effect_of(condition)) >= at_least:
-            found.setdefault((effect, *condition.key), {})[ref] = condition
-    return [Impairment(key[0], found[key]) for key in sorted(found, reverse=True)]
+    for ref, condition in conditions:
+        found.setdefault((effect_of(condition), *condition.key), {})[ref] = condition
+    return [Impairment(key[0], x, frozenset(x)) for key, x in found.items()]
 
 
 def prefer_healthy(

@@ -21,11 +21,12 @@ from pool_master.core.rules.host_conditions import (
     without_impaired,
 )
 from pool_master.core.rules.storage.disks import srs_of_vm
+from pool_master.core.state.derived import cached
 from pool_master.core.state.host import RecordedCondition
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.errors import HostImpaired
-from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VifRef
+from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VifRef, VmRef
 
 
 def usage_of(pool: Pool, vm: Vm, srs: Iterable[SrRef] | None = None) -> Usage:
@@ -50,8 +51,13 @@ def impaired_hosts(
     pool: Pool, vm: Vm, at_least: Effect = Effect.WARNING
 ) -> tuple[frozenset[HostRef], ...]:
     """Return the hosts that the scheduler should avoid for the VM, as `Guest.impaired`."""
-    impairments = impairments_of(pool, usage_of(pool, vm), at_least)
-    return tuple(frozenset(x.conditions) for x in impairments)
+    usage = _stored_usage(pool, vm.ref) if pool.vms.get(vm.ref) is vm else usage_of(pool, vm)
+    return tuple(x.hosts for x in impairments_of(pool, usage, at_least))
+
+
+@cached
+def _stored_usage(pool: Pool, vm: VmRef) -> Usage:
+    return usage_of(pool, pool.vms[vm])
 
 
 def excluded_hosts(
@@ -64,7 +70,7 @@ def excluded_hosts(
     impairments = impairments_of(pool, usage, Effect.DEGRADED)
     excluded: dict[HostRef, RecordedCondition] = {}
     candidates: list[HostRef] | None = None
-    for effect, conditions in impairments:
+    for effect, conditions, _ in impairments:
         if effect is Effect.BLOCKED:
             excluded = conditions | excluded
         elif effect is Effect.DEGRADED and vm.resident_on != NULL_HOST:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from pool_master.core.rules.capacity.placement import boot_error
+from pool_master.core.rules.capacity.placement import boot_errors
 from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -24,7 +24,8 @@ _OBSTACLES: Final = {
 
 def boot_obstacles(pool: Pool, vm: Vm, hosts: list[Host]) -> list[str]:
     """Return a phrase, such as "host1 is disabled", for each host on which the VM cannot boot."""
-    errors = [(host.name_label, boot_error(pool, vm, host.ref)) for host in hosts]
+    names = {host.ref: host.name_label for host in hosts}
+    errors = zip(names.values(), boot_errors(pool, vm, names), strict=True)
     return [f"{name} {_describe_obstacle(pool, vm, error)}" for name, error in errors if error]
 
 

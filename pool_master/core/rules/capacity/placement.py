@@ -13,7 +13,7 @@ A VM's CPU usage is its last measured load, or all its VCPUs if there is no meas
 ranks the hosts, but never excludes one.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
@@ -279,9 +279,13 @@ def boot_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
     The checks run in the order of XenAPI reference 1.6, followed by whether the disks can be
     attached. Merges in flight do not count, and the VM's power state is not checked.
     """
-    return host_error(pool, requirements_of(pool, vm), host) or attach_error(
-        pool, vm, ignores_merges=True
-    )
+    return next(boot_errors(pool, vm, [host]))
+
+
+def boot_errors(pool: Pool, vm: Vm, hosts: Iterable[HostRef]) -> Iterator[XenApiError | None]:
+    """Return the `boot_error` for each host, and examine the VM itself only once."""
+    needs, disk_error = requirements_of(pool, vm), attach_error(pool, vm, ignores_merges=True)
+    return (host_error(pool, needs, host) or disk_error for host in hosts)
 
 
 def host_error(

@@ -7,14 +7,20 @@ import pytest
 
 from pool_master.core.ha import planner, queries
 from pool_master.core.log import events as ev
+from pool_master.core.log.host_events import HostConditionBegan
 from pool_master.core.maintenance import evacuation_plan
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_host_dead
-from pool_master.core.recovery import downtime_alerts, restart_queue, restarts
+from pool_master.core.recovery import downtime_alerts, restart_queue, restart_search, restarts
 from pool_master.core.recovery.restarts import STARTS_MAX, WAITING_CHECKS_MAX, prepare_restarts
+from pool_master.core.rules import host_conditions
 from pool_master.core.rules.capacity import placement
 from pool_master.core.rules.storage import disks
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from shared.hardware.host_conditions import Dependency, Failure
 from shared.xenapi.enums import VbdMode, VbdType
-from shared.xenapi.refs import VbdRef, derive_ref
+from shared.xenapi.errors import NoHostsAvailable
+from shared.xenapi.refs import NULL_HOST, HostRef, VbdRef, derive_ref
 from tests.support.controllers import alerts, context_of
 from tests.support.facts import GIB, HOST, MASTER, POOL, a_pool, host_ref, vm_created
 from tests.support.spec import Example, given
@@ -218,6 +224,55 @@ def test_vms_that_fit_nowhere_are_not_all_checked_against_each_host(
         look(example)
         assert len(checks) <= 6 * 4
     assert [bool(x.obstacle) for x in example.pool.restarts.values()] == [True] * 20
+
+
+def a_loss_while_no_host_can_start(count: int) -> Example:
+    """All hosts are blocked, so the failover plan still reserves memory on them."""
+    example = a_loss_of_small_vms(count)
+    for number in range(2, 5):
+        broken = HostConditionBegan(
+            host=host_ref(number), dependency=Dependency.HYPERVISOR, failure=Failure.FAILS
+        )
+        example.record([broken])
+    return example.when_lost(HOST).then_apply()
+
+
+def a_loss_of_small_vms(count: int) -> Example:
+    vms = (event for number in range(count) for event in guest(f"vm{number}"))
+    return given(*a_pool(4, memory_total=512 * GIB), ENABLED, *vms).after(1_000)
+
+
+def test_vms_that_are_blocked_on_all_hosts_are_not_checked_against_each_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    example = a_loss_while_no_host_can_start(20)
+    look(example)
+    assert all(x.host != NULL_HOST and x.obstacle for x in example.pool.restarts.values())
+    checks = count_calls(monkeypatch, placement, "host_error")
+    scans = count_calls(monkeypatch, host_conditions, "_own_conditions")
+    assert not look(example.after(3_600))
+    assert not checks
+    assert len(scans) <= 2 * 4
+
+
+def test_searches_that_find_no_host_are_limited_and_starve_no_other_vm(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(restarts, "HOST_CHECKS_MAX", 4)
+    example, last, searched = a_loss_of_small_vms(20), vm_ref("vm19"), list[str]()
+
+    def find_host_for_last_vm(_pool: Pool, vm: Vm) -> list[HostRef]:
+        searched.append(vm.ref)
+        return [host_ref(2)] if vm.ref == last else []
+
+    monkeypatch.setattr(restart_search, "possible_hosts", find_host_for_last_vm)
+    monkeypatch.setattr(restarts, "boot_error", lambda *_: NoHostsAvailable())
+    example.when_lost(HOST).then_apply()
+    for _ in range(60):
+        searched.clear()
+        look(example.after(1))
+        assert len(searched) <= 3 * 2
+    assert example.vm(last).scheduled_to_be_resident_on == host_ref(2)
 
 
 def test_a_decision_explains_the_downtime_of_few_vms_and_all_get_their_turn(
