@@ -99,7 +99,7 @@ def _restore_affinity(pool: Pool, draft: Draft) -> None:
     before_us = datetime_to_us(context.now) - delay_s * 1_000_000
     refs = _CANDIDATES.refs(pool)
     # Start at a random position, so that VMs that fit nowhere do not starve the others.
-    first = int(len(refs) * context.chance)
+    first = int(len(refs) * context.chance_at_this_time)
     rotated = (pool.vms[ref] for ref in chain(refs[first:], refs[:first]))
     vms = list(islice((vm for vm in rotated if _is_settled(vm, before_us)), CANDIDATES_MAX))
     if not vms:

@@ -153,7 +153,7 @@ def _enable_pool_wide_replication(pool: Pool, context: Context) -> list[ev.Event
     unreplicated = [vm for vm in vms if vm.replication is None and not vm.is_control_domain]
     if not unreplicated:
         return []
-    vm = unreplicated[int(len(unreplicated) * context.chance)]
+    vm = unreplicated[int(len(unreplicated) * context.chance_at_this_time)]
     if (target := choose_replica_sr(pool, vm, NULL_HOST)) is None:
         return []
     replication = IdleReplication(
