@@ -16,6 +16,7 @@ to backing images, so it does not start if another VM depends on them.
 """
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -381,6 +382,12 @@ def decide_deep_chains(pool: Pool, _context: Context) -> list[ev.Event]:
     Snapshots and unmanaged images are skipped.
     """
     return list(_depth_changes(pool))
+
+
+def prepare_deep_chains(pool: Pool) -> Iterator[object]:
+    """Compute the cached parts of `decide_deep_chains`, and yield after each."""
+    for group in _DISKS_WITH_CHAINS.keys(pool):
+        yield _depth_changes_in(pool, group)
 
 
 @cached
