@@ -21,22 +21,22 @@ from pathlib import Path
 from rich.console import Console
 
 from bench.results import BenchmarkResult, median_pair, results_table
-from tests.support.cluster import running_cluster
-from tests.support.pool import running_pool
-from tests.support.vms import vm_record
-from vmpool.machine.config.machine_files import CA_FILE
+from bench.scale.cluster import running_realistic_pool
+from bench.scale.pools import SMALL
+from tests.support.realistic_pool import vm_name
 
 PAIRS = 15
 ROOT = Path(__file__).parents[1]
 VMPOOL = str(Path(sys.executable).with_name("vmpool"))
+VM = vm_name(0)
 # The goals in seconds, on an idle machine. CONTRIBUTING.md explains how to meet them.
 COMMANDS = {
     "--version": 0.05,
     "status": 0.12,
     "vm list": 0.15,
-    "vm show web": 0.15,
+    f"vm show {VM}": 0.15,
 }
-COMPLETION_LINE, COMPLETION_GOAL_S = "vmpool vm start w", 0.15
+COMPLETION_LINE, COMPLETION_GOAL_S = "vmpool vm show v", 0.15
 # The libraries that every command needs to query a pool, and the factor by which all imports of a
 # command may take longer than these.
 LIBRARIES, IMPORT_RATIO_MAX = "typer, rich.console, rich.table, http.client, orjson", 1.4
@@ -47,18 +47,16 @@ Clock = Callable[[], float]
 
 
 def measure_commands(data: Path, clock: Clock = time.perf_counter) -> list[BenchmarkResult]:
-    """Measure common commands, tab completion and import time in a pool with three VMs."""
+    """Measure common commands, tab completion and import time in a small realistic pool."""
     compile_byte_code()
-    with running_pool(data, hosts=1, hypervisor="simulated") as pool:
-        with pool.session() as xenapi:
-            for name in ("web", "db", "mail"):
-                xenapi.VM.create(vm_record(name))
-        vmpool = [VMPOOL, "--data", str(pool.data)]
+    with running_realistic_pool(data, SMALL, masters=1) as pool:
+        directory = pool.client_directory()
+        vmpool = [VMPOOL, "--data", str(directory)]
         results = [
             compare_with_virsh(f"vmpool {command}", [*vmpool, *command.split()], goal, clock=clock)
             for command, goal in COMMANDS.items()
         ]
-        completion = ["env", f"VMPOOL_DATA={pool.data}", "_VMPOOL_COMPLETE=complete_bash"]
+        completion = ["env", f"VMPOOL_DATA={directory}", "_VMPOOL_COMPLETE=complete_bash"]
         completion += [
             f"COMP_WORDS={COMPLETION_LINE}",
             f"COMP_CWORD={COMPLETION_LINE.count(' ')}",
@@ -69,8 +67,7 @@ def measure_commands(data: Path, clock: Clock = time.perf_counter) -> list[Bench
                 f"{COMPLETION_LINE}<Tab>", completion, COMPLETION_GOAL_S, clock=clock
             )
         )
-        results.append(_measure_imports([*vmpool, "vm", "show", "web"]))
-    return [*results, _measure_status_over_tls(data / "tls", clock)]
+        return [*results, _measure_imports([*vmpool, "vm", "show", VM])]
 
 
 def compile_byte_code() -> None:
@@ -107,18 +104,6 @@ def _time_command(clock: Clock, argv: list[str]) -> float:
     began = clock()
     subprocess.run(argv, env=os.environ | TERMINAL, check=True, capture_output=True)
     return clock() - began
-
-
-def _measure_status_over_tls(data: Path, clock: Clock) -> BenchmarkResult:
-    """Measure `vmpool status` over TLS, as on an installed machine."""
-    data.mkdir()
-    with running_cluster(data, masters=1, hosts=1) as cluster:
-        etc = cluster.config("master1").parent
-        argv = [VMPOOL, "--server", f"https://{cluster.addresses['master1']}"]
-        argv += ["--password-file", str(etc / "password"), "--ca-file", str(etc / CA_FILE.name)]
-        return compare_with_virsh(
-            "vmpool status, over TLS", [*argv, "status"], COMMANDS["status"], clock=clock
-        )
 
 
 def _measure_imports(argv: list[str]) -> BenchmarkResult:

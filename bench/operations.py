@@ -1,4 +1,4 @@
-"""Measures VM.start_on through the API, with real processes and simulated hypervisors."""
+"""Measures VM.start_on through the API, in the realistic pool on a real master."""
 
 import threading
 import time
@@ -7,9 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from bench.results import BenchmarkResult, median, percentile
-from tests.support.pool import RunningPool, running_pool
-from tests.support.vms import halted_vm
+from bench.scale.cluster import RealisticCluster, running_realistic_pool
+from bench.scale.pools import Size
+from tests.support.realistic_pool import vm_name
 
+# bench.large_pool measures how the latency depends on the size.
+SIZE = Size(16, 500)
 SEQUENTIAL_STARTS = 200
 BURST = 100
 BURSTS = 5
@@ -23,7 +26,7 @@ def measure_starts(data: Path, append_ms: float) -> list[BenchmarkResult]:
     `append_ms` is the latency of one append to the event log. The baseline of a start is two
     appends, one for the beginning of the operation and one for its end.
     """
-    with running_pool(data, hosts=3, hypervisor="simulated") as pool:
+    with running_realistic_pool(data, SIZE, masters=1) as pool:
         durations = _sequential_start_ms(pool)
         rate = _burst_rate(pool)
     baseline = 2 * append_ms
@@ -50,11 +53,10 @@ def _latency(
     )
 
 
-def _sequential_start_ms(pool: RunningPool) -> list[float]:
+def _sequential_start_ms(pool: RealisticCluster) -> list[float]:
     durations = []
     with pool.session() as xenapi:
-        host = xenapi.host.get_all()[0]
-        vm = halted_vm(xenapi, "bench")
+        vm, host = _stop(xenapi, 0)
         for cycle in range(SEQUENTIAL_STARTS + WARM_UP):
             began = time.perf_counter()
             xenapi.VM.start_on(vm, host, False, False)
@@ -64,21 +66,21 @@ def _sequential_start_ms(pool: RunningPool) -> list[float]:
     return durations
 
 
-def _burst_rate(pool: RunningPool) -> float:
+def _burst_rate(pool: RealisticCluster) -> float:
     """Return the median starts per second over several bursts from logged-in clients."""
     rates = []
     with pool.session() as xenapi:
-        hosts = xenapi.host.get_all()
-        vms = [halted_vm(xenapi, f"burst {number}") for number in range(BURST)]
+        vms = [_stop(xenapi, number) for number in range(1, BURST + 1)]
     barrier = threading.Barrier(CLIENTS + 1)
 
     def client(number: int) -> None:
         with pool.session() as xenapi:
             for _ in range(BURSTS):
                 barrier.wait()
-                _start_all(xenapi, vms[number::CLIENTS], hosts)
+                for vm, host in vms[number::CLIENTS]:
+                    xenapi.VM.start_on(vm, host, False, False)
                 barrier.wait()
-                for vm in vms[number::CLIENTS]:
+                for vm, _ in vms[number::CLIENTS]:
                     xenapi.VM.hard_shutdown(vm)
 
     with ThreadPoolExecutor(CLIENTS) as clients:
@@ -93,6 +95,9 @@ def _burst_rate(pool: RunningPool) -> float:
     return median(rates)
 
 
-def _start_all(xenapi: Any, vms: list[str], hosts: list[str]) -> None:
-    for number, vm in enumerate(vms):
-        xenapi.VM.start_on(vm, hosts[number % len(hosts)], False, False)
+def _stop(xenapi: Any, number: int) -> tuple[str, str]:
+    """Stop a VM, and return it with the host on which it ran."""
+    (vm,) = xenapi.VM.get_by_name_label(vm_name(number))
+    host = xenapi.VM.get_resident_on(vm)
+    xenapi.VM.hard_shutdown(vm)
+    return vm, host

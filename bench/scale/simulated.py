@@ -26,9 +26,12 @@ from pool_master.core.log.codec import events_of
 from pool_master.core.log.events import MasterElected
 from pool_master.core.log.hash_chain import unseal
 from pool_master.core.state.pool import Pool
+from shared.hardware.host_conditions import Failure
 from shared.xenapi.refs import NULL
 from tests.support.realistic_pool import guests_of
 from vmpool.simulator.clients.client import Session
+from vmpool.simulator.faults.dependencies import ALL_HOSTS, Impairment, inject_impairment
+from vmpool.simulator.memory.impairments import Component
 from vmpool.simulator.runs.incident import Incident
 from vmpool.simulator.runs.incident_world import create_cluster
 from vmpool.simulator.runs.simulation import suppress_logging
@@ -46,6 +49,7 @@ POLL_INTERVAL_S: Final = 0.25
 # The limit of a run in simulated time, beyond its planned duration.
 RUN_TIMEOUT_S: Final = 1_800.0
 POWER_FAILURE_S: Final = 30.0
+STORAGE_OUTAGE_S: Final = 300.0
 # Each host sends one inventory in this time, so all windows have the same background work.
 WINDOW_S: Final = (
     AgentConfig.__dataclass_fields__["inventory_period_s"].default + INVENTORY_INTERVAL_S_MIN
@@ -207,16 +211,26 @@ class SimulatedPool:
 
     async def power_failure(self) -> Run:
         """Cut the power of all machines for a while, and wait until all protected VMs run."""
+        return await self._measure("power failure", self._cut_power(), elections=1)
 
-        async def fail() -> None:
-            for machine in self._cluster.machines:
-                self._cluster.power_off(machine)
-            await asyncio.sleep(POWER_FAILURE_S)
-            for machine in self._cluster.machines:
-                self._cluster.power_on(machine)
-            await self._until_protected_run(self._vms)
+    async def storage_outage(self) -> Run:
+        """Like `power_failure`, but the storage returns STORAGE_OUTAGE_S after the machines."""
+        outage = Impairment(
+            at=0, host=ALL_HOSTS, component=Component.STORAGE, failure=Failure.FAILS
+        )
+        repair = inject_impairment(self._cluster, outage)
+        self._loop.call_later(POWER_FAILURE_S + STORAGE_OUTAGE_S, repair)
+        return await self._measure(
+            "power failure of the storage too", self._cut_power(), elections=1
+        )
 
-        return await self._measure("power failure", fail(), elections=1)
+    async def _cut_power(self) -> None:
+        for machine in self._cluster.machines:
+            self._cluster.power_off(machine)
+        await asyncio.sleep(POWER_FAILURE_S)
+        for machine in self._cluster.machines:
+            self._cluster.power_on(machine)
+        await self._until_protected_run(self._vms)
 
     async def _fail(self, name: str, machine: Machine, *, elections: int) -> Run:
         vms = self._vms_of(machine)

@@ -11,7 +11,7 @@ from bench.scale.simulated import Options, Run, RunFailed, SimulatedPool, simula
 from tests.support.idle_day import events_of_a_day
 from tests.support.realistic_pool import HOST_CPUS
 
-# In the order in which they run. Nothing can follow the power failure, which moves all VMs.
+# In the order in which they run. The power failures come last, because they move all VMs.
 PARTS: Final = (
     "idle",
     "operations",
@@ -20,10 +20,16 @@ PARTS: Final = (
     "evacuation",
     "snapshots",
     "power-failure",
+    "storage-outage",
 )
 FAILURES: Final = {
     "host-failure": SimulatedPool.host_failure,
     "leader-failure": SimulatedPool.leader_failure,
+}
+OTHER_RUNS: Final = {
+    "evacuation": SimulatedPool.evacuation,
+    "power-failure": SimulatedPool.power_failure,
+    "storage-outage": SimulatedPool.storage_outage,
 }
 SNAPSHOT_VMS: Final = 500
 BASELINE_HOSTS: Final = 4
@@ -56,9 +62,7 @@ def measure_simulated(
             return [_restart_result(run, restarts[part], small), _elections(run)]
         if part == "snapshots":
             return _run_results(await pool.snapshots(SNAPSHOT_VMS))
-        return _run_results(
-            await (pool.evacuation if part == "evacuation" else pool.power_failure)()
-        )
+        return _run_results(await OTHER_RUNS[part](pool))
 
     async def measure_all(pool: SimulatedPool) -> list[BenchmarkResult]:
         results = []
