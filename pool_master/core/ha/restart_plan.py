@@ -8,7 +8,7 @@ VM, has a condition that affects the VM, or has failed to start the VM.
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import cache
+from itertools import islice
 from typing import Final
 
 from pool_master.core.ha.headroom import remaining_failures
@@ -19,7 +19,12 @@ from pool_master.core.ha.planner import (
     layout_of,
 )
 from pool_master.core.rules.capacity.impairments import impaired_hosts
-from pool_master.core.rules.host_conditions import Effect, conditions_of, without_impaired
+from pool_master.core.rules.host_conditions import (
+    Effect,
+    conditions_of,
+    effect_of,
+    without_impaired,
+)
 from pool_master.core.rules.scheduling.scheduler import (
     Guest,
     HostAssignments,
@@ -31,6 +36,9 @@ from pool_master.core.state.derived import Index
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, VmRef
+
+# One decision examines at most this many reservations on hosts with conditions.
+IMPAIRED_CHECKS_MAX: Final = 300
 
 _TRIED: Final = Index[Restart]("restarts", lambda x: bool(x.tried))
 
@@ -86,19 +94,19 @@ def avoiding_impaired_hosts(pool: Pool, layout: Layout, waiting: frozenset[VmRef
     tolerated afterwards.
     """
     affected: dict[VmRef, Guest] = {}
-
-    @cache
-    def best(
-        eligible: frozenset[HostRef], impaired: tuple[frozenset[HostRef], ...]
-    ) -> set[HostRef]:
-        return set(without_impaired([x for x in layout.capacity.memory if x in eligible], impaired))
-
-    for host in (x for x in layout.guests if conditions_of(pool, x)):
-        for guest in (x for x in layout.guests[host] if x.vm in waiting):
-            impaired = impaired_hosts(pool, pool.vms[guest.vm])
-            if impaired and host not in best(guest.may_boot_on, impaired):
-                affected[guest.vm] = replace(guest, impaired=impaired)
-            yield 1
+    # The eligible hosts of a VM already account for the conditions that block it.
+    hosts = (
+        host
+        for host in layout.guests
+        if any(effect_of(x) is not Effect.BLOCKED for x in conditions_of(pool, host))
+    )
+    examined = ((host, x) for host in hosts for x in layout.guests[host] if x.vm in waiting)
+    for host, reserved in islice(examined, IMPAIRED_CHECKS_MAX):
+        guest = with_conditions(pool, reserved)
+        others = [x for x in layout.capacity.memory if x in guest.may_boot_on]
+        if guest.impaired and host not in without_impaired(others, guest.impaired):
+            affected[guest.vm] = guest
+        yield 1
     if not affected:
         return layout
     released = replace(layout, unplaced=()).without_guests(lambda guest, _: guest.vm in affected)

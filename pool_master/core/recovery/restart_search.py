@@ -46,6 +46,7 @@ class HostSearch:
         first = int(draft.context.chance_at_this_time * len(restarts))
         self._sampled = {x.vm for x in islice(cycle(restarts), first, first + limit)}
         self._startable = StartableHosts(draft.pool)
+        self._hosts: dict[VmRef, frozenset[HostRef]] = {}
         self._failed_searches = Counter[bool]()
         self._found: dict[VmRef, list[HostRef]] = {}
         self._available: dict[HostRef, int] = {}
@@ -100,5 +101,7 @@ class HostSearch:
 
     def _startable_hosts(self, vm: Vm) -> frozenset[HostRef]:
         """Return the planner's superset of the VM's possible hosts, or all if the planner fails."""
-        hosts = isolate(self._draft, PLANNING, partial(self._startable.of, vm.ref), None)
-        return frozenset(self._draft.pool.hosts) if hosts is None else hosts
+        if vm.ref not in self._hosts:
+            hosts = isolate(self._draft, PLANNING, partial(self._startable.of, vm.ref), None)
+            self._hosts[vm.ref] = frozenset(self._draft.pool.hosts) if hosts is None else hosts
+        return self._hosts[vm.ref]

@@ -439,6 +439,7 @@ class _StartBatch:
         self._draft = draft
         self._free_slots = free_slots
         self._headroom = headroom
+        self._has_ha = draft.pool.record.ha_enabled
         self._waiting_checks = 0
         self._searches_left = 1 + HOST_CHECKS_MAX // max(1, len(draft.pool.hosts))
         self._recordings_left = self._searches_left
@@ -528,14 +529,14 @@ class _StartBatch:
         if not is_down(vm):
             is_awaited = delays_later_orders(pool, vm, now)
             return RestartStatus.BUSY if is_awaited else RestartStatus.LATER, NULL_HOST
-        if now < restart.not_before or self._is_backing_off(restart) or restart_error(vm):
+        if now < restart.not_before or self._is_backing_off(restart):
             return RestartStatus.LATER, NULL_HOST
         # The following checks are too slow for thousands of VMs that wait for their storage.
         is_recordable = self._recordings_left > 0 and not has_met_obstacle(restart)
         if not (is_recordable or self._search.may_fit(restart)):
             return RestartStatus.NO_HOST, NULL_HOST
         # The merge controller cancels any merge of the VM's disks, so the restart only waits.
-        if merge_error(pool, [vm.ref]):
+        if restart_error(vm) or merge_error(pool, [vm.ref]):
             return RestartStatus.LATER, NULL_HOST
         waits = dependency_wait(pool, vm, since=restart.due_at, now=now)
         if waits is not DependencyWait.NOTHING and not is_overdue(restart, now):
@@ -574,7 +575,7 @@ class _StartBatch:
 
     def _claim_hosts(self, vm: Vm) -> None:
         """Keep best-effort VMs off the hosts on which this protected VM lacks only memory."""
-        if is_protected(vm) and self._draft.pool.record.ha_enabled:
+        if self._has_ha and is_protected(vm):
             self._claimed.update(self._search.lacking_memory(vm, self._claimed))
 
     def _barred_hosts(self, restart: Restart) -> set[HostRef]:
@@ -598,7 +599,7 @@ class _StartBatch:
         candidate host.
         """
         vm = self._draft.pool.vms[restart.vm]
-        if is_protected(vm) or not self._draft.pool.record.ha_enabled:
+        if is_protected(vm) or not self._has_ha:
             return best
         # A protected VM that its schedule has stopped is protected again once it runs.
         if vm.config.ha_restart_priority == RESTART and not lost_host_count(self._draft.pool):

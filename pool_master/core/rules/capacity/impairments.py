@@ -21,12 +21,11 @@ from pool_master.core.rules.host_conditions import (
     without_impaired,
 )
 from pool_master.core.rules.storage.disks import srs_of_vm
-from pool_master.core.state.derived import cached
 from pool_master.core.state.host import RecordedCondition
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.errors import HostImpaired
-from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VifRef, VmRef
+from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VifRef
 
 
 def usage_of(pool: Pool, vm: Vm, srs: Iterable[SrRef] | None = None) -> Usage:
@@ -51,13 +50,7 @@ def impaired_hosts(
     pool: Pool, vm: Vm, at_least: Effect = Effect.WARNING
 ) -> tuple[frozenset[HostRef], ...]:
     """Return the hosts that the scheduler should avoid for the VM, as `Guest.impaired`."""
-    usage = _stored_usage(pool, vm.ref) if pool.vms.get(vm.ref) is vm else usage_of(pool, vm)
-    return tuple(x.hosts for x in impairments_of(pool, usage, at_least))
-
-
-@cached
-def _stored_usage(pool: Pool, vm: VmRef) -> Usage:
-    return usage_of(pool, pool.vms[vm])
+    return tuple(x.hosts for x in impairments_of(pool, usage_of(pool, vm), at_least))
 
 
 def excluded_hosts(

@@ -569,12 +569,18 @@ def choose_host(
     """
     if error := config_error(vm):
         raise error
-    if fitting := [host for host in possible_hosts(pool, vm) if host not in without]:
-        return choose_among(pool, vm, fitting, chance, bands=bands)
     needs = requirements_of(pool, vm)
-    errors = [host_error(pool, needs, host) for host in pool.hosts]
+    errors = {host: host_error(pool, needs, host) for host in pool.hosts}
+    if vm.scheduled_to_be_resident_on != NULL_HOST:
+        possible = [vm.scheduled_to_be_resident_on]
+    elif attach_error(pool, vm, ignores_merges=True):
+        possible = []
+    else:
+        possible = [host for host, error in errors.items() if error is None]
+    if fitting := [host for host in possible if host not in without]:
+        return choose_among(pool, vm, fitting, chance, bands=bands)
     for kind in _ERROR_PRIORITY:
-        for error in errors:
+        for error in errors.values():
             if isinstance(error, kind):
                 raise error
     raise NoHostsAvailable()
