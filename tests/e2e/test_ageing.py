@@ -125,7 +125,7 @@ def _repair(workload: Workload, checks: Checks, name: str) -> None:
         checks.check_restore(name, point)
     if any(point.damage for point in checks.backups_of(name)):
         vmpool(workload.pool, "backup", "scrub", name, code=1)
-        workload.cli("backup", "delete", name, "--damaged", "--yes")
+        workload.cli("backup", "destroy", name, "--damaged", "--yes")
     workload.cli("backup", "scrub", name)
     del checks.damaged_since[name]
 

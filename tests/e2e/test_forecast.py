@@ -55,7 +55,7 @@ def test_a_running_pool_is_forecast_with_its_replicas_and_scopes(tmp_path: Path)
         vmpool(pool, "vm", "protect", "local", "shared")
         vmpool(pool, "ha", "enable")
         scope = ("--role", "read-only", "--scope", "tag:team")
-        vmpool(pool, "user", "add", "alice", *scope, stdin=PASSWORD)
+        vmpool(pool, "user", "create", "alice", *scope, stdin=PASSWORD)
 
         (case,) = json_output(pool, "ha", "forecast", "--kill", "host2")["cases"]
         vms = {vm["name"]: vm for vm in case["vms"]}

@@ -32,13 +32,13 @@ def test_a_disk_moves_with_its_vm_and_alone(
         (vbd,) = xenapi.VM.get_VBDs(vm)
         return str(xenapi.VBD.get_VDI(vbd))
 
-    vmpool(pool, "vm", "migrate", "settler", "--to", owner, "--storage", home)
+    vmpool(pool, "vm", "migrate", "settler", "--to", owner, "--sr", home)
     assert xenapi.VM.get_resident_on(vm) == hosts[owner]
     assert xenapi.VDI.get_SR(disk_now()) == home
     refused = refusal(xenapi.VM.migrate_send, vm, {"host": other}, True, {}, {}, {})
     assert refused == ["VDI_NOT_IN_MAP", disk_now()]
 
-    moved = vmpool(pool, "vdi", "migrate", disk_now(), "--to", first).stdout.strip()
+    moved = vmpool(pool, "vdi", "migrate", disk_now(), "--sr", first).stdout.strip()
     assert xenapi.VDI.get_uuid(disk_now()) == moved
     assert xenapi.VM.get_power_state(vm) == "Running"
     xenapi.VM.hard_shutdown(vm)

@@ -51,7 +51,7 @@ def test_a_vm_fails_over_to_its_replica_on_another_host(
     (lost,) = [ref for name, ref in snapshots.items() if name.startswith("replicated until ")]
     kept = [xenapi.VBD.get_VDI(vbd) for vbd in xenapi.VM.get_VBDs(lost)]
     assert [get(pool, vdi=vdi)[1][: len(CONTENT)] for vdi in kept] == [CONTENT, CONTENT]
-    vmpool(pool, "vm", "replicate", "replicated", "--stop", "--delete-replica", "--yes")
+    vmpool(pool, "vm", "replicate", "replicated", "--stop", "--destroy-replica", "--yes")
     until(
         lambda: xenapi.VM.get_snapshots(vm) == [lost],
         what="only the snapshot with the unreplicated data remains",
@@ -86,8 +86,8 @@ def test_a_running_vm_migrates_to_its_replica_on_a_host_that_does_not_reach_its_
     assert [new[key] for key in (*kept, "every")] == [*(old[key] for key in kept), "1800"]
     vmpool(pool, "vm", "replicate", "commuter", "--keep", "5", code=2)
     assert "remains" in vmpool(pool, "vm", "replicate", "commuter", "--stop").stdout
-    vmpool(pool, "vm", "replicate", "commuter", "--stop", "--delete-replica", code=1)
-    vmpool(pool, "vm", "replicate", "commuter", "--stop", "--delete-replica", "--yes")
+    vmpool(pool, "vm", "replicate", "commuter", "--stop", "--destroy-replica", code=1)
+    vmpool(pool, "vm", "replicate", "commuter", "--stop", "--destroy-replica", "--yes")
     until(lambda: not xenapi.VM.get_replication(vm), what="the VM's replicas are deleted")
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 
@@ -100,7 +100,7 @@ def test_enabling_replication_of_a_raw_disk_shows_the_cost_of_each_replica(
     attach(xenapi, vm, a_disk(xenapi, old, name_label="journal", sm_config={"type": "raw"}))
     said = vmpool(pool, "vm", "replicate", "unshared", "--to", there).stderr
     assert "because journal is raw" in " ".join(said.split())
-    vmpool(pool, "vm", "replicate", "unshared", "--stop", "--delete-replica", "--yes")
+    vmpool(pool, "vm", "replicate", "unshared", "--stop", "--destroy-replica", "--yes")
     until(lambda: not xenapi.VM.get_replication(vm), what="the VM's replicas are deleted")
     vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
 

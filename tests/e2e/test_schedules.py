@@ -29,7 +29,7 @@ def test_of_a_running_guest_only_the_last_snapshots_and_their_disks_are_left(
         xenapi.VM.start(vm, False, False)
         vmpool(pool, "schedule", "create", "often", "--time", "Sat,Sun 02:30", "--keep", "2")
         vmpool(pool, "schedule", "set", "often", kind, "--disable")
-        vmpool(pool, "schedule", "add", "often", "busy")
+        vmpool(pool, "schedule", "add-vm", "often", "busy")
         assert "Sat,Sun 02:30 UTC (disabled)" in vmpool(pool, "schedule", "list").stdout
         assert (
             json_output(pool, "schedule", "set", "often", "--time", "04:00")["when"]
@@ -67,8 +67,8 @@ def test_xe_has_xenservers_commands(pool: RunningPool, xenapi: Any, make_vm: Mak
         xe(f"snapshot-param-set uuid={kept} blocked-operations:destroy=keep")
         xe(f"vmss-snapshot-now uuid={vmss}")
         xe(f"snapshot-param-remove uuid={kept} param-name=blocked-operations param-key=destroy")
-        assert "vmpool schedule remove" in refusal(pool, "vmss-destroy", f"uuid={vmss}")
-        vmpool(pool, "schedule", "remove", vm)
+        assert "vmpool schedule remove-vm" in refusal(pool, "vmss-destroy", f"uuid={vmss}")
+        vmpool(pool, "schedule", "remove-vm", vm)
         xe(f"vmss-destroy uuid={vmss}")
         for each in xe(f"snapshot-list snapshot-of={vm} --minimal").split(","):
             xe(f"snapshot-destroy uuid={each}")

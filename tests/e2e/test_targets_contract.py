@@ -154,7 +154,7 @@ def source(pool: RunningPool, xenapi: Any, homes: dict[str, str], make_vm: Any) 
     with open_client(resolve_target(options_from_directory(pool.data))) as client:
         yield Source(pool, client, vm)
         if client.call("VM.get_replication", vm):
-            vmpool(pool, "vm", "replicate", vm, "--stop", "--delete-replica", "--yes")
+            vmpool(pool, "vm", "replicate", vm, "--stop", "--destroy-replica", "--yes")
             until(
                 lambda: not client.call("VM.get_replication", vm),
                 what="the VM's replicas are deleted",

@@ -463,7 +463,7 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
             xenapi.pool.get_backup_schedules(own)[""]
         )
     (reminder,) = (x for x in messages(xenapi, "VM_BACKUP_DAMAGED") if "retention keeps" in x)
-    assert f"backup delete {uuid} --damaged" in reminder
+    assert f"backup destroy {uuid} --damaged" in reminder
     assert all(
         "1970" not in str(x["scrubbed"]) for x in xenapi.VM_backup.get_all_records().values()
     )

@@ -37,7 +37,7 @@ def confirm_enrolment(page: Any) -> tuple[pyotp.TOTP, list[str]]:
 
 def test_a_user_enrols_when_required_and_logs_in_with_a_code(browser: Any, tmp_path: Path) -> None:
     with running_pool(tmp_path, hosts=1) as pool:
-        vmpool(pool, "user", "add", "anna", "--role", "read-only", stdin=f"{PASSWORD}\n")
+        vmpool(pool, "user", "create", "anna", "--role", "read-only", stdin=f"{PASSWORD}\n")
         with logged_in(browser, pool.server, pool.user, pool.password) as admin:
             open_view(admin, "Users").get_by_label("Require two-factor authentication").click()
             admin.get_by_role("dialog").get_by_role("button", name="Require").click()

@@ -19,4 +19,4 @@ def test_a_replica_follows_the_writes_of_a_running_guest(pool: ServerPool) -> No
             guest.command("replicate", "--to=s2", f"--sr={srs[1]}", "--wait")
             marks = pool.servers[1].run(f"grep -rahoP '{MARK} \\K\\d+' {directory}")
             assert max(map(int, marks.split())) >= tick
-        guest.command("replicate", "--stop", "--delete-replica", "--yes")
+        guest.command("replicate", "--stop", "--destroy-replica", "--yes")

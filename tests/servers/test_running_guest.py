@@ -51,7 +51,7 @@ def test_a_disk_is_plugged_and_unplugged(pool: ServerPool, guest: Guest) -> None
     name = unique_name("disk")
     guest.command("add-disk", "8MiB", f"--name={name}")
     guest.wait_for_output("disk vdb holds: nothing")
-    guest.command("remove-disk", name, "--destroy", "--yes")
+    guest.command("destroy-disk", name, "--yes")
     guest.next_tick("blocks=vda ")
     assert pool.call("VDI.get_by_name_label", name) == []
 

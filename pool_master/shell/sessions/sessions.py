@@ -265,7 +265,7 @@ class Sessions:
         """
         if session.subject == NULL_SUBJECT or session.valid_until is not None:
             raise OperationNotAllowed(
-                "only a local account, as created by `vmpool user add`, has a password in the pool"
+                "only a local account, as created by `vmpool user create`, has a password in the pool"
             )
         peer = Remote(address=session.address)
         identity = await self._authenticate(session.auth_user_name, password, peer, writer)

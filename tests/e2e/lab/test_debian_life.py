@@ -256,7 +256,7 @@ def hot_plug(life: Life) -> None:
 
 def hot_unplug(life: Life) -> None:
     """Leave gaps in the device numbers, which the remaining devices must not move into."""
-    vmpool(life, "vm remove-disk web 2 --destroy --yes")
+    vmpool(life, "vm destroy-disk web 2 --yes")
     vmpool(life, "vm remove-nic web 1")
     check(life)
 

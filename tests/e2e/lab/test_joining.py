@@ -99,7 +99,7 @@ def test_a_machine_joins_with_a_token_and_is_removed_with_one_command(
         change_storage(first, "nas:/more")
         until(lambda: hosts_with_storage(first) == 2, what="new SR works", timeout_s=START_S_MAX)
         (disk,) = json.loads(first.vmpool("vdi", "list", "--json"))
-        first.vmpool("vdi", "migrate", disk["uuid"], "--to", "nas:/more")
+        first.vmpool("vdi", "migrate", disk["uuid"], "--sr", "nas:/more")
         first.vmpool("sr", "forget", "Shared storage")
         assert_clients_are_led_from(second, first)
         (second.directory / "etc/vmpool/master.toml").touch()

@@ -95,7 +95,7 @@ def test_a_guest_of_the_old_version_migrates_resumes_and_keeps_its_hardware(
     master, second, _ = machines
     hardware = read_hardware(master, "router")
     storage = local_storage(master, second)
-    master.vmpool("vm", "migrate", "router", "--to", second.name, "--storage", storage)
+    master.vmpool("vm", "migrate", "router", "--to", second.name, "--sr", storage)
     assert read_hardware(second, "router") == hardware
     with client_of([master]) as client:
         (vm,) = client.call("VM.get_by_name_label", "router")

@@ -80,7 +80,7 @@ def test_all_machines_are_updated_and_the_guest_still_migrates(machines: Machine
 def test_a_code_works_once_although_the_leader_is_killed(machines: Machines) -> None:
     first = machines[0]
     (first.shared / "anna").write_text(f"{PASSWORD}\n")
-    first.command("sh", "-c", "vmpool user add anna --role vm-operator </srv/anna")
+    first.command("sh", "-c", "vmpool user create anna --role vm-operator </srv/anna")
     authenticator, recovery_codes = enrol(first, "anna")
     assert "one-time code" in login_error(first, "anna")
     code = authenticator.at(int(time.time()) + STEP_S)  # The enrolment has used the current code.

@@ -79,11 +79,11 @@ def test_only_a_pool_admin_reaches_the_login_of_a_host(pool: RunningPool, xenapi
         with raw_console(pool.server, places[protocol], headers=head) as console:
             console.read_until(words)
     assert "ConsoleOpened" in [event["type"] for event in xenapi_log(pool, vm)]
-    vmpool(pool, "user", "add", "guard", "--role", "vm-admin", stdin=f"{PASSWORD}\n")
+    vmpool(pool, "user", "create", "guard", "--role", "vm-admin", stdin=f"{PASSWORD}\n")
     head = "Authorization: Basic " + base64.b64encode(f"guard:{PASSWORD}".encode()).decode()
     with raw_console(pool.server, places["vt100"], headers=f"{head}\r\n") as refused:
         assert (refused.status, refused.read_to_end()[:22]) == (403, b"RBAC_PERMISSION_DENIED")
-    vmpool(pool, "user", "remove", "guard")
+    vmpool(pool, "user", "destroy", "guard")
 
 
 def test_after_a_migration_the_client_asks_for_the_new_console(pool: RunningPool) -> None:

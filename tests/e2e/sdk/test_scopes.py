@@ -23,7 +23,7 @@ def anna(pool: RunningPool) -> Iterator[Any]:
     vmpool(
         pool,
         "user",
-        "add",
+        "create",
         "anna",
         "--role",
         "vm-operator",
@@ -33,7 +33,7 @@ def anna(pool: RunningPool) -> Iterator[Any]:
     )
     with logged_in(pool, "anna", PASSWORD) as hers:
         yield hers
-    vmpool(pool, "user", "remove", "anna")
+    vmpool(pool, "user", "destroy", "anna")
 
 
 def figures(pool: RunningPool, session: str) -> str:
@@ -128,7 +128,11 @@ def test_isos_are_used_by_all_and_changed_by_none(
 def test_a_scope_with_a_tag_that_no_vm_has_causes_a_warning(pool: RunningPool, xenapi: Any) -> None:
     xenapi.VM.add_tags(xenapi.VM.get_all()[0], "shop")
     scope = ("--role", "vm-operator", "--scope", "tag:shop", "--scope", "tag:Shop")
-    for words in (("user", "add", "bo", "--external"), ("user", "set", "bo"), ("token", "create")):
+    for words in (
+        ("user", "create", "bo", "--external"),
+        ("user", "set", "bo"),
+        ("token", "create"),
+    ):
         warnings = vmpool(pool, *words, *scope).stderr
         assert "no VM has the tag 'Shop'" in warnings
         assert "'shop'" not in warnings

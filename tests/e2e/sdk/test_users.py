@@ -78,7 +78,7 @@ def test_a_token_is_a_password_until_it_is_revoked(pool: RunningPool, xenapi: An
 
 
 def test_users_are_managed_from_the_command_line(pool: RunningPool, xenapi: Any) -> None:
-    adds = ("user", "add", "bert", "--role", "vm-admin")
+    adds = ("user", "create", "bert", "--role", "vm-admin")
     refused = vmpool(pool, *adds, stdin="short\n", code=1)
     assert "password cannot be shorter than 8 characters" in refused.stderr
     vmpool(pool, *adds, stdin=f"{PASSWORD}\n")
@@ -87,7 +87,7 @@ def test_users_are_managed_from_the_command_line(pool: RunningPool, xenapi: Any)
         assert his.VM.get_all() is not None
     listed = vmpool(pool, "user", "list").stdout.splitlines()
     assert ["bert", "vm-admin", "user", "whole", "pool"] in [line.split() for line in listed]
-    vmpool(pool, "user", "remove", "bert")
+    vmpool(pool, "user", "destroy", "bert")
     assert "bert" not in users(xenapi)
 
 

@@ -70,9 +70,9 @@ def test_a_lost_description_is_reported_and_kept_until_it_is_deleted(
     assert DESCRIPTION in run(db, "prune", "--keep-daily", "1", fails=True).stderr.replace("\n", "")
     assert (days(db), days(web)) == ([1, 2], [2])
 
-    run(db, "delete", "db1", "--damaged", fails=True)
+    run(db, "destroy", "db1", "--damaged", fails=True)
     assert days(db) == [1, 2], "it was not confirmed"
-    run(db, "delete", "db1", "--damaged", "--yes")
+    run(db, "destroy", "db1", "--damaged", "--yes")
     last, _ = db.history[-1]
     assert (days(db), db.restored_blocks(last)) == ([2], db.expected_blocks(last))
     run(db, "list")

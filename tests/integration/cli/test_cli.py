@@ -94,7 +94,7 @@ def test_a_machine_that_answers_is_not_removed_as_a_dead_one(pool: RunningPool) 
 
 
 def test_a_support_bundle_has_everything_but_the_secrets(pool: RunningPool, tmp_path: Path) -> None:
-    vmpool(pool, "user", "add", "ann", "--role", "vm-admin", stdin="a long passphrase\n")
+    vmpool(pool, "user", "create", "ann", "--role", "vm-admin", stdin="a long passphrase\n")
     token = vmpool(pool, "token", "create", "robot", "--role", "read-only").stdout.split()[-1]
     bundle = tmp_path / "bundle.tar.gz"
     # given: a log that says too much
@@ -343,7 +343,7 @@ def test_a_group_keeps_its_vms_apart_and_says_why_where_it_cannot(pool: RunningP
     assert "Created group web" in vmpool(pool, "group", "create", "web").stdout
     names = [create_vm(pool, f"web{number}") for number in range(3)]
     for name in names:
-        assert "is in web." in vmpool(pool, "group", "add", "web", name).stdout
+        assert "is in web." in vmpool(pool, "group", "add-vm", "web", name).stdout
         vmpool(pool, "vm", "start", name)
     (row,) = json_output(pool, "group", "list")
     assert (row["name_label"], row["placement"], len(row["VMs"])) == ("web", "anti_affinity", 3)
@@ -356,13 +356,13 @@ def test_a_group_keeps_its_vms_apart_and_says_why_where_it_cannot(pool: RunningP
     alone = next(member for member in members if not member["why"])
     vmpool(pool, "vm", "stop", alone["name"], "--force")
     assert f"--to {alone['host']}" in vmpool(pool, "group", "show", "web").stdout.replace("\n", " ")
-    assert "no group" in vmpool(pool, "group", "remove", names[0]).stdout
+    assert "no group" in vmpool(pool, "group", "remove-vm", names[0]).stdout
     assert "--normal cannot be combined" in refusal(
         pool, "group", "create", "x", "--normal", "--strict", code=2
     )
     vmpool(pool, "group", "create", "db", "--together", "--strict")
-    assert "is in web, db." in vmpool(pool, "group", "add", "db", names[1]).stdout
-    assert "is in web." in vmpool(pool, "group", "remove", names[1], "--from", "db").stdout
+    assert "is in web, db." in vmpool(pool, "group", "add-vm", "db", names[1]).stdout
+    assert "is in web." in vmpool(pool, "group", "remove-vm", names[1], "--from", "db").stdout
     assert "Deleted group" in vmpool(pool, "group", "destroy", "db").stdout
     assert "Deleted group" in vmpool(pool, "group", "destroy", "web").stdout
     for member in members:
@@ -629,7 +629,7 @@ def test_a_vm_that_cannot_join_a_schedule_is_named_and_the_others_join(pool: Run
     create_vm(pool, "pattern", "--template")
     create_vm(pool, "member")
     vmpool(pool, "schedule", "create", "shared", "--time", "02:00")
-    errors = vmpool(pool, "schedule", "add", "shared", "pattern", "member", code=1).stderr
+    errors = vmpool(pool, "schedule", "add-vm", "shared", "pattern", "member", code=1).stderr
     assert errors.strip().endswith("1 of 2 VMs failed (see the errors above): pattern")
     assert [row["VMs"] for row in json_output(pool, "schedule", "list")] == [["member"]]
     vmpool(pool, "schedule", "destroy", "shared")
@@ -646,11 +646,11 @@ def test_devices_are_added_to_and_removed_from_running_and_halted_vms(pool: Runn
             nic = json_output(pool, "vm", "add-nic", "shop")
             assert api.VBD.get_currently_attached(disk["VBD"]) == is_running
             assert api.VIF.get_currently_attached(nic["ref"]) == is_running
-            assert "0 (shop disk), 1 (shop disk 1)" in refusal(pool, "vm", "remove-disk", vm, "7")
-            assert "--yes" in refusal(pool, "vm", "remove-disk", "shop", "1", "--destroy")
-            vmpool(pool, "vm", "remove-disk", "shop", "shop disk 1")
+            assert "0 (shop disk), 1 (shop disk 1)" in refusal(pool, "vm", "detach-disk", vm, "7")
+            assert "--yes" in refusal(pool, "vm", "destroy-disk", "shop", "1")
+            vmpool(pool, "vm", "detach-disk", "shop", "shop disk 1")
             vmpool(pool, "vm", "add-disk", "shop", "--vdi", disk["uuid"])
-            vmpool(pool, "vm", "remove-disk", "shop", "1", "--destroy", "--yes")
+            vmpool(pool, "vm", "destroy-disk", "shop", "1", "--yes")
             vmpool(pool, "vm", "remove-nic", "shop", nic["MAC"])
             assert disk["ref"] not in api.VDI.get_all()
             assert (len(api.VM.get_VBDs(vm)), len(api.VM.get_VIFs(vm))) == (1, 1)

@@ -31,7 +31,7 @@ def pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningPool]:
         xenapi.VM_backup.run([vm])
         vmpool(running, "backup", "restore", "payroll", "--name", "restored")
         vmpool(running, "vm", "export", "payroll", str(directory / "payroll.xva"))
-        vmpool(running, "user", "add", "anna", "--role", "read-only", stdin=PASSWORD)
+        vmpool(running, "user", "create", "anna", "--role", "read-only", stdin=PASSWORD)
         anna = running.call("session.login_with_password", "anna", PASSWORD)
         api_refusal(running.call, "VM.copy", anna, vm, "stolen", "OpaqueRef:NULL")
         api_refusal(running.call, "VM.start", anna, vm, False, False)
@@ -86,7 +86,7 @@ def test_no_client_can_act_as_the_machine(pool: RunningPool) -> None:
     session = pool.call(log_in, pool.user, pool.password, "2.21", guess)
     assert pool.call("session.get_auth_user_name", session, session) == pool.user
     for name in ("vmpool-machine", "Vmpool-Machine 2"):
-        vmpool(pool, "user", "add", name, "--role", "pool-admin", stdin=PASSWORD)
+        vmpool(pool, "user", "create", name, "--role", "pool-admin", stdin=PASSWORD)
         assert "reserved" in api_refusal(pool.call, log_in, name, PASSWORD)[2]
     with pool.session() as xenapi:
         refused = xenapi.event.get_log({"type": "LoginFailed", "wait": "60"})

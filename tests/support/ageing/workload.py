@@ -87,7 +87,7 @@ class Workload:
         self.cli("vm", "start", "server")
         self.cli("vm", "set", "office", "start-at=07:00", "stop-at=19:00")
         self.cli("schedule", "create", "nightly", "--time", "02:00", "--keep", SNAPSHOTS_RETAINED)
-        self.cli("schedule", "add", "nightly", *VMS)
+        self.cli("schedule", "add-vm", "nightly", *VMS)
         retention = (f"--keep-{period}={count}" for period, count in BACKUPS_RETAINED.items())
         target = ("--to", self.directory / "backups", "--time", "02:00", "--verify", 0)
         self.cli("backup", "schedule", *target, *retention)

@@ -153,7 +153,7 @@ class PoolRecords:
                 text = (
                     f"{record['name_label'] or vm}: backup {last.made} in {self.target.name} cannot be"
                     " read, so retention keeps it and all older backups of this VM. Repair it, or run"
-                    f" `vmpool backup delete {vm} --damaged`. The cause: {last.damage}."
+                    f" `vmpool backup destroy {vm} --damaged`. The cause: {last.damage}."
                 )
                 alerts.append(_Alert(text, vm))
         _report_daily(self.client, catalog.VM_BACKUP_DAMAGED, alerts)

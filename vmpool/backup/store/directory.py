@@ -136,7 +136,7 @@ To find a VM and convert one of its disks to a complete raw image, run:
 The .sums files and checksums.json let vmpool detect damage. qemu-img neither needs nor checks them.
 
 Do not modify these images or boot a VM from them, because later backups depend on them. For the
-same reason, do not delete individual backups manually. Use `vmpool backup delete` or
+same reason, do not delete individual backups manually. Use `vmpool backup destroy` or
 `vmpool backup prune` instead. It is safe to delete the entire directory of a VM.
 """
 

@@ -50,7 +50,7 @@ class Item:
         if self.backup is None:
             raise BackupError(
                 f"{self.error}. Choose another backup with --restore-point, or delete this one with"
-                f" `vmpool backup delete {self.vm} --restore-point {self.made}`"
+                f" `vmpool backup destroy {self.vm} --restore-point {self.made}`"
             )
         return self.backup
 

@@ -156,7 +156,7 @@ class Pruning:
             self.skipped.append(
                 f"{abbreviate(retained)} in {inventory.directory} cannot be deleted, because the remaining"
                 f" backups may depend on them or are not intact: {reason}. Make a new backup, and"
-                " delete the damaged ones with `vmpool backup delete`"
+                " delete the damaged ones with `vmpool backup destroy`"
             )
         elif damage and any(is_deleted(x.parent) for x in self._protected if x.exists()):
             reason = describe_damage(damage)

@@ -447,6 +447,6 @@ for command in (
     maintenance.scrub,
     maintenance.pin,
     maintenance.unpin,
-    maintenance.delete,
+    maintenance.destroy,
 ):
     app.command()(command)

@@ -212,7 +212,7 @@ def _set_pin(
     terminal.print_text(f"The backup {chosen} of {vm} is {state}.")
 
 
-def delete(
+def destroy(
     context: typer.Context,
     vm: BackedUpVm,
     *,

@@ -79,7 +79,7 @@ def create(
     with pool_session(context) as client:
         ref = client.call("VM_group.create", {"name_label": name, "placement": placement})
     terminal.print_json({"ref": ref, "name_label": name, "placement": placement})
-    terminal.print_text(f"Created group {name}. Add VMs with `vmpool group add {name} VM`.")
+    terminal.print_text(f"Created group {name}. Add VMs with `vmpool group add-vm {name} VM`.")
 
 
 @app.command()
@@ -146,13 +146,15 @@ def _explain_shared_host(
 
 
 @app.command()
-def add(context: typer.Context, group: GroupName, vm: VmName, *, as_json: JsonFlag = False) -> None:
+def add_vm(
+    context: typer.Context, group: GroupName, vm: VmName, *, as_json: JsonFlag = False
+) -> None:
     """Add a VM to a group. It remains in its other groups."""
     _change_membership(context, vm, group, is_added=True, as_json=as_json)
 
 
 @app.command()
-def remove(
+def remove_vm(
     context: typer.Context,
     vm: VmName,
     *,

@@ -143,7 +143,9 @@ def create(
             client.call("VMSS.set_time_zone", ref, time_zone)
         row = _schedule_row(ref, client.call("VMSS.get_record", ref), {})
     terminal.print_json({"ref": ref, **record, "time_zone": row.get("time_zone", UTC_NAME)})
-    terminal.print_text(f"Created schedule {name}. Add VMs with `vmpool schedule add {name} VM`.")
+    terminal.print_text(
+        f"Created schedule {name}. Add VMs with `vmpool schedule add-vm {name} VM`."
+    )
     terminal.print_text(f"It runs at {_format_time(row)}.")
 
 
@@ -207,7 +209,7 @@ def _set_times(
 
 
 @app.command()
-def add(
+def add_vm(
     context: typer.Context, schedule: ScheduleName, vms: Vms, *, as_json: JsonFlag = False
 ) -> None:
     """Add VMs to a schedule, replacing their previous schedule."""
@@ -219,7 +221,7 @@ def add(
 
 
 @app.command()
-def remove(context: typer.Context, vms: Vms, *, as_json: JsonFlag = False) -> None:
+def remove_vm(context: typer.Context, vms: Vms, *, as_json: JsonFlag = False) -> None:
     """Remove VMs from their schedules. Their snapshots are not deleted."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:

@@ -49,7 +49,7 @@ def list_users(context: typer.Context, *, as_json: JsonFlag = False) -> None:
 
 
 @app.command()
-def add(
+def create(
     context: typer.Context,
     name: UserName,
     *,
@@ -65,7 +65,7 @@ def add(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add a user.
+    """Create a user.
 
     The password is prompted for, or read from standard input if that is not a terminal.
     """
@@ -167,8 +167,8 @@ def _set_scope(client: PoolClient, ref: str, scope: list[str], old_roles: list[s
 
 
 @app.command()
-def remove(context: typer.Context, name: UserName) -> None:
-    """Remove a user, and end the user's sessions."""
+def destroy(context: typer.Context, name: UserName) -> None:
+    """Delete a user, and end the user's sessions."""
     with pool_session(context) as client:
         client.call("subject.destroy", find_subject(client, name)[0])
     Terminal().print_text(f"{name} may no longer log in.")

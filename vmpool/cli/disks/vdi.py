@@ -78,14 +78,14 @@ def migrate_vdi(
     context: typer.Context,
     vdi: VdiName,
     *,
-    to: Annotated[str, typer.Option(metavar="SR", help="Destination SR.")],
+    sr: Annotated[str, typer.Option("--sr", metavar="SR", help="Destination SR.")],
     as_json: JsonFlag = False,
 ) -> None:
     """Move a disk to another SR, even while it is in use, and print its new UUID."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        ref, sr = find(client, "VDI", vdi), find(client, "SR", to)
-        call: tuple[Any, ...] = ("VDI.pool_migrate", ref, sr, {})
+        ref = find(client, "VDI", vdi)
+        call: tuple[Any, ...] = ("VDI.pool_migrate", ref, find(client, "SR", sr), {})
         name = client.call("VDI.get_name_label", ref)
         result = run_command_task(client, terminal, *call, label=f"Moving {name or vdi}")
         assert result is not None, "the task was awaited"

@@ -375,9 +375,7 @@ ForceMigrationFlag = Annotated[
 ]
 DestinationSrOption = Annotated[
     str,
-    typer.Option(
-        "--storage", metavar="SR", help="SR to move the VM's disks to during the migration."
-    ),
+    typer.Option("--sr", metavar="SR", help="SR to move the VM's disks to during the migration."),
 ]
 MigrationNetworkOption = Annotated[
     str, typer.Option(metavar="NAME", help="Network to use instead of the migration network.")

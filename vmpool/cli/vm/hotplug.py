@@ -28,7 +28,7 @@ from vmpool.client.pool_client import NULL, PoolClient
 
 Record = dict[str, Any]
 # The device classes, each with its name in messages and the command that removes such a device.
-DEVICE_KINDS: Final = {"VBD": ("disk", "remove-disk"), "VIF": ("NIC", "remove-nic")}
+DEVICE_KINDS: Final = {"VBD": ("disk", "detach-disk"), "VIF": ("NIC", "remove-nic")}
 # The command that makes a VM in each of these power states ready for a change of its devices.
 PREPARATIONS: Final = {"Paused": "unpause", "Suspended": "resume"}
 
@@ -53,6 +53,9 @@ VdiOption = Annotated[
 BandwidthOption = Annotated[
     str | None,
     typer.Option(metavar="RATE", help="Bytes per second, such as 10MiB. 0 removes the limit."),
+]
+DiskArgument = Annotated[
+    str, typer.Argument(metavar="DISK", help="Device number, name or UUID of the disk.")
 ]
 NicArgument = Annotated[
     str, typer.Argument(metavar="NIC", help="Device number, MAC address or network of the NIC.")
@@ -101,23 +104,39 @@ def add_disk(
     )
 
 
-def remove_disk(
+def detach_disk(
     context: typer.Context,
     vm: VmName,
-    disk: Annotated[
-        str, typer.Argument(metavar="DISK", help="Device number, name or UUID of the disk.")
-    ],
+    disk: DiskArgument,
     *,
-    destroy: Annotated[
-        bool, typer.Option("--destroy", help="Also destroy the disk and all its data.")
-    ] = False,
     yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Remove a disk from a running or halted VM. The disk is kept unless --destroy is given.
+    """Detach a disk from a running or halted VM. The disk and its data are kept.
 
     Unmount its file systems in a running guest first.
     """
+    _remove_disk(context, vm, disk, destroy=False, yes=yes, as_json=as_json)
+
+
+def destroy_disk(
+    context: typer.Context,
+    vm: VmName,
+    disk: DiskArgument,
+    *,
+    yes: YesFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Detach a disk from a running or halted VM, and destroy the disk with all its data.
+
+    Unmount its file systems in a running guest first.
+    """
+    _remove_disk(context, vm, disk, destroy=True, yes=yes, as_json=as_json)
+
+
+def _remove_disk(
+    context: typer.Context, vm: str, disk: str, *, destroy: bool, yes: bool, as_json: bool
+) -> None:
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         record = _changeable_vm(client, vm)
@@ -126,7 +145,8 @@ def remove_disk(
         name, owner = vdi["name_label"] or vdi["uuid"], record["name_label"]
         if destroy and vbd["VDI"] not in owned_disks(client, record):
             raise OperationError(
-                f"cannot destroy {name}, because it is shared or read-only: omit --destroy"
+                f"cannot destroy {name}, because it is shared or read-only: "
+                "use `vmpool vm detach-disk`"
             )
         if destroy:
             confirm(f"This will destroy {name} and all its data.", is_confirmed=yes)
@@ -137,7 +157,7 @@ def remove_disk(
             run_command_task(client, terminal, "VDI.destroy", vbd["VDI"], label=f"Deleting {name}")
     terminal.print_json({"ref": vbd["VDI"], "uuid": vdi["uuid"], "destroyed": destroy})
     kept = f". Its data is kept: `vmpool vm add-disk VM --vdi {vdi['uuid']}` attaches it again."
-    terminal.print_text(f"{name} was removed from {owner}{' and destroyed.' if destroy else kept}")
+    terminal.print_text(f"{name} was detached from {owner}{' and destroyed.' if destroy else kept}")
 
 
 def add_nic(

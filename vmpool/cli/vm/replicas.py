@@ -205,7 +205,7 @@ StopFlag = Annotated[
 DeleteFlag = Annotated[
     bool,
     typer.Option(
-        "--delete-replica", help="With --stop, also delete the replica on the other host."
+        "--destroy-replica", help="With --stop, also delete the replica on the other host."
     ),
 ]
 
@@ -240,9 +240,9 @@ def replicate(
         to, sr, _parse_seconds("--every", every), _parse_seconds("--max-loss", max_loss), retention
     )
     if stop and (wait or edit != Edit(to)):
-        raise UsageError("--stop can be combined only with --to and --delete-replica")
+        raise UsageError("--stop can be combined only with --to and --destroy-replica")
     if delete_replica and not stop:
-        raise UsageError("--delete-replica requires --stop")
+        raise UsageError("--destroy-replica requires --stop")
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         site = target_site(client, ref, edit)

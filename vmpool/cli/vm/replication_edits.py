@@ -159,7 +159,7 @@ def stop_replication(
     current = client.call("VM.get_site_replication", vm).get("pool", "")
     if site:
         if delete_replica:
-            raise UsageError(f"only pool {site} can delete its replicas: omit --delete-replica")
+            raise UsageError(f"only pool {site} can delete its replicas: omit --destroy-replica")
         if current not in {"", site}:
             raise UsageError(f"{name} is replicated to pool {current}, not to {site}: correct --to")
         client.call("VM.replicate_to_pool", vm, "")
@@ -178,7 +178,7 @@ def stop_replication(
     if timestamp := client.call("VM.get_replication", vm).get("retained_replica"):
         terminal.print_text(
             f"Its replica as of {timestamp} remains on {old.get('host', 'its SR')}, for a manual failover"
-            " only. --stop --delete-replica deletes it."
+            " only. --stop --destroy-replica deletes it."
         )
     if current:
         terminal.print_text(f"The replication to pool {current} continues.")

@@ -52,7 +52,7 @@ def copy(
     storage: Annotated[
         str,
         typer.Option(
-            "--storage",
+            "--sr",
             metavar="SR",
             help="SR for the new disks. Default: the SRs of the original disks.",
         ),

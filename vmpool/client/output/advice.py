@@ -208,7 +208,7 @@ ADVICE: Final[dict[str, str]] = {
         "`vmpool vm-cd-eject vm=NAME`."
     ),
     "VDI_NOT_IN_MAP": (
-        "the host cannot access {1}: specify a destination SR with `vmpool vm migrate --storage`."
+        "the host cannot access {1}: specify a destination SR with `vmpool vm migrate --sr`."
     ),
     "VIF_NOT_IN_MAP": "specify a network of the destination pool for {1} in `vif_map`.",
     "VDI_NO_CBT_METADATA": (
@@ -240,9 +240,9 @@ ADVICE: Final[dict[str, str]] = {
         " that PUSB.passthrough_enabled is set."
     ),
     "VTPM_MAX_AMOUNT_REACHED": "the VM already has a TPM, and can have at most {1}.",
-    "VMSS_HAS_VM": "the schedule still has VMs: remove them with `vmpool schedule remove VM`.",
+    "VMSS_HAS_VM": "the schedule still has VMs: remove them with `vmpool schedule remove-vm VM`.",
     "VM_ASSIGNED_TO_SNAPSHOT_SCHEDULE": (
-        "{1} is in a snapshot schedule: remove it with `vmpool schedule remove {1}`."
+        "{1} is in a snapshot schedule: remove it with `vmpool schedule remove-vm {1}`."
     ),
     "VM_BAD_POWER_STATE": "{1} is {3}, but must be {2:or}.",
     "VM_BIOS_STRINGS_ALREADY_SET": "the VM's BIOS strings are already set, and cannot be changed.",

@@ -55,10 +55,10 @@ def check_assumed_groups(subjects: Mapping[str, Mapping[str, Any]]) -> Iterator[
     for subject in subjects.values():
         if subject["is_group"] and "subject-is-group" not in subject["other_config"]:
             name = subject["subject_identifier"]
-            commands = f"`vmpool user add-group {name}`, or `vmpool user add {name} --external`"
+            commands = f"`vmpool user add-group {name}`, or `vmpool user create {name} --external`"
             yield Finding(
                 "warning",
                 f"{name} is treated as a group of the LDAP directory or identity provider: a user "
                 "with that name gets no role from it",
-                f"specify its type: run `vmpool user remove {name}`, then {commands}",
+                f"specify its type: run `vmpool user destroy {name}`, then {commands}",
             )

@@ -43,7 +43,7 @@ def import_error(line: str) -> BaseException | None:
             (f"{command} web --from .", "--schedule offsite")
             for command in ("restore", "files", "verify", "scrub", "pin", "unpin")
         ),
-        ("delete web --restore-point 2026 --from .", "--schedule offsite"),
+        ("destroy web --restore-point 2026 --from .", "--schedule offsite"),
     ],
 )
 def test_a_backup_command_refuses_an_option_without_effect(

@@ -15,4 +15,4 @@ def test_a_subject_from_before_users_and_groups_were_told_apart_is_named() -> No
     }
     (finding,) = check_assumed_groups(subjects)
     assert finding.text.startswith("admins ")
-    assert "vmpool user add admins --external" in finding.advice
+    assert "vmpool user create admins --external" in finding.advice
