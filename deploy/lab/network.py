@@ -116,6 +116,14 @@ def connect_bridge(network: LabNetwork, owner: Path) -> None:
     _ip("link", "set", network.bridge, "up")
 
 
+def add_machine_addresses(network: LabNetwork, count: int) -> list[str]:
+    """Give the machine `count` addresses on the bridge, from the gateway's down, and return them."""
+    addresses = [str(ipaddress.IPv4Address(network.gateway) - index) for index in range(count)]
+    for address in addresses[1:]:
+        _ip("address", "replace", f"{address}/24", "dev", network.bridge)
+    return addresses
+
+
 def connect_host(network: LabNetwork, index: int) -> None:
     """Create a network namespace for host `index`, and connect it to the bridge.
 

@@ -102,7 +102,7 @@ def is_in_pool() -> bool:
 
 def is_up_directory(data: Path) -> bool:
     """Return whether a data directory contains a pool of `vmpool up`, not just a pool's address."""
-    return (data / "master").is_dir()
+    return any((data / name).is_dir() for name in ("master", "master1"))
 
 
 def stored_config(data: Path) -> dict[str, Any]:

@@ -102,7 +102,7 @@ def history(data: Path) -> list[Any]:
     """All events, from the master's verified copy of the log."""
 
     async def read() -> list[Any]:
-        replica = await LogReplica.open(data / "master" / MASTER_DATA / "log.sqlite")
+        replica = await LogReplica.open(data / "master1" / MASTER_DATA / "log.sqlite")
         try:
             records = await replica.records(after=0, limit=100_000)
         finally:
@@ -136,6 +136,9 @@ def assert_log_is_right(data: Path) -> None:
     assert places[:3] == ["host1", "host2", "host2"]
     assert places[3] in {"host1", "host3"}
     assert (first.incarnation, second.incarnation) == (1, 2)
+    # The leader was replaced while the migration was in progress.
+    during = events[events.index(of_vm[2]) : events.index(moved)]
+    assert any(isinstance(event, ev.MasterElected) for event in during)
     reset, again = of_vm[4], of_vm[5]
     assert events.index(moved) < events.index(lost) < events.index(reset) < events.index(again)
 
@@ -185,7 +188,7 @@ def test_the_demonstration_on_simulated_hosts_and_a_second_one_on_the_same_pool(
         assert demo.wait(STOP_S_MAX) == 0
 
     output = output_file(data).read_text()
-    assert "demo is Running on host2" in output
+    assert "migrated demo from host1 to host2" in output
     assert processes_naming(data) == {}
     names = [event.config.name_label for event in made(history(data))]
     assert names == ["demo", "demo"]

@@ -9,13 +9,15 @@ from pathlib import Path
 from ssl import PEM_cert_to_DER_cert, create_default_context
 from urllib.request import urlopen
 
+import msgspec
 import pytest
 
 from shared.process.programs import die_with_parent
 from shared.process.supervision import Child, ChildFailed
-from tests.support.cli import argv, environment, vmpool
+from tests.support.cli import argv, environment, json_output, vmpool
 from tests.support.pool import WAIT_TIMEOUT_S, RunningPool, until
 from vmpool.machine.config.machine_files import MASTER_DATA
+from vmpool.machine.config.plan import new_plan
 
 
 @pytest.mark.parametrize(
@@ -26,6 +28,7 @@ from vmpool.machine.config.machine_files import MASTER_DATA
         (("--password-file", "/nonexistent"), "/nonexistent cannot be read"),
         (("--password-file", "/dev/null"), "/dev/null contains no password"),
         (("--hypervisor", "magic"), "one of simulated, embed, lab"),
+        (("--masters", "2"), "--masters 2: use 1 or 3"),
         (("--ready-file", "/nonexistent/ready"), "the directory does not exist"),
     ],
 )
@@ -54,6 +57,37 @@ def test_the_directory_of_an_earlier_build_is_refused_untouched(tmp_path: Path) 
     assert "before vmpool 0.2.0" in error
     assert "choose another directory" in error
     assert [x.name for x in tmp_path.iterdir() if "lock" not in x.name] == ["plan.json"]
+
+
+def test_the_number_of_masters_of_an_existing_pool_cannot_be_changed(tmp_path: Path) -> None:
+    stopped_pool = RunningPool(tmp_path, hosts=0, hypervisor="simulated")
+    (tmp_path / "plan.json").write_bytes(msgspec.json.encode(new_plan("vmpool", 1)))
+    error = vmpool(stopped_pool, "up", "--masters", "3", code=1).stderr
+    assert "was created with --masters 1" in error
+
+
+@pytest.mark.nats
+@pytest.mark.nightly
+def test_each_of_three_masters_serves_clients_and_runs_jobs(tmp_path: Path) -> None:
+    pool, ready = (
+        RunningPool(tmp_path / "pool", hosts=1, hypervisor="simulated"),
+        tmp_path / "ready",
+    )
+    options = ("--hosts", "1", "--listen", "0.0.0.0:0", "--ready-file", str(ready))
+    # The second start keeps the number of masters.
+    for masters, leader in ((("--masters", "3"), "master2"), ((), "master3")):
+        process = subprocess.Popen(
+            argv("up", *options, *masters), env=environment(pool.data), preexec_fn=die_with_parent
+        )
+        try:
+            until(ready.exists, what="the pool serves")
+            if json_output(pool, "master", "list")[leader]["state"] != "leader":
+                vmpool(pool, "master", "step-down", "--to", leader)
+            (tmp_path / leader).mkdir()
+            vmpool(pool, "backup", "schedule", "--to", str(tmp_path / leader))
+        finally:
+            process.terminate()
+            process.wait(WAIT_TIMEOUT_S)
 
 
 @pytest.mark.nats

@@ -17,6 +17,14 @@ HypervisorOption = Annotated[
         "libvirtd per host; requires root).",
     ),
 ]
+MastersOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        help="Number of masters: 1, or 3 to survive the failure of the leader. Default for a "
+        "new pool: 1.",
+    ),
+]
 DataOption = Annotated[
     str,
     typer.Option(
@@ -26,7 +34,8 @@ DataOption = Annotated[
 ListenOption = Annotated[
     str,
     typer.Option(
-        metavar="ADDRESS:PORT", help="Listen address of the API. Port 0 selects a free port."
+        metavar="ADDRESS:PORT",
+        help="Listen address of the API. Port 0 selects a free port, as do further masters.",
     ),
 ]
 PasswordFileOption = Annotated[
@@ -48,6 +57,7 @@ def up(
     context: typer.Context,
     *,
     hosts: Annotated[int, typer.Option(metavar="N", min=1, max=64, help="Number of hosts.")] = 2,
+    masters: MastersOption = None,
     hypervisor: HypervisorOption = "simulated",
     data: DataOption = "",
     listen: ListenOption = "127.0.0.1:8080",
@@ -58,7 +68,7 @@ def up(
     ready_file: ReadyFileOption = "",
     pool: PoolOption = "vmpool",
 ) -> None:
-    """Run a complete pool on this machine in the foreground: NATS, a master and hosts."""
+    """Run a complete pool on this machine in the foreground: NATS, masters and hosts."""
     try:
         from vmpool.cli.up.options import UpOptions
         from vmpool.cli.up.pool import run
@@ -70,6 +80,7 @@ def up(
     secret = password_file or given.password_file
     options = UpOptions(
         hosts=hosts,
+        masters=masters,
         hypervisor=hypervisor,
         data=data_directory(data or given.data),
         listen=listen,

@@ -2,13 +2,13 @@
 
 import contextlib
 import fcntl
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from pool_master.shell.process.nats_server import free_port
+from pool_master.shell.process.nats_server import find_binary, free_port
 from shared.network.listener import assert_port_free
 from shared.process.extras import LIBVIRT_PYTHON
 from vmpool.client.settings import (
@@ -18,6 +18,7 @@ from vmpool.client.settings import (
     is_up_directory,
     password_in,
 )
+from vmpool.machine.config.plan import MASTERS
 
 HYPERVISORS: Final = ("simulated", "embed", "lab")
 PORTS: Final = range(1 << 16)
@@ -39,6 +40,8 @@ class UpOptions:
     password_file: Path | None
     ready_file: Path | None
     pool: str = "vmpool"
+    # None keeps the number of an existing pool.
+    masters: int | None = None
 
 
 def validate_options(options: UpOptions) -> None:
@@ -47,9 +50,12 @@ def validate_options(options: UpOptions) -> None:
     Raises:
         UpError: The data directory is reserved for another pool, the hypervisor is unknown or lacks
             libvirt's Python bindings, --listen has no valid port, the password file has no usable
-            password, or the ready file's directory does not exist.
+            password, the ready file's directory does not exist, or --masters is not 1 or 3.
+        NatsServerError: nats-server is not installed, or is too old.
     """
     _refuse_foreign_directory(options.data)
+    if options.masters not in {None, 1, MASTERS}:
+        raise UpError(f"invalid --masters {options.masters}: use 1 or {MASTERS}")
     if options.hypervisor not in HYPERVISORS:
         raise UpError(
             f"invalid --hypervisor {options.hypervisor}: use one of {', '.join(HYPERVISORS)}"
@@ -64,6 +70,7 @@ def validate_options(options: UpOptions) -> None:
     _refuse_weak_password(options)
     if options.ready_file is not None and not options.ready_file.absolute().parent.is_dir():
         raise UpError(f"--ready-file {options.ready_file}: the directory does not exist")
+    find_binary()
 
 
 def _refuse_weak_password(options: UpOptions) -> None:
@@ -127,23 +134,30 @@ def lock_data_directory(data: Path) -> Iterator[None]:
         yield
 
 
-def resolve_listen_address(listen: str, data: Path) -> str:
-    """Return the ADDRESS:PORT for the API, after checking that the port is free.
+def resolve_listen_addresses(listen: str, data: Path, masters: int) -> list[str]:
+    """Return the ADDRESS:PORT of each master's API, after checking that the ports are free.
 
-    Port 0 selects the port of the previous run if it is still free, and otherwise a new one. The
-    choice is stored in the file `port` in `data`.
+    The first master gets the port in `listen`. For port 0 and for the other masters, the port of
+    the previous run is selected if it is still free, and otherwise a new one. These choices are
+    stored in the files `port`, `port2` and `port3` in `data`.
 
     Raises:
         UpError: The requested port is in use, or the address is not local.
     """
     host, _, port = listen.rpartition(":")
-    return f"{host}:{_require_free_port(host, int(port)) if port != '0' else persistent_port(host, data / 'port')}"
+    ports = [
+        _require_free_port(host, int(port)) if port != "0" else persistent_port(host, data / "port")
+    ]
+    for number in range(2, masters + 1):
+        ports.append(persistent_port(host, data / f"port{number}", taken=ports))
+    return [f"{host}:{each}" for each in ports]
 
 
-def persistent_port(host: str, file: Path) -> int:
+def persistent_port(host: str, file: Path, *, taken: Collection[int] = ()) -> int:
     """Return the port stored in `file` if it is free; otherwise store and return a new one.
 
-    Reusing the port lets clients find the pool at the same address after a restart.
+    Reusing the port lets clients find the pool at the same address after a restart. The ports in
+    `taken` have been selected for other servers, which do not listen yet.
 
     Raises:
         UpError: The address is not local.
@@ -151,6 +165,8 @@ def persistent_port(host: str, file: Path) -> int:
     try:
         port = _require_free_port(host, int(file.read_text()))
     except (OSError, ValueError, UpError):
+        port = _require_free_port(host, 0)
+    while port in taken:
         port = _require_free_port(host, 0)
     file.write_text(str(port))
     return port

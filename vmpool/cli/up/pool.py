@@ -26,11 +26,13 @@ import XenAPI
 from rich.console import Console
 
 from host_agent.shell.lease.watchdog_takeover import find_watchdogs
+from pool_master.config import is_loopback, load_config
 from pool_master.shell.process.nats_server import NatsServerError
 from shared.process.files import write_atomically
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.supervision import Child, ChildFailed
 from shared.protocol.machine_login import MachineLogin
+from shared.tls.certificates import ensure_certificate
 from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 from shared.xenapi.jobs import BackupTargetJob, ForecastJob, ValidationJob
 from vmpool.cli.up.options import (
@@ -39,7 +41,7 @@ from vmpool.cli.up.options import (
     lock_data_directory,
     persistent_port,
     read_password,
-    resolve_listen_address,
+    resolve_listen_addresses,
     validate_options,
 )
 from vmpool.client.retry import NO_LEADER_CODES
@@ -71,9 +73,12 @@ KILL_TIMEOUT_S: Final = 5.0
 # The tasks that set up a new host's storage.
 STORAGE_TASKS: Final = ("SR.create", "PBD.plug")
 # The machine with the master and the event log. It runs no guests, as if it had joined with
-# --no-guests.
+# --no-guests. If there are several such machines, their names end with a number.
 MASTER_MACHINE: Final = "master"
-READY_FILE: Final = "ready.json"
+# Each master that becomes the leader writes its URL to this file in the data directory.
+LEADER_FILE: Final = "leader.json"
+# The self-signed certificate and the key that all masters use, unless they listen on loopback.
+API_TLS: Final = MASTER_DATA / "tls"
 
 T = TypeVar("T")
 console = Console(stderr=True, highlight=False)
@@ -88,7 +93,8 @@ def run(options: UpOptions) -> int:
         validate_options(options)
         return asyncio.run(_up(options))
     except (UpError, DeployError, NatsServerError) as error:
-        console.print(f"vmpool up: {error}", markup=False)
+        # Without wrapping, because the message may contain a command to copy.
+        console.print(f"vmpool up: {error}", markup=False, soft_wrap=True)
     except ChildFailed as error:
         console.print(f"vmpool up: the master cannot start: {error}", markup=False)
     return 1
@@ -105,16 +111,13 @@ async def _up(options: UpOptions) -> int:
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(lock_data_directory(data))
         # Refuse an unsupported plan before anything in the directory is changed.
-        load_or_create_plan(data, options.pool, masters=1)
+        masters = _master_names(options, data)
         password_file = options.password_file or _generated_password_file(data)
-        lab = (
-            await stack.enter_async_context(_lab(options, data))
-            if options.hypervisor == "lab"
-            else None
-        )
-        ready = data / MASTER_MACHINE / READY_FILE
-        ready.unlink(missing_ok=True)
-        pool = _write_pool_files(options, data, password_file, lab)
+        options = replace(options, data=data)
+        is_lab = options.hypervisor == "lab"
+        lab = await stack.enter_async_context(_lab(options, data)) if is_lab else None
+        (data / LEADER_FILE).unlink(missing_ok=True)
+        pool = _write_pool_files(options, masters, password_file, lab)
         hosts = [machine for machine in pool.plan.members if machine.name in _host_names(options)]
         children = _create_children(pool, hosts, lab)
         tasks = [asyncio.create_task(child.run()) for child in children.values()]
@@ -124,32 +127,55 @@ async def _up(options: UpOptions) -> int:
             # Only after taking the lock, because the file may belong to another running instance.
             options.ready_file.unlink(missing_ok=True)
             stack.callback(options.ready_file.unlink, missing_ok=True)
-        password = read_password(password_file, options.user)
-        master = tasks[list(children).index(MASTER_SERVICE)]
+        login = options.user, read_password(password_file, options.user)
+        master_tasks = [task for name, task in zip(children, tasks, strict=True) if name in masters]
+        waiting = _wait_until_ready(stop, data / LEADER_FILE, login, hosts, masters=len(masters))
         try:
-            address = await _unless_master_fails(
-                master, _wait_until_ready(stop, ready, options.user, password, hosts)
-            )
+            leader = await _unless_master_fails(master_tasks, waiting)
         except TimeoutError:
+            messages = "".join(f"{name}: {children[name].last_message}\n" for name in masters)
             raise UpError(
-                f"the pool did not respond within {READY_TIMEOUT_S:.0f} s. The master's last message "
-                f"was: {children[MASTER_SERVICE].last_message}\nThe service logs are in "
-                f"{data / 'logs'}"
+                f"the pool did not respond within {READY_TIMEOUT_S:.0f} s. The last messages were:\n"
+                f"{messages}The service logs are in {data / 'logs'}"
             ) from None
-        if address:
-            _announce(
-                options, data, address, password_file, Path(pool.plan.shared_directory) / "iso"
-            )
-            tasks.append(asyncio.create_task(_job_dispatcher(data).run(PeriodicJobs())))
-            await _unless_master_fails(master, stop.wait())
+        if leader:
+            urls = {name: _url_of(data / name, leader) for name in masters}
+            _announce(options, urls, password_file, Path(pool.plan.shared_directory) / "iso")
+            dispatchers = (_job_dispatcher(data, name, url) for name, url in urls.items())
+            tasks += [asyncio.create_task(each.run(PeriodicJobs())) for each in dispatchers]
+            await _unless_master_fails(master_tasks, stop.wait())
         console.print("stopping…")
     return 0
 
 
-def _job_dispatcher(data: Path) -> JobDispatcher:
-    """Return a dispatcher for backups, forecasts and validations, as in the machine service."""
-    machine = MachineLogin((data / MASTER_MACHINE / MACHINE_SECRET).read_text())
-    target = replace(resolve_target(options_from_directory(data)), machine=machine)
+def _master_names(options: UpOptions, data: Path) -> list[str]:
+    """Return the names of the masters' machines.
+
+    Raises:
+        UpError: The pool exists, and --masters differs from its number of masters.
+        DeployError: The stored plan is unusable, or the pool's name is invalid.
+    """
+    count = load_or_create_plan(data, options.pool, options.masters or 1).masters
+    if options.masters not in {None, count}:
+        raise UpError(
+            f"the pool in {data} was created with --masters {count}, which cannot be changed: "
+            "choose another directory with --data DIR, or delete this one"
+        )
+    return [f"{MASTER_MACHINE}{n}" for n in range(1, count + 1)] if count > 1 else [MASTER_MACHINE]
+
+
+def _url_of(root: Path, leader: str) -> str:
+    """Return the URL of the master in `root`, which differs from the leader's only in its port."""
+    return f"{leader.rpartition(':')[0]}:{load_config(root / MASTER).listen_address[1]}"
+
+
+def _job_dispatcher(data: Path, master: str, url: str) -> JobDispatcher:
+    """Return a master's dispatcher for backups, forecasts and validations.
+
+    As in the machine service, it runs jobs only while that master is the leader.
+    """
+    machine = MachineLogin((data / master / MACHINE_SECRET).read_text())
+    target = replace(resolve_target(options_from_directory(data)), servers=(url,), machine=machine)
     return JobDispatcher(
         target, worker_command(data), kinds=(BackupTargetJob, ForecastJob, ValidationJob)
     )
@@ -159,54 +185,84 @@ def _host_names(options: UpOptions) -> list[str]:
     return [f"host{number}" for number in range(1, options.hosts + 1)]
 
 
-def _write_pool_files(
-    options: UpOptions, data: Path, password_file: Path, lab: Any
-) -> PoolOnOneMachine:
-    """Write the configuration and keys of the pool's machines into the data directory.
+def _list_machines(masters: list[str], hosts: list[str], lab: Any) -> list[Machine]:
+    """Return the machines of the masters, then the hosts.
 
-    The machines are one master without guests, and `options.hosts` hosts. The hosts have the
-    addresses of `lab`, or loopback addresses if that is None. The ports for NATS and the API are
-    also selected, and automatically chosen ports are remembered.
-
-    Raises:
-        UpError: The listen address is in use or not local.
+    Each machine has its own address, which its certificates contain: in the network of `lab`, or
+    on loopback if that is None.
     """
-    # Each machine has its own address, which its certificates contain.
-    gateway = lab.network.gateway if lab else "127.0.0.1"
-    machines = [Machine(name=MASTER_MACHINE, address=gateway, is_host=False)]
-    for number, name in enumerate(_host_names(options), start=1):
+    if lab:
+        from deploy.lab.network import add_machine_addresses
+
+        addresses = add_machine_addresses(lab.network, len(masters))
+    else:
+        addresses = [f"127.0.0.{number}" for number in range(1, len(masters) + 1)]
+    machines = [
+        Machine(name=name, address=address, is_host=False)
+        for name, address in zip(masters, addresses, strict=True)
+    ]
+    for number, name in enumerate(hosts, start=1):
         if lab:
             lab_host = lab.hosts[number - 1]
             machines.append(Machine(name=name, address=lab_host.address, uuid=lab_host.uuid))
         else:
             machines.append(Machine(name=name, address=f"127.0.1.{number}"))
-    nats_port = persistent_port(gateway, data / "nats-port")
-    listen = resolve_listen_address(options.listen, data)
+    return machines
+
+
+def _write_pool_files(
+    options: UpOptions, masters: list[str], password_file: Path, lab: Any
+) -> PoolOnOneMachine:
+    """Write the configuration and keys of the pool's machines into the data directory.
+
+    The ports for NATS and the API are also selected, and automatically chosen ports are remembered.
+
+    Raises:
+        UpError: The listen address is in use or not local.
+    """
+    data, machines = options.data, _list_machines(masters, _host_names(options), lab)
+    listen = resolve_listen_addresses(options.listen, data, len(masters))
+    ports = [int(each.rpartition(":")[2]) for each in listen]
+    for file in ("nats-port", "cluster-port"):
+        ports.append(persistent_port(machines[0].address, data / file, taken=ports))
+    tls = _api_tls_settings(options, data / masters[0] / API_TLS)
 
     def layout_of(machine: Machine) -> MachineLayout:
         root = data / machine.name
+        layout = MachineLayout(
+            root=str(root), listen=machine.address, nats_port=ports[-2], cluster_port=ports[-1]
+        )
         if machine.is_host:
-            agent = _host_settings(options.hypervisor, data, machine, lab)
-            return MachineLayout(
-                root=str(root), listen=machine.address, nats_port=nats_port, agent=agent
-            )
+            return replace(layout, agent=_host_settings(options.hypervisor, data, machine, lab))
+        index = masters.index(machine.name)
         master = {
-            "listen": listen,
-            # The master creates its own certificate for the listen address. On loopback it needs
-            # none.
-            **dict.fromkeys(("address", "tls_certificate", "tls_key"), ""),
+            "listen": listen[index],
+            "address": "",
+            **tls,
             "package_keys": str(root / EXTRA_KEYS_DIRECTORY.relative_to("/")),
-            "unix_socket": str(data / "xapi"),
+            "unix_socket": str(data / f"xapi{index + 1 if index else ''}"),
             "user": options.user,
             "password_file": str(password_file.absolute()),
-            "ready_file": str(root / READY_FILE),
+            "ready_file": str(data / LEADER_FILE),
         }
-        return MachineLayout(root=str(root), listen=gateway, nats_port=nats_port, master=master)
+        return replace(layout, master=master)
 
     shared = lab.shared if lab else data
     return PoolOnOneMachine.write(
-        data, machines, layout_of, pool=options.pool, masters=1, shared=shared
+        data, machines, layout_of, pool=options.pool, masters=len(masters), shared=shared
     )
+
+
+def _api_tls_settings(options: UpOptions, directory: Path) -> dict[str, str]:
+    """Return the certificate settings of the masters' API, which needs none on loopback.
+
+    The masters share one address, and therefore one self-signed certificate in `directory`.
+    """
+    host = options.listen.rpartition(":")[0].strip("[]")
+    if is_loopback(host):
+        return {"tls_certificate": "", "tls_key": ""}
+    files = ensure_certificate(directory, [host])
+    return {"tls_certificate": str(files.certificate), "tls_key": str(files.key)}
 
 
 def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[str, object]:
@@ -238,22 +294,22 @@ def _host_settings(kind: str, data: Path, machine: Machine, lab: Any) -> dict[st
 
 
 def _create_children(pool: PoolOnOneMachine, hosts: list[Machine], lab: Any) -> dict[str, Child]:
-    """Return the supervised processes by name, not yet started: NATS, master and agents.
+    """Return the supervised processes by name, not yet started: NATS, masters and agents.
 
     With a `lab`, each host's certificates are also installed in it. The agents then run inside
     their lab hosts, and each host's libvirtd is started before its agent.
     """
     logs = pool.directory / "logs"
-    master_commands = pool.command_lines(MASTER_MACHINE)
-    children = {
-        NATS_SERVER: Child("nats", master_commands[NATS_SERVER], log_file=logs / "nats.log"),
-        MASTER_SERVICE: Child(
-            "master",
-            master_commands[MASTER_SERVICE],
-            log_file=logs / "master.log",
+    children = {}
+    for name in (machine.name for machine in pool.plan.master_machines):
+        commands, nats = pool.command_lines(name), name.replace(MASTER_MACHINE, "nats")
+        children[nats] = Child(nats, commands[NATS_SERVER], log_file=logs / f"{nats}.log")
+        children[name] = Child(
+            name,
+            commands[MASTER_SERVICE],
+            log_file=logs / f"{name}.log",
             final_codes=FATAL_EXIT_CODES,
-        ),
-    }
+        )
     for number, host in enumerate(hosts):
         argv = pool.command_lines(host.name)[AGENT_SERVICE]
         before_start = None
@@ -271,24 +327,27 @@ def _create_children(pool: PoolOnOneMachine, hosts: list[Machine], lab: Any) -> 
     return children
 
 
-async def _unless_master_fails(master: asyncio.Task[None], coroutine: Coroutine[Any, Any, T]) -> T:
-    """Await `coroutine` and return its result, or cancel it if the master fails first.
+async def _unless_master_fails(
+    masters: list[asyncio.Task[None]], coroutine: Coroutine[Any, Any, T]
+) -> T:
+    """Await `coroutine` and return its result, or cancel it if a master fails first.
 
     Raises:
-        ChildFailed: The master has exited and will not be restarted.
+        ChildFailed: A master has exited and will not be restarted.
     """
     task = asyncio.create_task(coroutine)
     try:
-        await asyncio.wait({master, task}, return_when=asyncio.FIRST_COMPLETED)
-        if master.done():
-            master.result()
+        await asyncio.wait({*masters, task}, return_when=asyncio.FIRST_COMPLETED)
+        for master in masters:
+            if master.done():
+                master.result()
         return await task
     finally:
         task.cancel()
 
 
 async def _stop(tasks: list[asyncio.Task[None]]) -> None:
-    # Stop the agents and the master together, so that no host is fenced during the shutdown.
+    # Stop the agents and the masters together, so that no host is fenced during the shutdown.
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
@@ -380,30 +439,40 @@ def _ensure_secret(path: Path) -> str:
 
 
 async def _wait_until_ready(
-    stop: asyncio.Event, ready: Path, user: str, password: str, hosts: list[Machine]
+    stop: asyncio.Event,
+    leader_file: Path,
+    login: tuple[str, str],
+    hosts: list[Machine],
+    *,
+    masters: int,
 ) -> str:
-    """Wait for the API, add the hosts, and wait until they are live and have their storage.
+    """Wait for a leader, add the hosts, and wait until all hosts and masters are ready.
+
+    Args:
+        login: The user and the password.
 
     Returns:
-        The API's URL, or "" if `stop` was set first.
+        The leader's URL, or "" if `stop` was set first.
 
     Raises:
         TimeoutError: The pool was not ready within READY_TIMEOUT_S.
     """
+
+    def leader() -> str:
+        return str(json.loads(leader_file.read_text())["server"])
+
+    steps = (
+        lambda: _add_hosts(leader(), *login, hosts),
+        lambda: _hosts_are_ready(leader(), *login, hosts),
+        lambda: masters == 1 or _masters_are_ready(leader(), *login, masters),
+    )
     async with asyncio.timeout(READY_TIMEOUT_S):
-        while not ready.exists():  # noqa: ASYNC240 - a single stat call
-            if stop.is_set():
-                return ""
-            await asyncio.sleep(0.05)
-        address: str = json.loads(await asyncio.to_thread(ready.read_text))["server"]
-        for step in (_add_hosts, _hosts_are_ready):
-            while not await asyncio.to_thread(
-                _try_step, partial(step, address, user, password, hosts)
-            ):
+        for step in steps:
+            while not await asyncio.to_thread(_try_step, step):
                 if stop.is_set():
                     return ""
                 await asyncio.sleep(0.1)
-    return address
+    return leader()
 
 
 def _try_step(step: Callable[[], bool]) -> bool:
@@ -418,7 +487,7 @@ def _try_step(step: Callable[[], bool]) -> bool:
         if failure.details[0] not in {*NO_LEADER_CODES, "SESSION_INVALID"}:
             raise
     except (OSError, http.client.HTTPException):
-        pass  # The master is restarting.
+        pass  # There has been no leader yet, or the master is restarting.
     return False
 
 
@@ -452,33 +521,35 @@ def _hosts_are_ready(address: str, user: str, password: str, hosts: list[Machine
     return all(host.uuid in live for host in hosts) and not is_busy
 
 
-def _announce(
-    options: UpOptions,
-    data: Path,
-    address: str,
-    password_file: Path,
-    isos: Path,
-) -> None:
+def _masters_are_ready(address: str, user: str, password: str, count: int) -> bool:
+    """Return whether `count` masters run, so that another one can take over from the leader."""
+    with _session(address, user, password) as session:
+        masters = session.xenapi.pool.get_masters().values()
+    return sum(each["state"] in {"leader", "standby"} for each in masters) >= count
+
+
+def _announce(options: UpOptions, urls: dict[str, str], password_file: Path, isos: Path) -> None:
     """Write vmpool.json and the ready file, and print how to connect to the pool.
 
-    The output includes the password, unless the user gave --password-file.
+    `urls` has the URL of each master, by name. The output includes the password, unless the user
+    gave --password-file.
     """
+    data, (first, address) = options.data, next(iter(urls.items()))
     known = {
-        "server": address,
+        "server": ",".join(urls.values()),
         "user": options.user,
         "password_file": str(password_file.absolute()),
-        "master_config": str(data / MASTER_MACHINE / MASTER),
+        "master_config": str(data / first / MASTER),
     }
     if address.startswith("https:"):
-        known["ca_file"] = str(data / MASTER_MACHINE / MASTER_DATA / "tls/certificate.pem")
+        known["ca_file"] = str(data / first / API_TLS / "certificate.pem")
     for path in (data / "vmpool.json", options.ready_file):
         if path is not None:
             write_atomically(path, f"{json.dumps(known, indent=1)}\n".encode())
-    console.print(
-        f"pool     {options.hosts} hosts, hypervisor {options.hypervisor}, data in {data}"
-    )
+    machines = f"{options.hosts} hosts" + (f", {len(urls)} masters" if len(urls) > 1 else "")
+    console.print(f"pool     {machines}, hypervisor {options.hypervisor}, data in {data}")
     console.print(f"isos     {isos} (copy .iso files here)")
-    console.print(f"address  {address}")
+    console.print(f"address  {known['server']}")
     console.print(f"web UI   {address.rstrip('/')}/ui/")
     console.print(f"user     {options.user}")
     if "ca_file" in known:
