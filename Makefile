@@ -91,7 +91,7 @@ lock:
 	@deploy/setup.sh --to-run
 	@$(PYTHON) -m deploy.dependencies.lock $(UPGRADE)
 
-# Pins Debian testing's current version of nats-server in requirements/nats-server.json.
+# Pins Debian testing's current version of nats-server in deploy/dependencies/nats-server.json.
 pin-nats-server:
 	@deploy/setup.sh --to-run
 	@$(PYTHON) -m deploy.dependencies.nats_server pin

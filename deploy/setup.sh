@@ -198,7 +198,7 @@ guest_kernel_known() {
 fingerprint() {
     local python=$1 missing=$2
     {
-        cat pyproject.toml deploy/setup.sh requirements/*
+        cat pyproject.toml deploy/setup.sh requirements/* deploy/dependencies/nats-server.json
         pwd
         echo "$python $("${python:-true}" --version) without: $missing"
     } | sha256sum

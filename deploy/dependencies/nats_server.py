@@ -8,8 +8,8 @@ downloads it with a private configuration and private state: this needs no root 
 changes neither the machine's sources nor its package lists. The package is unpacked, not installed.
 
 A download is checked twice: by apt against Debian's signed index, and here against the SHA-256 hash
-in requirements/nats-server.json. Debian testing removes superseded versions, so each download is
-cached. A cached copy is checked against the same hash whenever it is used.
+in nats-server.json, which is also part of the wheel. Debian testing removes superseded versions, so
+each download is cached. A cached copy is checked against the same hash whenever it is used.
 """
 
 import hashlib
@@ -27,6 +27,7 @@ from typing import Final
 import msgspec
 
 from pool_master.shell.process.nats_server import (
+    MANUAL_INSTALLATION,
     SUPPORTED_VERSIONS,
     binary_version,
     is_supported,
@@ -34,7 +35,7 @@ from pool_master.shell.process.nats_server import (
 )
 from shared.process.programs import program_output, run_program
 
-PIN_FILE: Final = Path(__file__).parents[2] / "requirements/nats-server.json"
+PIN_FILE: Final = Path(__file__).with_name("nats-server.json")
 # Debian's architecture names, by the kernel's machine name.
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 SUITE: Final = "testing"
@@ -113,9 +114,9 @@ def fetch_package() -> Path:
     raise FetchError(
         f"nats-server {pin.version} ({architecture}) could not be downloaded from Debian {SUITE},"
         f" and there is no intact copy at {cached}.{''.join(failures)}\n"
-        "If Debian has replaced this version, run `make pin-nats-server` and the tests, and"
-        f" commit requirements/{PIN_FILE.name}. To keep the version, copy the file from another"
-        " machine's cache or from snapshot.debian.org to the path above."
+        "Copy the file from another machine's cache or from snapshot.debian.org to the path above,"
+        f" or {MANUAL_INSTALLATION}. In a clone, if Debian has replaced this version, run"
+        f" `make pin-nats-server` and the tests, and commit {PIN_FILE.name}."
     )
 
 

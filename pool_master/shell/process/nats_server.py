@@ -4,18 +4,25 @@ import errno
 import os
 import re
 import secrets
+import shlex
 import shutil
+import site
 import sys
 from pathlib import Path
 from typing import Final
 
 from shared.network.listener import assert_port_free
+from shared.process.own_python import PYTHON_COMMAND
 from shared.process.programs import run_program
 
 # The supported release series, as (major, minor), without gaps. Store repair parses the private
 # files of nats-server, so a series needs the checks in docs/how-to/update-dependencies.md first.
 SUPPORTED_SERIES: Final = ((2, 15),)
 SUPPORTED_VERSIONS: Final = ", ".join(f"{major}.{minor}.x" for major, minor in SUPPORTED_SERIES)
+MANUAL_INSTALLATION: Final = (
+    f"put nats-server {SUPPORTED_VERSIONS} from https://github.com/nats-io/nats-server/releases"
+    " on PATH"
+)
 # Below Linux's ephemeral port range, which is used for outgoing connections.
 STABLE_PORTS: Final = range(20_000, 32_768)
 # Long, because even printing the version can be slow on a machine that has just booted.
@@ -32,12 +39,15 @@ def find_binary() -> Path:
     A version that is newer than the supported series is accepted.
 
     Raises:
-        NatsServerError: nats-server is not installed, or is too old.
+        NatsServerError: nats-server is not installed, or is too old. The message has the command
+            that installs the pinned version.
     """
     on_path = shutil.which("nats-server")
-    candidates = [Path(sys.prefix) / "bin" / "nats-server", *([Path(on_path)] if on_path else [])]
+    # After `pip install --user`, the environment belongs to root.
+    prefix = sys.prefix if os.access(sys.prefix, os.W_OK) else site.getuserbase()
+    candidates = [Path(each, "bin/nats-server") for each in (sys.prefix, prefix)]
     problems = []
-    for candidate in candidates:
+    for candidate in dict.fromkeys([*candidates, *([Path(on_path)] if on_path else [])]):
         if not os.access(candidate, os.X_OK):
             problems.append(f"{candidate} is missing or not executable")
         elif (version := binary_version(candidate)) < min(SUPPORTED_SERIES):
@@ -45,9 +55,13 @@ def find_binary() -> Path:
             problems.append(f"{candidate} is version {name}, older than {SUPPORTED_VERSIONS}")
         else:
             return candidate
+    install = shlex.join(
+        [*PYTHON_COMMAND, "-m", "deploy.dependencies.nats_server", "install", prefix]
+    )
     raise NatsServerError(
-        f"no usable nats-server ({'; '.join(problems)}): install vmpool's package, run"
-        f" `make setup` in a clone, or put nats-server {SUPPORTED_VERSIONS} on PATH"
+        f"no usable nats-server ({'; '.join(problems)}). To download Debian's build, which is"
+        f" pinned by its hash, run:\n\n    {install}\n\nThis needs apt and debian-archive-keyring,"
+        f" but not root. On other systems, {MANUAL_INSTALLATION}"
     )
 
 

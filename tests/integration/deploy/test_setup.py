@@ -34,7 +34,7 @@ def run_in(clone: Path, *argv: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_without_debians_nats_server_setup_warns_each_time_and_packaging_fails(clone: Path) -> None:
-    pin = clone / "requirements/nats-server.json"
+    pin = clone / "deploy/dependencies/nats-server.json"
     pin.write_text(re.sub(r'("version": "[^"]+)', r"\1~dropped", pin.read_text()))
     for _ in range(2):
         done = run_in(clone, "deploy/setup.sh", "--to-run")

@@ -70,8 +70,10 @@ def test_a_missing_or_old_binary_is_reported(
 ) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(NatsServerError, match="is missing or not executable"):
+    with pytest.raises(NatsServerError, match="is missing or not executable") as missing:
         find_binary()
+    # -P, because the working directory may have a foreign package `deploy`.
+    assert f" -P -m deploy.dependencies.nats_server install {tmp_path}\n" in str(missing.value)
     old = tmp_path / "nats-server"
     old.write_text("#!/bin/sh\necho nats-server: v2.9.10\n")
     old.chmod(0o755)
