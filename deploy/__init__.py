@@ -1,0 +1,1 @@
+"""Part of vmpool, which recognizes this package by the start of this line."""

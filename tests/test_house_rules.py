@@ -292,7 +292,10 @@ def test_an_init_file_is_empty() -> None:
         for path in python_files(*PACKAGES)
         if path.name == "__init__.py" and path.read_text(encoding="utf-8").strip()
     ]
-    assert full == []
+    # These detect a foreign package named `shared` or `deploy`: see vmpool/__init__.py.
+    checking = ["deploy", "host_agent", "pool_master", "shared", "vmpool"]
+    checking += ["vmpool/machine", "vmpool/validation"]
+    assert sorted(full) == [f"{package}/__init__.py" for package in checking]
 
 
 def test_there_are_no_todo_comments() -> None:

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
+from vmpool import assert_own_package
 from vmpool.client.errors import OperationError
 from vmpool.client.options import JsonFlag
 from vmpool.client.output.render import Terminal, table
@@ -96,6 +97,7 @@ def _print_hosts(lab: Any, terminal: Terminal) -> None:
 @contextmanager
 def _lab_errors() -> Iterator[None]:
     """Convert the lab's errors, and a missing lab package, to `OperationError`."""
+    assert_own_package("deploy")
     try:
         from deploy.lab.preflight import LabFailed, LabUnavailable
     except ImportError as error:
