@@ -26,6 +26,11 @@ SAME_ORDER_WAIT_S_MAX: Final = 120
 CONCURRENT_FAILOVERS_MAX: Final = 16
 # The action that lists the backups in a target for the pool.
 SCAN: Final = "scan"
+# The action of VM_backup.check_target.
+CHECK: Final = "check"
+# The name under which a client stores the backup secrets that it wants to have checked. They replace
+# the schedule's own secrets only if the check succeeds.
+CHECK_SECRETS: Final = "vmpool-target-check"
 
 
 class JobStatus(StrEnum):
@@ -61,7 +66,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
     Attributes:
         action: SCAN, or the requested action.
         schedule: The name of the backup schedule.
-        target: The location of that schedule's backups.
+        target: The location of that schedule's backups, or the location to CHECK.
         task: The task reference, or "" for a scan.
         vms: Comma-separated VM UUIDs.
         concurrency: The number of VMs that may be backed up concurrently.

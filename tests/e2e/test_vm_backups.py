@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import socket
 import subprocess
 import tarfile
 from collections.abc import Callable, Iterator
@@ -20,6 +21,7 @@ from shared.xenapi.enums import JobPurpose
 from shared.xenapi.jobs import BackupTargetJob, decode_job
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.refs import derive
+from shared.xenapi.vm_keys import BACKUP_SECRETS
 from tests.e2e.conftest import MakeVm
 from tests.e2e.maintenance import target_of
 from tests.e2e.sdk.transfers import CONTENT, MIB, SIZE, ask_at, attach, get, new_disk, put
@@ -36,11 +38,13 @@ from vmpool.backup.store import directory as store_module
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
 from vmpool.backup.transfer import run
+from vmpool.cli.backup import schedule as schedule_command
 from vmpool.cli.backup.pool_backups import select_in_pool
 from vmpool.client import disks as client_disks
 from vmpool.client.alerts import AlertingBatch
 from vmpool.client.errors import ApiError, Interrupted, OperationError, Unreachable
 from vmpool.client.lookup import find
+from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress
 from vmpool.client.tasks import TaskResult, run_task
@@ -593,6 +597,36 @@ def test_an_edit_of_the_schedule_changes_only_what_it_names(
     assert f"backups in {tmp_path} remain" in vmpool(pool, "backup", "schedule", "--off").stderr
     until(lambda: not xenapi.VM.get_snapshots(vm), what="the working snapshot is deleted")
     assert len(Store(tmp_path).backups()) == 1
+
+
+def test_an_unusable_target_is_refused_before_the_schedule_changes(
+    pool: RunningPool, xenapi: Any, tmp_path: Path
+) -> None:
+    alerts = {*xenapi.message.get_all()}
+    error = vmpool(pool, "backup", "schedule", "--to", str(tmp_path / "typo"), code=1).stderr
+    assert "typo does not exist" in error
+    assert not xenapi.pool.get_backup_schedules(*xenapi.pool.get_all())
+    raised = {xenapi.message.get_record(x)["name"] for x in {*xenapi.message.get_all()} - alerts}
+    assert catalog.VM_BACKUP_FAILED.name not in raised
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(shutil.which("restic") is None, reason="there is no restic")
+def test_a_target_that_hangs_is_refused_and_its_secrets_are_not_kept(
+    client: PoolClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schedule_command, "CHECK_TIMEOUT_S", 5.0)
+    monkeypatch.setattr("vmpool.client.tasks.EVENT_TIMEOUT_S", 1.0)
+    for key in BACKUP_SECRETS:
+        monkeypatch.setenv(key, "secret")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        changes = {"target": f"s3:http://127.0.0.1:{silent.getsockname()[1]}/bucket"}
+        with pytest.raises(OperationError, match="has not finished checking"):
+            schedule_command._edit_schedule(client, Terminal(), "s3", changes, is_confirmed=True)
+        until(lambda: not client.call("task.get_jobs"), what="the check is cancelled")
+    (record,) = client.call("pool.get_all_records").values()
+    assert not record["backup_schedules"]
+    assert not record["other_config"].get("backup-secrets")
 
 
 def test_a_schedule_asks_before_it_prunes_a_target_that_only_the_pool_reads(

@@ -71,7 +71,12 @@ READERS_MAX: Final = 4
 # The share of READERS_MAX that one user may occupy. A restore whose client reads slowly must not
 # block all other users.
 READERS_PER_USER_MAX: Final = 3
-_READ_ONLY_ACTIONS: Final = (BackupAction.RESTORE, BackupAction.LIST, BackupAction.DOWNLOAD)
+_READ_ONLY_ACTIONS: Final = (
+    BackupAction.RESTORE,
+    BackupAction.LIST,
+    BackupAction.DOWNLOAD,
+    BackupAction.CHECK,
+)
 
 # Jobs, each with the concurrency limit of its lane.
 QueueEntries = Iterator[tuple[AnyJob, int]]
@@ -243,41 +248,45 @@ def _site_replication_jobs(pool: Pool, now: datetime) -> QueueEntries:
         yield job, concurrency
 
 
+def _scan_job(name: str, target: str) -> BackupTargetJob:
+    return BackupTargetJob(
+        id=derive(target, _SCAN_PURPOSE.format(name)),
+        name=f"{backup_schedule_label(name)}: {SCAN}",
+        lane=f"{SCAN} {name}",
+        action=SCAN,
+        schedule=name,
+        target=target,
+    )
+
+
 def _backup_jobs(pool: Pool) -> QueueEntries:
     """Yield (job, concurrency limit) for scans of backup targets, then for backup tasks.
 
     Each schedule's target is scanned once per term. A schedule's tasks have the limit 0 until then,
-    because the scan also initializes the target, which two jobs must not do concurrently.
-    Afterwards the limit is READERS_MAX for read-only actions and 1 for others. A user's read-only
-    jobs beyond READERS_PER_USER_MAX per lane have the status WAITING.
+    because the scan also initializes the target, which two jobs must not do concurrently. A check
+    does not wait, because its target may replace one that hangs. Afterwards the limit is
+    READERS_MAX for read-only actions and 1 for others. A user's read-only jobs beyond
+    READERS_PER_USER_MAX per lane have the status WAITING.
     """
     schedules = pool.record.schedules
     unscanned = [name for name, each in schedules.items() if each.scanned_in != pool.term]
     for name in unscanned:
-        target = schedules[name].settings.target
-        scan = BackupTargetJob(
-            id=derive(target, _SCAN_PURPOSE.format(name)),
-            name=f"{backup_schedule_label(name)}: {SCAN}",
-            lane=f"{SCAN} {name}",
-            action=SCAN,
-            schedule=name,
-            target=target,
-        )
-        yield scan, 1
+        yield _scan_job(name, schedules[name].settings.target), 1
     readers = Counter[tuple[str, str]]()
     for ref, request in pool.in_flight(BackupJobRecord).items():
         task, name = pool.tasks.get(ref), request.schedule
         if task is None:
             continue
+        is_check = request.action is BackupAction.CHECK
         job = BackupTargetJob(
             id=task.uuid,
             name=f"{backup_schedule_label(name)}: {request.action}",
-            lane=f"{request.action} {name}",
+            lane=request.action.value if is_check else f"{request.action} {name}",
             status=JobStatus.CANCELLING if request.is_cancelling else JobStatus.RUNNING,
             note=f"{task.progress:.0%}" if task.progress else "",
             action=request.action.value,
             schedule=name,
-            target=target_of(settings_of(pool.record, name)),
+            target=request.path if is_check else target_of(settings_of(pool.record, name)),
             task=ref,
             vms=",".join(request.vms),
             concurrency=PARALLEL_COPIES.value_in(pool.record.other_config),
@@ -297,4 +306,5 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
             readers[key] += 1
             if readers[key] > READERS_PER_USER_MAX:
                 job = with_changes(job, status=JobStatus.WAITING)
-        yield job, 0 if name in unscanned else 1 if is_exclusive else READERS_MAX
+        is_blocked = name in unscanned and not is_check
+        yield job, 0 if is_blocked else 1 if is_exclusive else READERS_MAX

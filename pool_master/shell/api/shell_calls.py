@@ -296,7 +296,7 @@ class ShellCalls:
             return await store.get(request.name)
         if isinstance(request, GetBackupSecrets):
             schedule = settings_of(services.writer.pool.record, request.name)
-            return await store.get(request.name, server_of(target_of(schedule)))
+            return await store.get(request.name, server_of(request.target or target_of(schedule)))
         audit_arguments = (services.writer, caller.actor, caller.command_id)
         await store.update(request.name, request.value, *audit_arguments)
         return None

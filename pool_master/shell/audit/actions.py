@@ -36,6 +36,7 @@ _READING_JOBS: Final = frozenset(BackupAction) - {
     BackupAction.UNPIN,
     BackupAction.DELETE,
     BackupAction.SCRUB,
+    BackupAction.CHECK,
 }
 
 

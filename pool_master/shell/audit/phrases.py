@@ -74,6 +74,7 @@ _BACKUP_PHRASES: Final = {
     BackupAction.UNPIN: ("unpin", "unpinned", "{backup} of {vms}"),
     BackupAction.DELETE: ("delete", "deleted", "{backup} of {vms}"),
     BackupAction.SCRUB: ("scrub", "scrubbed", "the backups of {vms}"),
+    BackupAction.CHECK: ("check", "checked", "the backup target {path}"),
 }
 
 

@@ -19,7 +19,7 @@ from shared.backup.restore_points import restore_points_of
 from shared.backup.retention import Retention
 from shared.settings.definitions import SCRUB_RATE
 from shared.xenapi.enums import JobPurpose
-from shared.xenapi.jobs import SCAN, BackupTargetJob
+from shared.xenapi.jobs import CHECK, CHECK_SECRETS, SCAN, BackupTargetJob
 from shared.xenapi.refs import REF_PREFIX
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.errors import BackupError
@@ -70,7 +70,8 @@ def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
     share, location = share_and_location(job.target, job.schedule)
     with open_client(pool) as client:
         if location.startswith("s3:"):
-            os.environ |= api(client).pool.get_backup_secrets(job.schedule)
+            for name in (job.schedule, CHECK_SECRETS) if job.action == CHECK else (job.schedule,):
+                os.environ |= api(client).pool.get_backup_secrets(name, job.target)
             target = resolve_target(location)
         else:
             home = Path(location).parent if job.schedule else Path(location)
@@ -115,6 +116,7 @@ class BackupWorker:
         """
         actions: dict[str, Callable[[BackupTargetJob], str]] = {
             SCAN: self._scan,
+            CHECK: self._check,
             "run": self._run_backups,
         }
         actions |= {"restore": self._restore, "verify": self._verify}
@@ -142,6 +144,14 @@ class BackupWorker:
         with self._new_batch(self.client, BackgroundProgress()).item():
             self.scan_target()
             api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
+        return ""
+
+    def _check(self, job: BackupTargetJob) -> str:
+        """Check a target for the schedule, which may not exist yet. A failure raises no alert."""
+        (pool,) = api(self.client).pool.get_all()
+        schedule = api(self.client).pool.get_backup_schedules(pool).get(self.schedule, {})
+        must_exist = schedule.get("target") == job.target and bool(self._records.fetch())
+        self.target.assert_usable(must_exist=must_exist, allow_read_only=job.force)
         return ""
 
     def _new_batch(self, client: PoolClient, progress: Progress) -> AlertingBatch:

@@ -48,7 +48,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
@@ -232,17 +232,47 @@ class Store:
             self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
             if self.exists:
                 return
-            if any(
-                path.name not in ALLOWED_IN_NEW_STORE and not Store(path).exists
-                for path in self.directory.iterdir()
-            ):
-                raise BackupError(
-                    f"{self.directory} contains other files and is not a backup store. Choose an "
-                    "empty directory"
-                )
+            self._assert_no_other_files()
             (self.directory / README_FILE).write_text(README)
             content = _Identity(id=identity or str(uuid.uuid4()))
             write_atomically(self.directory / IDENTITY_FILE, msgspec.json.encode(content))
+        except OSError as error:
+            raise BackupError(f"cannot write to {self.directory}: {error.strerror}") from error
+
+    def _assert_no_other_files(self) -> None:
+        if any(
+            path.name not in ALLOWED_IN_NEW_STORE and not Store(path).exists
+            for path in self.directory.iterdir()
+        ):
+            raise BackupError(
+                f"{self.directory} contains other files and is not a backup store. Choose an "
+                "empty directory"
+            )
+
+    def assert_usable(self, *, must_exist: bool, allow_read_only: bool) -> None:
+        """Check that backups can be written to the directory, and leave it unchanged.
+
+        An existing store may be full, because a scheduled run prunes it first.
+
+        Raises:
+            BackupError: The directory is missing, contains unrelated files, or is not writable.
+        """
+        try:
+            self.assert_available()
+            exists, is_created = self.exists, os.path.lexists(self.directory)
+            if must_exist and not exists:
+                raise BackupError(
+                    f"the backups in {self.name} are missing. Check that it is mounted"
+                )
+            if exists and allow_read_only:
+                return
+            if is_created and not exists:
+                self._assert_no_other_files()
+            with TemporaryFile(
+                dir=self.directory if is_created else self._home, buffering=0
+            ) as file:
+                file.write(b"" if exists else README.encode())
+                os.fsync(file.fileno())
         except OSError as error:
             raise BackupError(f"cannot write to {self.directory}: {error.strerror}") from error
 

@@ -119,6 +119,20 @@ class Bucket:
                 # Another process may have created the repository in the meantime.
                 probe()
 
+    def assert_usable(self, *, must_exist: bool, allow_read_only: bool) -> None:
+        """Open the repository, and create a missing one unless it `must_exist`.
+
+        The permission to write to an existing repository is not checked.
+
+        Raises:
+            BackupError: The repository is unreachable, or the credentials are wrong.
+        """
+        self.assert_available()
+        if must_exist:
+            run_restic(self.name, "cat", "config", "--no-lock")
+        else:
+            self.initialize()
+
     @contextmanager
     def backup_lock(self) -> Iterator[None]:
         """Hold the staging directory's lock for adding backups. The repository is not locked.

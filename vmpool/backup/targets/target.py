@@ -49,6 +49,13 @@ class BackupTarget(Protocol):
         """Create an empty backup store at the target, unless one exists."""
         ...
 
+    def assert_usable(self, *, must_exist: bool, allow_read_only: bool) -> None:
+        """Check that the target is a backup store, or can become one unless it `must_exist`.
+
+        `allow_read_only` accepts an existing store that cannot be written.
+        """
+        ...
+
     def backup_lock(self) -> AbstractContextManager[None]:
         """Return a context that holds the lock for adding backups, or raises TargetBusy."""
         ...

@@ -4,6 +4,7 @@ An edit sends only the settings that were given as options. The pool leaves the 
 """
 
 import os
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Annotated, Final
@@ -13,30 +14,33 @@ import typer
 from shared.backup.retention import Retention
 from shared.limits.names import is_share
 from shared.schedules.time_zones import UTC_NAME
-from shared.xenapi.jobs import SCAN
+from shared.xenapi.jobs import CHECK_SECRETS, SCAN
 from shared.xenapi.vm_keys import BACKUP_SECRETS
 from vmpool.backup.store.directory import Store
 from vmpool.backup.targets.states import expired_backups
 from vmpool.backup.targets.target import resolve_target
 from vmpool.cli.backup.pool_backups import OnlyTags, OnlyVms
 from vmpool.client.confirmation import confirm, confirm_edit
-from vmpool.client.errors import NotFound, OperationError, UsageError
+from vmpool.client.errors import ApiError, ClientError, NotFound, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, TimeZoneOption, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tasks import start_task, wait_for_task
 
 Settings = dict[str, str]
 
 SET_SCHEDULE: Final = "pool.set_backup_schedule"
 HOURS_PER_DAY: Final = 24
+CHECK_TIMEOUT_S: Final = 60.0
 SCAN_TIMEOUT_S: Final = 120.0
 POLL_INTERVAL_S: Final = 0.25
 # The retention of a new schedule, as the pool sets it.
 DEFAULT_RETENTION: Final = {"hourly": 0, "daily": 7, "weekly": 4, "monthly": 0}
 
 ScheduleArgument = Annotated[
-    str, typer.Argument(metavar="NAME", help="Name of the schedule. Default: the unnamed schedule.")
+    str,
+    typer.Argument(metavar="SCHEDULE", help="Name of the schedule. Default: the unnamed schedule."),
 ]
 TargetOption = Annotated[
     str | None,
@@ -120,6 +124,9 @@ def schedule(
 
     Without options, all schedules are shown. Settings that you omit keep their values.
 
+    The leader's machine checks the target of --to first. If it cannot use the target, the schedule
+    is not changed.
+
     With an S3 target, the pool stores AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and RESTIC_PASSWORD
     from your environment.
     """
@@ -155,9 +162,9 @@ def _edit_schedule(
 ) -> None:
     """Apply `changes` to the schedule `name`, or remove the schedule if there are none.
 
-    A schedule that does not exist is created, and the defaults that --every implies are added. If
-    `changes` has an S3 target, the backup secrets in the environment are stored in the pool. The
-    effects of the edit are printed.
+    A schedule that does not exist is created, and the defaults that --every implies are added. A
+    target in `changes` is checked first. For S3, the backup secrets in the environment are stored
+    in the pool. The effects of the edit are printed.
 
     The user is asked before a change that deletes backups, unless `is_confirmed`. If the backups in
     a new target cannot be counted locally, the question comes after the edit, once the pool has
@@ -177,11 +184,14 @@ def _edit_schedule(
         )
     changes = _add_implied_settings(changes, old)
     counts = confirm_edit(client, SET_SCHEDULE, pool, changes, name, is_confirmed=is_confirmed)
+    secrets = {key: os.environ[key] for key in BACKUP_SECRETS if os.environ.get(key)}
+    secrets = secrets if changes.get("target", "").startswith("s3:") else {}
+    if "target" in changes:
+        _check_target(client, terminal, name, old | changes, secrets=secrets)
     is_uncounted = False
     if "target" in changes and (old | changes).get("time"):
         is_uncounted = not _confirm_adoption(name, old, changes, is_confirmed=is_confirmed)
-    secrets = {key: os.environ[key] for key in BACKUP_SECRETS if os.environ.get(key)}
-    if secrets and changes.get("target", "").startswith("s3:"):
+    if secrets:
         # Stored first, because the pool scans a new target immediately.
         client.call("pool.set_backup_secrets", name, secrets)
         terminal.print_note(f"Stored {', '.join(secrets)} from the environment.")
@@ -190,6 +200,51 @@ def _edit_schedule(
     _print_edit_effects(terminal, old, new, counts)
     if is_uncounted and not is_confirmed and old.get("target") != new["target"]:
         _confirm_after_scan(client, terminal, name, new)
+
+
+def _check_target(
+    client: PoolClient, terminal: Terminal, name: str, settings: Settings, *, secrets: Settings
+) -> None:
+    """Have the leader's machine check the target in the `settings` of the schedule `name`.
+
+    A schedule without a time may have a read-only store, from which it can restore. `secrets` are
+    stored only for the duration of the check.
+
+    Raises:
+        OperationError: The target is unusable, or the check took longer than CHECK_TIMEOUT_S.
+    """
+    target, deadline = settings["target"], monotonic() + CHECK_TIMEOUT_S
+
+    def enforce_deadline(*_progress: object) -> None:
+        if monotonic() >= deadline:
+            raise OperationError(
+                f"the leader's machine has not finished checking {target} within "
+                f"{CHECK_TIMEOUT_S:.0f} s, so the schedule was not changed. Check that the target "
+                "responds, and run `vmpool doctor` on that machine"
+            )
+
+    def call_if_possible(method: str, *parameters: object) -> None:
+        with suppress(ClientError):
+            client.call(method, *parameters)
+
+    with ExitStack() as cleanup, terminal.track_task(f"Checking {target}"):
+        if secrets:
+            cleanup.callback(call_if_possible, "pool.set_backup_secrets", CHECK_SECRETS, {})
+            client.call("pool.set_backup_secrets", CHECK_SECRETS, secrets)
+        task = start_task(client, "VM_backup.check_target", target, name, not settings.get("time"))
+        try:
+            wait_for_task(client, task, enforce_deadline)
+        except ApiError as error:
+            if error.code == "BACKUP_FAILED":
+                error.description[-1] = (
+                    f"the schedule was not changed, because the leader's machine cannot use "
+                    f"{target}: {error.description[-1]}"
+                )
+            raise
+        except (OperationError, KeyboardInterrupt):
+            client.disconnect()  # An interrupted call may be pending on the connection.
+            call_if_possible("task.cancel", task)
+            raise
 
 
 def _add_implied_settings(given: Settings, old: Settings) -> Settings:

@@ -1,9 +1,10 @@
 """`vmpool pool set` and `vmpool network set`: show and change vmpool's own settings."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
+from shared.settings.definitions import MAIL_SERVER, RECIPIENTS
 from vmpool.cli.commands.time_zones import report_other_zones
 from vmpool.client.lookup import find
 from vmpool.client.object_settings import (
@@ -15,6 +16,8 @@ from vmpool.client.object_settings import (
 )
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal
+
+MAIL_TARGET_KEYS: Final = (MAIL_SERVER.key, RECIPIENTS.key)
 
 
 def set_pool(
@@ -28,6 +31,9 @@ def set_pool(
         show_settings(client, terminal, "pool", pool, wanted)
         if TIME_ZONE.key in wanted:
             report_other_zones(client, terminal)
+        if any(wanted.get(key) for key in MAIL_TARGET_KEYS):
+            # It is not sent automatically, because it also goes to the webhook and may page someone.
+            terminal.print_note("No mail was sent. To test it, run `vmpool pool-send-test-alert`.")
 
 
 def set_network(

@@ -31,7 +31,7 @@ from shared.process.version import installed_version
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE
 from shared.storage.drivers.directory import mount_point_of
 from shared.xenapi.errors import SrBackendFailure, TaskCancelled
-from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob, ValidationJob
+from shared.xenapi.jobs import CHECK, BackupTargetJob, JobStatus, QueuedJob, ValidationJob
 from shared.xenapi.product import PRODUCT
 from vmpool.backup.file_restore.helper_vms import HELPER_VMS_VARIABLE, stop_helper_vms
 from vmpool.backup.targets.shares import share_and_location
@@ -95,8 +95,9 @@ class JobDispatcher:
 
     @property
     def _scratch_prefix(self) -> str:
-        """The start of the name of a validation's temporary directory, unique to this pool."""
-        return f"vmpool-validation-{hashlib.sha256(repr(self.command).encode()).hexdigest()[:8]}-"
+        """The start of the name of a validation's temporary directory, unique to this master."""
+        master = repr((self.command, self.target.servers[0]))
+        return f"vmpool-validation-{hashlib.sha256(master.encode()).hexdigest()[:8]}-"
 
     def _remove_scratch(self) -> None:
         """Delete the temporary files of validations, which a killed worker cannot do itself."""
@@ -160,11 +161,11 @@ class JobDispatcher:
         """End a job through `task.end_job`, on behalf of a worker that cannot report the result.
 
         `problem` is the error message, and `error_info` is a XenAPI error such as TASK_CANCELLED;
-        either may be empty. For a backup job, a `problem` also raises an alert.
+        either may be empty. For a backup job other than a check, a `problem` also raises an alert.
         """
         self._attempts.pop(job.id, None)
         with open_client(self._local_master, response_timeout_s=RESPONSE_TIMEOUT_S) as client:
-            if problem and isinstance(job, BackupTargetJob):
+            if problem and isinstance(job, BackupTargetJob) and job.action != CHECK:
                 alert_schedule_failure(client, job.schedule, problem)
             client.call("task.end_job", job.id, problem, error_info)
 

@@ -15,7 +15,11 @@ from pool_master.core.apply.backup import settings_of, vm_backup_ref
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.protection.backup.schedules import last_due
+from pool_master.core.protection.backup.schedules import (
+    last_due,
+    resolve_target,
+    validate_schedule_name,
+)
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, sr_of, vm_of
 from pool_master.core.schema.datamodel import EMPTY_MAP, command, operation, query
@@ -185,6 +189,26 @@ def scrub(
     return _accept_job(pool, context, BackupAction.SCRUB, name, VM_uuids or all_uuids)
 
 
+@call(operation, role=Role.POOL_OPERATOR)
+def check_target(
+    pool: Pool, context: Context, target: str, schedule: str = "", *, allow_read_only: bool = False
+) -> list[ev.Event]:
+    """Start a job that checks whether the leader's machine can write backups to `target`.
+
+    `target` has the format of pool.set_backup_schedule. The schedule need not exist, and is not
+    changed. `allow_read_only` accepts an existing store that is not writable. For S3, a missing
+    repository is created, and the backup secrets named vmpool-target-check override the schedule's.
+    Cancel the task if the target does not respond.
+    """
+    validate_schedule_name(schedule)
+    if len(target) > PATH_CHARACTERS_MAX:
+        raise InvalidValue("target", target[:PATH_CHARACTERS_MAX])
+    location = resolve_target(pool, target, schedule)
+    return _accept_job(
+        pool, context, BackupAction.CHECK, schedule, (), path=location, force=allow_read_only
+    )
+
+
 @call(command, role=Role.POOL_OPERATOR)
 def report_scrub(pool: Pool, uuid: str, schedule: str = "") -> list[ev.Event]:
     """Record that the backups of a VM were scrubbed. The leader's machine calls this."""
@@ -207,7 +231,7 @@ def _accept_job(
     Raises:
         OperationNotAllowed: the schedule does not exist.
     """
-    if schedule not in pool.record.schedules:
+    if schedule not in pool.record.schedules and action is not BackupAction.CHECK:
         raise OperationNotAllowed(
             "the pool has no such backup schedule; set a backup schedule first"
         )

@@ -40,6 +40,10 @@ class SetBackupSecrets:
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetBackupSecrets:
-    """vmpool extension: return the credentials of a schedule's target, for the backup job."""
+    """vmpool extension: return the credentials of a schedule's target, for the backup job.
+
+    `target` is the location for which they are needed, by default the schedule's current target.
+    """
 
     name: str
+    target: str = ""

@@ -22,7 +22,12 @@ from pool_master.core.schema.ranges import validate_number
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
-from pool_master.core.state.protection.backup import BackupJobRecord, BackupSchedule, VmBackup
+from pool_master.core.state.protection.backup import (
+    BackupAction,
+    BackupJobRecord,
+    BackupSchedule,
+    VmBackup,
+)
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.time_zones import validate_zone
 from pool_master.core.vm.working_snapshots import (
@@ -77,7 +82,8 @@ def set_backup_schedule(
 
     Settings that the map omits keep their values, and an empty value clears `time`, `tags` or
     `VMs`. The pool deletes the working snapshots that the schedule no longer needs.
-    preview_set_backup_schedule counts the backups that a change would delete.
+    preview_set_backup_schedule counts the backups that a change would delete. The target is not
+    accessed; VM_backup.check_target tests it.
     """
     schedule = schedule_after_edit(pool, value, name)
     if schedule == settings_of(self, name):
@@ -95,17 +101,13 @@ def schedule_after_edit(pool: Pool, value: dict[str, str], name: str) -> BackupS
     Raises:
         XenApiError: a setting is invalid, or a running task prevents the change.
     """
-    if name and not NAME_PATTERN.fullmatch(name):
-        raise ValueNotSupported(
-            "name",
-            name,
-            "use up to 30 letters, digits, hyphens and underscores, starting with a letter",
-        )
+    validate_schedule_name(name)
     existing = settings_of(pool.record, name)
     current = {} if existing is None else _as_map(existing)
     schedule = _parse_schedule(pool, current | value, name) if value else None
     if target_of(schedule) != target_of(existing):
-        if any(work.schedule == name for work in pool.in_flight(BackupJobRecord).values()):
+        jobs = pool.in_flight(BackupJobRecord).values()
+        if any(job.schedule == name and job.action is not BackupAction.CHECK for job in jobs):
             raise OperationNotAllowed(
                 "the schedule has backup tasks in progress; wait for them, or cancel them"
             )
@@ -124,6 +126,16 @@ def schedule_after_edit(pool: Pool, value: dict[str, str], name: str) -> BackupS
             "VMs cannot leave a schedule while it runs: wait for the backup, or cancel its task"
         )
     return schedule
+
+
+def validate_schedule_name(name: str) -> None:
+    """Raise ValueNotSupported unless `name` is empty or can be the name of a directory."""
+    if name and not NAME_PATTERN.fullmatch(name):
+        raise ValueNotSupported(
+            "name",
+            name,
+            "use up to 30 letters, digits, hyphens and underscores, starting with a letter",
+        )
 
 
 def _drops_vms(pool: Pool, old: BackupSchedule, new: BackupSchedule) -> bool:
@@ -164,7 +176,7 @@ def _parse_schedule(pool: Pool, value: dict[str, str], name: str) -> BackupSched
     for key in _COUNT_SETTINGS:
         validate_number(key, getattr(schedule, key), RETAINED_COUNT_RANGE)
     zone = _resolve_time_zone(pool, name, value.get("time_zone", ""))
-    target = _resolve_target(pool, schedule.target, name)
+    target = resolve_target(pool, schedule.target, name)
     return msgspec.structs.replace(schedule, target=target, time_zone=zone)
 
 
@@ -179,7 +191,7 @@ def _resolve_time_zone(pool: Pool, name: str, given: str) -> str:
     return given or current
 
 
-def _resolve_target(pool: Pool, target: str, name: str) -> str:
+def resolve_target(pool: Pool, target: str, name: str) -> str:
     """Validate `target`, and return the location of the schedule's backups.
 
     An SR's UUID is replaced by its directory or share. A named schedule gets a subdirectory.

@@ -108,7 +108,11 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
 
 class BackupAction(StrEnum):
-    """The kinds of backup job. LIST browses the files in a backup, and DOWNLOAD extracts them."""
+    """The kinds of backup job.
+
+    LIST browses the files in a backup, and DOWNLOAD extracts them. CHECK tests a target that the
+    schedule does not use yet.
+    """
 
     RUN = "run"
     RESTORE = "restore"
@@ -119,6 +123,7 @@ class BackupAction(StrEnum):
     UNPIN = "unpin"
     DELETE = "delete"
     SCRUB = "scrub"
+    CHECK = "check"
 
 
 class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
@@ -130,8 +135,8 @@ class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
         restore_point: the name of the backup. A deletion has several names, separated by commas.
         new_name: the name of a restored VM.
         sr: the SR for the disks of a restored VM.
-        path: the path at which files are listed or extracted.
-        force: restore the readable data of a damaged backup.
+        path: the path at which files are listed or extracted. For a check, this is the target.
+        force: restore the readable data of a damaged backup. A check accepts a read-only store.
         is_disconnected: the VIFs of a restored VM are disconnected.
         is_scheduled: the job deletes old backups first, and runs the boot checks at the end.
     """

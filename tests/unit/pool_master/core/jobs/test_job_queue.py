@@ -7,6 +7,7 @@ from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.with_changes import with_changes
 from shared.backup.managed_state import HeldReplica
 from shared.settings.definitions import PARALLEL_COPIES
+from shared.xenapi.errors import ValueNotSupported
 from shared.xenapi.jobs import (
     BackupTargetJob,
     FailoverJob,
@@ -53,6 +54,23 @@ def test_each_leader_s_machine_scans_a_target_before_anything_else_is_done_there
     example.when_called("pool.set_backup_schedule", POOL, {**FOLDER, "verify": "0"}).then_apply()
     assert turns(example) == after, "it is the same target"
     assert turns(example.and_given(master_elected(2))) == before
+
+
+def test_a_check_neither_waits_for_a_hanging_target_nor_prevents_its_replacement() -> None:
+    example = scheduled().when_called("VM_backup.check_target", "/srv/other").then_apply()
+    assert turns(example) == ["Backups: scan running", "Backups: check running"]
+    example.when_called("pool.set_backup_schedule", POOL, {"target": "/srv/third"}).then_apply()
+    targets = [job.target for job in queued_jobs(example, BackupTargetJob)]
+    assert targets == ["/srv/third", "/srv/other"]
+
+
+def test_a_check_needs_no_schedule_but_a_valid_name_and_target() -> None:
+    example = given(*a_pool(1))
+    for arguments in (("relative", ""), ("/srv", "../etc")):
+        refusal = example.when_called("VM_backup.check_target", *arguments).refusal
+        assert isinstance(refusal, ValueNotSupported)
+    example.when_called("VM_backup.check_target", "/srv", "new").then_apply()
+    assert [job.target for job in queued_jobs(example, BackupTargetJob)] == ["/srv/new"]
 
 
 def test_the_scan_of_an_earlier_target_does_not_count_for_the_next() -> None:
