@@ -35,6 +35,14 @@ def help_section(command: str) -> str | None:
 class _RootGroup(TyperGroup):
     """The top-level command group, which lists its commands in the order of HELP_SECTIONS."""
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the global options. For shell completion, first enable that of object names."""
+        if ctx.resilient_parsing:
+            from vmpool.cli.completion import add_completions
+
+            add_completions(self)
+        return super().parse_args(ctx, args)
+
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the names of the loaded commands. Those without a heading come last."""
         ordered = [name for names in HELP_SECTIONS.values() for name in names]
@@ -73,7 +81,7 @@ ServerOption = Annotated[
 UserOption = Annotated[
     str,
     typer.Option(
-        metavar="NAME", help="User to log in as. Default: the user in the data directory, or root."
+        metavar="USER", help="User to log in as. Default: the user in the data directory, or root."
     ),
 ]
 PasswordOption = Annotated[str, typer.Option(hidden=True, help="The password given with xe's -pw.")]

@@ -2,16 +2,12 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import GlobalOptions, resolve_target
-from vmpool.client.tables import read_tables
-
-COMPLETION_TIMEOUT_S = 2.0
 
 
 def options_of(context: typer.Context) -> GlobalOptions:
@@ -38,36 +34,6 @@ def pool_session(context: typer.Context) -> Iterator[PoolClient]:
     """Yield a client that is logged in to the pool that the global options select."""
     with open_client(resolve_target(options_of(context))) as client:
         yield client
-
-
-def _complete_names(context: typer.Context, class_name: str, prefix: str) -> list[str]:
-    """Return the object names with this prefix for shell completion, or [] on any error."""
-    given: dict[str, Any] = context.find_root().params
-    options = GlobalOptions(
-        server=given.get("server") or "",
-        user=given.get("user") or "",
-        password_file=given.get("password_file") or "",
-        data=given.get("data") or "",
-        ca_file=given.get("ca_file") or "",
-        is_insecure=bool(given.get("insecure")),
-    )
-    try:
-        with open_client(
-            resolve_target(options), response_timeout_s=COMPLETION_TIMEOUT_S
-        ) as client:
-            records = read_tables(client, {class_name: ["name_label"]})[class_name]
-    except ClientError:
-        return []
-    names = {record["name_label"] for record in records.values()}
-    return sorted(name for name in names if name.startswith(prefix))
-
-
-def _vm_names(ctx: typer.Context, incomplete: str) -> list[str]:
-    return _complete_names(ctx, "VM", incomplete)
-
-
-def _host_names(ctx: typer.Context, incomplete: str) -> list[str]:
-    return _complete_names(ctx, "host", incomplete)
 
 
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print the output as JSON.")]
@@ -98,16 +64,12 @@ OvercommitFlag = Annotated[
         "failure.",
     ),
 ]
-VmName = Annotated[
-    str, typer.Argument(metavar="VM", help="Name, UUID or reference.", autocompletion=_vm_names)
-]
+VmName = Annotated[str, typer.Argument(metavar="VM", help="Name, UUID or reference.")]
 VmNames = Annotated[
     list[str],
-    typer.Argument(metavar="VM...", help="Names, UUIDs or references.", autocompletion=_vm_names),
+    typer.Argument(metavar="VM...", help="Names, UUIDs or references."),
 ]
-HostName = Annotated[
-    str, typer.Argument(metavar="HOST", help="Name, UUID or reference.", autocompletion=_host_names)
-]
+HostName = Annotated[str, typer.Argument(metavar="HOST", help="Name, UUID or reference.")]
 NewVmName = Annotated[
     str, typer.Argument(metavar="NAME", help="Name of the VM. It does not have to be unique.")
 ]
@@ -129,7 +91,7 @@ NetworksOption = Annotated[
     list[str] | None,
     typer.Option(
         "--network",
-        metavar="NAME",
+        metavar="NETWORK",
         help="Add a NIC on this network (repeatable), or 'none' for no NIC. Default: the "
         "network that the most hosts are attached to.",
     ),

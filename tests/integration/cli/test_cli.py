@@ -32,6 +32,7 @@ from tests.support.cli import (
 )
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
+from vmpool.cli.completion import SOURCES
 from vmpool.client.errors import ApiError
 from vmpool.client.log_location import locate_log, log_connection
 from vmpool.client.pool_client import open_client
@@ -567,21 +568,34 @@ def test_help_and_completion_need_no_pool(tmp_path: Path) -> None:
 
 
 def test_the_shell_completes_names_from_the_pool(pool: RunningPool) -> None:
-    create_vm(pool, "completable")
-    more = {
-        "_VMPOOL_COMPLETE": "complete_bash",
-        "COMP_WORDS": "vmpool vm start comple",
-        "COMP_CWORD": "3",
-    }
-    done = subprocess.run(
-        argv(),
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_TIMEOUT_S,
-        check=False,
-        env=environment(pool.data, **more),
+    def complete(*words: str) -> list[str]:
+        more = {
+            "_VMPOOL_COMPLETE": "complete_bash",
+            "COMP_WORDS": "\n".join(["vmpool", *words]),
+            "COMP_CWORD": str(len(words)),
+        }
+        done = subprocess.run(
+            argv(),
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+            env=environment(pool.data, **more),
+        )
+        return done.stdout.splitlines()
+
+    for name in ("completable (1)", "completable;reboot"):
+        create_vm(pool, name)
+    # Completion gives up after a short time, which a busy machine can exceed.
+    until(
+        lambda: complete("vm", "start", "comple") == [r"completable\ \(1\)"],
+        what="the harmless name is offered",
     )
-    assert done.stdout.split() == ["completable"]
+    with open_client(resolve_target(options_from_directory(pool.data))) as client:
+        given = {"vm": "completable (1)"}
+        names = {kind: [*source(client, given)] for kind, source in SOURCES.items()}
+    assert "host1" in names["HOST"]
+    assert names["MASTER"] == ["master"]
 
 
 def _others_can_run_it() -> bool:

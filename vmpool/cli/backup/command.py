@@ -78,7 +78,9 @@ BOOT_TEST_OPTIONS: Final = ("--restore-point", "--limit", "--expect", "--port", 
 
 NetworkOption = Annotated[
     str,
-    typer.Option(metavar="NAME", help="Network for the VM's NICs. Default: the original networks."),
+    typer.Option(
+        metavar="NETWORK", help="Network for the VM's NICs. Default: the original networks."
+    ),
 ]
 ForceFlag = Annotated[
     bool,

@@ -49,7 +49,9 @@ KeepMonthlyOption = Annotated[
 ]
 ScheduleOption = Annotated[
     str,
-    typer.Option("--schedule", metavar="NAME", help="Use only this backup schedule of the pool."),
+    typer.Option(
+        "--schedule", metavar="SCHEDULE", help="Use only this backup schedule of the pool."
+    ),
 ]
 BOOT_TEST_STYLES: Final = {"booted": "green", "failed": "red", "untested": "dim"}
 

@@ -89,7 +89,7 @@ def dismiss(
 def silence(
     context: typer.Context,
     name: Annotated[
-        str, typer.Argument(metavar="NAME", help="Host or VM. Default: the whole pool.")
+        str, typer.Argument(metavar="HOST|VM", help="Host or VM. Default: the whole pool.")
     ] = "",
     *,
     length: Annotated[

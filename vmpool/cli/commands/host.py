@@ -260,7 +260,7 @@ def evacuate(
     ] = 0,
     network: Annotated[
         str,
-        typer.Option(metavar="NAME", help="Network to use instead of the migration network."),
+        typer.Option(metavar="NETWORK", help="Network to use instead of the migration network."),
     ] = "",
     check: Annotated[
         bool,

@@ -33,7 +33,8 @@ def step_down(
     context: typer.Context,
     *,
     to: Annotated[
-        str, typer.Option(metavar="NAME", help="Name of the new leader. Default: any other master.")
+        str,
+        typer.Option(metavar="MASTER", help="Name of the new leader. Default: any other master."),
     ] = "",
     now: Annotated[
         bool,

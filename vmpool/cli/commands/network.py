@@ -148,7 +148,7 @@ def create(
 @app.command()
 def plug(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name or UUID of the network.")],
+    name: Annotated[str, typer.Argument(metavar="NETWORK", help="Name or UUID of the network.")],
     *,
     as_json: JsonFlag = False,
 ) -> None:
@@ -172,7 +172,7 @@ def plug(
 @app.command()
 def destroy(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name or UUID of the network.")],
+    name: Annotated[str, typer.Argument(metavar="NETWORK", help="Name or UUID of the network.")],
 ) -> None:
     """Delete a network, and disconnect all hosts from it. No running VM may be using it."""
     with pool_session(context) as client:

@@ -56,14 +56,14 @@ def _option(metavar: str, text: str) -> Any:
 
 def create(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="Name of the SR.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the SR.")],
     *,
     iscsi: Annotated[str, _option("PORTALS", "iSCSI portals, as HOST[:PORT],...")] = "",
     hba: Annotated[bool, typer.Option("--hba", help="Use a Fibre Channel or SAS LUN.")] = False,
     nfs: Annotated[str, _option("SERVER:/PATH", "Use an NFS share.")] = "",
     target: Annotated[str, _option("IQN", "iSCSI target, or * for all targets.")] = "",
     lun: Annotated[str, _option("SCSI_ID", "The LUN. Without it, the LUNs are listed.")] = "",
-    chap_user: Annotated[str, _option("USER", "CHAP user. Reads the password from stdin.")] = "",
+    chap_user: Annotated[str, _option("NAME", "CHAP user. Reads the password from stdin.")] = "",
     erase: Annotated[str, _option("SCSI_ID", "Use this LUN, and destroy the data on it.")] = "",
     attach: Annotated[bool, typer.Option("--attach", help="Attach an existing SR.")] = False,
     clear_keys: Annotated[

@@ -95,7 +95,7 @@ def create(
 @app.command()
 def revoke(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the token.")],
+    name: Annotated[str, typer.Argument(metavar="TOKEN", help="Name of the token.")],
 ) -> None:
     """Revoke a token, and end all its sessions."""
     with pool_session(context) as client:

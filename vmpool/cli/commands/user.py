@@ -19,7 +19,7 @@ from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Manage users, LDAP groups and their roles.")
 
-UserName = Annotated[str, typer.Argument(metavar="NAME", help="Login name.")]
+UserName = Annotated[str, typer.Argument(metavar="USER", help="Login name.")]
 ROLE_HELP: Final = (
     "Role, in order of increasing permissions: read-only, vm-operator, vm-admin, vm-power-admin, "
     "pool-operator or pool-admin. The role replicator is for a pool that replicates to this one."
@@ -179,7 +179,7 @@ def passwd(
     context: typer.Context,
     name: Annotated[
         str,
-        typer.Argument(metavar="NAME", help="User whose password to change. Default: yourself."),
+        typer.Argument(metavar="USER", help="User whose password to change. Default: yourself."),
     ] = "",
 ) -> None:
     """Change a password.

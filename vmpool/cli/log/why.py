@@ -22,7 +22,7 @@ def why(
     name: Annotated[
         str,
         typer.Argument(
-            metavar="NAME", help="Name or UUID of a VM, host, SR, disk, network or the pool."
+            metavar="OBJECT", help="Name or UUID of a VM, host, SR, disk, network or the pool."
         ),
     ],
     *,

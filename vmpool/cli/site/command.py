@@ -194,7 +194,7 @@ CaFileOption = Annotated[
 @app.command()
 def add(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name to use for the other pool.")],
+    name: Annotated[str, typer.Argument(metavar="SITE", help="Name to use for the other pool.")],
     *,
     server: ServerOption = None,
     known_as: Annotated[

@@ -378,7 +378,7 @@ DestinationSrOption = Annotated[
     typer.Option("--sr", metavar="SR", help="SR to move the VM's disks to during the migration."),
 ]
 MigrationNetworkOption = Annotated[
-    str, typer.Option(metavar="NAME", help="Network to use instead of the migration network.")
+    str, typer.Option(metavar="NETWORK", help="Network to use instead of the migration network.")
 ]
 
 

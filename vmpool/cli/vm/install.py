@@ -36,13 +36,13 @@ BOOT_ORDER: Final = "cd"
 IsoOption = Annotated[
     str,
     typer.Option(
-        metavar="FILE", help="Installation ISO: a file in an ISO library, or an imported image."
+        metavar="ISO", help="Installation ISO: a file in an ISO library, or an imported image."
     ),
 ]
 DriversOption = Annotated[
     str,
     typer.Option(
-        metavar="FILE", help="ISO for a second CD drive, such as virtio-win.iso for Windows."
+        metavar="ISO", help="ISO for a second CD drive, such as virtio-win.iso for Windows."
     ),
 ]
 # The other VDI types, such as suspend images and crash dumps, are the pool's own data.
