@@ -81,12 +81,18 @@ write_sbom() {
     "$PYTHON" -m deploy.package.sbom "$file"
 }
 
+write_man_pages() {
+    "${PIP[@]}" install --no-compile "${LOCKED[@]}" requirements/man-pages.txt
+    "$PYTHON" -m docs.man_pages "$1/usr/share/man/man1"
+}
+
 build_package() {
     local root=$1 version=$2 release architecture name keyring=$1/usr/share/keyrings/vmpool-archive-keyring.gpg
     release=$(. /etc/os-release && echo "$ID${VERSION_ID:-$VERSION_CODENAME}")
     architecture=$(dpkg --print-architecture)
     name=$DIST/vmpool_$version+${release}_$architecture
     write_sbom "$root" "$name.cdx.json"
+    write_man_pages "$root"
     # Provide /opt/vmpool/deploy, as an installation from a clone does.
     (cd "$root$INSTALL_DIRECTORY" && ln -s .venv/lib/python3*/site-packages/deploy deploy)
     install -D --mode=644 LICENSE "$root/usr/share/doc/vmpool/copyright"
