@@ -18,6 +18,7 @@ from typing import Any, Final
 from tests.support.cluster import RunningCluster
 from tests.support.forked import run_forked
 from tests.support.pool import RunningPool
+from vmpool.cli.app import XE, translate_xe_arguments
 from vmpool.machine.config.machine_files import CA_FILE
 
 COMMAND_TIMEOUT_S: Final = 300.0
@@ -50,14 +51,21 @@ def run_vmpool(
 ) -> subprocess.CompletedProcess[str]:
     """Run one command with the data directory `data`, and with `stdin` as standard input.
 
-    Assert that it exits with `code` and prints no traceback.
+    Assert that it exits with `code`, prints no traceback, and with --json prints only JSON.
     """
     done = run_forked(
         list(words), stdin=stdin, environment=environment(data), timeout_s=COMMAND_TIMEOUT_S
     )
     assert done.returncode == code, f"{words}: {done.returncode}\n{done.stdout}\n{done.stderr}"
     assert "Traceback" not in done.stderr
+    if "--json" in words and not {"events", "enrol", "serve"} & {*words} and is_native(words):
+        assert isinstance(json.loads(done.stdout), dict | list), "stdout is one JSON document"
     return done
+
+
+def is_native(words: tuple[str, ...]) -> bool:
+    """Return whether the arguments are a command that is not in xe syntax."""
+    return XE not in translate_xe_arguments([*words])
 
 
 def vmpool(

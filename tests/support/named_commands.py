@@ -1,15 +1,18 @@
 """Finds `vmpool` commands in a text, and checks that they exist."""
 
+import ast
 import re
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
-from vmpool.cli import app as cli
+from vmpool.cli.app import OPTIONS_WITH_VALUE
 from vmpool.cli.xe.command import validate_verb
 from vmpool.client.errors import UsageError
 
 QUOTED = re.compile(r"(?:`|'|<code>)(?:sudo )?vmpool ([^`'<\n\\]+)")
-BLOCK = re.compile(r"```console\n(.*?)```", re.DOTALL)
+WRAPPED = re.compile(r"`(?:sudo\s+)?vmpool\s+([^`]+)`")
+BLOCK = re.compile(r"```(?:console|sh)\n(.*?)```", re.DOTALL)
 TYPED = re.compile(r"^\s*(?:sudo )?vmpool (.+)$", re.MULTILINE)
 OPTION = re.compile(r"--?[a-z][a-z-]*")
 # Matches a placeholder for the reader's own value, in documents or in code.
@@ -19,8 +22,19 @@ PLACEHOLDER = re.compile(r"[^a-z]|.*[^\w-]")
 def commands_in(text: str) -> Iterator[str]:
     """Return the arguments of each command in a text."""
     yield from QUOTED.findall(text)
+    # A double quote is the end of a string in source code, which `strings_in` covers.
+    yield from (" ".join(found.split()) for found in WRAPPED.findall(text) if '"' not in found)
     for block in BLOCK.findall(text):
-        yield from TYPED.findall(block)
+        yield from TYPED.findall(block.replace("\\\n", " "))
+
+
+def strings_in(source: str) -> Iterator[str]:
+    """Yield each string of a Python module as a whole, with "X" for each value of an f-string."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.JoinedStr):
+            yield "".join(str(x.value) if isinstance(x, ast.Constant) else "X" for x in node.values)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield node.value
 
 
 def is_xe_command(word: str) -> bool:
@@ -39,15 +53,15 @@ def unknown_word(command: Any, arguments: str) -> str:
     """
     known = {"--help", "-h"}
     words = re.split(r" [|>#] ?", f"{arguments} ")[0].split()
-    for word in words:
+    for before, word in pairwise(["", *words]):
         known |= {name for parameter in command.params for name in parameter.opts}
-        if OPTION.fullmatch(word.partition("=")[0]):
+        if OPTION.fullmatch(word.partition("=")[0]) or before in OPTIONS_WITH_VALUE:
             continue
         if not hasattr(command, "commands"):
             break
         if PLACEHOLDER.match(word):
             return ""
-        if "-" in word and word not in [*cli.NATIVE_HYPHENATED_COMMANDS, *command.commands]:
+        if "-" in word and word not in command.commands and command.name == "vmpool":
             return "" if is_xe_command(word) else word
         if word not in command.commands:
             return word

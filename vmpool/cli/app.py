@@ -9,8 +9,10 @@ Exit codes:
 
 If the program is invoked as `xe`, every failure except an interruption has the code 1.
 
-Commands in xe syntax are translated before typer parses them. An error is printed as one line,
-without a traceback. To start quickly, each command imports its own heavy dependencies, and typer is
+Commands in xe syntax are translated before typer parses them. An error is printed without a
+traceback, and with --json also as JSON (docs/reference/cli.md).
+
+To start quickly, each command imports its own heavy dependencies, and typer is
 imported only when it is needed.
 """
 
@@ -18,14 +20,24 @@ import gc
 import io
 import os
 import sys
+from contextlib import nullcontext
 from copy import copy
 from importlib import import_module
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from shared.process.version import installed_version
-from vmpool.client.errors import ApiError, ClientError, Interrupted, UsageError
-from vmpool.client.exit_codes import EXIT_INTERRUPTED, EXIT_REFUSED, exit_code_of
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    Interrupted,
+    NotFound,
+    OperationError,
+    UsageError,
+)
+from vmpool.client.exit_codes import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, exit_code_of
+from vmpool.client.output.json_results import collect_results, error_document
 
 if TYPE_CHECKING:
     import typer
@@ -89,9 +101,12 @@ SUBCOMMANDS: Final = {
         "vcpus": "vm.resize:vcpus",
         "upgrade-hardware": "vm.hardware:upgrade_hardware",
         "rename": "vm.settings:rename",
+        "add-tag": "vm.settings:add_tag",
+        "remove-tag": "vm.settings:remove_tag",
         "add-disk": "vm.hotplug:add_disk",
         "detach-disk": "vm.hotplug:detach_disk",
         "destroy-disk": "vm.hotplug:destroy_disk",
+        "eject-cd": "vm.hotplug:eject_cd",
         "add-nic": "vm.hotplug:add_nic",
         "remove-nic": "vm.hotplug:remove_nic",
         "limit-disk": "vm.hotplug:limit_disk",
@@ -115,6 +130,7 @@ SUBCOMMANDS: Final = {
         "remove": "pool.removal:remove",
     },
     "pool": {
+        "show": "commands.status:show_pool",
         "init": "pool.membership:init",
         "token": "pool.membership:token",
         "join": "pool.membership:join",
@@ -149,57 +165,144 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the command in `arguments`, or in sys.argv if that is None, and exit.
 
     Commands in xe syntax are translated first, and `--at` is accepted after the command. An error
-    is printed as one line and sets the exit code. With VMPOOL_DEBUG, an internal error is re-raised
-    instead. `--version` without a command prints the version and returns.
+    is printed and sets the exit code. With VMPOOL_DEBUG, an internal error is re-raised instead.
+    `--version` without a command prints the version and returns.
     """
     words = sys.argv[1:] if arguments is None else arguments
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # Print "?" for unencodable characters.
+    is_xe = is_called_xe(sys.argv[0])
+    if not is_xe and command_index(words) is None and "--version" in words:
+        print(f"vmpool {installed_version()}")  # Skip the slow imports.
+        return
+    is_json = not is_xe and _wants_json(words)
+    results: list[Any] = []
     try:
-        words = translate_xe_arguments([XE, *words] if is_called_xe(sys.argv[0]) else words)
-        words = move_at_option_first(words)
-        if command_index(words) is None and "--version" in words:
-            print(f"vmpool {installed_version()}")  # Skip the slow imports.
-            return
-        _run(words)
-    except ClientError as error:
-        print_error(error_text(error))
+        with collect_results() if is_json else nullcontext(results) as results:
+            code = _run(move_at_option_first(translate_xe_arguments([XE] * is_xe + words)))
+    except (Exception, KeyboardInterrupt) as raised:  # noqa: BLE001 - print no traceback
+        error = _as_client_error(raised)
+        print_error(text := error_text(error))
+        if is_json:
+            _print_json(error_document(error, text, results), is_compact=True)
         # XenServer's xe has a single exit code for all failures.
-        has_own_exit_code = isinstance(error, Interrupted) or not is_called_xe(sys.argv[0])
+        has_own_exit_code = isinstance(error, Interrupted) or not is_xe
         sys.exit(exit_code_of(error) if has_own_exit_code else EXIT_REFUSED)
-    except KeyboardInterrupt:  # Before the command started, or with no cleanup to do.
-        sys.exit(EXIT_INTERRUPTED)
-    except PermissionError as error:
-        print_error(
+    if results:
+        _print_json(results if len(results) > 1 else results[0], is_compact=False)
+    sys.exit(code)
+
+
+def _wants_json(words: list[str]) -> bool:
+    """Return whether the arguments are a native command with --json, and do not ask for help."""
+    options, index = set(_before_separator(words)), command_index(words)
+    is_native = index is None or not _is_xe_syntax(words[index])
+    return is_native and "--json" in options and not options & {"--help", "-h"}
+
+
+def _print_json(value: Any, *, is_compact: bool) -> None:
+    from vmpool.client.output.render import as_json
+
+    try:
+        print(as_json(value, is_compact=is_compact), flush=True)
+    except OSError as error:
+        if not isinstance(error, BrokenPipeError):  # The reader, such as `head`, has finished.
+            print_error(f"cannot write to standard output: {error.strerror}")
+        # Otherwise Python would flush the stream again at exit, and print a traceback.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        sys.exit(EXIT_REFUSED)
+
+
+def _as_client_error(error: BaseException) -> ClientError:
+    """Return the error to report for an exception. With VMPOOL_DEBUG, re-raise an unexpected one."""
+    if isinstance(error, ClientError):
+        return error
+    if isinstance(error, KeyboardInterrupt):
+        return Interrupted("interrupted")
+    if isinstance(error, PermissionError):
+        return OperationError(
             f"{error.filename or 'a file'}: permission denied. On a pool's machine, use sudo"
         )
-        sys.exit(1)
-    except Exception as error:  # Print a message instead of a traceback.
-        if os.environ.get(DEBUG_VARIABLE):
-            raise
-        print_error(
-            f"internal error in vmpool, please report it: {error!r} (set {DEBUG_VARIABLE}=1 to print a "
-            "traceback)"
-        )
-        sys.exit(1)
+    if os.environ.get(DEBUG_VARIABLE):
+        raise error
+    return OperationError(
+        f"internal error in vmpool, please report it: {error!r} (set {DEBUG_VARIABLE}=1 to print a "
+        "traceback)"
+    )
 
 
-def _run(words: list[str]) -> None:
-    """Import and run the command in the arguments `words`.
+def _run(words: list[str]) -> int:
+    """Import and run the command in the arguments `words`, and return its exit code.
 
     During shell completion, the command is taken from the line that is being completed instead.
     Python's garbage collector is disabled during the import, for a faster start.
+
+    Raises:
+        ClientError: The command has failed, or the command line is invalid.
     """
     # Imported objects are never garbage. Scanning them, now and at exit, would take a sixth of a
     # command's run time.
     gc.disable()
     try:
+        import typer
+
         app = app_for(*completion_words()) if COMPLETION_VARIABLE in os.environ else app_for(words)
     finally:
         gc.freeze()
         gc.enable()
-    app(words, prog_name="vmpool")
+    try:
+        code = app(words, prog_name="vmpool", standalone_mode=False) or 0
+    except typer.Abort:
+        raise OperationError("aborted") from None
+    except (NotFound, UsageError) as error:
+        error.args = (f"{error}{_advice_on_misreading(words)}",)
+        raise
+    except Exception as error:
+        # The class of these errors is click's or a private one, depending on typer's version.
+        if not hasattr(error, "format_message"):
+            raise
+        if not error.format_message():  # A group without a command has printed its help.
+            return EXIT_USAGE
+        raise UsageError(_explain_usage(error, words)) from None
+    if code == EXIT_INTERRUPTED:  # Typer has caught the KeyboardInterrupt.
+        raise KeyboardInterrupt
+    return int(code)
+
+
+def _explain_usage(error: Any, words: list[str]) -> str:
+    from vmpool.cli.suggestions import explain_usage_error
+
+    return explain_usage_error(_all_commands(), _command_words(words), error)
+
+
+def _advice_on_misreading(words: list[str]) -> str:
+    """Return a suggestion if a command has failed because its argument was meant as a verb.
+
+    An example is `vm snapshot list web`, which looks for a VM named "list". Otherwise, return "".
+    """
+    from vmpool.cli import suggestions
+
+    typed = _command_words(words)
+    if typed[:1] == [XE]:
+        if is_called_xe(sys.argv[0]) or not suggestions.is_unknown_xe_verb(typed[1:]):
+            return ""
+        return suggestions.advice_on(_all_commands(), typed[1:], heading="In vmpool's own syntax:")
+    arguments = typed[2 if typed and typed[0] in GROUPS else 1 :][:2]
+    is_suspect = any(map(suggestions.is_command_word, takewhile(lambda x: x[:1] != "-", arguments)))
+    return suggestions.advice_on(_all_commands(), typed) if is_suspect else ""
+
+
+def _all_commands() -> Any:
+    """Return the root group with every command, which takes about a second to import."""
+    import typer
+
+    return typer.main.get_command(app_for([]))
+
+
+def _command_words(words: list[str]) -> list[str]:
+    index = command_index(words)
+    return [] if index is None else words[index:]
 
 
 def error_text(error: ClientError) -> str:
@@ -241,9 +344,17 @@ def translate_xe_arguments(words: list[str]) -> list[str]:
             *words[:index],
             *move_options_first(words[index + 1 :], global_options=OPTIONS_WITH_VALUE),
         ]
-    if index is None or words[index] in NATIVE_HYPHENATED_COMMANDS or "-" not in words[index]:
+    if index is None or not _is_xe_syntax(words[index]):
         return words
     return [*words[:index], XE, *words[index:]]
+
+
+def _is_xe_syntax(command: str) -> bool:
+    return command == XE or ("-" in command and command not in NATIVE_HYPHENATED_COMMANDS)
+
+
+def _before_separator(words: list[str]) -> list[str]:
+    return words[: words.index("--")] if "--" in words else words
 
 
 def move_at_option_first(words: list[str]) -> list[str]:
@@ -255,7 +366,7 @@ def move_at_option_first(words: list[str]) -> list[str]:
     Raises:
         UsageError: The option has no value.
     """
-    before_separator = words[: words.index("--")] if "--" in words else words
+    before_separator = _before_separator(words)
     index = next(
         (
             position

@@ -54,7 +54,7 @@ def find(
         records = {ref: client.call(f"{class_name}.get_record", ref) for ref in named[:NAMES_MAX]}
         if class_name == "VDI":
             records = {
-                ref: x | {"status": _describe_owners(client, x)} for ref, x in records.items()
+                ref: x | {"status": describe_owners(client, x)} for ref, x in records.items()
             }
         raise NotFound(_ambiguity_message(class_name, text, len(named), records))
     return str(named[0])
@@ -124,7 +124,7 @@ def _read_candidates(client: PoolClient, class_name: str, only: Iterable[str]) -
     return read_tables(client, {class_name: fields})[class_name]
 
 
-def _describe_owners(client: PoolClient, disk: dict[str, Any]) -> str:
+def describe_owners(client: PoolClient, disk: dict[str, Any]) -> str:
     """Return "of NAME, ..." with the VMs to which a VDI record is attached, or "of no VM".
 
     The disks of clones and restored VMs share names, so only their VMs distinguish them.

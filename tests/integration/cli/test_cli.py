@@ -405,6 +405,52 @@ def test_the_demo_is_made_once(pool: RunningPool) -> None:
     assert [name for name in names if name.startswith("demo-")] == ["demo-large", "demo-small"]
 
 
+def test_tags_select_vms(pool: RunningPool) -> None:
+    for name in ("tagged", "plain"):
+        create_vm(pool, name)
+    for _ in range(2):
+        assert json_output(pool, "vm", "add-tag", "tagged", "a", "b")["tags"] == ["a", "b"]
+    listed = json_output(pool, "vm", "list", "--tag", "b", "--tag", "c")
+    assert [(row["name"], row["tags"]) for row in listed] == [("tagged", ["a", "b"])]
+    assert "no tag 'B'" in refusal(pool, "vm", "remove-tag", "tagged", "a", "B")
+    assert json_output(pool, "vm", "remove-tag", "tagged", "b")["tags"] == ["a"]
+
+
+def test_a_reset_needs_a_confirmation_and_reports_each_vm(pool: RunningPool) -> None:
+    for name in ("hung", "off"):
+        create_vm(pool, name)
+    vmpool(pool, "vm", "start", "hung")
+    assert "reset-power-state" in refusal(pool, "vm", "reset", "hung")
+    failed = json.loads(vmpool(pool, "vm", "reset", "hung", "off", "-y", "--json", code=1).stdout)
+    assert [(x["name"], x["power_state"]) for x in failed["results"]] == [("hung", "Running")]
+    error = json.loads(vmpool(pool, "vm", "reset", "off", "-y", "--json", code=1).stdout)["error"]
+    assert error["code"] == "VM_BAD_POWER_STATE"
+    vmpool(pool, "vm", "poweroff", "hung")
+
+
+def test_eject_keeps_an_image_and_destroy_deletes_it(pool: RunningPool, tmp_path: Path) -> None:
+    vm = create_vm(pool, "player")
+    for device, name in (("2", "one.iso"), ("3", "two.iso")):
+        (tmp_path / name).write_bytes(b"x" * 2**20)
+        vmpool(pool, "vdi", "import", str(tmp_path / name), "--name", name)
+        vmpool(pool, "vm-cd-add", f"uuid={vm}", f"cd-name={name}", f"device={device}")
+    assert "2 (one.iso), 3 (two.iso)" in refusal(pool, "vm", "eject-cd", vm)
+    assert json_output(pool, "vm", "eject-cd", vm, "two.iso")["device"] == "3"
+    assert "one.iso was ejected" in vmpool(pool, "vm", "eject-cd", vm).stdout
+    assert "no CD" in refusal(pool, "vm", "eject-cd", vm)
+    assert "--yes" in refusal(pool, "vdi", "destroy", "one.iso")
+    assert json_output(pool, "vdi", "destroy", "one.iso", "--yes")["destroyed"]
+    assert "there is no VDI" in refusal(pool, "vdi", "destroy", "one.iso", "--yes")
+    vmpool(pool, "vdi", "destroy", "two.iso", "--yes")
+
+
+def test_the_pool_and_its_high_availability_are_shown(pool: RunningPool) -> None:
+    assert json_output(pool, "pool", "show")["uuid"] == json_output(pool, "status")["uuid"]
+    assert "host1, host2" in vmpool(pool, "pool", "show").stdout
+    assert json_output(pool, "ha", "status")["pending_restarts"] == []
+    assert "High availability is" in vmpool(pool, "ha", "status").stdout
+
+
 # --- refusals and exit codes
 
 

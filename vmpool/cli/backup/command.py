@@ -320,16 +320,20 @@ def serve_disks(
             "--for", metavar="DURATION", help="How long to serve the disks, such as 90s, 15m or 2h."
         ),
     ] = "1m",
+    as_json: JsonFlag = False,
 ) -> None:
     """Serve a backup's disks read-only over NBD on this machine, and print their URIs."""
     from vmpool.backup.file_restore.files import export_disks
 
-    now, backup = datetime.now(UTC), select_backup(source, vm, restore_point, progress=Terminal())
+    terminal = Terminal(is_json=as_json)
+    now, backup = datetime.now(UTC), select_backup(source, vm, restore_point, progress=terminal)
     seconds = (parse_deadline(duration, now) - now).total_seconds()
 
     def print_uri(disk: Disk, address: str) -> None:
-        Terminal().print_note(f"{disk.name or disk.vdi}, {format_size(disk.size)}:")
-        print(address, flush=True)
+        terminal.print_note(f"{disk.name or disk.vdi}, {format_size(disk.size)}:")
+        terminal.print_json_line({"name": disk.name, "size": disk.size, "uri": address})
+        if not as_json:
+            print(address, flush=True)
 
     with source.read_lock(), interruptible("the disks are no longer served"):
         source.with_local_backup(

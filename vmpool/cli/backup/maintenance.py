@@ -1,4 +1,4 @@
-"""The commands that manage existing backups: list, pin, unpin, delete, scrub and prune."""
+"""The commands that manage existing backups: list, pin, unpin, destroy, scrub and prune."""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -150,6 +150,7 @@ def pin(
     source: FromOption = None,
     restore_point: RestorePointOption = "",
     schedule_name: ScheduleOption = "",
+    as_json: JsonFlag = False,
 ) -> None:
     """Pin a backup, so that retention does not delete it."""
     _set_pin(
@@ -159,6 +160,7 @@ def pin(
         restore_point=restore_point,
         schedule_name=schedule_name,
         verb="pin",
+        as_json=as_json,
     )
 
 
@@ -169,6 +171,7 @@ def unpin(
     source: FromOption = None,
     restore_point: RestorePointOption = "",
     schedule_name: ScheduleOption = "",
+    as_json: JsonFlag = False,
 ) -> None:
     """Unpin a backup, so that retention may delete it."""
     _set_pin(
@@ -178,6 +181,7 @@ def unpin(
         restore_point=restore_point,
         schedule_name=schedule_name,
         verb="unpin",
+        as_json=as_json,
     )
 
 
@@ -189,6 +193,7 @@ def _set_pin(
     restore_point: str,
     schedule_name: str,
     verb: str,
+    as_json: bool,
 ) -> None:
     """Pin or unpin a backup, and print the result.
 
@@ -197,7 +202,7 @@ def _set_pin(
         restore_point: A prefix of the backup's timestamp, or "" for the latest backup.
         verb: "pin" or "unpin".
     """
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source)
     if source is None:
         with pool_session(context) as client:
@@ -208,6 +213,7 @@ def _set_pin(
         item = select_item(source.listing(), vm, restore_point, source.name)
         source.pin(item, is_pinned=verb == "pin")
         chosen = item.made
+    terminal.print_json({"restore_point": chosen, "pinned": verb == "pin"})
     state = "pinned" if verb == "pin" else "no longer pinned"
     terminal.print_text(f"The backup {chosen} of {vm} is {state}.")
 
@@ -225,6 +231,7 @@ def destroy(
     ] = False,
     schedule_name: ScheduleOption = "",
     yes: YesFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Delete one backup of a VM, or all its damaged backups.
 
@@ -254,6 +261,7 @@ def destroy(
     if not names:
         missing = "damaged backup" if damaged else f"backup {restore_point}"
         raise NotFound(f"{vm} has no {missing}: see `vmpool backup list`")
+    Terminal(is_json=as_json).print_json({"restore_points": names, "destroyed": True})
 
 
 def scrub(
@@ -274,16 +282,18 @@ def scrub(
             f"setting {SCRUB_RATE.key}.",
         ),
     ] = 0,
+    as_json: JsonFlag = False,
 ) -> None:
     """Read all data of the backups and verify its checksums.
 
     The exit status is 1 if a backup is damaged.
     """
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source, "--mbit")
     if source is None:
         with pool_session(context) as client:
             scrub_in_pool(client, terminal, vms or [], schedule_name)
+        terminal.print_json({"intact": True})
         return
     listing = source.listing()
     groups, uuids = listing.by_vm(), list[str]()
@@ -301,6 +311,7 @@ def scrub(
             if not found:
                 terminal.print_text(f"{name}: no damage found", "green")
     _fail_on_problems(terminal, problems)
+    terminal.print_json({"intact": True})
 
 
 def _assert_no_retention_hold(context: typer.Context, backups: Iterable[Item]) -> None:

@@ -70,6 +70,7 @@ def run_in_pool(
     if refs or not vms:  # An empty list selects all VMs of the schedule.
         run_command_task(client, terminal, "VM_backup.run", refs, schedule_name, label="Backing up")
     batch.finish()
+    terminal.print_json({"VMs": refs, "schedule": schedule_name, "failed": []})
 
 
 def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
@@ -199,6 +200,7 @@ def verify_in_pool(
         ref for ref, x in records.items() if x["backups"][restore_points_of(x)[-1].made] != "booted"
     ]
     failed: list[str] = []
+    passed = []
     for ref in (
         _find_backup_refs(client, terminal, vms, schedule_name, failed=failed) if vms else untested
     ):
@@ -208,6 +210,8 @@ def verify_in_pool(
                 client, terminal, "VM_backup.verify", ref, label=f"Running a boot test of {name}"
             )
             terminal.print_text(f"The latest backup of {name} passed its boot test.", "green")
+            passed.append({"vm": records[ref]["VM_uuid"], "name": name})
+    terminal.print_json({"passed": passed, "failed": failed})
     if failed:
         raise OperationError(f"boot test failed: {', '.join(failed)}")
 

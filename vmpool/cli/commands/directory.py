@@ -70,6 +70,7 @@ def enable(
     group_base: Annotated[str, typer.Option(metavar="DN", help="Base DN for group searches.")] = "",
     group_filter: GroupFilterOption = "",
     group_attribute: GroupAttributeOption = "",
+    as_json: JsonFlag = False,
 ) -> None:
     """Configure the LDAP directory for all masters, replacing any earlier settings.
 
@@ -92,7 +93,9 @@ def enable(
         config["pass"] = _bind_password(bind_user) if bind_user else ""
         pool = client.call("pool.get_all")[0]
         client.call("pool.enable_external_auth", pool, config, domain, "AD" if domain else "LDAP")
-    Terminal().print_text(
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"enabled": True})
+    terminal.print_text(
         "The LDAP directory is enabled. Assign roles to its groups with `vmpool user add-group`."
     )
 
@@ -104,11 +107,13 @@ def _bind_password(user: str) -> str:
 
 
 @app.command()
-def disable(context: typer.Context) -> None:
+def disable(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """Remove the pool's LDAP directory, and end the sessions of its users."""
     with pool_session(context) as client:
         client.call("pool.disable_external_auth", client.call("pool.get_all")[0], {})
-    Terminal().print_text(
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"enabled": False})
+    terminal.print_text(
         "The pool's LDAP directory was removed. An ldap_url in master.toml still applies."
     )
 

@@ -21,6 +21,7 @@ from vmpool.client.output.render import Terminal, state_text, table
 from vmpool.client.output.sizes import parse_time
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.restarts import restart_lines, storage_loss_exceptions
+from vmpool.client.tables import read_tables
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -89,6 +90,43 @@ KillOption = Annotated[
     list[str] | None,
     typer.Option(metavar="HOST", help="Simulate the failure of this host (repeatable)."),
 ]
+
+
+@app.command()
+def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
+    """Show whether high availability is on, how many VMs it protects, and pending restarts."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        record, pending = _fetch_pool(client)[1], restart_lines(client)
+        awaited = view.awaited_hosts(record, client.call("host.get_all_records"))
+        fields = ("ha_restart_priority", "is_a_template", "is_a_snapshot", "is_control_domain")
+        vms = read_tables(client, {"vm": fields})["vm"].values()
+    priorities = [vm[fields[0]] for vm in vms if not any(vm[flag] for flag in fields[1:])]
+    counts = {name: priorities.count(value) for name, value in PRIORITIES.items()}
+    state = {"vms_by_priority": counts, "awaited": awaited, "pending_restarts": pending}
+    if terminal.is_json:
+        terminal.print_json(_ha_fields(record) | state)
+        return
+    terminal.out.print(_summary(record))
+    if record["ha_enabled"]:
+        is_short = record["ha_overcommitted"]
+        terminal.print_text(
+            f"A failover plan exists for {_host_failures(record['ha_plan_exists_for'])} (configured: "
+            f"{record['ha_host_failures_to_tolerate']}). {PLAN_HINT if is_short else ''}".strip(),
+            "yellow" if is_short else "",
+        )
+    terminal.print_text(
+        f"VMs: {counts['restart']} protected, {counts['best-effort']} best-effort, "
+        f"{counts['off']} unprotected."
+    )
+    if awaited:
+        terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
+    for line in pending:
+        terminal.print_text(line, "yellow")
+
+
+def _ha_fields(pool: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in pool.items() if name.startswith("ha_")}
 
 
 @app.command()
@@ -494,9 +532,7 @@ def _print_ha_settings(client: PoolClient, *, as_json: bool) -> None:
     terminal = Terminal(is_json=as_json)
     record = _fetch_pool(client)[1]
     if terminal.is_json:
-        terminal.print_json(
-            {name: value for name, value in record.items() if name.startswith("ha_")}
-        )
+        terminal.print_json(_ha_fields(record))
         return
     terminal.out.print(_summary(record))
     if record["ha_overcommitted"]:

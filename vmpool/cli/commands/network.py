@@ -173,11 +173,16 @@ def plug(
 def destroy(
     context: typer.Context,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name or UUID of the network.")],
+    *,
+    as_json: JsonFlag = False,
 ) -> None:
     """Delete a network, and disconnect all hosts from it. No running VM may be using it."""
     with pool_session(context) as client:
-        _destroy_network(client, find(client, "network", name))
-    Terminal().print_text(f"Deleted network {name}.")
+        ref = find(client, "network", name)
+        _destroy_network(client, ref)
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"ref": ref, "destroyed": True})
+    terminal.print_text(f"Deleted network {name}.")
 
 
 def _destroy_network(client: PoolClient, network: str) -> None:

@@ -1,4 +1,4 @@
-"""`vmpool status`: a summary of the pool."""
+"""`vmpool status`, a summary of the pool's state, and `vmpool pool show`, its record."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -11,6 +11,7 @@ from rich.text import Text
 
 from vmpool.cli.commands.host import (
     condition_lines,
+    query_leader_state,
     read_hosts,
     read_rejected_hosts,
     rejected_host_lines,
@@ -20,7 +21,14 @@ from vmpool.client.errors import ApiError
 from vmpool.client.lookup import active_alerts
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output import views as view
-from vmpool.client.output.render import STATE_STYLES, Terminal, state_text, table, usage_bar
+from vmpool.client.output.render import (
+    STATE_STYLES,
+    Terminal,
+    details_table,
+    state_text,
+    table,
+    usage_bar,
+)
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.restarts import restart_lines
@@ -42,6 +50,33 @@ def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         terminal.print_json(pool)
     else:
         terminal.out.print(render_status(pool, server, terminal))
+
+
+def show_pool(context: typer.Context, *, as_json: JsonFlag = False) -> None:
+    """Show the details of the pool. `vmpool status` shows its hosts, VMs and problems."""
+    from vmpool.client.output.records import plain_record
+
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ((ref, pool),) = client.call("pool.get_all_records").items()
+        if terminal.is_json:
+            terminal.print_json({"ref": ref, **plain_record(pool)})
+            return
+        tables = read_tables(client, {"host": ["name_label"], "sr": ["name_label"]})
+        masters = query_leader_state(client, "pool.get_masters")
+    timeout_s = view.ha_timeout_s(pool)
+    rows = [
+        ("name", pool["name_label"]),
+        ("description", pool["name_description"]),
+        ("uuid", pool["uuid"]),
+        ("masters", ", ".join(sorted(masters))),
+        ("hosts", ", ".join(sorted(host["name_label"] for host in tables["host"].values()))),
+        ("default SR", tables["sr"].get(pool["default_SR"], {}).get("name_label", "none")),
+        ("HA", "off" if timeout_s is None else f"on, timeout {timeout_s} s"),
+        ("time zone", pool["time_zone"]),
+        ("tags", ", ".join(pool["tags"])),
+    ]
+    terminal.out.print(details_table(rows))
 
 
 def read_pool(client: PoolClient) -> view.PoolView:

@@ -96,8 +96,12 @@ def create(
 def revoke(
     context: typer.Context,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the token.")],
+    *,
+    as_json: JsonFlag = False,
 ) -> None:
     """Revoke a token, and end all its sessions."""
     with pool_session(context) as client:
         client.call("subject.destroy", find_subject(client, name, is_token=True)[0])
-    Terminal().print_text(f"{name} is revoked.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"name": name, "revoked": True})
+    terminal.print_text(f"{name} is revoked.")

@@ -7,7 +7,7 @@ import typer
 
 from vmpool.cli.commands.user import UserName, find_subject
 from vmpool.client.errors import ApiError
-from vmpool.client.options import pool_session
+from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive, table
 from vmpool.client.pool_client import PoolClient
 
@@ -19,11 +19,12 @@ CONFIRMATION_ATTEMPTS_MAX: Final = 3
 
 
 @app.command()
-def enrol(context: typer.Context) -> None:
+def enrol(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """Set up or replace your own second factor.
 
     The confirmation code is read from standard input.
     """
+    terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         secret = client.call_with_password("session.begin_totp_enrolment")
         if is_interactive():
@@ -32,7 +33,11 @@ def enrol(context: typer.Context) -> None:
             segno.make(secret["uri"]).terminal(out=sys.stderr, compact=True)
         print("Add this account to your authenticator app.")
         print(f"Secret: {secret['secret']}\nURI: {secret['uri']}", flush=True)
+        terminal.print_json_line({"secret": secret["secret"], "uri": secret["uri"]})
         codes = _confirm_enrolment(client)
+    if as_json:
+        terminal.print_json_line({"recovery_codes": codes})
+        return
     print("The second factor is enabled. Store these recovery codes safely; each works once:")
     print("\n".join(codes))
 
@@ -57,24 +62,26 @@ def _confirm_enrolment(client: PoolClient) -> list[str]:
 
 
 @app.command()
-def disable(context: typer.Context) -> None:
+def disable(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """Remove your own second factor, unless the pool requires one."""
     with pool_session(context) as client:
         client.call_with_password("session.disable_totp")
-    Terminal().print_text("Your second factor is removed.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"enrolled": False})
+    terminal.print_text("Your second factor is removed.")
 
 
 @app.command()
-def reset(context: typer.Context, name: UserName) -> None:
+def reset(context: typer.Context, name: UserName, *, as_json: JsonFlag = False) -> None:
     """Remove the second factor of a user who has lost it.
 
     Root on a master can always do this.
     """
     with pool_session(context) as client:
         client.call("subject.reset_totp", find_subject(client, name)[0])
-    Terminal().print_text(
-        f"{name} has no second factor now, and can enrol again with the password."
-    )
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"name": name, "enrolled": False})
+    terminal.print_text(f"{name} has no second factor now, and can enrol again with the password.")
 
 
 @app.command()
@@ -84,11 +91,12 @@ def require(
     off: Annotated[
         bool, typer.Option("--off", help="Make the second factor optional again.")
     ] = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Require a second factor for all local accounts that are not exempt."""
     with pool_session(context) as client:
         client.call("pool.set_totp_required", client.call("pool.get_all")[0], not off)
-        _show_status(client, Terminal())
+        _show_status(client, Terminal(is_json=as_json))
 
 
 @app.command()
@@ -97,19 +105,18 @@ def exempt(
     name: UserName,
     *,
     off: Annotated[bool, typer.Option("--off", help="Remove the exemption.")] = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Exempt a service account, such as Xen Orchestra's, from having to enrol."""
     with pool_session(context) as client:
         client.call("subject.set_is_service_account", find_subject(client, name)[0], not off)
-    Terminal().print_text(f"{name} is {'no longer' if off else 'now'} exempt from enrolment.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"name": name, "exempt": not off})
+    terminal.print_text(f"{name} is {'no longer' if off else 'now'} exempt from enrolment.")
 
 
 @app.command()
-def status(
-    context: typer.Context,
-    *,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the output as JSON.")] = False,
-) -> None:
+def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     """Show whether the pool requires a second factor, and which local accounts have one."""
     with pool_session(context) as client:
         _show_status(client, Terminal(is_json=as_json))

@@ -167,11 +167,13 @@ def _set_scope(client: PoolClient, ref: str, scope: list[str], old_roles: list[s
 
 
 @app.command()
-def destroy(context: typer.Context, name: UserName) -> None:
+def destroy(context: typer.Context, name: UserName, *, as_json: JsonFlag = False) -> None:
     """Delete a user, and end the user's sessions."""
     with pool_session(context) as client:
         client.call("subject.destroy", find_subject(client, name)[0])
-    Terminal().print_text(f"{name} may no longer log in.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"name": name, "destroyed": True})
+    terminal.print_text(f"{name} may no longer log in.")
 
 
 @app.command()
@@ -181,6 +183,8 @@ def passwd(
         str,
         typer.Argument(metavar="NAME", help="User whose password to change. Default: yourself."),
     ] = "",
+    *,
+    as_json: JsonFlag = False,
 ) -> None:
     """Change a password.
 
@@ -192,7 +196,9 @@ def passwd(
             client.call("subject.set_password", ref, _read_new_password(name))
         else:
             client.call_with_password("session.change_password", _read_new_password("yourself"))
-    Terminal().print_text("The password was changed, and the user's other sessions have ended.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"changed": True})
+    terminal.print_text("The password was changed, and the user's other sessions have ended.")
 
 
 def _create_subject(

@@ -1,4 +1,4 @@
-"""`vmpool vdi`: lists, imports, exports, resizes and migrates virtual disks."""
+"""`vmpool vdi`: lists, imports, exports, resizes, migrates and destroys virtual disks."""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -8,9 +8,10 @@ from rich.text import Text
 
 from shared.storage.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, RAW
 from vmpool.cli.disks.contents import export_disk, fill_disk, import_disk, open_disk_file
+from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError, UsageError
-from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, pool_session
+from vmpool.client.lookup import describe_owners, find
+from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, format_uuid, table
 from vmpool.client.output.sizes import format_size, parse_capacity
 from vmpool.client.output.tasks import run_command_task
@@ -120,6 +121,22 @@ def resize_vdi(
     terminal.print_text(f"{name} was resized to {format_size(new_size)}.")
 
 
+@app.command("destroy")
+def destroy_vdi(
+    context: typer.Context, vdi: VdiName, *, yes: YesFlag = False, as_json: JsonFlag = False
+) -> None:
+    """Delete a disk with all its data. No running VM may be using it."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "VDI", vdi)
+        record = client.call("VDI.get_record", ref)
+        name, owners = record["name_label"] or record["uuid"], describe_owners(client, record)
+        confirm(f"This will destroy {name}, a disk {owners}, and all its data.", is_confirmed=yes)
+        run_command_task(client, terminal, "VDI.destroy", ref, label=f"Destroying {name}")
+    terminal.print_json({"ref": ref, "uuid": record["uuid"], "destroyed": True})
+    terminal.print_text(f"{name} was destroyed.")
+
+
 @app.command("import")
 def import_vdi(
     context: typer.Context,
@@ -175,6 +192,7 @@ def export_vdi(
         ),
     ] = "",
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Export a disk to an image file. The disk must not be in use."""
     path = Path(file)
@@ -186,7 +204,8 @@ def export_vdi(
         )
     if path.exists() and not force:
         raise OperationError(f"{file} already exists. Use --force to overwrite it.")
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         export_disk(client, terminal, find(client, "VDI", vdi), path, export_format)
     terminal.print_note(f"Exported to {file} ({format_size(path.stat().st_size)}, {export_format})")
+    terminal.print_json({"file": file, "format": export_format, "size": path.stat().st_size})

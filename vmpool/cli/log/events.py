@@ -32,7 +32,7 @@ from vmpool.cli.log.history import (
 from vmpool.cli.log.proofs import ProofOption, write_proofs
 from vmpool.client.errors import ApiError, Unreachable
 from vmpool.client.options import JsonFlag, pool_session
-from vmpool.client.output.render import Terminal, as_json
+from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_span, parse_time
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.retry import is_leader_unavailable
@@ -243,7 +243,7 @@ class EventPrinter:
             if event["type"] in BOOKKEEPING_EVENTS and not self.include_bookkeeping:
                 continue
             if self.terminal.is_json:
-                print(as_json(event, is_compact=True), flush=True)
+                self.terminal.print_json_line(event)
             else:
                 self._write(event)
 

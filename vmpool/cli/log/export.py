@@ -34,7 +34,7 @@ from vmpool.cli.log.keys import own_key
 from vmpool.cli.log.restore import ConfigOption, DataOption
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.log_location import LogLocation, locate_log, log_connection
-from vmpool.client.options import options_of
+from vmpool.client.options import JsonFlag, options_of
 from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
@@ -102,12 +102,15 @@ def export(
     ] = False,
     config: ConfigOption = None,
     data: DataOption = "",
+    as_json: JsonFlag = False,
 ) -> None:
     """Export the event log as raw records, JSON, syslog (RFC 5424) or CloudEvents."""
     import asyncio
 
     from pool_master.shell.audit.index import AuditIndexError
 
+    if as_json and target == STDOUT:
+        raise UsageError("--json requires a target. For events as JSON, use --format json")
     categories, outcomes = _parse_filters(export_format, category, outcome)
     location = locate_log(data or options_of(context).data, config)
     if from_replica and not location.replica_path.is_file():
@@ -124,9 +127,9 @@ def export(
     except OSError as error:
         raise OperationError(f"cannot write to {target}: {error}") from error
     if target != STDOUT:
-        Terminal(is_json=False).print_text(
-            f"Exported {exporter.count} records to {target}", "green"
-        )
+        terminal = Terminal(is_json=as_json)
+        terminal.print_json({"target": target, "records": exporter.count})
+        terminal.print_text(f"Exported {exporter.count} records to {target}", "green")
 
 
 def _parse_filters(

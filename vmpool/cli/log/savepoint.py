@@ -8,7 +8,7 @@ import typer
 from vmpool.cli.log.restore import ConfigOption, DataOption
 from vmpool.client.errors import OperationError
 from vmpool.client.log_location import locate_log
-from vmpool.client.options import options_of
+from vmpool.client.options import JsonFlag, options_of
 from vmpool.client.output.render import Terminal
 
 
@@ -25,6 +25,7 @@ def savepoint(
     ] = None,
     config: ConfigOption = None,
     data: DataOption = "",
+    as_json: JsonFlag = False,
 ) -> None:
     """Save the pool's current state, without password hashes, for `vmpool sim --from-log`."""
     from vmpool.simulator.runs.incident import IncidentError, load_incident, save_incident
@@ -38,4 +39,6 @@ def savepoint(
     except OSError as error:
         raise OperationError(f"cannot write to {file}: {error}") from error
     text = f"Saved the state after event {incident.pool.sequence} to {file}"
-    Terminal(is_json=False).print_text(text, "green")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"file": str(file), "sequence": incident.pool.sequence})
+    terminal.print_text(text, "green")

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from vmpool.client.errors import UsageError
+from vmpool.client.options import JsonFlag
 from vmpool.client.output.render import Terminal, is_interactive
 from vmpool.machine.system.privileges import as_root
 
@@ -39,6 +40,7 @@ def bridge(
             help="Name of the bridge. Bridges with the same name on all hosts form one network.",
         ),
     ] = "br0",
+    as_json: JsonFlag = False,
 ) -> None:
     """Create a bridge that connects this machine's VMs to its physical network.
 
@@ -53,6 +55,7 @@ def bridge(
         if not found:
             raise UsageError("cannot detect the interface: specify it with --interface")
         _create_bridge(found, name)
+    Terminal(is_json=as_json).print_json({"bridge": name, "interface": found})
 
 
 def offer_bridge(address: str, *, is_wanted: bool | None) -> None:

@@ -11,6 +11,7 @@ import typer
 from vmpool.cli.pool.bridge import BridgeFlag, offer_bridge
 from vmpool.cli.pool.options import AllowLocalDiskFlag
 from vmpool.client.errors import UsageError
+from vmpool.client.options import JsonFlag
 from vmpool.client.output.render import Terminal
 from vmpool.machine.system.privileges import as_root
 
@@ -77,6 +78,7 @@ def init(
     address: AddressOption = "",
     name: NameOption = "",
     bridge: BridgeFlag = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Create a pool with this machine as its first member, and print the join command."""
     from pool_master.config import POOL_NAME
@@ -111,7 +113,7 @@ def init(
     _print_systemd_hint(terminal)
     _print_web_ui_address(terminal, machine.address)
     terminal.print_text(_VALIDATE_HINT)
-    token()
+    token(as_json=as_json)
 
 
 def _print_web_ui_address(terminal: Terminal, address: str) -> None:
@@ -121,7 +123,7 @@ def _print_web_ui_address(terminal: Terminal, address: str) -> None:
     terminal.print_text(f"Web UI: {url}, user root, password in /etc/vmpool/password")
 
 
-def token() -> None:
+def token(*, as_json: JsonFlag = False) -> None:
     """Print a join command for one more machine. Run this on a master.
 
     The token can be used once, and expires after one hour.
@@ -131,9 +133,12 @@ def token() -> None:
 
     with as_root():
         join_token = new_token(PlanStore())
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     terminal.print_text("Run this on the next machine within one hour:")
     terminal.print_text(f"  sudo vmpool pool join {join_token}")
+    terminal.print_json(
+        {"token": str(join_token), "command": f"sudo vmpool pool join {join_token}"}
+    )
 
 
 def join(
@@ -144,6 +149,7 @@ def join(
     address: AddressOption = "",
     name: NameOption = "",
     bridge: BridgeFlag = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Join this machine to a pool as a host, and also as a master if the pool needs one."""
     from vmpool.machine.config.plan import DeployError
@@ -179,6 +185,7 @@ def join(
         )
     _print_systemd_hint(terminal)
     terminal.print_text(_VALIDATE_HINT)
+    Terminal(is_json=as_json).print_json({"pool": plan.pool, "address": own_address})
 
 
 def find(
@@ -188,6 +195,8 @@ def find(
             metavar="ADDRESS", help="Current address of a master of this machine's pool."
         ),
     ],
+    *,
+    as_json: JsonFlag = False,
 ) -> None:
     """Reconnect this machine to its pool after all known masters have changed their addresses."""
     from vmpool.machine.joining.membership import find_pool
@@ -195,10 +204,14 @@ def find(
     with as_root():
         plan = find_pool(address)
     masters = ", ".join(f"{each.name} ({each.address})" for each in plan.master_machines)
-    Terminal().print_text(f"This machine has found the pool {plan.pool}. Its masters: {masters}.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json(
+        {"pool": plan.pool, "masters": {x.name: x.address for x in plan.master_machines}}
+    )
+    terminal.print_text(f"This machine has found the pool {plan.pool}. Its masters: {masters}.")
 
 
-def rejoin() -> None:
+def rejoin(*, as_json: JsonFlag = False) -> None:
     """Rejoin the pool after a mainboard replacement, or with the disk in another machine.
 
     This machine takes over the identity of the machine whose disk it has.
@@ -207,7 +220,9 @@ def rejoin() -> None:
 
     with as_root():
         rejoin_pool()
-    Terminal().print_text(
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"rejoining": True})
+    terminal.print_text(
         "This machine rejoins the pool as soon as the original machine is known to be off."
     )
 
@@ -229,13 +244,15 @@ def run() -> None:
 
 def revoke(
     host: Annotated[str, typer.Argument(metavar="HOST", help="Name or UUID of the machine.")],
+    *,
+    as_json: JsonFlag = False,
 ) -> None:
     """Revoke the keys and certificates of a stolen or lost machine. Run this on a master."""
     from vmpool.machine.joining.membership import revoke_machine
 
     with as_root():
         was_master = revoke_machine(host)
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     terminal.print_text(
         f"The keys of {host} are revoked. The NATS servers will reject it within seconds."
     )
@@ -248,6 +265,7 @@ def revoke(
         "Its VMs restart elsewhere once it is confirmed to be off. Run `vmpool host "
         "declare-dead`, then `vmpool host forget`."
     )
+    terminal.print_json({"name": host, "revoked": True, "was_master": was_master})
 
 
 def _address_towards(other: str = "") -> str:

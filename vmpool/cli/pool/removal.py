@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from vmpool.client.errors import ApiError, NotFound, OperationError
-from vmpool.client.options import pool_session
+from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient
@@ -26,11 +26,12 @@ def remove(
             "verified that. Its VMs become Halted, and can be started elsewhere.",
         ),
     ] = "",
+    as_json: JsonFlag = False,
 ) -> None:
     """Permanently remove a machine: evacuate its VMs, revoke its keys, and forget the host."""
     from vmpool.machine.config.plan import MASTERS
 
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         machines = client.call("pool.get_machines", *client.call("pool.get_all"))
         uuid, name = _find_machine(machines, host)
@@ -49,6 +50,7 @@ def remove(
             "yellow",
         )
     terminal.print_text("To finish, run `apt-get purge vmpool` on that machine.")
+    terminal.print_json({"uuid": uuid, "name": name, "was_master": is_master})
 
 
 def _find_machine(machines: Mapping[str, Mapping[str, str]], wanted: str) -> tuple[str, str]:

@@ -8,7 +8,7 @@ from shared.storage.drivers.directory import LOCATION, share_config
 from shared.storage.sr_types import FILE, ISO, NFS
 from vmpool.cli.pool.options import AllowLocalDiskFlag
 from vmpool.client.errors import OperationError
-from vmpool.client.options import pool_session
+from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
@@ -31,6 +31,7 @@ def storage(
     ],
     *,
     allow_local_disk: AllowLocalDiskFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Change the shared storage for the disks of new VMs. Run this on a master.
 
@@ -40,7 +41,7 @@ def storage(
 
     with as_root():
         plan = prepare_storage_change(location, allow_local=allow_local_disk)
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         disks = _ensure_sr(client, terminal, plan, "storage", location)
         _ensure_sr(client, terminal, plan, "iso", f"ISOs in {location}")
@@ -55,8 +56,9 @@ def storage(
     )
     terminal.print_text(
         "Existing disks were not moved. To move one while its VM runs, use `vmpool vdi migrate "
-        f"DISK --to '{name}'`."
+        f"DISK --sr '{name}'`."
     )
+    terminal.print_json({"ref": disks, "name_label": name})
 
 
 def _ensure_sr(

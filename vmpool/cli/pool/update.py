@@ -12,7 +12,7 @@ from pool_master.core.hosts.update_order import oldest_version
 from shared.limits.ranges import PARALLEL_UPDATES_MAX
 from shared.xenapi.paths import UPDATE_PATH
 from vmpool.client.errors import Interrupted, OperationError
-from vmpool.client.options import OvercommitFlag, options_of
+from vmpool.client.options import JsonFlag, OvercommitFlag, YesFlag, options_of
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import Meter
@@ -54,7 +54,7 @@ def update(
     ] = False,
     allow_overcommit: OvercommitFlag = False,
     parallel: ParallelOption = 1,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: YesFlag = False,
     is_cancel: Annotated[
         bool,
         typer.Option(
@@ -63,16 +63,18 @@ def update(
             "version.",
         ),
     ] = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Perform a rolling update of all machines.
 
     Each machine in turn is evacuated and updated, and its VMs then return. The update stops at the
     first error.
     """
-    target = resolve_target(options_of(context))
+    target, terminal = resolve_target(options_of(context)), Terminal(is_json=as_json)
     if is_cancel:
         with open_client(target) as client:
             client.call("pool.set_software_update", *client.call("pool.get_all"), {})
+        terminal.print_json({"cancelled": True})
     else:
         settings = {
             "in_place": in_place,
@@ -80,9 +82,9 @@ def update(
             "parallel": parallel,
         }
         if packages:
-            _upload_and_follow(target, Terminal(), packages, settings)
+            _upload_and_follow(target, terminal, packages, settings)
         else:
-            _update_from_repository(target, Terminal(), settings, is_confirmed=yes)
+            _update_from_repository(target, terminal, settings, is_confirmed=yes)
 
 
 def _update_from_repository(
@@ -106,6 +108,7 @@ def _update_from_repository(
     with open_repository() as offered:
         newest, oldest = newer_version(offered, machines), oldest_version(machines)
         if not newest:
+            terminal.print_json({"versions": [oldest], "updated": False})
             terminal.print_text(
                 f"All machines have {oldest}, and the repository has no newer version."
             )
@@ -162,6 +165,7 @@ def _upload_and_follow(
         versions = sorted(
             {version for machine in fetch_machines(client) for version in machine.versions}
         )
+    terminal.print_json({"versions": versions, "updated": True})
     terminal.print_text(f"The update has ended: machines have {' and '.join(versions)}.", "green")
     terminal.print_text("Run `vmpool validate` to test the pool with the new version.")
 

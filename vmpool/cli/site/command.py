@@ -177,6 +177,10 @@ ServerOption = Annotated[
         metavar="URLS", help="Masters of the other pool, as https://ADDRESS,https://ADDRESS."
     ),
 ]
+KnownAsOption = Annotated[
+    str | None,
+    typer.Option("--as", metavar="NAME", help="Name that the other pool uses for this pool."),
+]
 PasswordFileOption = Annotated[
     str | None,
     typer.Option(
@@ -197,10 +201,7 @@ def add(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name to use for the other pool.")],
     *,
     server: ServerOption = None,
-    known_as: Annotated[
-        str | None,
-        typer.Option("--as", metavar="NAME", help="Name that the other pool uses for this pool."),
-    ] = None,
+    known_as: KnownAsOption = None,
     password_file: PasswordFileOption = None,
     user: Annotated[
         str | None,
@@ -209,6 +210,7 @@ def add(
         ),
     ] = None,
     ca_file: CaFileOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Add or update the account that this pool uses to replicate VMs to another pool.
 
@@ -242,7 +244,9 @@ def add(
             "authority": authority,
         }
         client.call("pool.set_site_account", name, account)
-    Terminal().print_text(f"VMs can now be replicated to {name}.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"name": name, "server": account["server"], "user": account["user"]})
+    terminal.print_text(f"VMs can now be replicated to {name}.")
 
 
 def select_replicas(

@@ -31,10 +31,11 @@ from vmpool.cli.vm.replicas import (
     request_replica_for_migration,
 )
 from vmpool.client.batch import Batch
+from vmpool.client.confirmation import confirm
 from vmpool.client.disks import default_sr, ensure_destroyed, existing_vms, owned_disks
 from vmpool.client.errors import ApiError, ClientError, UsageError
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, VmNames, pool_session
+from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, VmNames, YesFlag, pool_session
 from vmpool.client.output import views as view
 from vmpool.client.output.load import charts, guest_usage, series_of
 from vmpool.client.output.render import Terminal, details_table, state_text, table, uuid_slice
@@ -50,7 +51,16 @@ app = typer.Typer(no_args_is_help=True, help="Manage VMs.")
 ForceFlag = Annotated[
     bool, typer.Option("--force", help="Do not ask the guest to shut down first.")
 ]
+TagFilter = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--tag", metavar="TAG", help="List only the VMs with one of these tags (repeatable)."
+    ),
+]
 _SHUTDOWN_METHODS: Final = ("clean_shutdown", "hard_shutdown")
+_NO_VMS: Final = (
+    "No VMs found. Create one with `vmpool vm install NAME --iso FILE` or `vmpool vm import`."
+)
 _CERTIFICATES: Final = {
     "update_available": "expired Secure Boot certificates: run `vmpool vm update-certificates`",
     "update_on_boot": "the Secure Boot certificates will be updated at the next start",
@@ -65,6 +75,7 @@ def list_vms(
         str, typer.Option(metavar="STATE", help="List only the VMs in this power state.")
     ] = "",
     host: Annotated[str, typer.Option(metavar="HOST", help="List only the VMs on this host.")] = "",
+    tag: TagFilter = None,
     templates: Annotated[
         bool, typer.Option("--templates", help="List templates instead of VMs.")
     ] = False,
@@ -85,6 +96,8 @@ def list_vms(
         vms = tables["vm"]
         if host_ref:
             vms = {ref: vm for ref, vm in vms.items() if vm["resident_on"] == host_ref}
+        if tag:
+            vms = {ref: vm for ref, vm in vms.items() if not {*tag}.isdisjoint(vm["tags"])}
         all_rows = view.vm_rows(vms, *fetch_hosts(client))
         storage_failures = storage_errors(client)
     rows = tuple(
@@ -97,18 +110,12 @@ def list_vms(
     )
     if terminal.is_json:
         terminal.print_json(rows)
-        return
-    if not rows and (templates or snapshots):
+    elif rows:
+        terminal.out.print(_vm_table(rows, terminal))
+    elif templates or snapshots:
         terminal.print_text(f"No {'templates' if templates else 'snapshots'} found.", "dim")
-        return
-    if not rows:
-        terminal.print_text(
-            "No VMs found. Create one with `vmpool vm install NAME --iso FILE` or `vmpool vm "
-            "import`.",
-            "dim",
-        )
-        return
-    terminal.out.print(_vm_table(rows, terminal))
+    else:
+        terminal.print_text(_NO_VMS, "dim")
 
 
 def _with_notes(row: ListedVm, storage_error: str, copy: str) -> ListedVm:
@@ -312,6 +319,27 @@ def reboot(
 
 
 @app.command()
+def reset(
+    context: typer.Context,
+    vms: VmNames,
+    *,
+    yes: YesFlag = False,
+    no_wait: NoWaitFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Reset VMs immediately, like a reset button. The guests lose their unsaved data.
+
+    To mark a VM on a lost host as halted, use `reset-power-state` instead.
+    """
+    confirm(
+        f"This will restart {', '.join(vms)} without a shutdown, and unsaved data will be lost. "
+        "(For a VM on a lost host, use `vmpool vm reset-power-state` instead.)",
+        is_confirmed=yes,
+    )
+    _run_operation(context, vms, "Resetting", "hard_reboot", no_wait=no_wait, as_json=as_json)
+
+
+@app.command()
 def pause(
     context: typer.Context, vms: VmNames, *, no_wait: NoWaitFlag = False, as_json: JsonFlag = False
 ) -> None:
@@ -493,10 +521,10 @@ def destroy(
     disks: Annotated[
         bool, typer.Option("--disks", help="Also destroy the VM's disks and snapshots.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Destroy a halted VM. Its disks are kept unless --disks is given.
+    """Delete a halted VM or a snapshot. Its disks are kept unless --disks is given.
 
     You are asked for confirmation only on a terminal, and not with --yes.
     """

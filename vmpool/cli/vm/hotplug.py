@@ -1,4 +1,4 @@
-"""`vmpool vm add-disk`, `add-nic`, `connect-nic`, their opposites, `limit-disk` and `limit-nic`.
+"""The commands that add, remove, connect and limit a VM's disks and NICs, and `vm eject-cd`.
 
 Each command changes a running guest immediately, and a halted VM for its next start. If a device
 cannot be added, the command removes the objects that it has created. A device for which a guest has
@@ -158,6 +158,32 @@ def _remove_disk(
     terminal.print_json({"ref": vbd["VDI"], "uuid": vdi["uuid"], "destroyed": destroy})
     kept = f". Its data is kept: `vmpool vm add-disk VM --vdi {vdi['uuid']}` attaches it again."
     terminal.print_text(f"{name} was detached from {owner}{' and destroyed.' if destroy else kept}")
+
+
+def eject_cd(
+    context: typer.Context,
+    vm: VmName,
+    cd: Annotated[
+        str,
+        typer.Argument(
+            metavar="CD", help="Device number, name or UUID of the CD. Default: the only CD."
+        ),
+    ] = "",
+    *,
+    as_json: JsonFlag = False,
+) -> None:
+    """Eject a CD from a running or halted VM. The drive and the ISO image are kept."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        record = _changeable_vm(client, vm)
+        name, loaded = record["name_label"], _disks(client, record, "CD")
+        if not loaded:
+            raise NotFound(f"{name} has no CD in a drive")
+        vbd = loaded[0] if len(loaded) == 1 and not cd else _select_disk(client, record, cd, "CD")
+        image = client.call("VDI.get_name_label", vbd["VDI"])
+        run_command_task(client, terminal, "VBD.eject", vbd["ref"], label=f"Ejecting {image}")
+    terminal.print_json({"ref": vbd["VDI"], "VBD": vbd["ref"], "device": vbd["userdevice"]})
+    terminal.print_text(f"{image} was ejected from {name}.")
 
 
 def add_nic(
@@ -347,8 +373,8 @@ def _devices(client: PoolClient, vm: Record, kind: str) -> list[Record]:
     return sorted(found, key=lambda device: int(device.get("userdevice") or device["device"]))
 
 
-def _disks(client: PoolClient, vm: Record) -> list[Record]:
-    return [x for x in _devices(client, vm, "VBD") if x["type"] == "Disk" and x["VDI"] != NULL]
+def _disks(client: PoolClient, vm: Record, kind: str = "Disk") -> list[Record]:
+    return [x for x in _devices(client, vm, "VBD") if x["type"] == kind and x["VDI"] != NULL]
 
 
 def _sr_of_first_disk(client: PoolClient, vm: Record) -> str:
@@ -408,14 +434,15 @@ def _remove_device(
     client.call(f"{kind}.destroy", device["ref"])
 
 
-def _select_disk(client: PoolClient, vm: Record, text: str) -> Record:
-    """Return the VBD of the VM's disk with this device number or name, disk name or UUID."""
-    vbds, labels, names = _disks(client, vm), [], {}
+def _select_disk(client: PoolClient, vm: Record, text: str, kind: str = "Disk") -> Record:
+    """Return the VBD of the VM's disk or CD with this device number or name, disk name or UUID."""
+    vbds, labels, names = _disks(client, vm, kind), [], {}
     for vbd in vbds:
         vdi = client.call("VDI.get_record", vbd["VDI"])
         labels.append(f"{vbd['userdevice']} ({vdi['name_label'] or vdi['uuid']})")
         names[vbd["ref"]] = {vbd["userdevice"], vbd["device"], vdi["name_label"], vdi["uuid"]}
-    ref = _match_device(text, names, f"disk of {vm['name_label']}", labels)
+    noun = "CD" if kind == "CD" else "disk"
+    ref = _match_device(text, names, f"{noun} of {vm['name_label']}", labels)
     return next(vbd for vbd in vbds if vbd["ref"] == ref)
 
 
@@ -442,4 +469,6 @@ def _match_device(
     if len(matches) == 1:
         return matches[0]
     advice = f"Specify one of these numbers: {', '.join(labels)}" if labels else "The VM has none."
+    if not text and len(labels) > 1:
+        raise NotFound(f"there is more than one {subject}. {advice}")
     raise NotFound(f"{'more than one' if matches else 'no'} {subject} matches {text!r}. {advice}")

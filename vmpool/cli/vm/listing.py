@@ -15,6 +15,7 @@ TABLES: Final = {
         "VCPUs_at_startup",
         "memory_dynamic_max",
         "pending_changes",
+        "tags",
     ),
     "vm_metrics": ("memory_actual", "VCPUs_number"),
     "vm_guest_metrics": ("networks",),
@@ -38,6 +39,7 @@ class ListedVm(VmRow):
     current_memory: int
     addresses: tuple[str, ...]
     pending_changes: dict[str, int] = field(default_factory=dict)
+    tags: tuple[str, ...] = ()
 
     @property
     def address_summary(self) -> str:
@@ -60,6 +62,7 @@ def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
         current_memory=int(metrics.get("memory_actual", 0)) or boot_memory,
         addresses=guest_addresses(guest.get("networks", {})),
         pending_changes={key: int(value) for key, value in pending.items()},
+        tags=tuple(vm["tags"]),
     )
 
 

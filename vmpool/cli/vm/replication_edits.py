@@ -163,6 +163,7 @@ def stop_replication(
         if current not in {"", site}:
             raise UsageError(f"{name} is replicated to pool {current}, not to {site}: correct --to")
         client.call("VM.replicate_to_pool", vm, "")
+        terminal.print_json({"ref": vm, "stopped": True})
         terminal.print_text(
             f"{name} is no longer replicated to pool {site}. {_remaining_replicas_note(site)}"
         )
@@ -172,6 +173,7 @@ def stop_replication(
         warning = f"This will delete 1 replica of {name}, as of {old['snapshot_time']}."
         confirm(warning, is_confirmed=is_confirmed)
     client.call("VM.stop_replication", vm, delete_replica)
+    terminal.print_json({"ref": vm, "stopped": True})
     terminal.print_text(
         f"{name} is no longer replicated to another host; working snapshots are deleted."
     )

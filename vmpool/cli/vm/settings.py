@@ -1,4 +1,4 @@
-"""`vmpool vm set` and `rename`: change a VM's name, autostart, placement, dependencies and other settings."""
+"""`vmpool vm set`, `rename`, `add-tag` and `remove-tag`: change a VM's settings."""
 
 from typing import Annotated, Any, Final
 
@@ -15,7 +15,7 @@ from vmpool.cli.vm.resize import (
     resize_vm,
 )
 from vmpool.client.disks import owned_disks
-from vmpool.client.errors import UsageError
+from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.object_settings import (
     SettingArguments,
@@ -63,6 +63,9 @@ OnlyOnOption = Annotated[
         metavar="HOSTS",
         help="The only hosts that may run the VM, such as n1,n2. An empty value allows all hosts.",
     ),
+]
+TagArguments = Annotated[
+    list[str], typer.Argument(metavar="TAG...", help="Tags. Upper and lower case differ.")
 ]
 
 
@@ -171,6 +174,42 @@ def rename(
     terminal.print_text(f"{old_name} was renamed to {name}.")
     if set(namesakes) - {ref}:
         terminal.print_note(f"Another VM has the same name. Refer to this one as {record['uuid']}.")
+
+
+def add_tag(
+    context: typer.Context, vm: VmName, tags: TagArguments, *, as_json: JsonFlag = False
+) -> None:
+    """Add tags to a VM. Scopes, backup schedules and `vm list --tag` select VMs by tag."""
+    if not all(tag.strip() for tag in tags):
+        raise UsageError("a tag is empty: specify a name for each tag")
+    with pool_session(context) as client:
+        ref = find(client, "VM", vm)
+        for tag in tags:
+            client.call("VM.add_tags", ref, tag)
+        _print_tags(client, Terminal(is_json=as_json), ref)
+
+
+def remove_tag(
+    context: typer.Context, vm: VmName, tags: TagArguments, *, as_json: JsonFlag = False
+) -> None:
+    """Remove tags from a VM."""
+    with pool_session(context) as client:
+        ref = find(client, "VM", vm)
+        current = client.call("VM.get_tags", ref)
+        # A misspelled tag would otherwise leave the VM in a scope unnoticed.
+        if unknown := [tag for tag in tags if tag not in current]:
+            raise NotFound(
+                f"{vm} has no tag {unknown[0]!r}. Its tags: {', '.join(current) or 'none'}"
+            )
+        for tag in tags:
+            client.call("VM.remove_tags", ref, tag)
+        _print_tags(client, Terminal(is_json=as_json), ref)
+
+
+def _print_tags(client: PoolClient, terminal: Terminal, vm: str) -> None:
+    name, tags = client.call("VM.get_name_label", vm), client.call("VM.get_tags", vm)
+    terminal.print_json({"ref": vm, "name_label": name, "tags": tags})
+    terminal.print_text(f"Tags of {name}: {', '.join(tags) or 'none'}")
 
 
 def _set_hosts(client: PoolClient, vm: str, key: str, names: str) -> list[str]:

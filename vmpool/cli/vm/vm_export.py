@@ -10,7 +10,7 @@ from vmpool.cli.disks.ova import export_ova
 from vmpool.client.disks import disks_of
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import find
-from vmpool.client.options import VmName, pool_session
+from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size
 from vmpool.client.progress import transfer_progress
@@ -32,6 +32,7 @@ def export_vm(
     ],
     *,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Export a halted or suspended VM to a file.
 
@@ -43,7 +44,7 @@ def export_vm(
         raise UsageError(f"{file}: the file name must end with .xva, .ova or .qcow2")
     if path.exists() and not force:
         raise OperationError(f"{file} already exists. Use --force to overwrite it.")
-    terminal = Terminal()
+    terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         if client.call("VM.get_power_state", ref) == "Suspended":
@@ -66,3 +67,4 @@ def export_vm(
                 )
             export_disk(client, terminal, disks[0], path, QCOW2)
     terminal.print_note(f"Exported to {file} ({format_size(path.stat().st_size)})")
+    terminal.print_json({"file": file, "format": kind, "size": path.stat().st_size})

@@ -54,7 +54,8 @@ ADVICE: Final[dict[str, str]] = {
     ),
     "HOST_EVACUATE_IN_PROGRESS": "{1} is being evacuated: choose another host, or wait.",
     "HOST_HAS_RESIDENT_VMS": (
-        "{1} still has VMs: stop, migrate or reset them first (`vmpool vm list`)."
+        "{1} still has VMs: stop or migrate them first, or reset their power state if the host is "
+        "lost (`vmpool vm list`)."
     ),
     "HA_ABORT_NEW_MASTER": (
         "the leadership was not transferred: {1}. See `vmpool master list` for the available "
@@ -205,7 +206,7 @@ ADVICE: Final[dict[str, str]] = {
     "XAPI_HOOK_FAILED": "{1}: {2}; output: {3}",
     "VDI_MISSING": (
         "{2} is missing from {1}: the last scan did not find it. If it is a CD, eject it with "
-        "`vmpool vm-cd-eject vm=NAME`."
+        "`vmpool vm eject-cd VM`."
     ),
     "VDI_NOT_IN_MAP": (
         "the host cannot access {1}: specify a destination SR with `vmpool vm migrate --sr`."
@@ -318,7 +319,7 @@ ADVICE: Final[dict[str, str]] = {
     "VM_REQUIRES_SR": (
         "{1} needs storage that the host cannot access: choose another host. If {1} is running, "
         "`vmpool vm migrate` also moves its disks. If only a CD is affected, eject it with `vmpool"
-        " vm-cd-eject vm={1}`."
+        " vm eject-cd {1}`."
     ),
     "VM_SNAPSHOT_WITH_QUIESCE_NOT_SUPPORTED": (
         "quiesced snapshots are not supported: use `vm-snapshot`."

@@ -23,6 +23,7 @@ from rich.table import Table
 from rich.text import Text
 
 from shared.process.control_characters import UNSAFE_CHARACTERS, sanitize_line, sanitize_text
+from vmpool.client.output.json_results import COLLECTOR
 from vmpool.client.progress import Meter, Notice, TransferCallback, status_notifier
 
 PIPE_COLUMNS: Final = 400
@@ -76,9 +77,22 @@ class Terminal:
         return _console(is_error=True)
 
     def print_json(self, value: Any) -> None:
-        """Print a result as JSON if --json was given. Otherwise, do nothing."""
-        if self.is_json:
+        """Declare a command's result if --json was given. Otherwise, do nothing.
+
+        The entry point prints the result when the command has ended, and several as an array.
+        """
+        if not self.is_json:
+            return
+        if collector := COLLECTOR.get():
+            collector.results.append(value)
+        else:
             print(as_json(value))
+
+    def print_json_line(self, value: Any) -> None:
+        """Print an item of a stream immediately, as one line, if --json was given."""
+        if self.is_json:
+            stdout = collector.stdout if (collector := COLLECTOR.get()) else sys.stdout
+            print(as_json(value, is_compact=True), file=stdout, flush=True)
 
     def print_text(self, text: str, style: str = "") -> None:
         """Print a line of text to standard output, unless --json was given."""

@@ -19,7 +19,7 @@ def listed(power_state: str, **pending: str) -> ListedVm:
     }
     links = {"metrics": "m", "guest_metrics": "g", "power_state": power_state}
     vms = {"1": {**vm_of("web", "h1"), **sizes, **links}}
-    vms["1"] |= {"pending_changes": pending}
+    vms["1"] |= {"pending_changes": pending, "tags": []}
     networks = {"0/ip": "192.0.2.7", "0/ipv4/0": "192.0.2.7", "0/ipv6/0": "fd00::7"}
     networks |= {"0/ipv6/1": "fe80::7", "1/ipv4/0": "10.0.0.7", "2/ipv4/0": "169.254.0.7"}
     tables = {

@@ -87,14 +87,14 @@ CASES = (
         facts=(*INSTALLED, GONE),
         refused=START,
         code="VDI_MISSING",
-        named="vmpool vm-cd-eject",
+        named="vmpool vm eject-cd",
         cure=("VBD.eject", OTHER_VBD),
     ),
     Case(
         facts=INSTALLED,
         refused=("VM.start_on", VM, HOST_2, False, False),
         code="VM_REQUIRES_SR",
-        named="vmpool vm-cd-eject",
+        named="vmpool vm eject-cd",
         cure=("VBD.eject", OTHER_VBD),
     ),
     Case(
