@@ -11,7 +11,7 @@ Attributes that the events share:
         counts is therefore the total.
 """
 
-from pool_master.core.log.subject_events import LoginFailed, LoginSucceeded
+from pool_master.core.log.subject_events import LoginCodeRequested, LoginFailed, LoginSucceeded
 from pool_master.core.schema.event import Event
 from shared.xenapi.refs import NULL, NULL_VM, VmRef
 
@@ -81,7 +81,9 @@ class LoggedOut(Event, frozen=True, kw_only=True):
 
 
 # The events whose repeats are counted (shell/sessions/audit_counts.py).
-CountedEvent = LoginSucceeded | LoginFailed | LoggedOut | AuditLogRead | AccessDenied
+CountedEvent = (
+    LoginSucceeded | LoginFailed | LoginCodeRequested | LoggedOut | AuditLogRead | AccessDenied
+)
 AccessEvent = (
     DataRead | SecretRead | HostLogsRead | AuditLogRead | ActionRequested | AccessDenied | LoggedOut
 )

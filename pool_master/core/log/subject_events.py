@@ -118,4 +118,15 @@ class LoginFailed(Event, frozen=True, kw_only=True):
     via: str = ""
 
 
-SignInEvent = LoginSucceeded | LoginFailed | SubjectRecoveryCodeUsed
+class LoginCodeRequested(Event, frozen=True, kw_only=True):
+    """The actor's password was correct, but the login was refused because it had no one-time code.
+
+    This is the first step of an ordinary login with a second factor, which `LoginSucceeded` then
+    follows. `count` and `via` are the same as in that event.
+    """
+
+    count: int = 1
+    via: str = ""
+
+
+SignInEvent = LoginSucceeded | LoginFailed | LoginCodeRequested | SubjectRecoveryCodeUsed

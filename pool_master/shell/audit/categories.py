@@ -43,6 +43,7 @@ _TYPES_BY_CATEGORY: Final = {
     Category.AUTHENTICATION: """
         LoginSucceeded LoginFailed LoggedOut SubjectPasswordSet SubjectTotpEnrolled SubjectTotpReset
         SubjectRecoveryCodeUsed SubjectServiceAccountSet TotpPolicySet DirectoryConfigured DirectoryRemoved
+        LoginCodeRequested
     """,
     Category.AUTHORIZATION: """
         AccessDenied SubjectCreated SubjectDestroyed SubjectRolesSet SubjectScopeSet
@@ -82,7 +83,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted
         EvacuationAccepted EjectionAccepted SnapshotRunAccepted CancelRequested ActionRequested
-        TaskCreated ValidationAccepted
+        TaskCreated ValidationAccepted LoginCodeRequested
     """,
 }
 # The API methods that give their caller a copy of a guest's data.

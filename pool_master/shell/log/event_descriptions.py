@@ -224,6 +224,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "DirectoryRemoved": "the pool's LDAP directory was removed",
     "LoginSucceeded": "logged in{times}",
     "LoginFailed": "failed to log in{times}",
+    "LoginCodeRequested": "gave the correct password, and was asked for a one-time code{times}",
     "LoggedOut": "logged out{times}",
     "DataRead": "read data{of} with {method}",
     "SecretRead": "read a secret{of} with {method}",
@@ -548,7 +549,14 @@ def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, 
         case "SubjectCreated":
             kind = "API token" if detail.get("is_token") else "user or group"
             return {"kind": kind, "name": detail["config"]["subject_identifier"]}
-        case "LoginSucceeded" | "LoginFailed" | "LoggedOut" | "AuditLogRead" | "AccessDenied":
+        case (
+            "LoginSucceeded"
+            | "LoginFailed"
+            | "LoginCodeRequested"
+            | "LoggedOut"
+            | "AuditLogRead"
+            | "AccessDenied"
+        ):
             times = f", {detail['count']} times within an hour" if "count" in detail else ""
             return {"times": times}
         case "AlertRaised":

@@ -6,6 +6,7 @@ Mechanism: the first occurrence of an action is written immediately. Repeats by 
 the same address are counted for an hour, and then written as one event. Pending counts are also
 written when the leader steps down. Counts of failures (failed logins and denials) are written
 earlier: when their total reaches 10, 100, 1,000 and so on, and before a login from their address.
+A correct password without its one-time code is counted like a failure, but raises no alert.
 
 Safety: each user has a separate limit on distinct actions per hour, and further actions are counted
 together. One user can therefore neither flood the log nor hide the denials of another. Failed
@@ -26,6 +27,7 @@ import structlog
 
 from pool_master.core.log.access_events import AccessDenied, CountedEvent
 from pool_master.core.log.events import Actor, ActorKind, LoginFailed, RecordedEvent
+from pool_master.core.log.subject_events import LoginCodeRequested
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.log.writer import Proposal, ProposalDropped, Writer
 from shared.limits.quotas import owner_of
@@ -45,7 +47,8 @@ WRITE_TIMEOUT_S: Final = 1.0
 # The number of events that wait for the next term. They must fit into the writer's queue.
 POSTPONED_MAX: Final = 1_000
 
-_Failure = LoginFailed | AccessDenied
+_RefusedLogin = LoginFailed | LoginCodeRequested
+_Failure = _RefusedLogin | AccessDenied
 
 
 class _Action(NamedTuple):
@@ -125,14 +128,14 @@ class AuditCounts:
     ) -> None:
         """Record a successful login, after the pending counts of failures from its address.
 
-        A login that follows failed ones is written immediately, even if it is a repeat.
+        A login that follows refused ones is written immediately, even if it is a repeat.
         """
         follows_failed_login = False
         for action, count in self._failures_by_address.get(actor.address, {}).items():
             if count.total > count.total_at_login and count.early_writes < EARLY_WRITES_MAX:
                 count.total_at_login = count.total
                 count.early_writes += 1
-                follows_failed_login |= isinstance(action.event, LoginFailed)
+                follows_failed_login |= isinstance(action.event, _RefusedLogin)
                 self._write(action, count)
         login = self._count(writer, _Action(event, actor), cause)
         if follows_failed_login:

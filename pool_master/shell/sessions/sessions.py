@@ -239,6 +239,18 @@ class Sessions:
         claimed_user = Actor(ActorKind.USER, known_name, address=address)
         self.audit_counts.record(writer, sev.LoginFailed(via=via), claimed_user, cause=cause)
 
+    def _record_refusal(
+        self, error: XenApiError, name: str, peer: Remote, writer: Writer, *, cause: str
+    ) -> None:
+        """Record a refused login: as a failure, unless only the one-time code was missing."""
+        if decode_login_refusal(error.parameters) is not LoginRefusal.CODE_REQUIRED:
+            self.record_failed_login(name, peer, writer, cause=cause)
+            return
+        address, via = self._origin_of(peer, writer.pool)
+        # The error has the account's own spelling of the name.
+        user = Actor(ActorKind.USER, error.parameters[0], address=address)
+        self.audit_counts.record(writer, sev.LoginCodeRequested(via=via), user, cause=cause)
+
     def _quota_owner(self, identity: Identity, peer: Peer) -> str:
         """Return the key under which a new session's quotas are counted: POOL, or the user.
 
@@ -294,8 +306,7 @@ class Sessions:
     ) -> Identity:
         """Authenticate a user, and record the success or the failure in the event log.
 
-        A correct password that only lacks its one-time code is rejected without a record. Also
-        records the use of a recovery code, and replaces an outdated password hash.
+        Also records the use of a recovery code, and replaces an outdated password hash.
         """
         try:
             identity = await self.accounts.authenticate(
@@ -303,9 +314,7 @@ class Sessions:
             )
             identity = self._as_actor(identity, is_machine=is_machine)
         except SessionAuthenticationFailed as error:
-            # A missing code is the first half of a normal login.
-            if decode_login_refusal(error.parameters) is not LoginRefusal.CODE_REQUIRED:
-                self.record_failed_login(name, peer, writer, cause=LOGIN_METHOD)
+            self._record_refusal(error, name, peer, writer, cause=LOGIN_METHOD)
             raise
         address, via = self._origin_of(peer, writer.pool)
         kind = client_kind(identity.name)
@@ -405,9 +414,9 @@ class Sessions:
             try:
                 found = await self.accounts.authenticate(user, password, peer.rate_limit_key, pool)
                 found = self._as_actor(found, is_machine=False)
-            except SessionAuthenticationFailed:
+            except SessionAuthenticationFailed as error:
                 if writer is not None:
-                    self.record_failed_login(user, peer, writer, cause=METRICS_METHOD)
+                    self._record_refusal(error, user, peer, writer, cause=METRICS_METHOD)
                 raise
             actor = Actor(ActorKind.USER, found.name, role=found.role, address=peer.address)
             role, grants = found.role, found.grants

@@ -16,10 +16,12 @@ import pool_master
 from pool_master.core.api.accounts.totp import ENROLMENT_CALLS
 from pool_master.core.api.classes import method_table
 from pool_master.core.log import subject_events as sev
+from pool_master.shell.audit.categories import Outcome, outcome_of
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.sessions import accounts, credentials
 from pool_master.shell.sessions.accounts import CODE_REQUIRED, ENROLMENT_REQUIRED
+from pool_master.shell.sessions.audit_counts import EARLY_WRITES_MAX
 from pool_master.shell.sessions.totp import FAILURE_BURST, FAILURE_INTERVAL_S, STEP_S, TotpStore
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import XenApiError
@@ -124,6 +126,36 @@ async def test_every_entry_point_needs_password_and_code(
         with pytest.raises(XenApiError, match=reason):
             await enter(enrolled, text)
     await enter(enrolled, PASSWORD + code)
+
+
+def logins(pool: Example, since: int) -> list[tuple[str, str, Any]]:
+    """Return the user, address and event of each login attempt after a position in the log."""
+    attempts = (x for x in pool.log[since:] if isinstance(x.event, sev.SignInEvent))
+    return [(x.actor.name, x.actor.address, x.event) for x in attempts]
+
+
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+async def test_a_correct_password_without_its_code_is_recorded_a_bounded_number_of_times(
+    enrolled: Example, entry_point: str
+) -> None:
+    start = len(enrolled.log)
+    for _ in range(100):
+        with pytest.raises(XenApiError, match=CODE_REQUIRED):
+            await ENTRY_POINTS[entry_point](enrolled, PASSWORD)
+    expected = [sev.LoginCodeRequested(count=count) for count in (1, 9, 90)]
+    assert logins(enrolled, start) == [("anna", PEER.address, event) for event in expected]
+
+
+async def test_a_login_in_two_steps_is_no_failure_and_shows_its_completion(
+    enrolled: Example,
+) -> None:
+    start = len(enrolled.log)
+    for _ in range(3 * EARLY_WRITES_MAX):
+        await enrolled.refused_login("anna", PASSWORD)
+        await enrolled.log_in("anna", PASSWORD + enrolled.next_code())
+    types = [type(event) for _, _, event in logins(enrolled, start)]
+    assert types == [sev.LoginCodeRequested, sev.LoginSucceeded] * EARLY_WRITES_MAX
+    assert outcome_of("LoginCodeRequested") is Outcome.REQUESTED
 
 
 def test_the_list_of_entry_points_is_complete() -> None:
