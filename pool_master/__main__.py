@@ -102,7 +102,7 @@ from shared.process.logs import log_as_json
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.priority import reset_priority_on_fork
 from shared.protocol.certificate import HostCa
-from shared.protocol.machine_login import MACHINE_SECRET_FILE
+from shared.protocol.machine_login import MACHINE_DIGEST_FILE
 from shared.tls.certificates import CertificateFiles, ensure_certificate
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from shared.xenapi.product import PRODUCT
@@ -433,8 +433,8 @@ def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics) -> Sessions:
         _load_users(config), directory=directory, provider=provider, secrets=secrets
     )
     if config.nats_nkey_seed_file:
-        sessions.machine_secret_file = Path(config.nats_nkey_seed_file).with_name(
-            MACHINE_SECRET_FILE
+        sessions.machine_digest_file = Path(config.nats_nkey_seed_file).with_name(
+            MACHINE_DIGEST_FILE
         )
     return sessions
 

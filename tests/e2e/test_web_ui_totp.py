@@ -1,6 +1,6 @@
-"""The second factor in the web UI.
+"""The second factor in the web UI, and in the pool of `vmpool up`.
 
-The test has its own pool, because it changes the login policy.
+Each test has its own pool, because it changes the login policy.
 """
 
 import time
@@ -11,11 +11,12 @@ from typing import Any, Final
 import pyotp
 import pytest
 
+from tests.support.authenticator import enrol
 from tests.support.browser import logged_in, needs_browser, new_context, open_view
-from tests.support.cli import vmpool
-from tests.support.pool import running_pool
+from tests.support.cli import argv, environment, json_output, vmpool
+from tests.support.pool import refusal, running_pool
 
-pytestmark = [needs_browser, pytest.mark.nightly]
+pytestmark = pytest.mark.nightly
 PASSWORD: Final = "correct horse"
 
 
@@ -35,11 +36,42 @@ def confirm_enrolment(page: Any) -> tuple[pyotp.TOTP, list[str]]:
     return app, codes
 
 
+def test_vmpool_up_restarts_and_runs_jobs_although_root_needs_a_code(tmp_path: Path) -> None:
+    with running_pool(tmp_path, hosts=2) as pool:
+        vmpool(pool, "totp", "require")
+        _, codes = enrol(argv(), environment(pool.data))
+        pool.stop()
+        pool.start()
+        (root,) = json_output(pool, "totp", "status")["users"]
+        assert (root["name"], root["enrolled"]) == (pool.user, True)
+        vmpool(pool, "vm", "create", "web", "--memory", "64MiB")
+        (store := tmp_path / "backups").mkdir()
+        vmpool(pool, "backup", "schedule", "--to", str(store), "--verify", "0")
+        vmpool(pool, "backup", "run")
+        assert json_output(pool, "ha", "forecast", "--kill", "host2")
+
+        log_in = ("session.login_with_password", pool.user)
+        assert "one-time code" in refusal(pool.call, *log_in, pool.password)[2]
+        session = pool.call(*log_in, pool.password + codes[0])
+        (request,) = pool.call("event.get_log", session, {"type": "LoginCodeRequested"})
+        assert (request["actor"], request["outcome"]) == (f"user:{pool.user}", "requested")
+        assert "asked for a one-time code" in vmpool(pool, "audit").stdout
+        vmpool(pool, "totp", "reset", pool.user)
+        session = pool.call(*log_in, pool.password)
+        assert refusal(pool.call, "VM.get_all", session)[0] == "RBAC_PERMISSION_DENIED"
+
+
+@needs_browser
 def test_a_user_enrols_when_required_and_logs_in_with_a_code(browser: Any, tmp_path: Path) -> None:
     with running_pool(tmp_path, hosts=1) as pool:
         vmpool(pool, "user", "add", "anna", "--role", "read-only", stdin=f"{PASSWORD}\n")
         with logged_in(browser, pool.server, pool.user, pool.password) as admin:
-            open_view(admin, "Users").get_by_label("Require two-factor authentication").click()
+            users = open_view(admin, "Users")
+            users.get_by_role("button", name="Two-factor authentication").click()
+            admin.get_by_label("Your password").fill(pool.password)
+            admin.get_by_role("button", name="Continue").click()
+            confirm_enrolment(admin)
+            users.get_by_label("Require two-factor authentication").click()
             admin.get_by_role("dialog").get_by_role("button", name="Require").click()
             admin.get_by_role("checkbox", name="Require two-factor", checked=True).wait_for()
         with closing(new_context(browser)) as context:

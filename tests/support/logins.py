@@ -19,6 +19,7 @@ from pool_master.shell.process.sources import REAL_SOURCES
 from pool_master.shell.sessions.accounts import LoginSecrets, User
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.sessions import Sessions
+from shared.protocol.machine_login import MachineLogin
 from shared.xenapi.errors import ReportedError
 from tests.support.facts import a_pool
 from tests.support.spec import given
@@ -26,6 +27,7 @@ from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
 
 PEER: Final = Remote(address="192.0.2.9")
+MASTER_ROOT: Final = MachineLogin("machine-secret-1", is_service=False)
 
 
 def empty_store() -> LoginSecrets:
@@ -38,7 +40,7 @@ def empty_store() -> LoginSecrets:
 class LoginPool:
     """A fake leader that also acts as its own writer.
 
-    `root` is a session of the user from the password file.
+    `root` is a session of the user from the password file, as `sudo vmpool` has it on a master.
     """
 
     is_open = True
@@ -59,6 +61,8 @@ class LoginPool:
             secrets=self.store,
             sources=replace(REAL_SOURCES, now=lambda: self.now),
         )
+        digest_file = SimpleNamespace(read_bytes=lambda: MASTER_ROOT.digest)
+        self.sessions.machine_digest_file = cast("Any", digest_file)
         nothing = cast("Any", None)
         self.api = Api(self.sessions, ShellCalls(self.sessions, nothing, nothing))
         self.api.leader.followed_pool = lambda: self.pool
@@ -71,7 +75,7 @@ class LoginPool:
             leadership_transfer=transfer,
         )
         self.api.leader.services = cast("Any", services)
-        self.root = await self.log_in("root", "secret")
+        self.root = await self.log_in("root", "secret", MASTER_ROOT.originator)
         return self
 
     async def submit(self, proposal: Proposal) -> list[RecordedEvent]:
@@ -101,9 +105,9 @@ class LoginPool:
         assert isinstance(response, Failure), f"{method} succeeded"
         return " ".join(response.description)
 
-    async def log_in(self, name: str, password: str) -> str:
+    async def log_in(self, name: str, password: str, originator: str = "") -> str:
         """Log in, and return the session's reference."""
-        return str(await self.call("session.login_with_password", name, password))
+        return str(await self.call("session.login_with_password", name, password, "", originator))
 
     async def refused_login(self, name: str, password: str) -> str:
         """Return the code and parameters of the error that a login must fail with."""

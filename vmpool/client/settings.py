@@ -8,6 +8,8 @@ directory of `vmpool up` is used only if it is specified explicitly.
 
 No file is read before a command needs it. A vmpool.json that belongs to another user than root or
 the current one is rejected, because it names the file whose content is sent as the password.
+
+On a master, vmpool.json also names the machine secret, which proves that the user is root there.
 """
 
 import getpass
@@ -56,7 +58,7 @@ class Target:
         remedy: The advice in the error message if no server responds.
         is_fixed: If true, redirects to the leader are not followed.
         second_factor: The source of one-time codes. If None, the user is never prompted for one.
-        machine: Identifies the machine service in the audit log. None for all other clients.
+        machine: Identifies root or the machine service on a master. None for all other clients.
     """
 
     servers: tuple[str, ...]
@@ -177,9 +179,26 @@ def resolve_target(options: GlobalOptions, *, may_prompt: bool = True) -> Target
         ca_file=options.ca_file or (_ca_file(config, data) if uses_config_server else ""),
         is_insecure=options.is_insecure,
         at=options.at,
+        machine=None if options.is_insecure else _root_login(config, data, servers),
         second_factor=options.second_factor if may_prompt else None,
         remedy=_no_response_advice(data if uses_config_server and config else None),
     )
+
+
+def _root_login(
+    config: dict[str, Any], data: Path, servers: tuple[str, ...]
+) -> MachineLogin | None:
+    """Return the proof of being root on a master, or None if this user cannot read it.
+
+    The result is also None if one of `servers` is not in vmpool.json, and so may be another pool's.
+    """
+    name, own_servers = config.get("machine_secret_file"), str(config.get("server")).split(",")
+    if not name or not {*servers} <= {server.strip() for server in own_servers}:
+        return None
+    try:
+        return MachineLogin((data / str(name)).read_text().strip(), is_service=False)
+    except (OSError, UnicodeError):
+        return None
 
 
 def _no_response_advice(data: Path | None) -> str:

@@ -64,6 +64,18 @@ def _(
 
 
 @applies
+def _(pool: Pool, event: sev.PasswordFileTotpEnrolled, _recorded: RecordedEvent) -> Touched:
+    enrolments = pool.record.file_enrolments | {event.user: event.enrolment}
+    return pool.put(with_changes(pool.record, file_enrolments=enrolments))
+
+
+@applies
+def _(pool: Pool, event: sev.PasswordFileTotpReset, _recorded: RecordedEvent) -> Touched:
+    others = {user: x for user, x in pool.record.file_enrolments.items() if user != event.user}
+    return pool.put(with_changes(pool.record, file_enrolments=others))
+
+
+@applies
 def _(pool: Pool, event: sev.TotpPolicySet, _recorded: RecordedEvent) -> Touched:
     return pool.put(with_changes(pool.record, totp_required=event.is_required))
 

@@ -72,6 +72,26 @@ class SubjectRecoveryCodeUsed(Event, frozen=True, kw_only=True):
     remaining: int
 
 
+class PasswordFileTotpEnrolled(Event, frozen=True, kw_only=True):
+    """`SubjectTotpEnrolled` for a user of the masters' password files, such as root."""
+
+    user: str
+    enrolment: str
+
+
+class PasswordFileTotpReset(Event, frozen=True, kw_only=True):
+    """`SubjectTotpReset` for a user of the masters' password files, such as root."""
+
+    user: str
+
+
+class PasswordFileRecoveryCodeUsed(Event, frozen=True, kw_only=True):
+    """`SubjectRecoveryCodeUsed` for a user of the masters' password files, such as root."""
+
+    user: str
+    remaining: int
+
+
 class SubjectServiceAccountSet(Event, frozen=True, kw_only=True):
     """The account was marked as used by a program, or the mark was removed."""
 
@@ -129,4 +149,10 @@ class LoginCodeRequested(Event, frozen=True, kw_only=True):
     via: str = ""
 
 
-SignInEvent = LoginSucceeded | LoginFailed | LoginCodeRequested | SubjectRecoveryCodeUsed
+SignInEvent = (
+    LoginSucceeded
+    | LoginFailed
+    | LoginCodeRequested
+    | SubjectRecoveryCodeUsed
+    | PasswordFileRecoveryCodeUsed
+)

@@ -72,6 +72,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     validation: ValidationState = NO_VALIDATION
     schedules: dict[str, BackupScheduleState] = field(default_factory=dict)
     directory: DirectoryConfig | None = None
+    # Like `Subject.totp_enrolment`, for the enrolled users of the password files, by name.
+    file_enrolments: dict[str, str] = field(default_factory=dict)
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, rw("short name")] = ""
     name_description: Annotated[str, rw("description")] = ""

@@ -30,8 +30,9 @@ from pool_master.shell.sessions.credentials import (
     new_token,
 )
 from pool_master.shell.sessions.password_strength import validate_new_password
-from pool_master.shell.sessions.sessions import Sessions
-from shared.xenapi.refs import SubjectRef, derive
+from pool_master.shell.sessions.sessions import NO_PASSWORD_IN_POOL, Sessions
+from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.refs import NULL_SUBJECT, SubjectRef, derive
 
 Request = (
     SetPassword | CreateToken | ChangePassword | GetAllSubjectIdentifiers | LogoutSubjectIdentifier
@@ -62,8 +63,10 @@ async def handle_account_call(
                 # Validate before reauthenticating, so that a weak password does not use up a
                 # one-time code.
                 await validate_new_password(request.new_pwd, caller.session.auth_user_name)
-                subject = await sessions.reauthenticate(caller.session, request.old_pwd, writer)
-                await _set_password(caller, subject.ref, request.new_pwd, writer)
+                if caller.session.subject == NULL_SUBJECT:
+                    raise OperationNotAllowed(NO_PASSWORD_IN_POOL)
+                user = await sessions.reauthenticate(caller.session, request.old_pwd, writer)
+                await _set_password(caller, user.subject, request.new_pwd, writer)
         case GetAllSubjectIdentifiers():
             return sessions.subject_identifiers()
         case LogoutSubjectIdentifier():

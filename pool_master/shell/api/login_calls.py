@@ -19,10 +19,12 @@ from pool_master.core.api.accounts.external_auth import (
 )
 from pool_master.core.api.accounts.session import LoginMethod
 from pool_master.core.log import subject_events as sev
+from pool_master.core.log.events import Event
 from pool_master.core.rules.lookup import lookup_record
-from pool_master.core.state.subject import Subject
+from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.log.writer import Writer
+from pool_master.shell.sessions.accounts import Identity
 from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory
 from pool_master.shell.sessions.secret_store import SecretStoreUnavailable
 from pool_master.shell.sessions.sessions import Sessions
@@ -35,6 +37,8 @@ Request = (
     | totp.ConfirmTotpEnrolment
     | totp.DisableTotp
     | totp.ResetTotp
+    | totp.GetPasswordFileTotp
+    | totp.ResetPasswordFileTotp
     | totp.SetTotpRequired
     | EnableExternalAuth
     | DisableExternalAuth
@@ -47,10 +51,19 @@ ENROLMENT_TIMEOUT: Final = timedelta(minutes=15)
 class _PendingEnrolment:
     """A TOTP secret that its user has not confirmed yet. Only the same session can confirm it."""
 
-    subject: Subject
+    user: Identity
     session_uuid: str
     secret: str = field(repr=False)
     expires: datetime
+
+    def decide(self, pool: Pool, enrolment: str) -> list[Event]:
+        """Return the events that make the secret with the ID `enrolment` the user's."""
+        user = self.user
+        if user.account is not None:
+            return totp.decide_enrolment(pool, user.account, enrolment)
+        return totp.decide_file_enrolment(
+            pool, user.name, before=user.enrolment, enrolment=enrolment
+        )
 
 
 class LoginCalls:
@@ -61,14 +74,14 @@ class LoginCalls:
 
     def __init__(self, sessions: Sessions) -> None:
         self._sessions = sessions
-        self._pending: dict[SubjectRef, _PendingEnrolment] = {}
+        self._pending: dict[tuple[SubjectRef, str], _PendingEnrolment] = {}
         self._directory_lock = asyncio.Lock()
 
     async def execute(self, caller: Caller, request: Request, services: LeaderServices) -> Any:
         """Execute one of REQUESTS, and return its result.
 
         The result is the new secret for `BeginTotpEnrolment`, the recovery codes for
-        `ConfirmTotpEnrolment`, and otherwise None.
+        `ConfirmTotpEnrolment`, the users for `GetPasswordFileTotp`, and otherwise None.
         """
         match request:
             case totp.BeginTotpEnrolment():
@@ -79,6 +92,14 @@ class LoginCalls:
                 await self._disable_totp(caller, request.password, services.writer)
             case totp.ResetTotp():
                 await self._reset_totp(caller, request.self, services.writer)
+            case totp.GetPasswordFileTotp():
+                record = lookup_record(services.writer.pool.pools, "pool", request.self)
+                return {
+                    x: x in record.file_enrolments for x in self._sessions.accounts.file_users()
+                }
+            case totp.ResetPasswordFileTotp():
+                lookup_record(services.writer.pool.pools, "pool", request.self)
+                await self._reset_file_totp(caller, request.user, services.writer)
             case totp.SetTotpRequired():
                 await _set_totp_policy(caller, request, services.writer)
             case EnableExternalAuth():
@@ -94,13 +115,13 @@ class LoginCalls:
 
         The secret replaces the user's earlier pending one, and expires after ENROLMENT_TIMEOUT.
         """
-        subject = await self._sessions.reauthenticate(caller.session, password, writer)
+        user = await self._sessions.reauthenticate(caller.session, password, writer)
         issuer = f"vmpool {writer.pool.record.name_label}".removesuffix(" vmpool").strip()
-        secret = await asyncio.to_thread(new_secret, subject.config.subject_identifier, issuer)
+        secret = await asyncio.to_thread(new_secret, user.name, issuer)
         now = self._sessions.sources.now()
-        self._pending = {ref: each for ref, each in self._pending.items() if each.expires > now}
-        self._pending[subject.ref] = _PendingEnrolment(
-            subject=subject,
+        self._pending = {key: each for key, each in self._pending.items() if each.expires > now}
+        self._pending[user.subject, user.name] = _PendingEnrolment(
+            user=user,
             session_uuid=caller.session.uuid,
             secret=secret["secret"],
             expires=now + ENROLMENT_TIMEOUT,
@@ -116,21 +137,20 @@ class LoginCalls:
             OperationNotAllowed: the session has no pending enrolment, or it has expired.
             InvalidValue: the code is wrong. The enrolment stays pending.
         """
-        pending, now = self._pending.get(caller.session.subject), self._sessions.sources.now()
+        key = caller.session.subject, caller.session.auth_user_name
+        pending, now = self._pending.get(key), self._sessions.sources.now()
         if pending is None or pending.session_uuid != caller.session.uuid or now >= pending.expires:
             raise OperationNotAllowed("this session has no enrolment in progress: start again")
         step = matching_step(pending.secret, code, now)
         if step is None:
             raise InvalidValue("code", f"verified. {clock_advice(now)}")
-        subject, store = pending.subject, self._sessions.accounts.totp
-        del self._pending[subject.ref]
+        store = self._sessions.accounts.totp
+        del self._pending[key]
         # Not the command's ID, which a client can choose.
         enrolment = self._sessions.sources.new_id()
         codes = await store.add(enrolment, pending.secret, step=step, pool=writer.pool)
-        await writer.submit(
-            caller.proposal(lambda pool: totp.decide_enrolment(pool, subject, enrolment))
-        )
-        await store.discard(subject.totp_enrolment)
+        await writer.submit(caller.proposal(lambda pool: pending.decide(pool, enrolment)))
+        await store.discard(pending.user.enrolment)
         return codes
 
     async def _disable_totp(self, caller: Caller, password: str, writer: Writer) -> None:
@@ -140,22 +160,33 @@ class LoginCalls:
             OperationNotAllowed: the pool requires a second factor for this enrolled account.
         """
         account = writer.pool.subjects.get(caller.session.subject)
-        if (
-            account
-            and account.totp_enrolment
-            and writer.pool.record.totp_required
-            and not account.is_service_account
-        ):
+        must_keep = (
+            account.totp_enrolment and not account.is_service_account
+            if account
+            else totp.file_enrolment(writer.pool, caller.session.auth_user_name)
+        )
+        if must_keep and writer.pool.record.totp_required:
             raise OperationNotAllowed(
                 "this pool requires a second factor: to replace yours, enrol again"
             )
-        subject = await self._sessions.reauthenticate(caller.session, password, writer)
-        await self._reset_totp(caller, subject.ref, writer)
+        user = await self._sessions.reauthenticate(caller.session, password, writer)
+        if user.is_from_file:
+            await self._reset_file_totp(caller, user.name, writer)
+        else:
+            await self._reset_totp(caller, user.subject, writer)
 
     async def _reset_totp(self, caller: Caller, ref: SubjectRef, writer: Writer) -> None:
         """Remove a subject's second factor. This works even if the secret store is unavailable."""
         enrolment = lookup_record(writer.pool.subjects, "subject", ref).totp_enrolment
         await writer.submit(caller.proposal(lambda pool: totp.decide_reset(pool, ref)))
+        await self._sessions.accounts.totp.discard(enrolment)
+
+    async def _reset_file_totp(self, caller: Caller, user: str, writer: Writer) -> None:
+        """Like `_reset_totp`, for a user of the password file; raise InvalidValue for others."""
+        if not self._sessions.accounts.is_in_password_file(user):
+            raise InvalidValue("user", user)
+        enrolment = totp.file_enrolment(writer.pool, user)
+        await writer.submit(caller.proposal(lambda pool: totp.decide_file_reset(pool, user)))
         await self._sessions.accounts.totp.discard(enrolment)
 
     async def _enable_directory(

@@ -43,7 +43,7 @@ _TYPES_BY_CATEGORY: Final = {
     Category.AUTHENTICATION: """
         LoginSucceeded LoginFailed LoggedOut SubjectPasswordSet SubjectTotpEnrolled SubjectTotpReset
         SubjectRecoveryCodeUsed SubjectServiceAccountSet TotpPolicySet DirectoryConfigured DirectoryRemoved
-        LoginCodeRequested
+        LoginCodeRequested PasswordFileTotpEnrolled PasswordFileTotpReset PasswordFileRecoveryCodeUsed
     """,
     Category.AUTHORIZATION: """
         AccessDenied SubjectCreated SubjectDestroyed SubjectRolesSet SubjectScopeSet

@@ -14,7 +14,7 @@ hash is computed for unknown users too, and the response is delayed until a fixe
 
 `Accounts.authenticate` is the only code that accepts a password, and it also verifies the second
 factor (totp.py). XenAPI has no parameter for a one-time code, so the code is appended to the
-password.
+password. A user of the password file needs no code only if the client is root on a master's machine.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from typing import Final
 from pool_master.core.api.accounts.external_auth import directory_of
 from pool_master.core.api.accounts.session import LoginMethod
 from pool_master.core.api.accounts.subject import find_subject, is_group
-from pool_master.core.api.accounts.totp import is_exempt, is_totp_required
+from pool_master.core.api.accounts.totp import file_enrolment, is_exempt, is_totp_required
 from pool_master.core.rules.access.rights import effective_scoped_grants
 from pool_master.core.rules.access.roles import highest
 from pool_master.core.state.directory import DirectoryConfig
@@ -121,6 +121,7 @@ class Identity:
 
     `account` is the local account as it was when its password was verified, and `code` the code
     that followed the password. `recovery_codes_left` is set if that was a recovery code.
+    `enrolment` is the ID of the second factor that the user had at that time, or "".
     """
 
     name: str
@@ -134,6 +135,14 @@ class Identity:
     account: Subject | None = field(default=None, repr=False)
     code: str = field(default="", repr=False)
     recovery_codes_left: int | None = None
+    enrolment: str = ""
+    is_from_file: bool = False
+
+    @property
+    def file_enrolment(self) -> str | None:
+        """The value of `Session.file_enrolment`."""
+        applies = self.is_from_file and self.login_method is not LoginMethod.MASTER_ROOT
+        return self.enrolment if applies else None
 
     def must_enrol(self, pool: Pool) -> bool:
         """Return whether the pool requires a second factor that this user does not have."""
@@ -183,6 +192,10 @@ class Accounts:
         """Return whether the user is in the master's password file."""
         return name in self._users
 
+    def file_users(self) -> list[str]:
+        """Return the names of the users in the master's password file."""
+        return list(self._users)
+
     def exists(self, name: str, pool: Pool) -> bool:
         """Return whether the name is a user in the password file or a subject of the pool."""
         return name in self._users or find_subject(pool, name) is not None
@@ -196,7 +209,14 @@ class Accounts:
             self._limits.record_success(_rate_limit_key(name, pool), address)
 
     async def authenticate(
-        self, name: str, password: str, address: str, pool: Pool, *, for_session: bool = False
+        self,
+        name: str,
+        password: str,
+        address: str,
+        pool: Pool,
+        *,
+        for_session: bool = False,
+        is_master_root: bool = False,
     ) -> Identity:
         """Verify a password or token and any second factor, and return the user's identity.
 
@@ -209,6 +229,8 @@ class Accounts:
             address: the key under which the client's failures are rate-limited.
             for_session: also accept a recovery code, whose use the caller must record, and a user
                 who has yet to enrol a second factor, whom the caller must restrict.
+            is_master_root: the client has proved that it is root on a master's machine. A user of
+                the password file then needs no code, and the failures of others cannot lock it out.
 
         Raises:
             SessionAuthenticationFailed: the user, password, code or token is wrong, the user has no
@@ -223,7 +245,8 @@ class Accounts:
             if subject_uuid_in(password) or is_signed_token(password)
             else _rate_limit_key(name, pool)
         )
-        self._check_rate_limit(limit_key, address, name=name)
+        if not (is_master_root and self.is_in_password_file(name)):
+            self._check_rate_limit(limit_key, address, name=name)
         identity = self._authenticate_fast(name, password, pool)
         if identity is None and self.provider is not None and is_signed_token(password):
             identity = await self._authenticate_oidc(self.provider, password, pool)
@@ -236,6 +259,8 @@ class Accounts:
             self._limits.record_failure(limit_key, address, loop.time())
             await self._delay_failure(reject_at)
             raise SessionAuthenticationFailed(name, "wrong user or password")
+        if is_master_root and identity.is_from_file:
+            identity = replace(identity, login_method=LoginMethod.MASTER_ROOT)
         try:
             identity = await self._verify_second_factor(identity, for_session=for_session)
         except CodeRejected as error:
@@ -256,7 +281,8 @@ class Accounts:
             CodeRejected: the code is not valid, or is a recovery code without `for_session`.
             SessionAuthenticationFailed: the code is missing, or the secret store is unavailable.
         """
-        if identity.account is None or not identity.account.totp_enrolment:
+        is_waived = identity.login_method is LoginMethod.MASTER_ROOT and not identity.code
+        if is_waived or not identity.enrolment:
             return identity
         if not identity.code:
             raise LoginRefused(identity.name, CODE_REQUIRED, LoginRefusal.CODE_REQUIRED)
@@ -264,7 +290,7 @@ class Accounts:
         if is_recovery and not for_session:
             raise CodeRejected("a recovery code is not accepted here: log in with it instead")
         try:
-            remaining = await self.totp.consume(identity.account.totp_enrolment, identity.code)
+            remaining = await self.totp.consume(identity.enrolment, identity.code)
         except SecretStoreUnavailable as error:
             raise LoginRefused(identity.name, " ".join(error.parameters)) from error
         return replace(identity, recovery_codes_left=remaining) if is_recovery else identity
@@ -295,8 +321,8 @@ class Accounts:
             SessionAuthenticationFailed: the matching subject has no role.
         """
         user = self._users.get(name)
-        if user is not None and hmac.compare_digest(user.digest, _digest(password)):
-            return Identity(name=name, role=user.role)
+        if user is not None and (identity := _file_identity(user, password, pool)):
+            return identity
         if uuid := subject_uuid_in(password):
             token = pool.subjects.get(SubjectRef(pool.uuids.get(("subject", uuid), "")))
             return self._authenticate_token(token, password)
@@ -487,6 +513,26 @@ def _password_candidates(text: str) -> list[tuple[str, str]]:
     return [split, (text, "")] if split else [(text, "")]
 
 
+def _file_identity(user: User, text: str, pool: Pool) -> Identity | None:
+    """Return the identity of a user of the password file, or None if the password is wrong.
+
+    A code may follow the password if the user has a second factor. The code is not verified yet.
+    """
+    enrolment = file_enrolment(pool, user.name)
+    is_password_only = not enrolment and user.role is not Role.REPLICATOR
+    for password, code in _password_candidates(text):
+        if hmac.compare_digest(user.digest, _digest(password)) and (enrolment or not code):
+            return Identity(
+                name=user.name,
+                role=user.role,
+                login_method=LoginMethod.PASSWORD_ONLY if is_password_only else LoginMethod.OTHER,
+                code=code,
+                enrolment=enrolment,
+                is_from_file=True,
+            )
+    return None
+
+
 def _password_identity(subject: Subject, code: str) -> Identity | None:
     """Return the identity for a correct local password. The code is not verified yet.
 
@@ -496,7 +542,13 @@ def _password_identity(subject: Subject, code: str) -> Identity | None:
         return None
     is_password_only = not subject.totp_enrolment and not is_exempt(subject)
     method = LoginMethod.PASSWORD_ONLY if is_password_only else LoginMethod.OTHER
-    return replace(_subject_identity(subject), login_method=method, account=subject, code=code)
+    return replace(
+        _subject_identity(subject),
+        login_method=method,
+        account=subject,
+        code=code,
+        enrolment=subject.totp_enrolment,
+    )
 
 
 def _normalize_ldap_name(name: str) -> str:

@@ -1,4 +1,4 @@
-"""Recognizes logins of the machine service (see shared/protocol/machine_login.py)."""
+"""Recognizes root and the machine service on a master (see shared/protocol/machine_login.py)."""
 
 import hmac
 from pathlib import Path
@@ -20,15 +20,15 @@ def is_reserved_name(name: str) -> bool:
     return name.casefold().split()[:1] == [MACHINE_NAME]
 
 
-def is_machine(claim: MachineLogin, secret_file: Path | None) -> bool:
-    """Return whether a claim has the machine secret. The result is False without a secret.
+def is_machine(claim: MachineLogin, digest_file: Path | None) -> bool:
+    """Return whether a claim has the machine secret. The result is False without a digest.
 
     The file is read at each login, because the machine service may write it after the master starts.
     """
     try:
-        secret = secret_file.read_bytes().strip() if secret_file else b""
+        digest = digest_file.read_bytes().strip() if digest_file else b""
     except OSError as error:
         log.warning("login.machine_secret_unreadable", why=str(error))
         return False
-    is_equal = hmac.compare_digest(secret, claim.secret.encode("utf-8", "replace"))
-    return bool(secret) and is_equal and len(claim.job) <= JOB_ID_CHARACTERS_MAX
+    is_equal = hmac.compare_digest(digest, claim.digest)
+    return bool(digest) and is_equal and len(claim.job) <= JOB_ID_CHARACTERS_MAX

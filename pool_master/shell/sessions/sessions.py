@@ -6,7 +6,7 @@ when its password, roles, scope or second factor change.
 
 While the pool requires a second factor, a user without one gets a session that `Sessions.use`
 rejects for everything except enrolment. Every call and HTTP request obtains its session from that
-method.
+method. That includes root, unless it uses the Unix socket or sends the machine secret (ADR 126).
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from pool_master.config import is_loopback
 from pool_master.core.api.accounts.external_auth import directory_of
 from pool_master.core.api.accounts.session import LoginMethod, Session, actor_of
 from pool_master.core.api.accounts.subject import decide_set_password
-from pool_master.core.api.accounts.totp import ENROLMENT_CALLS, is_totp_required
+from pool_master.core.api.accounts.totp import ENROLMENT_CALLS, file_enrolment, is_totp_required
 from pool_master.core.api.classes import required_roles, role_permissions
 from pool_master.core.api.guards.scoped_access import assert_granted, granted_permissions
 from pool_master.core.log import subject_events as sev
@@ -34,7 +34,7 @@ from pool_master.core.rules.access.revocation import changed_subjects, subject_d
 from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.subject import MACHINE_NAME, Subject, client_kind
+from pool_master.core.state.subject import MACHINE_NAME, client_kind
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.credentials import HttpCredentials
@@ -56,7 +56,7 @@ from pool_master.shell.sessions.oidc import OidcProvider
 from shared.limits.quotas import PASSWORD_CHANGES, POOL, SESSIONS, SlotPool, owner_of
 from shared.network.listener import client_network
 from shared.process.periodic_jobs import periodic
-from shared.protocol.machine_login import parse_machine_login
+from shared.protocol.machine_login import MachineLogin, parse_machine_login
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     EventsLost,
@@ -72,6 +72,9 @@ from shared.xenapi.totp import LoginRefusal, decode_login_refusal
 
 LOGIN_METHOD: Final = "session.login_with_password"
 METRICS_METHOD: Final = "http/metrics"
+NO_PASSWORD_IN_POOL: Final = (
+    "only a local account, as created by `vmpool user add`, has a password in the pool"  # noqa: S105
+)
 EXPIRY_CHECK_INTERVAL_S: Final = 15.0
 IDLE_TIMEOUT: Final = timedelta(hours=24)
 
@@ -112,8 +115,8 @@ class Sessions:
         secrets: LoginSecrets = LoginSecrets(),
         sources: Sources = REAL_SOURCES,
     ) -> None:
-        # The file with the secret that identifies the machine service; None if there is none.
-        self.machine_secret_file: Path | None = None
+        # The file with the digest of the machine secret; None if there is none.
+        self.machine_digest_file: Path | None = None
         self.accounts = Accounts(users, sources, directory, provider, secrets=secrets)
         self.audit_counts = AuditCounts(sources.new_id)
         self.password_changes = SlotPool(PASSWORD_CHANGES)
@@ -141,24 +144,23 @@ class Sessions:
 
         Args:
             password: a token, or a password that may be followed by a one-time or recovery code.
-            originator: the client's name for itself, which is stored in the session. The machine
-                service sends its `MachineLogin` instead, and gets the name MACHINE_NAME.
+            originator: the client's name for itself, which is stored in the session. On a
+                master, root's CLI and the machine service send their `MachineLogin` instead.
 
         Raises:
             SessionAuthenticationFailed: the credentials are wrong, or the login is not allowed now.
         """
         claim = parse_machine_login(originator)
-        machine = claim if claim and is_machine(claim, self.machine_secret_file) else None
+        machine = claim if claim and is_machine(claim, self.machine_digest_file) else None
         if isinstance(peer, LocalRoot):
             identity = Identity(name=name or "root", role=Role.POOL_ADMIN)
-            identity, address = self._as_actor(identity, is_machine=bool(machine)), ""
+            identity = replace(identity, login_method=LoginMethod.MASTER_ROOT)
+            identity, address = self._as_actor(identity, machine), ""
         else:
             address, _ = self._origin_of(peer, writer.pool)
             if self._is_master_machine(peer):
                 self.accounts.trust_address(name, peer.address, writer.pool)
-            identity = await self._authenticate(
-                name, password, peer, writer, is_machine=bool(machine)
-            )
+            identity = await self._authenticate(name, password, peer, writer, machine=machine)
             _assert_unchanged(identity, writer.pool)
         session = Session(
             ref=SessionRef(REF_PREFIX + self._new_id()),
@@ -177,18 +179,19 @@ class Sessions:
             and identity.subject == NULL_SUBJECT,
             subject=identity.subject,
             auth_user_name=identity.name,
-            originator=MACHINE_NAME if claim else originator,
+            originator=claim.client if claim else originator,
             login_method=identity.login_method,
+            file_enrolment=identity.file_enrolment,
             must_enrol_totp=identity.must_enrol(writer.pool),
         )
         self._evict_for(session)
         self._entries[session.ref] = _SessionEntry(session)
         return session.ref
 
-    def _as_actor(self, identity: Identity, *, is_machine: bool) -> Identity:
+    def _as_actor(self, identity: Identity, machine: MachineLogin | None) -> Identity:
         """Return the identity under which an authenticated client acts.
 
-        That is MACHINE_NAME for a pool-admin who has sent the machine secret.
+        That is MACHINE_NAME for a pool-admin whose verified `machine` is the machine service.
 
         Raises:
             SessionAuthenticationFailed: the client's own name looks like MACHINE_NAME.
@@ -197,7 +200,8 @@ class Sessions:
             reason = "this name is reserved for the machine service: use another account"
             raise LoginRefused(identity.name, reason)
         is_admin = identity.role is Role.POOL_ADMIN and identity.subject == NULL_SUBJECT
-        return replace(identity, name=MACHINE_NAME) if is_machine and is_admin else identity
+        is_service = machine is not None and machine.is_service
+        return replace(identity, name=MACHINE_NAME) if is_service and is_admin else identity
 
     def _is_master_machine(self, peer: Remote) -> bool:
         """Return whether the client runs on a master's machine, like root's CLI or a backup job.
@@ -265,25 +269,30 @@ class Sessions:
             return POOL
         return owner_of(identity.name)
 
-    async def reauthenticate(self, session: Session, password: str, writer: Writer) -> Subject:
-        """Verify the password and second factor of a session's user, and return the account.
+    async def reauthenticate(self, session: Session, password: str, writer: Writer) -> Identity:
+        """Verify the password and second factor of a session's user, and return the identity.
 
         Like a login, the attempt is rate-limited and recorded in the event log, and uses up the
-        code.
+        code. Root on a master's machine needs no code here either.
 
         Raises:
-            OperationNotAllowed: the session is not a local account's, or `password` is a token.
+            OperationNotAllowed: the session's user is neither a local account nor in the password
+                file, or `password` is a token.
             SessionAuthenticationFailed: the password or the code is wrong.
         """
-        if session.subject == NULL_SUBJECT or session.valid_until is not None:
-            raise OperationNotAllowed(
-                "only a local account, as created by `vmpool user add`, has a password in the pool"
-            )
-        peer = Remote(address=session.address)
-        identity = await self._authenticate(session.auth_user_name, password, peer, writer)
-        if identity.account is None or identity.subject != session.subject:
+        name, peer = session.auth_user_name, Remote(address=session.address)
+        is_local = session.subject != NULL_SUBJECT or self.accounts.is_in_password_file(name)
+        if not is_local or session.valid_until is not None:
+            raise OperationNotAllowed(NO_PASSWORD_IN_POOL)
+        # The session's login has verified the secret.
+        is_root = session.login_method is LoginMethod.MASTER_ROOT
+        machine = MachineLogin("", is_service=False) if is_root else None
+        identity = await self._authenticate(name, password, peer, writer, machine=machine)
+        if identity.subject != session.subject or not (identity.account or identity.is_from_file):
             raise OperationNotAllowed("this is not the password of the session's own user")
-        return writer.pool.subjects.get(identity.subject, identity.account)
+        return replace(
+            identity, account=writer.pool.subjects.get(identity.subject, identity.account)
+        )
 
     def create_past_session(self, session: Session, position: int) -> SessionRef:
         """Create a copy of a session that shows the pool at a past position of the event log.
@@ -302,17 +311,29 @@ class Sessions:
         return ref
 
     async def _authenticate(
-        self, name: str, password: str, peer: Remote, writer: Writer, *, is_machine: bool = False
+        self,
+        name: str,
+        password: str,
+        peer: Remote,
+        writer: Writer,
+        *,
+        machine: MachineLogin | None,
     ) -> Identity:
         """Authenticate a user, and record the success or the failure in the event log.
 
-        Also records the use of a recovery code, and replaces an outdated password hash.
+        Also records the use of a recovery code, and replaces an outdated password hash. `machine`
+        is the client's verified proof of being root on a master's machine, if any.
         """
         try:
             identity = await self.accounts.authenticate(
-                name, password, peer.rate_limit_key, writer.pool, for_session=True
+                name,
+                password,
+                peer.rate_limit_key,
+                writer.pool,
+                for_session=True,
+                is_master_root=machine is not None,
             )
-            identity = self._as_actor(identity, is_machine=is_machine)
+            identity = self._as_actor(identity, machine)
         except SessionAuthenticationFailed as error:
             self._record_refusal(error, name, peer, writer, cause=LOGIN_METHOD)
             raise
@@ -322,9 +343,11 @@ class Sessions:
         self.audit_counts.record_login(
             writer, sev.LoginSucceeded(via=via), actor, cause=LOGIN_METHOD
         )
-        if identity.recovery_codes_left is not None:
-            used = sev.SubjectRecoveryCodeUsed(
-                subject=identity.subject, remaining=identity.recovery_codes_left
+        if (remaining := identity.recovery_codes_left) is not None:
+            used = (
+                sev.PasswordFileRecoveryCodeUsed(user=name, remaining=remaining)
+                if identity.is_from_file
+                else sev.SubjectRecoveryCodeUsed(subject=identity.subject, remaining=remaining)
             )
             await writer.submit(Proposal(lambda _: [used], actor, self._new_id(), LOGIN_METHOD))
         if identity.has_outdated_hash:
@@ -413,7 +436,7 @@ class Sessions:
             user, password = credentials.user, credentials.password
             try:
                 found = await self.accounts.authenticate(user, password, peer.rate_limit_key, pool)
-                found = self._as_actor(found, is_machine=False)
+                found = self._as_actor(found, None)
             except SessionAuthenticationFailed as error:
                 if writer is not None:
                     self._record_refusal(error, user, peer, writer, cause=METRICS_METHOD)
@@ -452,7 +475,23 @@ class Sessions:
                     event.subject,
                     except_uuid=self._surviving_session(event, recorded.actor.session),
                 )
+            if isinstance(event, sev.PasswordFileTotpEnrolled):
+                self._apply_file_enrolment(event, recorded.actor.session)
             self._apply_login_settings(event)
+
+    def _apply_file_enrolment(self, event: sev.PasswordFileTotpEnrolled, uuid: str) -> None:
+        """Update the session with the UUID `uuid`, which has enrolled, and end the user's others."""
+        self._revoke(
+            lambda session: _uses_file_factor(session, event.user) and session.uuid != uuid
+        )
+        for entry in self._entries.values():
+            if _uses_file_factor(entry.session, event.user):
+                entry.session = replace(
+                    entry.session,
+                    login_method=LoginMethod.OTHER,
+                    file_enrolment=event.enrolment,
+                    must_enrol_totp=False,
+                )
 
     def _surviving_session(self, event: Event, uuid: str) -> str:
         """Return `uuid` if that session survives its own change of a subject, otherwise "".
@@ -477,6 +516,8 @@ class Sessions:
                         )
             case sev.SubjectTotpReset() | sev.SubjectServiceAccountSet():
                 self._revoke(lambda session: event.subject in session.subjects)
+            case sev.PasswordFileTotpReset():
+                self._revoke(lambda session: _uses_file_factor(session, event.user))
             case sev.TotpPolicySet():
                 self._revoke(
                     lambda session: (
@@ -512,6 +553,9 @@ class Sessions:
         for subject in changed_subjects(pool, self._subjects_at_step_down):
             self._revoke_subject(subject, except_uuid="")
         self._subjects_at_step_down = {}
+        self._revoke(
+            lambda x: x.file_enrolment not in {None, file_enrolment(pool, x.auth_user_name)}
+        )
         self._apply_login_settings(sev.TotpPolicySet(is_required=is_totp_required(pool)))
         if directory_of(pool) != self._directory_at_step_down:
             self._apply_login_settings(sev.DirectoryRemoved())
@@ -632,15 +676,19 @@ class Sessions:
         return entry.session if entry else None
 
 
+def _uses_file_factor(session: Session, user: str) -> bool:
+    """Return whether a session depends on the second factor of this user of the password file."""
+    return session.file_enrolment is not None and session.auth_user_name == user
+
+
 def _assert_unchanged(identity: Identity, pool: Pool) -> None:
     """Reject a login if the account has changed during authentication.
 
     The change could not revoke this session, because the session did not exist yet.
     """
-    if identity.account is None:
-        return
-    current = pool.subjects.get(identity.subject)
-    if current != identity.account:
+    is_same_factor = identity.file_enrolment in {None, file_enrolment(pool, identity.name)}
+    is_same_account = identity.account in (None, pool.subjects.get(identity.subject))
+    if not (is_same_factor and is_same_account):
         raise LoginRefused(identity.name, "the account has just changed: try again")
 
 

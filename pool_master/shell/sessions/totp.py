@@ -22,6 +22,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from pool_master.core.api.accounts.totp import enrolments_in_use
 from pool_master.core.state.pool import Pool
 from pool_master.shell.sessions.secret_store import SecretMap, SecretStoreUnavailable
 from shared.messaging.bus import KeyValue
@@ -42,7 +43,7 @@ ENROLMENTS_MAX: Final = 1_500
 ORPHAN_GRACE_PERIOD_S: Final = 3_600
 SECRET_LOST: Final = (
     "the secret of this account's second factor is lost, for example by a restore of the pool:"  # noqa: S105
-    " ask an administrator to run `vmpool totp reset` for the account"
+    " ask an administrator to run `sudo vmpool totp reset` for the account on a master"
 )
 
 
@@ -128,7 +129,7 @@ class TotpStore:
         Args:
             enrolment: the enrolment's ID.
             step: the time step of the code that confirmed it, which cannot be used again.
-            pool: entries that none of its subjects uses are deleted after ORPHAN_GRACE_PERIOD_S.
+            pool: entries that none of its users has are deleted after ORPHAN_GRACE_PERIOD_S.
 
         Raises:
             OperationNotAllowed: the store is full.
@@ -138,7 +139,7 @@ class TotpStore:
         entry = Enrolment(secret=secret, created_s=now_s, last_step=step, recovery_hashes=hashes)
 
         def insert(entries: dict[str, Enrolment]) -> None:
-            used = {subject.totp_enrolment for subject in pool.subjects.values()}
+            used = enrolments_in_use(pool)
             for id_, other in list(entries.items()):
                 if id_ not in used and now_s - other.created_s > ORPHAN_GRACE_PERIOD_S:
                     del entries[id_]

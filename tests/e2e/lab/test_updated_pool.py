@@ -6,7 +6,6 @@ The tests share one pool with default settings, in which the VM `web` runs throu
 import os
 import re
 import shutil
-import subprocess
 import tarfile
 import time
 from collections.abc import Iterator, Sequence
@@ -15,10 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import pyotp
 import pytest
 
-from pool_master.shell.sessions.totp import RECOVERY_CODES, STEP_S
+from pool_master.shell.sessions.totp import STEP_S
 from tests.e2e.lab.installed_pools import SHARE, versions
 from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, live
 from tests.e2e.lab.site_leaders import leader_of
@@ -32,8 +30,9 @@ from tests.e2e.lab.updates import (
     has_console,
     read_disk,
 )
+from tests.support.authenticator import enrol
 from tests.support.lab.booted import BOOTED, BootedMachine
-from tests.support.lab.machines import COMMAND_TIMEOUT_S, clean_machines
+from tests.support.lab.machines import clean_machines
 from tests.support.lab.next_version import NEXT_VERSION
 from tests.support.linux.image import kernel_packages, unpack
 from tests.support.linux.small_guest import make_disk
@@ -81,7 +80,7 @@ def test_a_code_works_once_although_the_leader_is_killed(machines: Machines) -> 
     first = machines[0]
     (first.shared / "anna").write_text(f"{PASSWORD}\n")
     first.command("sh", "-c", "vmpool user add anna --role vm-operator </srv/anna")
-    authenticator, recovery_codes = enrol(first, "anna")
+    authenticator, recovery_codes = enrol(first.argv(first.program, *as_user("anna")))
     assert "one-time code" in login_error(first, "anna")
     code = authenticator.at(int(time.time()) + STEP_S)  # The enrolment has used the current code.
     assert login_error(first, "anna", code) == ""
@@ -215,20 +214,6 @@ def login_error(machine: BootedMachine, user: str, code: str = "") -> str:
     """Run a command as a user, and return its error message; "" if it succeeds."""
     done = machine.run(*as_user(user), *(("--otp", code) if code else ()), "vm", "list")
     return " ".join(done.stderr.split()) if done.returncode else ""
-
-
-def enrol(machine: BootedMachine, user: str) -> tuple[pyotp.TOTP, list[str]]:
-    """Run `vmpool totp enrol`, and return the user's authenticator and recovery codes."""
-    argv = machine.argv(machine.program, *as_user(user), "totp", "enrol")
-    with subprocess.Popen(
-        argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
-        assert process.stdout is not None
-        secret = next(line for line in process.stdout if line.startswith("Secret: ")).split()[1]
-        authenticator = pyotp.TOTP(secret)
-        output, _ = process.communicate(f"{authenticator.now()}\n", timeout=COMMAND_TIMEOUT_S)
-    assert process.returncode == 0
-    return authenticator, output.split()[-RECOVERY_CODES:]
 
 
 def create_pool(machines: Machines) -> None:

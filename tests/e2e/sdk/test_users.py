@@ -1,15 +1,13 @@
 """Users, roles and tokens of a running pool, and their entries in the audit log."""
 
 import json
-import subprocess
 import time
 from typing import Any
-
-import pyotp
 
 from shared.xenapi.refs import role_ref
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.users import PASSWORD, logged_in
+from tests.support.authenticator import enrol
 from tests.support.cli import argv, environment, json_output, vmpool
 from tests.support.pool import RunningPool, refusal
 from vmpool.client.pool_client import open_client as client_for
@@ -95,21 +93,12 @@ def test_a_second_factor_works_with_the_command_line_and_the_sdk(
     pool: RunningPool, xenapi: Any, anna: str
 ) -> None:
     as_anna = ("--user", "anna", "--password", PASSWORD)
-    with subprocess.Popen(
-        argv(*as_anna, "totp", "enrol"),
-        env=environment(pool.data),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    ) as enrol:
-        assert enrol.stdout is not None
-        secret = next(line for line in enrol.stdout if line.startswith("Secret:")).split()[1]
-        first, second, third = enrol.communicate(pyotp.TOTP(secret).now())[0].split()[-3:]
+    app, (first, second, third, *_) = enrol(argv(*as_anna), environment(pool.data))
     assert json_output(pool, "totp", "status")["required"] is False
     assert xenapi.subject.get_has_totp(anna)
 
     assert "--otp" in vmpool(pool, *as_anna, "vm", "list", code=2).stderr
-    code = pyotp.TOTP(secret).at(int(time.time()) + 30)
+    code = app.at(int(time.time()) + 30)
     with logged_in(pool, "anna", PASSWORD + code) as hers:
         assert hers.VM.get_all()
     assert "already used" in vmpool(pool, *as_anna, "--otp", code, "vm", "list", code=1).stderr
@@ -129,4 +118,4 @@ def test_a_second_factor_works_with_the_command_line_and_the_sdk(
 
     vmpool(pool, "totp", "reset", "anna")
     assert not xenapi.subject.get_has_totp(anna)
-    assert secret not in json.dumps(events_of(xenapi, ref=anna))
+    assert app.secret not in json.dumps(events_of(xenapi, ref=anna))

@@ -68,10 +68,13 @@ def disable(context: typer.Context) -> None:
 def reset(context: typer.Context, name: UserName) -> None:
     """Remove the second factor of a user who has lost it.
 
-    Root on a master can always do this.
+    Root on a master can always do this, also for the user root.
     """
     with pool_session(context) as client:
-        client.call("subject.reset_totp", find_subject(client, name)[0])
+        if name in _password_file_users(client):
+            client.call("pool.reset_password_file_totp", *client.call("pool.get_all"), name)
+        else:
+            client.call("subject.reset_totp", find_subject(client, name)[0])
     Terminal().print_text(
         f"{name} has no second factor now, and can enrol again with the password."
     )
@@ -85,7 +88,10 @@ def require(
         bool, typer.Option("--off", help="Make the second factor optional again.")
     ] = False,
 ) -> None:
-    """Require a second factor for all local accounts that are not exempt."""
+    """Require a second factor for all local accounts that are not exempt.
+
+    That includes root, except in `sudo vmpool` on a master.
+    """
     with pool_session(context) as client:
         client.call("pool.set_totp_required", client.call("pool.get_all")[0], not off)
         _show_status(client, Terminal())
@@ -115,6 +121,19 @@ def status(
         _show_status(client, Terminal(is_json=as_json))
 
 
+def _password_file_users(client: PoolClient) -> dict[str, bool]:
+    """Return whether each user of the password file has a second factor.
+
+    The result is empty for a user with only scoped roles, and for a past state of the pool.
+    """
+    try:
+        return dict(client.call("pool.get_password_file_totp", *client.call("pool.get_all")))
+    except ApiError as error:
+        if error.code not in {"RBAC_PERMISSION_DENIED", "OPERATION_NOT_ALLOWED"}:
+            raise
+        return {}
+
+
 def _show_status(client: PoolClient, terminal: Terminal) -> None:
     is_required = client.call("pool.get_totp_required", client.call("pool.get_all")[0])
     users = [
@@ -125,6 +144,10 @@ def _show_status(client: PoolClient, terminal: Terminal) -> None:
         }
         for x in client.call("subject.get_all_records").values()
         if x["has_password"]
+    ]
+    users += [
+        {"name": name, "enrolled": is_enrolled, "program": False}
+        for name, is_enrolled in _password_file_users(client).items()
     ]
     users.sort(key=lambda user: user["name"])
     if terminal.is_json:

@@ -124,11 +124,12 @@ async def _up(options: UpOptions) -> int:
             # Only after taking the lock, because the file may belong to another running instance.
             options.ready_file.unlink(missing_ok=True)
             stack.callback(options.ready_file.unlink, missing_ok=True)
-        password = read_password(password_file, options.user)
+        root = MachineLogin((data / MASTER_MACHINE / MACHINE_SECRET).read_text(), is_service=False)
+        login = (options.user, read_password(password_file, options.user), "1.0", root.originator)
         master = tasks[list(children).index(MASTER_SERVICE)]
         try:
             address = await _unless_master_fails(
-                master, _wait_until_ready(stop, ready, options.user, password, hosts)
+                master, _wait_until_ready(stop, ready, login, hosts)
             )
         except TimeoutError:
             raise UpError(
@@ -380,9 +381,11 @@ def _ensure_secret(path: Path) -> str:
 
 
 async def _wait_until_ready(
-    stop: asyncio.Event, ready: Path, user: str, password: str, hosts: list[Machine]
+    stop: asyncio.Event, ready: Path, login: tuple[str, ...], hosts: list[Machine]
 ) -> str:
     """Wait for the API, add the hosts, and wait until they are live and have their storage.
+
+    `login` has the parameters of `session.login_with_password`.
 
     Returns:
         The API's URL, or "" if `stop` was set first.
@@ -397,9 +400,7 @@ async def _wait_until_ready(
             await asyncio.sleep(0.05)
         address: str = json.loads(await asyncio.to_thread(ready.read_text))["server"]
         for step in (_add_hosts, _hosts_are_ready):
-            while not await asyncio.to_thread(
-                _try_step, partial(step, address, user, password, hosts)
-            ):
+            while not await asyncio.to_thread(_try_step, partial(step, address, login, hosts)):
                 if stop.is_set():
                     return ""
                 await asyncio.sleep(0.1)
@@ -423,26 +424,26 @@ def _try_step(step: Callable[[], bool]) -> bool:
 
 
 @contextlib.contextmanager
-def _session(address: str, user: str, password: str) -> Any:
+def _session(address: str, login: tuple[str, ...]) -> Any:
     session = XenAPI.Session(address, ignore_ssl=True)
-    session.xenapi.login_with_password(user, password, "1.0", "vmpool up")
+    session.xenapi.login_with_password(*login)
     try:
         yield session
     finally:
         session.xenapi.session.logout()
 
 
-def _add_hosts(address: str, user: str, password: str, hosts: list[Machine]) -> bool:
+def _add_hosts(address: str, login: tuple[str, ...], hosts: list[Machine]) -> bool:
     """Add the hosts to the pool, and return True. Existing hosts remain unchanged."""
-    with _session(address, user, password) as session:
+    with _session(address, login) as session:
         for host in hosts:
             session.xenapi.host.create(host.uuid, host.name, "", host.name, host.address)
     return True
 
 
-def _hosts_are_ready(address: str, user: str, password: str, hosts: list[Machine]) -> bool:
+def _hosts_are_ready(address: str, login: tuple[str, ...], hosts: list[Machine]) -> bool:
     """Return whether all hosts are live, and no storage setup task is pending."""
-    with _session(address, user, password) as session:
+    with _session(address, login) as session:
         records = session.xenapi.host.get_all_records()
         metrics = session.xenapi.host_metrics.get_all_records()
         live = {r["uuid"] for r in records.values() if metrics[r["metrics"]]["live"]}
@@ -467,6 +468,7 @@ def _announce(
         "server": address,
         "user": options.user,
         "password_file": str(password_file.absolute()),
+        "machine_secret_file": str(data / MASTER_MACHINE / MACHINE_SECRET),
         "master_config": str(data / MASTER_MACHINE / MASTER),
     }
     if address.startswith("https:"):

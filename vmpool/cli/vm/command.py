@@ -34,7 +34,7 @@ from vmpool.client.batch import Batch
 from vmpool.client.disks import default_sr, ensure_destroyed, existing_vms, owned_disks
 from vmpool.client.errors import ApiError, ClientError, UsageError
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, VmNames, pool_session
+from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, VmNames, options_of, pool_session
 from vmpool.client.output import views as view
 from vmpool.client.output.load import charts, guest_usage, series_of
 from vmpool.client.output.render import Terminal, details_table, state_text, table, uuid_slice
@@ -407,7 +407,9 @@ def migrate(
         if network:
             options["network"] = find(client, "network", network)
         if pool:
-            with open_client(resolve_target(options_from_directory(Path(pool)))) as destination:
+            codes = options_of(context).second_factor
+            remote = replace(options_from_directory(Path(pool)), second_factor=codes)
+            with open_client(resolve_target(remote)) as destination:
                 host = find(destination, "host", to)
                 sr = find(destination, "SR", storage) if storage else default_sr(destination)
                 prepared = prepare_cross_pool_migration(client, destination, ref, host, sr)

@@ -20,7 +20,7 @@ from pool_master.core.leases.lease import LeaseTimes
 from shared.messaging.nkeys import Nkey
 from shared.process.config import as_toml
 from shared.process.files import write_atomically
-from shared.protocol.machine_login import MACHINE_SECRET_FILE
+from shared.protocol.machine_login import MACHINE_DIGEST_FILE, MACHINE_SECRET_FILE, MachineLogin
 from shared.tls.contexts import CRL_NAME, GUESTS_CA_FILE, LIBVIRT_CRL_NAME
 from shared.tls.revocation_check import SERIALS_NAME, format_serials
 from vmpool.machine.config.certificate_authority import new_key, revoked_serials
@@ -69,6 +69,7 @@ ssbzSibBsu/6iGtCOGEoXJf//////////wIBAg==
 HOST_SEED: Final = ETC / "host.seed"
 MASTER_SEED: Final = ETC / "master.seed"
 MACHINE_SECRET: Final = ETC / MACHINE_SECRET_FILE
+MACHINE_DIGEST: Final = ETC / MACHINE_DIGEST_FILE
 CERTIFICATE: Final = ETC / "certificate.pem"
 KEY: Final = ETC / "key.pem"
 DH_PARAMETERS: Final = QEMU / "dh-params.pem"
@@ -272,11 +273,13 @@ def plan_dependent_files(
 ) -> dict[Path, bytes]:
     """Return the files of a master that are regenerated whenever the plan changes.
 
-    These are vmpool.json, the machine secret and the configurations of the machine's nats-servers.
+    These are vmpool.json, the machine secret, its digest, and the configurations of the machine's
+    nats-servers.
     """
     found = {
         CLIENT: _client_config(plan, machine),
         MACHINE_SECRET: plan.machine_secret.encode(),
+        MACHINE_DIGEST: MachineLogin(plan.machine_secret).digest,
         NATS: nats_text(plan, machine, layout).encode(),
     }
     if plan.arbiter == machine.name:
@@ -419,6 +422,7 @@ def _client_config(plan: Plan, local: Machine) -> bytes:
         "server": ",".join(f"https://{machine.address}" for machine in masters),
         "user": "root",
         "password_file": "password",
+        "machine_secret_file": MACHINE_SECRET.name,
         "ca_file": CA_FILE.name,
     }
     return json.dumps(config, indent=2).encode()

@@ -217,8 +217,9 @@ class Plan(Struct, kw_only=True):
 
     @property
     def machine_secret(self) -> str:
-        """The secret with which the masters' machines identify themselves in the audit log."""
-        key = self.nats_passwords.get(SERVER, "").encode()
+        """The secret that identifies root on a master's machine; "" in a host's view of the plan."""
+        # The master's user can read the NATS passwords, but not the CA's key.
+        key = self.authority.key.encode()
         return hmac.new(key, b"machine secret", "sha256").hexdigest() if key else ""
 
     @property

@@ -11,6 +11,7 @@ import deploy
 from shared.process.programs import run_program
 from vmpool.machine.config.machine_files import (
     ETC,
+    MACHINE_SECRET,
     ROOT,
     Identity,
     machine_files,
@@ -97,7 +98,8 @@ def replace_files(files: Mapping[Path, bytes], root: Path = ROOT) -> list[Path]:
 
     An existing file keeps its owner and mode. A new file in /etc/vmpool may contain passwords, as
     nats.conf does, so only its owner and the directory's group can read it. Other new files are
-    certificates and revocation lists, and are world-readable.
+    certificates and revocation lists, and are world-readable. Only the owner can ever read the
+    machine secret.
     """
     changed = []
     for path, content in files.items():
@@ -106,7 +108,9 @@ def replace_files(files: Mapping[Path, bytes], root: Path = ROOT) -> list[Path]:
             continue
         previous = file.stat() if file.exists() else None
         write_private(file, content)
-        if previous:
+        if path == MACHINE_SECRET:
+            file.chmod(0o600)
+        elif previous:
             os.chown(file, previous.st_uid, previous.st_gid)
             file.chmod(previous.st_mode & 0o777)
         elif path.is_relative_to(ETC):

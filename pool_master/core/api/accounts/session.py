@@ -59,6 +59,8 @@ class LoginMethod(Enum):
     # A local account that `pool.totp_required` applies to, without a second factor.
     PASSWORD_ONLY = auto()
     DIRECTORY = auto()
+    # Root or the machine service on a master's machine, which needs no second factor.
+    MASTER_ROOT = auto()
     OTHER = auto()
 
 
@@ -75,6 +77,8 @@ class Session:
         valid_until: the expiry time of the API token that was used to log in, if any.
         past_position: if not 0, the session sees the pool as it was at this event log position.
         quota_owner: the owner of the slots that the session uses (shared/limits/quotas.py).
+        file_enrolment: the ID of the second factor of a user of the password file, or "" if the
+            user has none. None for other users, and for MASTER_ROOT.
     """
 
     ref: SessionRef
@@ -86,6 +90,7 @@ class Session:
     past_position: int = 0
     quota_owner: str = POOL
     login_method: LoginMethod = LoginMethod.OTHER
+    file_enrolment: str | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     this_host: Annotated[HostRef, runtime("currently connected host")] = NULL_HOST
     this_user: Annotated[UserRef, runtime("currently connected user")] = UserRef(NULL)

@@ -1,4 +1,4 @@
-"""API methods for two-factor authentication (TOTP) of local accounts (ADR 73).
+"""API methods for two-factor authentication (TOTP) of local accounts (ADRs 73 and 126).
 
 The shell answers most of them, because they need the masters' secret store or the registry of
 masters.
@@ -12,6 +12,7 @@ from pool_master.core.log.events import Event
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.schema.datamodel import (
+    BOOL,
     STRING,
     Audit,
     command,
@@ -35,6 +36,7 @@ ENROLMENT_CALLS: Final = frozenset(
         "session.logout",
     }
 )
+_ACCOUNT_CHANGED: Final = "the account has changed since the enrolment began: start again"
 _ERRORS: Final = ("OPERATION_NOT_ALLOWED", "SESSION_AUTHENTICATION_FAILED")
 
 
@@ -117,6 +119,39 @@ class ResetTotp:
 @call(
     shell_call,
     of="pool",
+    name="get_password_file_totp",
+    role=Role.READ_ONLY,
+    returns=map_of(STRING, BOOL),
+    errors=("HANDLE_INVALID",),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetPasswordFileTotp:
+    """vmpool extension: return whether each user of the leader's password file has a second factor.
+
+    These users, such as root, are not subjects.
+    """
+
+    self: PoolRef
+
+
+@call(
+    shell_call,
+    of="pool",
+    name="reset_password_file_totp",
+    role=Role.POOL_ADMIN,
+    errors=("HANDLE_INVALID", "INVALID_VALUE"),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResetPasswordFileTotp:
+    """vmpool extension: like `subject.reset_totp`, for a user of the password file such as root."""
+
+    self: PoolRef
+    user: str
+
+
+@call(
+    shell_call,
+    of="pool",
     has_async=False,  # The answer depends on how the caller logged in, which a task does not record.
     name="set_totp_required",
     role=Role.POOL_ADMIN,
@@ -126,8 +161,9 @@ class ResetTotp:
 class SetTotpRequired:
     """vmpool extension: require a second factor for all local accounts except program accounts.
 
-    Users without one lose their sessions, and can then only enrol. API tokens, the users in the
-    masters' password files, and the users of an LDAP directory or identity provider are exempt.
+    Users without one lose their sessions, and can then only enrol. API tokens and the users of an
+    LDAP directory or identity provider are exempt. So is root, but only in the `vmpool` command and
+    the services on a master's machine.
     """
 
     self: PoolRef
@@ -153,6 +189,17 @@ def is_totp_required(pool: Pool) -> bool:
     return bool(pool.pools) and pool.record.totp_required
 
 
+def file_enrolment(pool: Pool, user: str) -> str:
+    """Return the ID of the second factor of a user of the password file, or "" if there is none."""
+    return pool.record.file_enrolments.get(user, "") if pool.pools else ""
+
+
+def enrolments_in_use(pool: Pool) -> set[str]:
+    """Return the IDs of all users' second factors."""
+    of_subjects = (subject.totp_enrolment for subject in pool.subjects.values())
+    return {*of_subjects, *pool.record.file_enrolments.values()}
+
+
 def is_exempt(subject: Subject) -> bool:
     """Return whether an account is exempt from the requirement of a second factor.
 
@@ -174,8 +221,24 @@ def decide_enrolment(pool: Pool, before: Subject, enrolment: str) -> list[Event]
     """
     subject = lookup_record(pool.subjects, "subject", before.ref)
     if (subject.credential, subject.totp_enrolment) != (before.credential, before.totp_enrolment):
-        raise OperationNotAllowed("the account has changed since the enrolment began: start again")
+        raise OperationNotAllowed(_ACCOUNT_CHANGED)
     return [sev.SubjectTotpEnrolled(subject=subject.ref, enrolment=enrolment)]
+
+
+def decide_file_enrolment(pool: Pool, user: str, *, before: str, enrolment: str) -> list[Event]:
+    """Return the events that complete the TOTP enrolment of a user of the password file.
+
+    Raises:
+        OperationNotAllowed: the user's second factor is no longer the one with the ID `before`.
+    """
+    if file_enrolment(pool, user) != before:
+        raise OperationNotAllowed(_ACCOUNT_CHANGED)
+    return [sev.PasswordFileTotpEnrolled(user=user, enrolment=enrolment)]
+
+
+def decide_file_reset(pool: Pool, user: str) -> list[Event]:
+    """Return the events that remove the second factor, if any, of a user of the password file."""
+    return [sev.PasswordFileTotpReset(user=user)] if file_enrolment(pool, user) else []
 
 
 def decide_reset(pool: Pool, ref: SubjectRef) -> list[Event]:

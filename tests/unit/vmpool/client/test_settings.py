@@ -4,9 +4,11 @@ import json
 import os
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from shared.protocol.machine_login import MachineLogin
 from vmpool.cli.up.options import UpError, UpOptions, validate_options
 from vmpool.client import settings
 from vmpool.client.errors import OperationError, UsageError
@@ -29,6 +31,22 @@ def test_the_local_data_directory_is_found_and_its_password_read(data: Path) -> 
     target = settings.resolve_target(settings.GlobalOptions())
     assert (target.servers, target.user) == (("http://stored:1",), "anna")
     assert target.password == "from the folder"
+
+
+def test_the_machine_secret_is_sent_only_to_the_verified_masters_of_its_pool(data: Path) -> None:
+    config = {"server": "https://n1,https://n2", "machine_secret_file": "machine-secret"}
+    (data / "vmpool.json").write_text(json.dumps(config | {"password_file": "secret"}))
+
+    def proof(**options: Any) -> MachineLogin | None:
+        return settings.resolve_target(settings.GlobalOptions(**options)).machine
+
+    assert proof() is None
+    (data / "machine-secret").write_text("abc")
+    assert proof() == proof(server="https://n2") == MachineLogin("abc", is_service=False)
+    assert settings.resolve_target(settings.options_from_directory(data)).machine == proof()
+    for server in ("https://other", "https://n1,https://other", "http://n1"):
+        assert proof(server=server) is None
+    assert proof(is_insecure=True) is None
 
 
 def test_environment_wins_over_the_data_directory_and_options_over_both(

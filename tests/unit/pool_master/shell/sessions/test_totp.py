@@ -5,6 +5,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -18,17 +19,27 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.log import subject_events as sev
 from pool_master.shell.audit.categories import Outcome, outcome_of
 from pool_master.shell.http.credentials import HttpCredentials
+from pool_master.shell.http.peers import LocalRoot, Remote
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.sessions import accounts, credentials
 from pool_master.shell.sessions.accounts import CODE_REQUIRED, ENROLMENT_REQUIRED
 from pool_master.shell.sessions.audit_counts import EARLY_WRITES_MAX
-from pool_master.shell.sessions.totp import FAILURE_BURST, FAILURE_INTERVAL_S, STEP_S, TotpStore
+from pool_master.shell.sessions.rate_limits import ADDRESS_LIMIT
+from pool_master.shell.sessions.totp import (
+    FAILURE_BURST,
+    FAILURE_INTERVAL_S,
+    ORPHAN_GRACE_PERIOD_S,
+    STEP_S,
+    TotpStore,
+)
+from shared.protocol.machine_login import MachineLogin
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import XenApiError
-from tests.support.logins import PEER, LoginPool, empty_store
+from tests.support.logins import MASTER_ROOT, PEER, LoginPool, empty_store
 from tests.unit.pool_master.shell.sessions.subjects import OLD_HASH, TOKEN, UUID, subject
 
 PASSWORD: Final = "correct horse"
+ROOT_PASSWORD: Final = "secret"
 ANNA: Final = "OpaqueRef:anna"
 
 
@@ -63,8 +74,9 @@ class Example(LoginPool):
         return self.code()
 
     async def enrol(self, name: str = "anna") -> None:
-        self.session = await self.log_in(name, PASSWORD)
-        begun = await self.call("session.begin_totp_enrolment", self.session, PASSWORD)
+        password = ROOT_PASSWORD if name == "root" else PASSWORD
+        self.session = await self.log_in(name, password)
+        begun = await self.call("session.begin_totp_enrolment", self.session, password)
         self.secret = begun["secret"]
         confirm = "session.confirm_totp_enrolment"
         self.recovery_codes = list(await self.call(confirm, self.session, self.code()))
@@ -304,10 +316,10 @@ async def test_an_enrolment_lifts_the_restriction_and_cannot_be_undone(
     assert "SESSION_INVALID" in await pool.refusal("VM.get_all", pool.session)
 
 
-async def test_tokens_the_password_file_and_programs_are_exempt(pool: Example) -> None:
+async def test_tokens_and_programs_are_exempt(pool: Example) -> None:
     await pool.call("subject.set_is_service_account", pool.root, "OpaqueRef:xo", True)
     await pool.require()
-    exempt = {"root": "secret", "ci": TOKEN, "xo": PASSWORD, "site": PASSWORD}
+    exempt = {"ci": TOKEN, "xo": PASSWORD, "site": PASSWORD}
     sessions = {name: await pool.log_in(name, password) for name, password in exempt.items()}
     assert not any(pool.sessions.use(ref).must_enrol_totp for ref in sessions.values())
     await pool.call("subject.set_is_service_account", pool.root, "OpaqueRef:xo", False)
@@ -333,12 +345,140 @@ async def test_a_login_that_overlaps_an_enrolment_is_refused(pool: Example) -> N
 
 
 @pytest.mark.parametrize("change", ["require", "enrol"])
+@pytest.mark.parametrize(("name", "password"), [("xo", PASSWORD), ("root", ROOT_PASSWORD)])
 async def test_a_master_that_leads_again_ends_sessions_without_the_factor(
-    pool: Example, change: str
+    pool: Example, change: str, name: str, password: str
 ) -> None:
-    session, former_leader = await pool.log_in("xo", PASSWORD), pool.sessions
+    session, former_leader = await pool.log_in(name, password), pool.sessions
+    on_master = pool.root
     former_leader.record_subjects(pool.pool)
     await pool.start_leader()
-    await (pool.require() if change == "require" else pool.enrol("xo"))
+    await (pool.require() if change == "require" else pool.enrol(name))
     former_leader.end_outdated(pool.pool)
     assert former_leader.get(session) is None
+    assert former_leader.get(on_master) is not None
+
+
+# --- root
+
+
+async def test_an_enrolled_root_needs_a_code_at_every_entry_point(pool: Example) -> None:
+    other = await pool.log_in("root", ROOT_PASSWORD)
+    assert "wrong user" in await pool.refused_login("root", f"{ROOT_PASSWORD}123456")
+    await pool.enrol("root")
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", other)
+    users = await pool.call("pool.get_password_file_totp", pool.session, pool.pool.record.ref)
+    assert users == {"root": True}
+
+    entry_points: tuple[Callable[[str], Awaitable[object]], ...] = (
+        lambda text: pool.log_in("root", text),
+        lambda text: http_request(pool, HttpCredentials(user="root", password=text)),
+        lambda text: pool.api.authorize_metrics(HttpCredentials(user="root", password=text), PEER),
+        lambda text: pool.call("session.begin_totp_enrolment", pool.session, text),
+        lambda text: pool.call("session.disable_totp", pool.session, text),
+    )
+    for enter in entry_points:
+        for code, reason in (("", CODE_REQUIRED), (pool.code(5), "code is wrong")):
+            with pytest.raises(XenApiError, match=reason):
+                await enter(ROOT_PASSWORD + code)
+        await enter(ROOT_PASSWORD + pool.next_code())
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", pool.session)
+    await pool.log_in("root", ROOT_PASSWORD)
+
+
+async def test_the_second_factor_of_root_is_not_deleted_as_unused(pool: Example) -> None:
+    await pool.enrol("root")
+    code = pool.recovery_codes[0]
+    pool.now += timedelta(seconds=2 * ORPHAN_GRACE_PERIOD_S)
+    await pool.enrol("anna")
+    await pool.log_in("root", ROOT_PASSWORD + code)
+    assert pool.log[-1].event == sev.PasswordFileRecoveryCodeUsed(user="root", remaining=9)
+
+
+async def test_root_must_enrol_when_the_pool_requires_it(pool: Example) -> None:
+    earlier, ref = await pool.log_in("root", ROOT_PASSWORD), pool.pool.record.ref
+    assert "enrol first" in await pool.refusal("pool.set_totp_required", earlier, ref, True)
+    await pool.require()
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", earlier)
+    await pool.enrol("root")
+    await pool.call("VM.get_all", pool.session)
+    password = ROOT_PASSWORD + pool.next_code()
+    assert "requires a second" in await pool.refusal("session.disable_totp", pool.session, password)
+    await pool.call("pool.reset_password_file_totp", pool.root, ref, "root")
+    assert "SESSION_INVALID" in await pool.refusal("VM.get_all", pool.session)
+
+
+MASTER_ADDRESS: Final = "192.0.2.1"
+NO_PROOFS: Final = {
+    "loopback": (Remote(address="127.0.0.1", is_same_machine=True), ""),
+    "a master's address": (Remote(address=MASTER_ADDRESS, is_same_machine=True), ""),
+    "a forwarding standby": (Remote(address=MASTER_ADDRESS, forwarded_for="127.0.0.1"), ""),
+    "a host, whose secret is empty": (PEER, MachineLogin("").originator),
+    "a guess": (PEER, MachineLogin("0" * 64, is_service=False).originator),
+    "the master's own file": (PEER, MachineLogin(MASTER_ROOT.digest.decode()).originator),
+}
+
+
+@pytest.mark.parametrize("client", NO_PROOFS)
+async def test_nothing_but_the_machine_secret_exempts_root(pool: Example, client: str) -> None:
+    pool.sessions.master_addresses = lambda: (MASTER_ADDRESS,)
+    peer, originator = NO_PROOFS[client]
+    log_in = partial(
+        pool.sessions.login, "root", ROOT_PASSWORD, originator, peer=peer, writer=cast("Any", pool)
+    )
+    await pool.require()
+    assert ENROLMENT_REQUIRED in await pool.refusal("VM.get_all", await log_in())
+    await pool.enrol("root")
+    with pytest.raises(XenApiError, match=CODE_REQUIRED):
+        await log_in()
+
+
+@pytest.mark.parametrize("is_enrolled", [False, True])
+async def test_root_and_the_services_on_a_master_need_no_code(
+    pool: Example, is_enrolled: bool
+) -> None:
+    service = MachineLogin(MASTER_ROOT.secret, "job").originator
+    earlier = await pool.log_in("root", ROOT_PASSWORD, service)
+    await pool.require()
+    if is_enrolled:
+        await pool.enrol("root")
+    on_socket = await pool.sessions.login("", "", "", peer=LocalRoot(), writer=cast("Any", pool))
+    later = [await pool.log_in("root", ROOT_PASSWORD, x) for x in (service, MASTER_ROOT.originator)]
+    sessions = [pool.sessions.use(ref) for ref in (pool.root, on_socket, earlier, *later)]
+    names = [session.auth_user_name for session in sessions]
+    assert names == ["root", "root", "vmpool-machine", "vmpool-machine", "root"]
+    assert MASTER_ROOT.secret not in repr(sessions) + repr(pool.log)
+    await pool.call("session.begin_totp_enrolment", pool.root, ROOT_PASSWORD)
+
+
+async def test_the_machine_secret_replaces_neither_a_password_nor_the_code_of_a_subject(
+    enrolled: Example,
+) -> None:
+    for name, password, reason in (
+        ("root", "guess", "wrong user"),
+        ("anna", PASSWORD, CODE_REQUIRED),
+    ):
+        with pytest.raises(XenApiError, match=reason):
+            await enrolled.log_in(name, password, MASTER_ROOT.originator)
+
+
+async def test_root_on_a_master_resets_its_own_factor_after_a_restore_and_during_an_attack(
+    pool: Example,
+) -> None:
+    await pool.require()
+    await pool.enrol("root")
+    pool.store = empty_store()
+    await pool.start_leader()
+    assert "totp reset" in await pool.refused_login("root", ROOT_PASSWORD + pool.next_code())
+    for _ in range(ADDRESS_LIMIT.burst):
+        await pool.refused_login("root", "guess")
+    assert "too many" in await pool.refused_login("root", ROOT_PASSWORD)
+    session, ref = (
+        await pool.log_in("root", ROOT_PASSWORD, MASTER_ROOT.originator),
+        pool.pool.record.ref,
+    )
+    assert "INVALID_VALUE" in await pool.refusal(
+        "pool.reset_password_file_totp", session, ref, "anna"
+    )
+    await pool.call("pool.reset_password_file_totp", session, ref, "root")
+    assert await pool.call("pool.get_password_file_totp", session, ref) == {"root": False}

@@ -25,7 +25,7 @@ async def test_a_pool_whose_log_is_briefly_unavailable_is_waited_for(
     ready.write_text('{"server": "http://127.0.0.1"}')
     for each in ("_add_hosts", "_hosts_are_ready"):
         monkeypatch.setattr(pool, each, answer if each == step else lambda *_: True)
-    assert await pool._wait_until_ready(asyncio.Event(), ready, "", "", []) == "http://127.0.0.1"
+    assert await pool._wait_until_ready(asyncio.Event(), ready, (), []) == "http://127.0.0.1"
     assert away == []
 
 
@@ -39,4 +39,4 @@ async def test_a_permanent_api_error_is_raised(
     ready.write_text('{"server": "http://127.0.0.1"}')
     monkeypatch.setattr(pool, "_add_hosts", refuse)
     with pytest.raises(XenAPI.Failure, match="LICENCE_RESTRICTION"):
-        await pool._wait_until_ready(asyncio.Event(), ready, "", "", [])
+        await pool._wait_until_ready(asyncio.Event(), ready, (), [])

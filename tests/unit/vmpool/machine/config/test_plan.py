@@ -3,17 +3,21 @@
 import json
 from functools import reduce
 from itertools import accumulate
+from pathlib import Path
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from shared.messaging.nkeys import Nkey
+from shared.protocol.machine_login import MachineLogin
 from tests.support.service_keys import with_certificate
 from vmpool.machine.config.certificate_authority import revoked_serials
 from vmpool.machine.config.machine_files import (
     AGENT,
     CLIENT,
+    MACHINE_DIGEST,
+    MACHINE_SECRET,
     MASTER,
     Identity,
     machine_files,
@@ -43,6 +47,7 @@ from vmpool.machine.config.plan import (
 )
 from vmpool.machine.jobs.ejection import removable_machines
 from vmpool.machine.log_store.replication import Voter, surplus_voters
+from vmpool.machine.system.install import replace_files
 
 
 def machine(name: str) -> Machine:
@@ -286,6 +291,19 @@ def test_masters_take_an_empty_log_for_a_lost_one_once_the_pool_has_a_host(four:
     assert told == 'has_history = true\nname = "n1"\n'
     assert with_history(told, begun) == told
     assert b"has_history = true\n" in master_files(begun, begun.machines[1])[MASTER]
+
+
+def test_only_root_on_a_master_can_read_the_machine_secret(four: Plan, tmp_path: Path) -> None:
+    master, host = four.machines[0], four.machines[-1]
+    secret = four.machine_secret.encode()
+    assert view_of(four, host).machine_secret == ""
+    assert not [x for x in machine_files(four, host, Identity.new(), {}).values() if secret in x]
+    files = master_files(four, master)
+    assert [path for path, content in files.items() if secret in content] == [MACHINE_SECRET]
+    assert files[MACHINE_DIGEST] == MachineLogin(four.machine_secret).digest
+    replace_files(files, tmp_path)
+    modes = [(tmp_path / path).stat().st_mode & 0o777 for path in (MACHINE_SECRET, MACHINE_DIGEST)]
+    assert modes == [0o600, 0o640]
 
 
 def test_the_cli_on_a_master_tries_the_local_master_first(four: Plan) -> None:
