@@ -24,6 +24,11 @@ def control_domain_of(host: HostRef) -> VmRef:
     return VmRef(derive_ref(host, _PURPOSE))
 
 
+def control_domain_uuid(host: HostRef) -> str:
+    """Return the UUID of a host's control domain."""
+    return derive(host, _PURPOSE)
+
+
 def add_control_domain(pool: Pool, host: Host) -> Touched:
     """Create the control domain of a joining host, with its metrics and consoles."""
     metrics = VmMetrics(
@@ -36,7 +41,7 @@ def add_control_domain(pool: Pool, host: Host) -> Touched:
     ]
     vm = Vm(
         ref=metrics.vm,
-        uuid=derive(host.ref, _PURPOSE),
+        uuid=control_domain_uuid(host.ref),
         config=_config(host),
         metrics=metrics.ref,
         is_control_domain=True,

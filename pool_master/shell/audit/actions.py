@@ -57,6 +57,7 @@ class TaskEntry(Struct, frozen=True, array_like=True, gc=False):
         is_job_step: a job worker has requested the operation for another actor's job.
     """
 
+    uuid: str
     phrase: Phrase
     category: Category
     refs: tuple[str, ...]
@@ -247,7 +248,8 @@ def _record_task(
     event, sequence = recorded.event, recorded.sequence
     assert isinstance(event, AcceptanceEvent | ev.TaskCreated)
     vms = catalog.vms_of(refs, sequence)
-    entry = TaskEntry(phrase_of(recorded, refs, vms), category, refs)
+    uuid = event.uuid if isinstance(event, ev.TaskCreated) else event.task_uuid
+    entry = TaskEntry(uuid, phrase_of(recorded, refs, vms), category, refs)
     if isinstance(event, ev.TaskCreated):
         is_access = event.method in COPYING_METHODS
         entry = replace(entry, category=Category.DATA_ACCESS if is_access else Category.CHANGE)

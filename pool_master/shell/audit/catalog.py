@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from pool_master.core.apply.backup import vm_backup_ref
-from pool_master.core.apply.control_domain import control_domain_of
+from pool_master.core.apply.control_domain import control_domain_of, control_domain_uuid
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.backup_events import BackupJobAccepted, VmBackupsReported
@@ -29,6 +29,8 @@ TEXT_CHARACTERS_MAX: Final = 200
 # The number of VMs that the catalog remembers for one disk. The most recent ones are retained.
 DISK_VMS_MAX: Final = 16
 
+# The classes whose objects are named by their UUID in some events, such as alerts.
+_FOUND_BY_UUID: Final = frozenset({"VM", "host", "SR", "VDI", "VMSS"})
 _NONE: Final = msgspec.msgpack.encode(None)
 
 T = TypeVar("T")
@@ -67,6 +69,7 @@ class KnownObject(Struct, frozen=True, array_like=True, gc=False):
     uuid: str
     name: str
     vms: tuple[str, ...] = ()
+    is_control_domain: bool = False
 
 
 class Catalog:
@@ -90,9 +93,13 @@ class Catalog:
         """Return the object as it was after the event `sequence`, even if it has been deleted."""
         return self.get(ref, sequence, KnownObject)
 
-    def ref_of(self, uuid: str, sequence: int) -> str:
-        """Return the reference of the VM or host with this UUID, or the null reference."""
-        return self.get(f"uuid/{uuid}", sequence, str) or NULL
+    def ref_of(self, uuid: str, sequence: int, object_class: str = "VM") -> str:
+        """Return the reference of the object with this UUID, or the null reference."""
+        return self.get(f"uuid/{object_class}/{uuid}", sequence, str) or NULL
+
+    def pool(self, sequence: int) -> str:
+        """Return the reference of the pool; the null reference before its creation."""
+        return self.get("pool", sequence, str) or NULL
 
     def vms_of(self, refs: Iterable[str], sequence: int) -> tuple[str, ...]:
         """Return the distinct VMs that are among `refs`, or to which those objects belong."""
@@ -112,12 +119,15 @@ class Catalog:
                 return [self.ref_of(uuid, sequence) for uuid in event.vms]
             case ev.TaskCreated():
                 refs = [x for x in event.parameters[:1] if _is_reference(x)]
+            case ev.AlertRaised():
+                found = self.ref_of(event.obj_uuid, sequence, event.object_class)
+                refs = [found, *_references(event)]
             case sev.StorageOperationAccepted():
                 new = [ref for disk in event.new_disks for ref in (disk.source, disk.vdi)]
                 refs = [event.vm, event.vdi, *new, event.sr]
             case _:
                 refs = list(_references(event))
-                for field in ("obj_uuid", "vm_uuid", *(() if refs else ("uuid",))):
+                for field in ("vm_uuid", *(() if refs else ("uuid",))):
                     if uuid := getattr(event, field, ""):
                         refs.insert(0, self.ref_of(uuid, sequence))
         return [ref for ref in refs if ref != NULL]
@@ -180,10 +190,13 @@ class Catalog:
         name = _initial_name(event, config, object_class)[:TEXT_CHARACTERS_MAX]
         self.put(ref, sequence, KnownObject(object_class, event.uuid, name, vms))
         self._learn_config(ref, config, sequence)
-        if object_class in {"VM", "host"}:
-            self.put(f"uuid/{event.uuid}", sequence, ref)
-        if object_class == "host":
-            domain = KnownObject("VM", "", f"the control domain of {ref}")
+        if object_class in _FOUND_BY_UUID:
+            self.put(f"uuid/{object_class}/{event.uuid}", sequence, ref)
+        if object_class == "pool":
+            self.put("pool", sequence, ref)
+        elif object_class == "host":
+            name = f"the control domain of {ref}"
+            domain = KnownObject("VM", control_domain_uuid(ref), name, is_control_domain=True)
             self.put(control_domain_of(ref), sequence, domain)
         elif object_class == "crashdump":
             self._add_vms(event.vdi, vms, sequence)
@@ -203,7 +216,7 @@ class Catalog:
         if vm == NULL:
             vm, name = REF_PREFIX + event.uuid, event.name_label[:TEXT_CHARACTERS_MAX] or event.uuid
             self.put(vm, sequence, KnownObject("VM", event.uuid, name))
-            self.put(f"uuid/{event.uuid}", sequence, vm)
+            self.put(f"uuid/VM/{event.uuid}", sequence, vm)
         ref = vm_backup_ref(event.uuid, event.schedule)
         known = KnownObject("VM_backup", event.uuid, f"the backups of {vm}", (vm,))
         if self.find(ref, sequence) != known:

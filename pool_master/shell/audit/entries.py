@@ -2,6 +2,10 @@
 
 `audit_entry` has what the event itself contains. An `Annotation` adds what only earlier events can
 tell: the names that objects had at that time, the old value of a setting, and who asked for it.
+
+`full_entry` is the only public form of an event. The NATS messages, `event.get_log`, `vmpool audit`
+and exports all deliver it. It depends only on the log up to the end of the event's command, and
+never on the pool's state, so it is the same whenever and wherever it is built (ADR 123).
 """
 
 import re
@@ -33,11 +37,13 @@ class Annotation(NamedTuple):
     """The classification of one event, with the names and old values from the catalog.
 
     Attributes:
+        main: the reference of the event's main object. It is the pool's if there is no other.
         objects: the objects that the entry names, by reference; the actor's host by its UUID.
         facts: fields that the sentence needs in addition to the event's own.
     """
 
     classification: Classification
+    main: str
     objects: dict[str, KnownObject]
     facts: dict[str, Any]
 
@@ -86,12 +92,17 @@ def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog
         if event.field == "name_label" and (old := catalog.find(event.ref, found.previous)):
             objects[f"{event.ref}/old"] = old
     if recorded.actor.kind is ev.ActorKind.HOST and (
-        host := catalog.find(catalog.ref_of(recorded.actor.name, sequence), sequence)
+        host := catalog.find(catalog.ref_of(recorded.actor.name, sequence, "host"), sequence)
     ):
         objects[recorded.actor.name] = host
-    for ref in (*found.refs[:1], *found.vms[:1]):
+    if isinstance(event, SettingEvent | ev.ObjectTouched) and collect(event.ref) not in objects:
+        # The object has no creation event, because it is part of another one: a console, say.
+        objects[event.ref] = KnownObject(event.object_class, "", event.ref)
+    candidates = (*found.refs, getattr(event, "task", NULL), catalog.pool(sequence))
+    main = next((ref for ref in candidates if collect(ref) in objects), NULL)
+    for ref in found.vms[:1]:
         collect(ref)
-    annotation = Annotation(found, objects, facts)
+    annotation = Annotation(found, main, objects, facts)
     _sentence(event, annotation, collect)
     return annotation
 
@@ -103,7 +114,7 @@ def _find(catalog: Catalog, ref: str, sequence: int) -> KnownObject | None:
     task = task_entry(catalog, ref, sequence)
     if task is None:
         return None
-    return KnownObject("task", "", f"the task to {task.phrase.verb} {task.phrase.rest}")
+    return KnownObject("task", task.uuid, f"the task to {task.phrase.verb} {task.phrase.rest}")
 
 
 def full_entry(
@@ -111,7 +122,7 @@ def full_entry(
     annotation: Annotation | None,
     is_visible: Callable[[str], bool] = lambda _ref: True,
 ) -> dict[str, str]:
-    """Return an event as the string map that `event.get_log` and exports deliver.
+    """Return an event as the string map that NATS, `event.get_log` and exports deliver.
 
     Args:
         annotation: None if the event is not indexed yet. The entry then has no names.
@@ -129,7 +140,8 @@ def full_entry(
         "initiator_address": entry["address"],
         "action": entry["sequence"],
         "part": Part.START,
-        **dict.fromkeys(("object_class", "object_uuid", "object_name", "vm_uuid", "vm_name"), ""),
+        **dict.fromkeys(("object_class", "object_ref", "object_uuid", "object_name"), ""),
+        **dict.fromkeys(("vm_ref", "vm_uuid", "vm_name"), ""),
     }
     if annotation is not None:
         found = annotation.classification
@@ -141,9 +153,10 @@ def full_entry(
             "action": str(found.action.start),
             "part": found.part,
         }
-        for key, ref in (("object", _first(found.refs)), ("vm", _owner(found.vms, objects))):
+        for key, ref in (("object", annotation.main), ("vm", _owner(found.vms, objects))):
             if ref in objects and is_visible(ref):
-                entry |= {f"{key}_uuid": objects[ref].uuid, f"{key}_name": name_of(ref)}
+                entry |= {f"{key}_ref": ref, f"{key}_uuid": objects[ref].uuid}
+                entry |= {f"{key}_name": name_of(ref)}
                 entry |= {"object_class": objects[ref].object_class} if key == "object" else {}
     entry["message"] = truncate(entry["message"], MESSAGE_CHARACTERS_MAX)
     return {key: str(value) for key, value in entry.items()}
@@ -173,9 +186,9 @@ def _display_name(
     if known.object_class == "VM" and known.vms:
         origin = _display_name(objects, is_visible, known.vms[0], depth + 1)
         return f"{truncate(known.name)} (snapshot of {origin})"
-    # A name that a user has chosen is shown as it is. A control domain has no UUID in the catalog,
-    # and its name contains the reference of its host.
-    if known.object_class in {"VM", "VDI"} and known.uuid:
+    # A name that a user has chosen is shown as it is. A control domain's name contains the
+    # reference of its host.
+    if known.object_class in {"VM", "VDI"} and not known.is_control_domain:
         return truncate(known.name)
     return _REFERENCE.sub(lambda x: _display_name(objects, is_visible, x[0], depth + 1), known.name)
 

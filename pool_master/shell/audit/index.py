@@ -34,7 +34,7 @@ from pool_master.shell.audit.entries import Annotation, annotate
 from pool_master.shell.log.follower import decode_events
 
 # Raise this number whenever the same events would produce other rows.
-INDEX_VERSION: Final = 2
+INDEX_VERSION: Final = 3
 SEQUENCE_MAX: Final = 2**62
 SEARCH_PAGE_EVENTS: Final = 2_000
 INDEX_FILE: Final = "audit.sqlite"

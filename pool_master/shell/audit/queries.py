@@ -22,12 +22,12 @@ import msgspec
 
 from pool_master.core.explain.reason_types import EventSelector, Reason, causal_chain
 from pool_master.core.log.codec import event_from_bytes, events_of, without_secrets
-from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
+from pool_master.core.log.events import EVENT_TYPES
 from pool_master.core.log.hash_chain import unseal
 from pool_master.core.log.merkle_tree import split_leaf
 from pool_master.core.schema.streaming import batches
 from pool_master.shell.audit.categories import Category, Outcome
-from pool_master.shell.audit.entries import Annotation, full_entry
+from pool_master.shell.audit.entries import full_entry
 from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.audit.past_state import PoolHistory
@@ -78,6 +78,7 @@ FILTER_KEYS: Final = (
     "before",
     "limit",
     "wait",
+    "complete",
 )
 
 # How many events are read at most for one response that is restricted to a scope.
@@ -103,6 +104,16 @@ class AuditScope(NamedTuple):
     refs: tuple[str, ...]
     filter_visible: Callable[[list[dict[str, str]]], list[dict[str, str]]]
     is_visible: Callable[[str], bool]
+
+
+class _Search(NamedTuple):
+    """The use of the audit index in a search: its keys, and the filter `complete`."""
+
+    keys: Keys
+    is_complete: bool
+
+
+_PLAIN_SEARCH: Final = _Search((), is_complete=False)
 
 
 class AuditLog:
@@ -136,7 +147,8 @@ class AuditLog:
 
         Args:
             filters: values for FILTER_KEYS. With `wait`, the call waits up to that many seconds for
-                a match.
+                a match. With `complete`, no entry lacks its names or details: the call fails if the
+                audit index is unavailable, and the result ends where its details exceed the limit.
             changes: notifies of new commits during the wait.
             writer: the leader's writer.
             scope: restricts the result to the events that the caller may see. Only SCOPED_READ_MAX
@@ -148,13 +160,15 @@ class AuditLog:
             HostStillBooting: this master stopped leading during the wait.
         """
         query, wait_s = _parse_filters(filters)
-        keys = _parse_keys(filters)
+        keys, is_complete = _parse_keys(filters), filters.get("complete") == "true"
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         while True:
             position = writer.tail.position
             await self.wait_for_replica(position)
-            search = await self._prepare_search(filters.get("vm", ""), keys)
+            search = await self._prepare_search(
+                filters.get("vm", ""), keys, is_complete=is_complete
+            )
             try:
                 found = await (
                     self._find(query, search)
@@ -171,14 +185,14 @@ class AuditLog:
             if writer.tail.position == position:
                 await changes.wait(ANY, left_s)
 
-    async def _prepare_search(self, vm: str, keys: Keys) -> Keys:
-        """Update the audit index if the search needs it, and return `keys` with the key of `vm`.
+    async def _prepare_search(self, vm: str, keys: Keys, *, is_complete: bool) -> _Search:
+        """Update the audit index if the search needs it, and add the key of `vm` to `keys`.
 
         Raises:
             OperationNotAllowed: the index is incomplete or unavailable.
         """
-        if not (vm or keys):
-            return ()
+        if not (vm or keys or is_complete):
+            return _PLAIN_SEARCH
         try:
             if remaining := await self.feed.catch_up():
                 raise OperationNotAllowed(
@@ -189,10 +203,11 @@ class AuditLog:
         except OSError as error:
             raise _index_unavailable(error) from error
         # Only the actions are more selective than the VM.
-        return sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
+        keys = sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
+        return _Search(keys, is_complete)
 
     async def _find_in_scope(
-        self, scope: AuditScope, query: AuditQuery, keys: Keys
+        self, scope: AuditScope, query: AuditQuery, search: _Search
     ) -> list[dict[str, str]]:
         """Return the matching events that are visible in `scope`.
 
@@ -201,13 +216,14 @@ class AuditLog:
         found: list[dict[str, str]] = []
         page = replace(query, among=scope.refs, limit=max(query.limit, SETTINGS_READ_MAX))
         for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
-            read = await self._find(page, keys, scope.is_visible)
+            read = await self._find(page, search, scope.is_visible)
             visible: list[dict[str, str]] = []
             for entries in batches(read, ENTRIES_PER_SLICE):
                 await self._pacer.wait()
                 visible += scope.filter_visible(entries)
             found = visible + found if query.before_sequence else found + visible
-            if len(found) >= query.limit or len(read) < page.limit:
+            is_last = not read if search.is_complete else len(read) < page.limit
+            if len(found) >= query.limit or is_last:
                 break
             if query.before_sequence:
                 page = replace(page, before_sequence=_sequence(read[0]))
@@ -385,23 +401,24 @@ class AuditLog:
     async def _find(
         self,
         query: AuditQuery,
-        keys: Keys = (),
+        search: _Search = _PLAIN_SEARCH,
         is_visible: Callable[[str], bool] = lambda _ref: True,
     ) -> list[dict[str, str]]:
         """Return the matching events as string maps.
 
         Details beyond a total of DETAILS_BYTES_MAX are replaced with "{}", except for the first
-        event.
+        event. A complete search leaves those events out instead.
         """
+        keys = search.keys
         rows = await (self.feed.search(query, keys) if keys else self._replica.find_events(query))
         if rows:
             with suppress(OSError):  # The periodic job reports the error.
                 await self.feed.catch_up()
         async with self._searches:
-            return await self._read_entries(rows, is_visible)
+            return await self._read_entries(rows, is_visible, is_complete=search.is_complete)
 
     async def _read_entries(
-        self, rows: Sequence[AuditRow], is_visible: Callable[[str], bool]
+        self, rows: Sequence[AuditRow], is_visible: Callable[[str], bool], *, is_complete: bool
     ) -> list[dict[str, str]]:
         bytes_left = DETAILS_BYTES_MAX
         entries: list[dict[str, str]] = []
@@ -409,24 +426,24 @@ class AuditLog:
             records = await self._replica.records(after=position - 1, limit=1)
             await self._pacer.wait()
             events, wanted = events_of(unseal(records[0].data)), [row.sequence for row in group]
-            annotations = await self._annotations(position, events, wanted)
+            try:
+                annotate = partial(self.feed.index.annotations, events, wanted)
+                annotations = await self.feed.read(annotate, position)
+            except OSError:
+                if is_complete:
+                    raise
+                annotations = []
             for sequence, annotation in zip_longest(wanted, annotations):
                 if len(entries) % ENTRIES_PER_SLICE == ENTRIES_PER_SLICE - 1:
                     await self._pacer.wait()
                 entry = full_entry(events[sequence - events[0].sequence], annotation, is_visible)
                 bytes_left -= len(entry["detail"])
-                entries.append(entry if bytes_left > 0 or not entries else entry | {"detail": "{}"})
+                if bytes_left <= 0 and entries:
+                    if is_complete:
+                        return entries
+                    entry |= {"detail": "{}"}
+                entries.append(entry)
         return entries
-
-    async def _annotations(
-        self, position: int, events: Sequence[RecordedEvent], wanted: Sequence[int]
-    ) -> list[Annotation]:
-        """Return the annotations of some events of a record; none if the index lacks the record."""
-        try:
-            annotate = partial(self.feed.index.annotations, events, wanted)
-            return await self.feed.read(annotate, position)
-        except OSError:
-            return []
 
 
 def _index_unavailable(error: OSError) -> OperationNotAllowed:
@@ -479,6 +496,8 @@ def _parse_filters(filters: Mapping[str, str]) -> tuple[AuditQuery, float]:
     for key in filters:
         if key not in FILTER_KEYS:
             raise InvalidValue(key, f"unknown key; valid keys: {', '.join(FILTER_KEYS)}")
+    if filters.get("complete") == "true" and "before" in filters:
+        raise InvalidValue("before", "cannot be combined with `complete`, which reads forwards")
     query = AuditQuery(
         object_ref=filters.get("ref", ""),
         actor=split_actor(filters.get("actor", ""))[1],

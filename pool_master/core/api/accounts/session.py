@@ -250,7 +250,9 @@ class EventGetLog:
     The key vm (a UUID or reference) selects the events of a VM with its disks, snapshots and
     backups. The keys category, outcome and action take comma-separated lists, and steps=false omits
     the steps of actions. The key initiator selects the starts and results of one user's actions.
-    These keys fail with OPERATION_NOT_ALLOWED while the audit index is being built.
+    These keys fail with OPERATION_NOT_ALLOWED while the audit index is being built. So does
+    complete=true, with which no entry lacks its names or details: it equals the event's message on
+    NATS. A response may then have fewer entries than the limit although more events follow.
 
     An entry's `text` contains references, and its `message` the names that the objects had at that
     time. The reference page "Audit log fields" describes all keys of an entry.
