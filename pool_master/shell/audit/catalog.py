@@ -21,6 +21,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.backup_events import BackupJobAccepted, VmBackupsReported
 from pool_master.core.log.schedule_events import VmssRescheduled
 from pool_master.core.schema.datamodel import REF_CLASSES
+from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES
 from shared.xenapi.refs import NULL, REF_PREFIX
 
@@ -119,7 +120,7 @@ class Catalog:
                 return [self.ref_of(uuid, sequence) for uuid in event.vms]
             case ev.TaskCreated():
                 refs = [x for x in event.parameters[:1] if _is_reference(x)]
-            case ev.AlertRaised():
+            case AlertRaised():
                 found = self.ref_of(event.obj_uuid, sequence, event.object_class)
                 refs = [found, *_references(event)]
             case sev.StorageOperationAccepted():
