@@ -64,7 +64,7 @@ def test_vmpool_up_restarts_and_runs_jobs_although_root_needs_a_code(tmp_path: P
 @needs_browser
 def test_a_user_enrols_when_required_and_logs_in_with_a_code(browser: Any, tmp_path: Path) -> None:
     with running_pool(tmp_path, hosts=1) as pool:
-        vmpool(pool, "user", "add", "anna", "--role", "read-only", stdin=f"{PASSWORD}\n")
+        vmpool(pool, "user", "create", "anna", "--role", "read-only", stdin=f"{PASSWORD}\n")
         with logged_in(browser, pool.server, pool.user, pool.password) as admin:
             users = open_view(admin, "Users")
             users.get_by_role("button", name="Two-factor authentication").click()

@@ -73,7 +73,7 @@ from shared.xenapi.totp import LoginRefusal, decode_login_refusal
 LOGIN_METHOD: Final = "session.login_with_password"
 METRICS_METHOD: Final = "http/metrics"
 NO_PASSWORD_IN_POOL: Final = (
-    "only a local account, as created by `vmpool user add`, has a password in the pool"  # noqa: S105
+    "only a local account, as created by `vmpool user create`, has a password in the pool"  # noqa: S105
 )
 EXPIRY_CHECK_INTERVAL_S: Final = 15.0
 IDLE_TIMEOUT: Final = timedelta(hours=24)
