@@ -33,7 +33,8 @@ from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.retry import assert_log_replicated
 from vmpool.machine.config.machine_files import CA_FILE, MACHINE_SECRET
 
-pytestmark = BOOTED
+# The first test boots four machines, and updates them.
+pytestmark = [*BOOTED, pytest.mark.timeout(3600)]
 # The options of a client that has root's password, but no configuration of a master.
 STRANGER: Final = ("--data", "/srv", "--password-file", "/srv/root", "--ca-file", "/srv/ca.pem")
 
