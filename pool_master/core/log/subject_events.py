@@ -72,6 +72,26 @@ class SubjectRecoveryCodeUsed(Event, frozen=True, kw_only=True):
     remaining: int
 
 
+class PasswordFileTotpEnrolled(Event, frozen=True, kw_only=True):
+    """`SubjectTotpEnrolled` for a user of the masters' password files, such as root."""
+
+    user: str
+    enrolment: str
+
+
+class PasswordFileTotpReset(Event, frozen=True, kw_only=True):
+    """`SubjectTotpReset` for a user of the masters' password files, such as root."""
+
+    user: str
+
+
+class PasswordFileRecoveryCodeUsed(Event, frozen=True, kw_only=True):
+    """`SubjectRecoveryCodeUsed` for a user of the masters' password files, such as root."""
+
+    user: str
+    remaining: int
+
+
 class SubjectServiceAccountSet(Event, frozen=True, kw_only=True):
     """The account was marked as used by a program, or the mark was removed."""
 
@@ -118,4 +138,21 @@ class LoginFailed(Event, frozen=True, kw_only=True):
     via: str = ""
 
 
-SignInEvent = LoginSucceeded | LoginFailed | SubjectRecoveryCodeUsed
+class LoginCodeRequested(Event, frozen=True, kw_only=True):
+    """The actor's password was correct, but the login was refused because it had no one-time code.
+
+    This is the first step of an ordinary login with a second factor, which `LoginSucceeded` then
+    follows. `count` and `via` are the same as in that event.
+    """
+
+    count: int = 1
+    via: str = ""
+
+
+SignInEvent = (
+    LoginSucceeded
+    | LoginFailed
+    | LoginCodeRequested
+    | SubjectRecoveryCodeUsed
+    | PasswordFileRecoveryCodeUsed
+)
