@@ -127,7 +127,8 @@ async def _up(options: UpOptions) -> int:
             # Only after taking the lock, because the file may belong to another running instance.
             options.ready_file.unlink(missing_ok=True)
             stack.callback(options.ready_file.unlink, missing_ok=True)
-        login = options.user, read_password(password_file, options.user)
+        root = MachineLogin((data / masters[0] / MACHINE_SECRET).read_text(), is_service=False)
+        login = (options.user, read_password(password_file, options.user), "1.0", root.originator)
         master_tasks = [task for name, task in zip(children, tasks, strict=True) if name in masters]
         waiting = _wait_until_ready(stop, data / LEADER_FILE, login, hosts, masters=len(masters))
         try:
@@ -441,15 +442,14 @@ def _ensure_secret(path: Path) -> str:
 async def _wait_until_ready(
     stop: asyncio.Event,
     leader_file: Path,
-    login: tuple[str, str],
+    login: tuple[str, ...],
     hosts: list[Machine],
     *,
     masters: int,
 ) -> str:
     """Wait for a leader, add the hosts, and wait until all hosts and masters are ready.
 
-    Args:
-        login: The user and the password.
+    `login` has the parameters of `session.login_with_password`.
 
     Returns:
         The leader's URL, or "" if `stop` was set first.
@@ -462,9 +462,9 @@ async def _wait_until_ready(
         return str(json.loads(leader_file.read_text())["server"])
 
     steps = (
-        lambda: _add_hosts(leader(), *login, hosts),
-        lambda: _hosts_are_ready(leader(), *login, hosts),
-        lambda: masters == 1 or _masters_are_ready(leader(), *login, masters),
+        lambda: _add_hosts(leader(), login, hosts),
+        lambda: _hosts_are_ready(leader(), login, hosts),
+        lambda: masters == 1 or _masters_are_ready(leader(), login, masters),
     )
     async with asyncio.timeout(READY_TIMEOUT_S):
         for step in steps:
@@ -492,26 +492,26 @@ def _try_step(step: Callable[[], bool]) -> bool:
 
 
 @contextlib.contextmanager
-def _session(address: str, user: str, password: str) -> Any:
+def _session(address: str, login: tuple[str, ...]) -> Any:
     session = XenAPI.Session(address, ignore_ssl=True)
-    session.xenapi.login_with_password(user, password, "1.0", "vmpool up")
+    session.xenapi.login_with_password(*login)
     try:
         yield session
     finally:
         session.xenapi.session.logout()
 
 
-def _add_hosts(address: str, user: str, password: str, hosts: list[Machine]) -> bool:
+def _add_hosts(address: str, login: tuple[str, ...], hosts: list[Machine]) -> bool:
     """Add the hosts to the pool, and return True. Existing hosts remain unchanged."""
-    with _session(address, user, password) as session:
+    with _session(address, login) as session:
         for host in hosts:
             session.xenapi.host.create(host.uuid, host.name, "", host.name, host.address)
     return True
 
 
-def _hosts_are_ready(address: str, user: str, password: str, hosts: list[Machine]) -> bool:
+def _hosts_are_ready(address: str, login: tuple[str, ...], hosts: list[Machine]) -> bool:
     """Return whether all hosts are live, and no storage setup task is pending."""
-    with _session(address, user, password) as session:
+    with _session(address, login) as session:
         records = session.xenapi.host.get_all_records()
         metrics = session.xenapi.host_metrics.get_all_records()
         live = {r["uuid"] for r in records.values() if metrics[r["metrics"]]["live"]}
@@ -521,9 +521,9 @@ def _hosts_are_ready(address: str, user: str, password: str, hosts: list[Machine
     return all(host.uuid in live for host in hosts) and not is_busy
 
 
-def _masters_are_ready(address: str, user: str, password: str, count: int) -> bool:
+def _masters_are_ready(address: str, login: tuple[str, ...], count: int) -> bool:
     """Return whether `count` masters run, so that another one can take over from the leader."""
-    with _session(address, user, password) as session:
+    with _session(address, login) as session:
         masters = session.xenapi.pool.get_masters().values()
     return sum(each["state"] in {"leader", "standby"} for each in masters) >= count
 
@@ -539,6 +539,7 @@ def _announce(options: UpOptions, urls: dict[str, str], password_file: Path, iso
         "server": ",".join(urls.values()),
         "user": options.user,
         "password_file": str(password_file.absolute()),
+        "machine_secret_file": str(data / first / MACHINE_SECRET),
         "master_config": str(data / first / MASTER),
     }
     if address.startswith("https:"):
