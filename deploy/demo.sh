@@ -49,6 +49,7 @@ wait_for() {
 
 # A migration can be over within milliseconds. The agent of the VM's host is therefore frozen from before
 # the request until the leader is dead, so that only the next leader can complete the migration.
+# High availability must be on: its timeout keeps a slow machine from declaring the frozen host dead.
 kill_leader_during_migration() {
     local leader
     signal -STOP host1 agent
@@ -101,6 +102,9 @@ if vmpool vm show demo &>/dev/null; then # left over from an earlier run
     ((try <= TRIES_MAX)) || vmpool vm destroy demo
 fi
 
+heading "Enable high availability. This demo sets the shortest timeout, 10 s; the default is 60 s"
+run vmpool ha enable --tolerate 1 --timeout 10
+
 heading "Start a VM"
 run vmpool vm create demo "${guest[@]}"
 run vmpool vm start demo --on host1
@@ -115,8 +119,7 @@ wait_for 'demo .*Running .*host2' vmpool vm list
 run vmpool master list
 run vmpool audit --since "$since" --steps
 
-heading "Protect the VM. This demo sets the shortest HA timeout, 10 s; the default is 60 s"
-run vmpool ha enable --tolerate 1 --timeout 10
+heading "Protect the VM"
 run vmpool vm protect demo
 
 heading "host2 stops responding. After 24 s the VM has certainly stopped there, and restarts elsewhere"

@@ -49,6 +49,7 @@ def _format_page(context: Any) -> str:
     command, path = context.command, context.command_path
     page = ManPage(path)
     page.version = f"vmpool {installed_version()}"
+    page.date = ""  # The pages must not depend on the day of the build.
     page.short_help = _summary(command)
     page.synopsis = " ".join(command.collect_usage_pieces(context))
     page.description = _escape("\n\n".join(filter(None, (command.help, command.epilog))))

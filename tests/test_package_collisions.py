@@ -27,7 +27,7 @@ def site(tmp_path: Path) -> Path:
 def error_of(site: Path, module: str, *, program: str = "script.py") -> str:
     """Run a program that imports `module`, from the parent directory of `site`."""
     (site.parent / program).write_text(f"import {module}")
-    argv = [sys.executable, "-S", site.parent / program]
+    argv = [sys.executable, "-S", str(site.parent / program)]
     environment = os.environ | {"PYTHONPATH": str(site)}
     return subprocess.run(argv, env=environment, capture_output=True, text=True, check=False).stderr
 

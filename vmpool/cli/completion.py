@@ -49,11 +49,11 @@ def _isos(client: PoolClient, given: Mapping[str, Any]) -> Iterable[str]:
     return [name for name in SOURCES["VDI"](client, given) if name.lower().endswith(".iso")]
 
 
-def _disks(client: PoolClient, given: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the device numbers and the names of the disks of the VM on the command line."""
+def _disks(client: PoolClient, given: Mapping[str, Any], *, kind: str) -> Iterable[str]:
+    """Yield the device numbers and the names of the disks or CDs of the VM on the command line."""
     for ref in client.call("VM.get_VBDs", find(client, "VM", given["vm"])):
         vbd = client.call("VBD.get_record", ref)
-        if vbd["type"] == "Disk" and vbd["VDI"] != NULL:
+        if vbd["type"] == kind and vbd["VDI"] != NULL:
             yield from (vbd["userdevice"], client.call("VDI.get_name_label", vbd["VDI"]))
 
 
@@ -91,7 +91,8 @@ SOURCES: Final[dict[str, Source]] = {
     "ALERT": _values("message", "uuid"),
     "TAG": _tags,
     "ISO": _isos,
-    "DISK": _disks,
+    "DISK": partial(_disks, kind="Disk"),
+    "CD": partial(_disks, kind="CD"),
     "NIC": _nics,
     "USER": partial(_subjects, is_token=False),
     "MASTER": lambda client, _: client.call("pool.get_masters"),
@@ -144,10 +145,10 @@ def _complete(source: Source, is_list: bool, context: Any, incomplete: str) -> l
 def _fetch_names(source: Source, context: Any) -> list[str]:
     """Return the names from a source, or [] after any error and after TIMEOUT_S."""
     given, names = context.find_root().params, list[str]()
-    texts = ("server", "user", "password_file", "data", "ca_file")
-    options = GlobalOptions(
-        **{key: given.get(key) or "" for key in texts}, is_insecure=bool(given.get("insecure"))
-    )
+    texts: dict[str, Any] = {
+        key: given.get(key) or "" for key in ("server", "user", "password_file", "data", "ca_file")
+    }
+    options = GlobalOptions(**texts, is_insecure=bool(given.get("insecure")))
 
     def fetch() -> None:
         # A traceback would garble the line that the user is typing.

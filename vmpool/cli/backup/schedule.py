@@ -215,7 +215,7 @@ def _check_target(
     """
     target, deadline = settings["target"], monotonic() + CHECK_TIMEOUT_S
 
-    def enforce_deadline(*_progress: object) -> None:
+    def enforce_deadline(share: float, remark: str = "") -> None:
         if monotonic() >= deadline:
             raise OperationError(
                 f"the leader's machine has not finished checking {target} within "
