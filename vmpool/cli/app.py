@@ -181,7 +181,9 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         with collect_results() if is_json else nullcontext(results) as results:
             code = _run(move_at_option_first(translate_xe_arguments([XE] * is_xe + words)))
-    except (Exception, KeyboardInterrupt) as raised:  # noqa: BLE001 - print no traceback
+    except KeyboardInterrupt:  # Before the command started, or with no cleanup to do.
+        sys.exit(EXIT_INTERRUPTED)
+    except Exception as raised:  # noqa: BLE001 - print no traceback
         error = _as_client_error(raised)
         print_error(text := error_text(error))
         if is_json:
@@ -214,12 +216,10 @@ def _print_json(value: Any, *, is_compact: bool) -> None:
         sys.exit(EXIT_REFUSED)
 
 
-def _as_client_error(error: BaseException) -> ClientError:
+def _as_client_error(error: Exception) -> ClientError:
     """Return the error to report for an exception. With VMPOOL_DEBUG, re-raise an unexpected one."""
     if isinstance(error, ClientError):
         return error
-    if isinstance(error, KeyboardInterrupt):
-        return Interrupted("interrupted")
     if isinstance(error, PermissionError):
         return OperationError(
             f"{error.filename or 'a file'}: permission denied. On a pool's machine, use sudo"
@@ -265,8 +265,6 @@ def _run(words: list[str]) -> int:
         if not error.format_message():  # A group without a command has printed its help.
             return EXIT_USAGE
         raise UsageError(_explain_usage(error, words)) from None
-    if code == EXIT_INTERRUPTED:  # Typer has caught the KeyboardInterrupt.
-        raise KeyboardInterrupt
     return int(code)
 
 

@@ -14,7 +14,7 @@ import typer
 from tests.support.named_commands import unknown_word
 from vmpool.cli import app as cli
 from vmpool.cli import suggestions
-from vmpool.client.errors import ApiError
+from vmpool.client.errors import ApiError, Interrupted
 from vmpool.client.output.render import Terminal
 
 ROOT: Final[Any] = typer.main.get_command(cli.app_for([]))
@@ -224,7 +224,7 @@ def test_with_json_an_error_is_json(
     [
         (None, ""),
         (ApiError(["HOST_OFFLINE", "b"]), "api"),
-        (KeyboardInterrupt(), "interrupted"),
+        (Interrupted("the task continues"), "interrupted"),
         (OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)), "failed"),
     ],
 )
