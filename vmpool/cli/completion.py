@@ -49,11 +49,11 @@ def _isos(client: PoolClient, given: Mapping[str, Any]) -> Iterable[str]:
     return [name for name in SOURCES["VDI"](client, given) if name.lower().endswith(".iso")]
 
 
-def _disks(client: PoolClient, given: Mapping[str, Any]) -> Iterable[str]:
-    """Yield the device numbers and the names of the disks of the VM on the command line."""
+def _disks(client: PoolClient, given: Mapping[str, Any], kind: str = "Disk") -> Iterable[str]:
+    """Yield the device numbers and the names of the disks or CDs of the VM on the command line."""
     for ref in client.call("VM.get_VBDs", find(client, "VM", given["vm"])):
         vbd = client.call("VBD.get_record", ref)
-        if vbd["type"] == "Disk" and vbd["VDI"] != NULL:
+        if vbd["type"] == kind and vbd["VDI"] != NULL:
             yield from (vbd["userdevice"], client.call("VDI.get_name_label", vbd["VDI"]))
 
 
@@ -92,6 +92,7 @@ SOURCES: Final[dict[str, Source]] = {
     "TAG": _tags,
     "ISO": _isos,
     "DISK": _disks,
+    "CD": partial(_disks, kind="CD"),
     "NIC": _nics,
     "USER": partial(_subjects, is_token=False),
     "MASTER": lambda client, _: client.call("pool.get_masters"),
