@@ -117,6 +117,7 @@ kill_leader_during_migration
 heading "A new leader reads the migration from the event log, and completes it"
 wait_for 'demo .*Running .*host2' vmpool vm list
 run vmpool master list
+heading "The audit log shows that the election came between the request and the completion"
 run vmpool audit --since "$since" --steps
 
 heading "Protect the VM"
