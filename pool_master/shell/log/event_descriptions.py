@@ -218,12 +218,16 @@ _SENTENCES: Final[dict[str, str]] = {
     "SubjectTotpEnrolled": "{subject} enrolled a second factor",
     "SubjectTotpReset": "the second factor of {subject} was removed",
     "SubjectRecoveryCodeUsed": "{subject} used a recovery code; {remaining} remain",
+    "PasswordFileTotpEnrolled": "{user} enrolled a second factor",
+    "PasswordFileTotpReset": "the second factor of {user} was removed",
+    "PasswordFileRecoveryCodeUsed": "{user} used a recovery code; {remaining} remain",
     "SubjectServiceAccountSet": "{subject} is now the account of a {owner}",
     "TotpPolicySet": "a second factor is now {policy}",
     "DirectoryConfigured": "the pool's LDAP directory was set to {urls}",
     "DirectoryRemoved": "the pool's LDAP directory was removed",
     "LoginSucceeded": "logged in{times}",
     "LoginFailed": "failed to log in{times}",
+    "LoginCodeRequested": "gave the correct password, and was asked for a one-time code{times}",
     "LoggedOut": "logged out{times}",
     "DataRead": "read data{of} with {method}",
     "SecretRead": "read a secret{of} with {method}",
@@ -339,6 +343,7 @@ _METHOD_DESCRIPTIONS: Final = {
     "VM_backup.pin": "pinning of a backup",
     "VM_backup.unpin": "unpinning of a backup",
     "VM_backup.delete": "deletion of backups",
+    "VM_backup.check_target": "a check of a backup target",
     "VM_backup.scrub": "a scrub of backups",
     "VM_backup.verify": "a boot test of a backup",
     "VM.snapshot": "a snapshot",
@@ -548,7 +553,14 @@ def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, 
         case "SubjectCreated":
             kind = "API token" if detail.get("is_token") else "user or group"
             return {"kind": kind, "name": detail["config"]["subject_identifier"]}
-        case "LoginSucceeded" | "LoginFailed" | "LoggedOut" | "AuditLogRead" | "AccessDenied":
+        case (
+            "LoginSucceeded"
+            | "LoginFailed"
+            | "LoginCodeRequested"
+            | "LoggedOut"
+            | "AuditLogRead"
+            | "AccessDenied"
+        ):
             times = f", {detail['count']} times within an hour" if "count" in detail else ""
             return {"times": times}
         case "AlertRaised":

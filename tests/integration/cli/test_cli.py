@@ -32,6 +32,7 @@ from tests.support.cli import (
 )
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
+from vmpool.cli.completion import SOURCES
 from vmpool.client.errors import ApiError
 from vmpool.client.log_location import locate_log, log_connection
 from vmpool.client.pool_client import open_client
@@ -94,7 +95,7 @@ def test_a_machine_that_answers_is_not_removed_as_a_dead_one(pool: RunningPool) 
 
 
 def test_a_support_bundle_has_everything_but_the_secrets(pool: RunningPool, tmp_path: Path) -> None:
-    vmpool(pool, "user", "add", "ann", "--role", "vm-admin", stdin="a long passphrase\n")
+    vmpool(pool, "user", "create", "ann", "--role", "vm-admin", stdin="a long passphrase\n")
     token = vmpool(pool, "token", "create", "robot", "--role", "read-only").stdout.split()[-1]
     bundle = tmp_path / "bundle.tar.gz"
     # given: a log that says too much
@@ -343,7 +344,7 @@ def test_a_group_keeps_its_vms_apart_and_says_why_where_it_cannot(pool: RunningP
     assert "Created group web" in vmpool(pool, "group", "create", "web").stdout
     names = [create_vm(pool, f"web{number}") for number in range(3)]
     for name in names:
-        assert "is in web." in vmpool(pool, "group", "add", "web", name).stdout
+        assert "is in web." in vmpool(pool, "group", "add-vm", "web", name).stdout
         vmpool(pool, "vm", "start", name)
     (row,) = json_output(pool, "group", "list")
     assert (row["name_label"], row["placement"], len(row["VMs"])) == ("web", "anti_affinity", 3)
@@ -356,13 +357,13 @@ def test_a_group_keeps_its_vms_apart_and_says_why_where_it_cannot(pool: RunningP
     alone = next(member for member in members if not member["why"])
     vmpool(pool, "vm", "stop", alone["name"], "--force")
     assert f"--to {alone['host']}" in vmpool(pool, "group", "show", "web").stdout.replace("\n", " ")
-    assert "no group" in vmpool(pool, "group", "remove", names[0]).stdout
+    assert "no group" in vmpool(pool, "group", "remove-vm", names[0]).stdout
     assert "--normal cannot be combined" in refusal(
         pool, "group", "create", "x", "--normal", "--strict", code=2
     )
     vmpool(pool, "group", "create", "db", "--together", "--strict")
-    assert "is in web, db." in vmpool(pool, "group", "add", "db", names[1]).stdout
-    assert "is in web." in vmpool(pool, "group", "remove", names[1], "--from", "db").stdout
+    assert "is in web, db." in vmpool(pool, "group", "add-vm", "db", names[1]).stdout
+    assert "is in web." in vmpool(pool, "group", "remove-vm", names[1], "--from", "db").stdout
     assert "Deleted group" in vmpool(pool, "group", "destroy", "db").stdout
     assert "Deleted group" in vmpool(pool, "group", "destroy", "web").stdout
     for member in members:
@@ -403,6 +404,52 @@ def test_the_demo_is_made_once(pool: RunningPool) -> None:
     templates = json_output(pool, "vm", "list", "--templates")
     names = [row["name"] for row in templates]
     assert [name for name in names if name.startswith("demo-")] == ["demo-large", "demo-small"]
+
+
+def test_tags_select_vms(pool: RunningPool) -> None:
+    for name in ("tagged", "plain"):
+        create_vm(pool, name)
+    for _ in range(2):
+        assert json_output(pool, "vm", "add-tag", "tagged", "a", "b")["tags"] == ["a", "b"]
+    listed = json_output(pool, "vm", "list", "--tag", "b", "--tag", "c")
+    assert [(row["name"], row["tags"]) for row in listed] == [("tagged", ["a", "b"])]
+    assert "no tag 'B'" in refusal(pool, "vm", "remove-tag", "tagged", "a", "B")
+    assert json_output(pool, "vm", "remove-tag", "tagged", "b")["tags"] == ["a"]
+
+
+def test_a_reset_needs_a_confirmation_and_reports_each_vm(pool: RunningPool) -> None:
+    for name in ("hung", "off"):
+        create_vm(pool, name)
+    vmpool(pool, "vm", "start", "hung")
+    assert "reset-power-state" in refusal(pool, "vm", "reset", "hung")
+    failed = json.loads(vmpool(pool, "vm", "reset", "hung", "off", "-y", "--json", code=1).stdout)
+    assert [(x["name"], x["power_state"]) for x in failed["results"]] == [("hung", "Running")]
+    error = json.loads(vmpool(pool, "vm", "reset", "off", "-y", "--json", code=1).stdout)["error"]
+    assert error["code"] == "VM_BAD_POWER_STATE"
+    vmpool(pool, "vm", "poweroff", "hung")
+
+
+def test_eject_keeps_an_image_and_destroy_deletes_it(pool: RunningPool, tmp_path: Path) -> None:
+    vm = create_vm(pool, "player")
+    for device, name in (("2", "one.iso"), ("3", "two.iso")):
+        (tmp_path / name).write_bytes(b"x" * 2**20)
+        vmpool(pool, "vdi", "import", str(tmp_path / name), "--name", name)
+        vmpool(pool, "vm-cd-add", f"uuid={vm}", f"cd-name={name}", f"device={device}")
+    assert "2 (one.iso), 3 (two.iso)" in refusal(pool, "vm", "eject-cd", vm)
+    assert json_output(pool, "vm", "eject-cd", vm, "two.iso")["device"] == "3"
+    assert "one.iso was ejected" in vmpool(pool, "vm", "eject-cd", vm).stdout
+    assert "no CD" in refusal(pool, "vm", "eject-cd", vm)
+    assert "--yes" in refusal(pool, "vdi", "destroy", "one.iso")
+    assert json_output(pool, "vdi", "destroy", "one.iso", "--yes")["destroyed"]
+    assert "there is no VDI" in refusal(pool, "vdi", "destroy", "one.iso", "--yes")
+    vmpool(pool, "vdi", "destroy", "two.iso", "--yes")
+
+
+def test_the_pool_and_its_high_availability_are_shown(pool: RunningPool) -> None:
+    assert json_output(pool, "pool", "show")["uuid"] == json_output(pool, "status")["uuid"]
+    assert "host1, host2" in vmpool(pool, "pool", "show").stdout
+    assert json_output(pool, "ha", "status")["pending_restarts"] == []
+    assert "High availability is" in vmpool(pool, "ha", "status").stdout
 
 
 # --- refusals and exit codes
@@ -567,21 +614,34 @@ def test_help_and_completion_need_no_pool(tmp_path: Path) -> None:
 
 
 def test_the_shell_completes_names_from_the_pool(pool: RunningPool) -> None:
-    create_vm(pool, "completable")
-    more = {
-        "_VMPOOL_COMPLETE": "complete_bash",
-        "COMP_WORDS": "vmpool vm start comple",
-        "COMP_CWORD": "3",
-    }
-    done = subprocess.run(
-        argv(),
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_TIMEOUT_S,
-        check=False,
-        env=environment(pool.data, **more),
+    def complete(*words: str) -> list[str]:
+        more = {
+            "_VMPOOL_COMPLETE": "complete_bash",
+            "COMP_WORDS": "\n".join(["vmpool", *words]),
+            "COMP_CWORD": str(len(words)),
+        }
+        done = subprocess.run(
+            argv(),
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+            env=environment(pool.data, **more),
+        )
+        return done.stdout.splitlines()
+
+    for name in ("completable (1)", "completable;reboot"):
+        create_vm(pool, name)
+    # Completion gives up after a short time, which a busy machine can exceed.
+    until(
+        lambda: complete("vm", "start", "comple") == [r"completable\ \(1\)"],
+        what="the harmless name is offered",
     )
-    assert done.stdout.split() == ["completable"]
+    with open_client(resolve_target(options_from_directory(pool.data))) as client:
+        given = {"vm": "completable (1)"}
+        names = {kind: [*source(client, given)] for kind, source in SOURCES.items()}
+    assert "host1" in names["HOST"]
+    assert names["MASTER"] == ["master"]
 
 
 def _others_can_run_it() -> bool:
@@ -629,7 +689,7 @@ def test_a_vm_that_cannot_join_a_schedule_is_named_and_the_others_join(pool: Run
     create_vm(pool, "pattern", "--template")
     create_vm(pool, "member")
     vmpool(pool, "schedule", "create", "shared", "--time", "02:00")
-    errors = vmpool(pool, "schedule", "add", "shared", "pattern", "member", code=1).stderr
+    errors = vmpool(pool, "schedule", "add-vm", "shared", "pattern", "member", code=1).stderr
     assert errors.strip().endswith("1 of 2 VMs failed (see the errors above): pattern")
     assert [row["VMs"] for row in json_output(pool, "schedule", "list")] == [["member"]]
     vmpool(pool, "schedule", "destroy", "shared")
@@ -646,11 +706,11 @@ def test_devices_are_added_to_and_removed_from_running_and_halted_vms(pool: Runn
             nic = json_output(pool, "vm", "add-nic", "shop")
             assert api.VBD.get_currently_attached(disk["VBD"]) == is_running
             assert api.VIF.get_currently_attached(nic["ref"]) == is_running
-            assert "0 (shop disk), 1 (shop disk 1)" in refusal(pool, "vm", "remove-disk", vm, "7")
-            assert "--yes" in refusal(pool, "vm", "remove-disk", "shop", "1", "--destroy")
-            vmpool(pool, "vm", "remove-disk", "shop", "shop disk 1")
+            assert "0 (shop disk), 1 (shop disk 1)" in refusal(pool, "vm", "detach-disk", vm, "7")
+            assert "--yes" in refusal(pool, "vm", "destroy-disk", "shop", "1")
+            vmpool(pool, "vm", "detach-disk", "shop", "shop disk 1")
             vmpool(pool, "vm", "add-disk", "shop", "--vdi", disk["uuid"])
-            vmpool(pool, "vm", "remove-disk", "shop", "1", "--destroy", "--yes")
+            vmpool(pool, "vm", "destroy-disk", "shop", "1", "--yes")
             vmpool(pool, "vm", "remove-nic", "shop", nic["MAC"])
             assert disk["ref"] not in api.VDI.get_all()
             assert (len(api.VM.get_VBDs(vm)), len(api.VM.get_VIFs(vm))) == (1, 1)

@@ -19,7 +19,7 @@ from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Manage users, LDAP groups and their roles.")
 
-UserName = Annotated[str, typer.Argument(metavar="NAME", help="Login name.")]
+UserName = Annotated[str, typer.Argument(metavar="USER", help="Login name.")]
 ROLE_HELP: Final = (
     "Role, in order of increasing permissions: read-only, vm-operator, vm-admin, vm-power-admin, "
     "pool-operator or pool-admin. The role replicator is for a pool that replicates to this one."
@@ -49,7 +49,7 @@ def list_users(context: typer.Context, *, as_json: JsonFlag = False) -> None:
 
 
 @app.command()
-def add(
+def create(
     context: typer.Context,
     name: UserName,
     *,
@@ -65,7 +65,7 @@ def add(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add a user.
+    """Create a user.
 
     The password is prompted for, or read from standard input if that is not a terminal.
     """
@@ -167,11 +167,13 @@ def _set_scope(client: PoolClient, ref: str, scope: list[str], old_roles: list[s
 
 
 @app.command()
-def remove(context: typer.Context, name: UserName) -> None:
-    """Remove a user, and end the user's sessions."""
+def destroy(context: typer.Context, name: UserName, *, as_json: JsonFlag = False) -> None:
+    """Delete a user, and end the user's sessions."""
     with pool_session(context) as client:
         client.call("subject.destroy", find_subject(client, name)[0])
-    Terminal().print_text(f"{name} may no longer log in.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"name": name, "destroyed": True})
+    terminal.print_text(f"{name} may no longer log in.")
 
 
 @app.command()
@@ -179,8 +181,10 @@ def passwd(
     context: typer.Context,
     name: Annotated[
         str,
-        typer.Argument(metavar="NAME", help="User whose password to change. Default: yourself."),
+        typer.Argument(metavar="USER", help="User whose password to change. Default: yourself."),
     ] = "",
+    *,
+    as_json: JsonFlag = False,
 ) -> None:
     """Change a password.
 
@@ -192,7 +196,9 @@ def passwd(
             client.call("subject.set_password", ref, _read_new_password(name))
         else:
             client.call_with_password("session.change_password", _read_new_password("yourself"))
-    Terminal().print_text("The password was changed, and the user's other sessions have ended.")
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"changed": True})
+    terminal.print_text("The password was changed, and the user's other sessions have ended.")
 
 
 def _create_subject(

@@ -1,4 +1,4 @@
-"""`vmpool vm add-disk`, `add-nic`, `connect-nic`, their opposites, `limit-disk` and `limit-nic`.
+"""The commands that add, remove, connect and limit a VM's disks and NICs, and `vm eject-cd`.
 
 Each command changes a running guest immediately, and a halted VM for its next start. If a device
 cannot be added, the command removes the objects that it has created. A device for which a guest has
@@ -28,7 +28,7 @@ from vmpool.client.pool_client import NULL, PoolClient
 
 Record = dict[str, Any]
 # The device classes, each with its name in messages and the command that removes such a device.
-DEVICE_KINDS: Final = {"VBD": ("disk", "remove-disk"), "VIF": ("NIC", "remove-nic")}
+DEVICE_KINDS: Final = {"VBD": ("disk", "detach-disk"), "VIF": ("NIC", "remove-nic")}
 # The command that makes a VM in each of these power states ready for a change of its devices.
 PREPARATIONS: Final = {"Paused": "unpause", "Suspended": "resume"}
 
@@ -53,6 +53,9 @@ VdiOption = Annotated[
 BandwidthOption = Annotated[
     str | None,
     typer.Option(metavar="RATE", help="Bytes per second, such as 10MiB. 0 removes the limit."),
+]
+DiskArgument = Annotated[
+    str, typer.Argument(metavar="DISK", help="Device number, name or UUID of the disk.")
 ]
 NicArgument = Annotated[
     str, typer.Argument(metavar="NIC", help="Device number, MAC address or network of the NIC.")
@@ -101,23 +104,39 @@ def add_disk(
     )
 
 
-def remove_disk(
+def detach_disk(
     context: typer.Context,
     vm: VmName,
-    disk: Annotated[
-        str, typer.Argument(metavar="DISK", help="Device number, name or UUID of the disk.")
-    ],
+    disk: DiskArgument,
     *,
-    destroy: Annotated[
-        bool, typer.Option("--destroy", help="Also destroy the disk and all its data.")
-    ] = False,
     yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Remove a disk from a running or halted VM. The disk is kept unless --destroy is given.
+    """Detach a disk from a running or halted VM. The disk and its data are kept.
 
     Unmount its file systems in a running guest first.
     """
+    _remove_disk(context, vm, disk, destroy=False, yes=yes, as_json=as_json)
+
+
+def destroy_disk(
+    context: typer.Context,
+    vm: VmName,
+    disk: DiskArgument,
+    *,
+    yes: YesFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Detach a disk from a running or halted VM, and destroy the disk with all its data.
+
+    Unmount its file systems in a running guest first.
+    """
+    _remove_disk(context, vm, disk, destroy=True, yes=yes, as_json=as_json)
+
+
+def _remove_disk(
+    context: typer.Context, vm: str, disk: str, *, destroy: bool, yes: bool, as_json: bool
+) -> None:
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         record = _changeable_vm(client, vm)
@@ -126,7 +145,8 @@ def remove_disk(
         name, owner = vdi["name_label"] or vdi["uuid"], record["name_label"]
         if destroy and vbd["VDI"] not in owned_disks(client, record):
             raise OperationError(
-                f"cannot destroy {name}, because it is shared or read-only: omit --destroy"
+                f"cannot destroy {name}, because it is shared or read-only: "
+                "use `vmpool vm detach-disk`"
             )
         if destroy:
             confirm(f"This will destroy {name} and all its data.", is_confirmed=yes)
@@ -137,7 +157,33 @@ def remove_disk(
             run_command_task(client, terminal, "VDI.destroy", vbd["VDI"], label=f"Deleting {name}")
     terminal.print_json({"ref": vbd["VDI"], "uuid": vdi["uuid"], "destroyed": destroy})
     kept = f". Its data is kept: `vmpool vm add-disk VM --vdi {vdi['uuid']}` attaches it again."
-    terminal.print_text(f"{name} was removed from {owner}{' and destroyed.' if destroy else kept}")
+    terminal.print_text(f"{name} was detached from {owner}{' and destroyed.' if destroy else kept}")
+
+
+def eject_cd(
+    context: typer.Context,
+    vm: VmName,
+    cd: Annotated[
+        str,
+        typer.Argument(
+            metavar="CD", help="Device number, name or UUID of the CD. Default: the only CD."
+        ),
+    ] = "",
+    *,
+    as_json: JsonFlag = False,
+) -> None:
+    """Eject a CD from a running or halted VM. The drive and the ISO image are kept."""
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        record = _changeable_vm(client, vm)
+        name, loaded = record["name_label"], _disks(client, record, "CD")
+        if not loaded:
+            raise NotFound(f"{name} has no CD in a drive")
+        vbd = loaded[0] if len(loaded) == 1 and not cd else _select_disk(client, record, cd, "CD")
+        image = client.call("VDI.get_name_label", vbd["VDI"])
+        run_command_task(client, terminal, "VBD.eject", vbd["ref"], label=f"Ejecting {image}")
+    terminal.print_json({"ref": vbd["VDI"], "VBD": vbd["ref"], "device": vbd["userdevice"]})
+    terminal.print_text(f"{image} was ejected from {name}.")
 
 
 def add_nic(
@@ -327,8 +373,8 @@ def _devices(client: PoolClient, vm: Record, kind: str) -> list[Record]:
     return sorted(found, key=lambda device: int(device.get("userdevice") or device["device"]))
 
 
-def _disks(client: PoolClient, vm: Record) -> list[Record]:
-    return [x for x in _devices(client, vm, "VBD") if x["type"] == "Disk" and x["VDI"] != NULL]
+def _disks(client: PoolClient, vm: Record, kind: str = "Disk") -> list[Record]:
+    return [x for x in _devices(client, vm, "VBD") if x["type"] == kind and x["VDI"] != NULL]
 
 
 def _sr_of_first_disk(client: PoolClient, vm: Record) -> str:
@@ -388,14 +434,15 @@ def _remove_device(
     client.call(f"{kind}.destroy", device["ref"])
 
 
-def _select_disk(client: PoolClient, vm: Record, text: str) -> Record:
-    """Return the VBD of the VM's disk with this device number or name, disk name or UUID."""
-    vbds, labels, names = _disks(client, vm), [], {}
+def _select_disk(client: PoolClient, vm: Record, text: str, kind: str = "Disk") -> Record:
+    """Return the VBD of the VM's disk or CD with this device number or name, disk name or UUID."""
+    vbds, labels, names = _disks(client, vm, kind), [], {}
     for vbd in vbds:
         vdi = client.call("VDI.get_record", vbd["VDI"])
         labels.append(f"{vbd['userdevice']} ({vdi['name_label'] or vdi['uuid']})")
         names[vbd["ref"]] = {vbd["userdevice"], vbd["device"], vdi["name_label"], vdi["uuid"]}
-    ref = _match_device(text, names, f"disk of {vm['name_label']}", labels)
+    noun = "CD" if kind == "CD" else "disk"
+    ref = _match_device(text, names, f"{noun} of {vm['name_label']}", labels)
     return next(vbd for vbd in vbds if vbd["ref"] == ref)
 
 
@@ -422,4 +469,6 @@ def _match_device(
     if len(matches) == 1:
         return matches[0]
     advice = f"Specify one of these numbers: {', '.join(labels)}" if labels else "The VM has none."
+    if not text and len(labels) > 1:
+        raise NotFound(f"there is more than one {subject}. {advice}")
     raise NotFound(f"{'more than one' if matches else 'no'} {subject} matches {text!r}. {advice}")

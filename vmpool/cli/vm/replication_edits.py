@@ -159,10 +159,11 @@ def stop_replication(
     current = client.call("VM.get_site_replication", vm).get("pool", "")
     if site:
         if delete_replica:
-            raise UsageError(f"only pool {site} can delete its replicas: omit --delete-replica")
+            raise UsageError(f"only pool {site} can delete its replicas: omit --destroy-replica")
         if current not in {"", site}:
             raise UsageError(f"{name} is replicated to pool {current}, not to {site}: correct --to")
         client.call("VM.replicate_to_pool", vm, "")
+        terminal.print_json({"ref": vm, "stopped": True})
         terminal.print_text(
             f"{name} is no longer replicated to pool {site}. {_remaining_replicas_note(site)}"
         )
@@ -172,13 +173,14 @@ def stop_replication(
         warning = f"This will delete 1 replica of {name}, as of {old['snapshot_time']}."
         confirm(warning, is_confirmed=is_confirmed)
     client.call("VM.stop_replication", vm, delete_replica)
+    terminal.print_json({"ref": vm, "stopped": True})
     terminal.print_text(
         f"{name} is no longer replicated to another host; working snapshots are deleted."
     )
     if timestamp := client.call("VM.get_replication", vm).get("retained_replica"):
         terminal.print_text(
             f"Its replica as of {timestamp} remains on {old.get('host', 'its SR')}, for a manual failover"
-            " only. --stop --delete-replica deletes it."
+            " only. --stop --destroy-replica deletes it."
         )
     if current:
         terminal.print_text(f"The replication to pool {current} continues.")
