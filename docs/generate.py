@@ -21,6 +21,7 @@ from prometheus_client import CollectorRegistry
 import host_agent.config
 import pool_master.config
 from docs.errors import COMMON_ERRORS, errors_of, format_errors_file
+from docs.event_schemas import Schema, describe_type, event_schema
 from host_agent.config import AgentConfig
 from host_agent.shell.ports.metrics import Metrics as AgentMetrics
 from pool_master.config import MasterConfig
@@ -31,6 +32,7 @@ from pool_master.core.api.missing import MISSING
 from pool_master.core.api.vm_effects import EFFECTS
 from pool_master.core.leases.authority import PROMISE_S
 from pool_master.core.leases.lease import FENCE_S_MIN, LeaseTimes
+from pool_master.core.log.events import EVENT_TYPES
 from pool_master.core.schema.datamodel import (
     MANDATORY,
     ApiMethod,
@@ -40,6 +42,7 @@ from pool_master.core.schema.datamodel import (
     WireType,
 )
 from pool_master.core.state.pool import Pool
+from pool_master.shell.audit.categories import category_of, outcome_of
 from pool_master.shell.metrics.prometheus import metrics_registry
 from pool_master.shell.process.metrics import Metrics as MasterMetrics
 from shared.alerts import catalog
@@ -109,6 +112,9 @@ def pages() -> dict[Path, str]:
     files[Path("docs/reference/settings.md")] = _settings_page()
     files[Path("ui/src/pool/declared.json")] = _declared_settings()
     files[Path("docs/reference/metrics.md")] = _metrics_page()
+    schema = event_schema()
+    files[Path("docs/reference/event.schema.json")] = f"{json.dumps(schema, indent=1)}\n"
+    files[Path("docs/reference/event-types.md")] = _event_types_page(schema["$defs"])
     files[Path("deploy/config/master.toml")] = _example(
         MasterConfig, pool_master.config.ENVIRONMENT_PREFIX, MASTER_EXAMPLE
     )
@@ -140,10 +146,11 @@ def _nats_example() -> str:
 # password between the servers (`choose-one`) is in this file, because URLs cannot use variables.
 """
     servers = [f"nats{number}" for number in (1, 2, 3)]
-    users = ("master", "host1", "listener")
+    users = ("master", "host1", "consumer1")
     logins = {user: [f"${user.upper()}_PASSWORD"] for user in users} | {"server": ["choose-one"]}
     hosts = {"host1": str(AGENT_EXAMPLE["host_uuid"])}
-    return head + nats_config("vmpool", ServerSettings(name="nats1"), servers, hosts, logins)
+    settings = ServerSettings(name="nats1")
+    return head + nats_config("vmpool", settings, servers, hosts, logins, consumers=["consumer1"])
 
 
 def stale_pages() -> list[Path]:
@@ -152,6 +159,53 @@ def stale_pages() -> list[Path]:
     return [
         path for path in sorted((ROOT / API).glob("*.md")) if path.relative_to(ROOT) not in current
     ]
+
+
+# --- events
+
+
+def _event_types_page(definitions: dict[str, Schema]) -> str:
+    events = {name: each for name, each in definitions.items() if name in EVENT_TYPES}
+    return _page(
+        "Event types",
+        "Every [published event](event-stream.md) has the [same fields](audit-log-fields.md). Its "
+        "field `detail` is a JSON text, whose content depends on `type` and is listed here. A field "
+        "that has its default value is omitted. References to objects are strings that begin with "
+        "`OpaqueRef:`. Later versions may add types and fields, so ignore those that you do not know.",
+        "[event.schema.json](event.schema.json) is the JSON Schema of a message. Its `$defs` have "
+        "the schema of `detail` for each type:",
+        "```python\njsonschema.validate(message, schema)\n"
+        'detail = {"$defs": schema["$defs"], "$ref": f"#/$defs/{message[\'type\']}"}\n'
+        'jsonschema.validate(json.loads(message["detail"]), detail)\n```',
+        "Each type is shown with its usual category. Operations that disclose data have the "
+        "category `data-access`, and the end of a task has that of its request.",
+        "## Events",
+        *(part for name, each in events.items() for part in _definition_section(name, each)),
+        "## Nested types",
+        *(
+            part
+            for name, each in definitions.items()
+            if name not in events
+            for part in _definition_section(name, each)
+        ),
+    )
+
+
+def _definition_section(name: str, definition: Schema) -> Iterator[str]:
+    yield f"### {name}"
+    if definition["description"]:
+        yield definition["description"]
+    if name in EVENT_TYPES:
+        yield f"Category `{category_of(name)}`, outcome `{outcome_of(name)}`."
+    if "enum" in definition:
+        yield f"Values: {describe_type(definition)}."
+    rows = []
+    for key, field in definition.get("properties", {}).items():
+        default = f"`{json.dumps(field['default'])}`" if "default" in field else "empty"
+        default = "required" if key in definition.get("required", ()) else default
+        rows.append((f"`{key}`", describe_type(field), default, field.get("description", "")))
+    if rows:
+        yield _table(("field", "type", "default", "description"), rows)
 
 
 # --- the API

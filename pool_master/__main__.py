@@ -230,6 +230,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
         sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
         audit = AuditLog(replica, signer.tree, Path(config.data_dir) / INDEX_FILE)
         calls = ShellCalls(sessions, audit, host_queries, _join_tokens(config))
+        calls.describe_stream = partial(_describe_stream, config, bus)
         api = Api(sessions, calls, metrics=metrics)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
@@ -249,6 +250,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 topics=topics,
                 event_log=event_log,
                 replica=replica,
+                audit=audit,
                 leadership=leadership,
                 master_registry=master_registry,
                 lease_times=config.lease_times,
@@ -268,13 +270,25 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_jobs=(*calls.jobs, incoming.abandon_stalled),
                 wait_for_complete_log=wait_for_log,
             )
-            await _run_with_tasks(parts, *_background_tasks(config, signer, parts, audit))
+            await _run_with_tasks(parts, *_background_tasks(config, signer, parts))
     finally:
         await replica.close()
 
 
 def _join_tokens(config: MasterConfig) -> JoinTokens:
     return JoinTokens(seed_file=config.nats_nkey_seed_file, tls_context=_client_tls_context(config))
+
+
+def _describe_stream(config: MasterConfig, bus: NatsBus, masters: list[str]) -> dict[str, str]:
+    """Return the servers, CA, stream and subject of event consumers. `masters` are addresses."""
+    topics, scheme = Topics(config.pool), "tls" if config.tls_ca_file else "nats"
+    return {
+        "servers": ",".join(f"{_scheme(config)}://{each}" for each in masters),
+        "nats_servers": ",".join(f"{scheme}://{each}" for each in bus.server_addresses()),
+        "nats_ca": _host_ca(config).certificate,
+        "nats_stream": topics.event_stream,
+        "nats_subject": topics.all_events,
+    }
 
 
 def _replica_path(config: MasterConfig) -> Path:
@@ -312,7 +326,7 @@ async def _run_with_tasks(
 
 
 def _background_tasks(
-    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts, audit: AuditLog
+    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts
 ) -> tuple[Callable[[PeriodicJobs], AbstractAsyncContextManager[None]], ...]:
     """Return the factories of the background tasks that every master runs.
 
@@ -330,8 +344,8 @@ def _background_tasks(
 
     def periodic_jobs(jobs: PeriodicJobs) -> AbstractAsyncContextManager[None]:
         write_job_states = jobs.runner(jobs.write_states, Path(config.data_dir))
-        update_index = jobs.runner(audit.feed.maintain)
-        expire_past = jobs.runner(audit.past.expire)
+        update_index = jobs.runner(parts.audit.feed.maintain)
+        expire_past = jobs.runner(parts.audit.past.expire)
         return in_background(
             jobs.runner(log_check.check), update_index, expire_past, write_job_states
         )

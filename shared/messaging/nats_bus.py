@@ -377,6 +377,10 @@ class NatsBus:
             closed_cb=self._on_closed,
         )
 
+    def server_addresses(self) -> list[str]:
+        """Return HOST:PORT of the configured servers, and of those that the cluster announced."""
+        return sorted({url.netloc.rpartition("@")[2] for url in self._client.servers})
+
     def _is_server_local(self) -> bool:
         """Return whether both ends of the connection have the same IP address."""
         connection = self._client._transport._io_writer  # type: ignore[union-attr]

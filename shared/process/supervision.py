@@ -63,7 +63,7 @@ class Child:
     ) -> None:
         self.name = name
         self.restarts = 0
-        self._argv = list(argv)
+        self.argv = list(argv)
         self._log_file = log_file
         self._stop_timeout_s = stop_timeout_s
         self._before_start = before_start
@@ -132,7 +132,7 @@ class Child:
         self._log_file.parent.mkdir(parents=True, exist_ok=True)
         with self._log_file.open("ab") as output:
             self._process = await asyncio.create_subprocess_exec(
-                *self._argv,
+                *self.argv,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

@@ -30,6 +30,7 @@ from shared.messaging.nats_bus import Credentials, NatsBus
 from tests.support.forked import ForkedProcess, start_process
 from tests.support.keys import authority, client_tls, connection_to, session_at
 from tests.support.nats import connect_with_long_timeouts
+from tests.support.nats_consumers import CONSUMER, consumer_login
 from tests.support.parallel import free_port
 from tests.support.pool import (
     MASTER_UNAVAILABLE_ERRORS,
@@ -52,14 +53,14 @@ from vmpool.machine.config.machine_files import (
     write_private,
 )
 from vmpool.machine.config.machines import PLAN
-from vmpool.machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT, LISTENER
+from vmpool.machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT
 from vmpool.machine.config.one_machine import (
     AGENT_SERVICE,
     MASTER_SERVICE,
     NATS_SERVER,
     PoolOnOneMachine,
 )
-from vmpool.machine.config.plan import Machine, new_plan
+from vmpool.machine.config.plan import Machine, new_plan, with_consumers
 from vmpool.machine.joining.api_redirect import API_PORT
 
 USER: Final = "root"
@@ -200,6 +201,7 @@ class RunningCluster:
         # Hosts reject each other's certificates if another authority has signed the revocation
         # list.
         plan = replace(plan, revocations=plan.authority.sign_crl([]))
+        plan = with_consumers(plan, added=[CONSUMER])
         write_private(self.data / PLAN, msgspec.json.encode(plan))
 
     def _api_address(self, machine: Machine) -> str:
@@ -292,14 +294,13 @@ class RunningCluster:
         return _try_login(self.addresses[master])[1]
 
     async def nats_of(self, name: str) -> NatsBus:
-        """Connect to NATS with the credentials of the named master or host, or of LISTENER."""
+        """Connect to NATS with the credentials of the named master or host, or of CONSUMER."""
         return await connect_with_long_timeouts(self.nats_urls, "test", self.nats_login(name))
 
     def nats_login(self, name: str) -> Credentials:
-        """Return the NATS credentials of a master, a host, or the read-only user LISTENER."""
-        if name == LISTENER:
-            password = self.pool.plan.nats_passwords[LISTENER]
-            return Credentials(user=LISTENER, password=password, tls=client_tls())
+        """Return the NATS credentials of a master, a host, or the event consumer CONSUMER."""
+        if name == CONSUMER:
+            return consumer_login(self.pool.plan, CONSUMER, client_tls())
         seed = self._file(name, master=MASTER_SEED, host=HOST_SEED)
         return Credentials(nkey_seed_file=str(seed), tls=client_tls())
 

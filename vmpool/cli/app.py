@@ -63,6 +63,7 @@ GROUPS: Final = {
     "master": "commands.master:app",
     "user": "commands.user:app",
     "token": "commands.token:app",
+    "consumer": "log.consumer:app",
     "totp": "commands.totp:app",
     "directory": "commands.directory:app",
     "pool": "pool.group:app",

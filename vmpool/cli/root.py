@@ -21,7 +21,7 @@ HELP_SECTIONS: Final = {
     "Snapshots, backups and disaster recovery": ("schedule", "backup", "site"),
     "Monitoring": ("top", "alert", "task", "events", "audit"),
     "Troubleshooting": ("why", "doctor", "validate", "log", "support-bundle"),
-    "Access control": ("user", "token", "totp", "directory"),
+    "Access control": ("user", "token", "consumer", "totp", "directory"),
     "Trials and development": ("up", "seed-demo", "sim", "lab"),
     "Shell": ("completion",),
 }

@@ -47,6 +47,11 @@ class PoolClient:
         self._lock = RLock()
         self.server = target.servers[0]
 
+    @property
+    def target(self) -> Target:
+        """The addresses and credentials with which this client logs in."""
+        return self._target
+
     def login(self) -> None:
         """Log in at the first server that responds, following its redirect to the leader.
 

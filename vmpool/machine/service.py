@@ -211,7 +211,7 @@ def _master_tasks(
         "membership server": partial(_serve_membership, store),
         "event log replication": jobs.runner(member.replicate_log),
         "check for new versions": jobs.runner(check_for_new_versions, local_api),
-        "removable machines": jobs.runner(report_machines_periodically, leader, store),
+        "machines and consumers": jobs.runner(report_machines_periodically, leader, store),
         "job dispatcher": partial(dispatcher.run, jobs),
         "log store monitor": partial(monitor_local_store, store, machine, services),
     }

@@ -22,6 +22,7 @@ class SubjectCreated(Event, frozen=True, kw_only=True):
     is_token: bool = False
     valid_until_us: int = 0
     scope: tuple[str, ...] = ()
+    is_consumer: bool = False
 
 
 class SubjectDestroyed(Event, frozen=True, kw_only=True):

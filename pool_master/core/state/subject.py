@@ -92,6 +92,13 @@ class Subject(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_token: Annotated[bool, runtime("vmpool extension: whether the subject is an API token")] = (
         False
     )
+    is_consumer: Annotated[
+        bool,
+        runtime(
+            "vmpool extension: whether this is the API token of an event consumer, which the "
+            "nats-servers accept too"
+        ),
+    ] = False
     is_service_account: Annotated[
         bool,
         runtime(

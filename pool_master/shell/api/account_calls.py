@@ -13,8 +13,10 @@ from pool_master.core.api.accounts.session import (
     LogoutSubjectIdentifier,
 )
 from pool_master.core.api.accounts.subject import (
+    CreateConsumer,
     CreateToken,
     SetPassword,
+    decide_create_consumer,
     decide_create_token,
     decide_set_password,
 )
@@ -22,15 +24,19 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import Caller
+from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.sessions.credentials import (
+    consumer_token,
+    consumer_user,
     hash_password,
     hash_token,
     new_token,
 )
+from pool_master.shell.sessions.machine_secret import read_machine_secret
 from pool_master.shell.sessions.password_strength import validate_new_password
 from pool_master.shell.sessions.sessions import Sessions
+from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import SubjectRef, derive
 
 Request = (
@@ -94,3 +100,28 @@ async def _create_token(
 
     await writer.submit(caller.proposal(decide))
     return token
+
+
+async def create_consumer(
+    sessions: Sessions, caller: Caller, request: CreateConsumer, services: LeaderServices
+) -> dict[str, str]:
+    """Create an event consumer, record its token's hash in the event log, and return its login.
+
+    Raises:
+        OperationNotAllowed: the master has no machine secret, or the pool has too many consumers.
+    """
+    secret = read_machine_secret(sessions.machine_secret_file).decode()
+    if not secret:
+        raise OperationNotAllowed(
+            "this master has no machine secret, so vmpool does not manage its nats-servers: add "
+            "the consumer's account to nats.conf, and create a read-only API token"
+        )
+    context = caller.context(services.now)
+    uuid = derive(context.command_id, "subject")
+    token = consumer_token(uuid, secret)
+
+    def decide(pool: Pool) -> list[Event]:
+        return decide_create_consumer(pool, request, context, hash_token(token))
+
+    await services.writer.submit(caller.proposal(decide))
+    return {"token": token, "nats_user": consumer_user(uuid)}

@@ -93,6 +93,7 @@ NON_IDEMPOTENT_SHELL_METHODS: Final = (
     "session.change_password",
     "session.confirm_totp_enrolment",
     "session.disable_totp",
+    "subject.create_consumer",
     "subject.create_token",
 )
 # A user who has reached the quota needs this method to end waiting calls. It never waits itself.

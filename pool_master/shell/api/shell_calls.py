@@ -18,6 +18,7 @@ from pool_master.core.api.accounts.session import (
     SessionGetByUuid,
     SessionGetter,
 )
+from pool_master.core.api.accounts.subject import CreateConsumer
 from pool_master.core.api.alerts.channels import SendTestAlert, SetAlertSecrets
 from pool_master.core.api.event_from import (
     parse_subscription,
@@ -57,7 +58,7 @@ from pool_master.core.storage.changed_blocks import VdiListChangedBlocks
 from pool_master.core.storage.nbd import VdiGetNbdInfo
 from pool_master.core.storage.probes import SrProbe
 from pool_master.shell.api.account_calls import REQUESTS as ACCOUNT_REQUESTS
-from pool_master.shell.api.account_calls import handle_account_call
+from pool_master.shell.api.account_calls import create_consumer, handle_account_call
 from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.api.data_sources import fetch_server_certificate, handle_metrics_call
 from pool_master.shell.api.disk_calls import NbdExports, handle_vtpm_call, list_changed_blocks
@@ -129,6 +130,8 @@ class ShellCalls:
         self.tickets = Tickets()
         sessions.revocation_listeners.append(self.tickets.revoke)
         self._join_tokens = join_tokens
+        # Returns the keys that all results of `subject.create_consumer` share, given the masters.
+        self.describe_stream: Callable[[list[str]], dict[str, str]] = lambda _addresses: {}
         self._recommendations = SlowResult[list[dict[str, str]]](
             lambda: asyncio.get_running_loop().time()
         )
@@ -158,6 +161,9 @@ class ShellCalls:
             return await handle_account_call(
                 self._sessions, caller, request, context, services.writer
             )
+        if isinstance(request, CreateConsumer):
+            stream = self.describe_stream(services.leadership_transfer.addresses())
+            return stream | await create_consumer(self._sessions, caller, request, services)
         if isinstance(request, LOGIN_REQUESTS):
             return await self._logins.execute(caller, request, services)
         if isinstance(request, ConfirmTime):

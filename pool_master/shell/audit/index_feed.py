@@ -1,7 +1,8 @@
 """Keeps a master's audit index up to date with its log replica, and runs queries against both."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
@@ -29,6 +30,17 @@ class IndexFeed:
         self._lock = asyncio.Lock()
         # The end of the replica at the last complete `catch_up`.
         self._caught_up_to = 0
+        self._stays_open = False
+
+    @contextmanager
+    def holding_open(self) -> Iterator[None]:
+        """Keep a temporary index open during the block, so that it is not copied at every use."""
+        self._stays_open = True
+        try:
+            yield
+        finally:
+            self._stays_open = False
+            self.index.suspend()
 
     async def run(self, function: Callable[[], T]) -> T:
         """Call a method of the index, in a thread if the index has a file of its own."""
@@ -37,7 +49,8 @@ class IndexFeed:
                 try:
                     return function()
                 finally:
-                    self.index.suspend()
+                    if not self._stays_open:
+                        self.index.suspend()
             return await await_completion(asyncio.ensure_future(asyncio.to_thread(function)))
 
     async def read(self, function: Callable[[], T], position: int | None = None) -> T:

@@ -22,12 +22,12 @@ import msgspec
 
 from pool_master.core.explain.reason_types import EventSelector, Reason, causal_chain
 from pool_master.core.log.codec import event_from_bytes, events_of, without_secrets
-from pool_master.core.log.events import EVENT_TYPES
+from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
 from pool_master.core.log.hash_chain import unseal
 from pool_master.core.log.merkle_tree import split_leaf
 from pool_master.core.schema.streaming import batches
 from pool_master.shell.audit.categories import Category, Outcome
-from pool_master.shell.audit.entries import full_entry
+from pool_master.shell.audit.entries import Annotation, full_entry
 from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.audit.past_state import PoolHistory
@@ -86,6 +86,8 @@ SCOPED_READ_MAX: Final = 10_000
 # Each search holds up to DETAILS_BYTES_MAX. Further ones wait.
 CONCURRENT_SEARCHES_MAX: Final = 4
 ENTRIES_PER_SLICE: Final = 20
+# Consecutive records are read together, because each read waits for two threads.
+RECORDS_PER_READ: Final = 20
 
 Entry = Mapping[str, str]
 # Groups of keys for `AuditIndex.search`.
@@ -230,6 +232,19 @@ class AuditLog:
             else:
                 page = replace(page, after_sequence=_sequence(read[-1]))
         return found[-query.limit :] if query.before_sequence else found[: query.limit]
+
+    async def entries_after(self, sequence: int, limit: int) -> list[dict[str, str]]:
+        """Return complete entries of the next events that the log replica has, at most `limit`.
+
+        This is the publisher's query, which does not queue behind the searches of clients.
+
+        Raises:
+            OSError: the audit index is incomplete or unavailable, or the replica cannot be read.
+        """
+        rows = await self._replica.find_events(AuditQuery(after_sequence=sequence, limit=limit))
+        if remaining := await self.feed.catch_up():
+            raise AuditIndexError(f"the audit index is being built, and {remaining} records remain")
+        return await self._read_entries(rows, lambda _ref: True, is_complete=True)
 
     async def prove(self, sequence: int, writer: Writer) -> str:
         """Return the inclusion proof of an event, as the text of a c2sp.org/tlog-proof file.
@@ -422,21 +437,15 @@ class AuditLog:
     ) -> list[dict[str, str]]:
         bytes_left = DETAILS_BYTES_MAX
         entries: list[dict[str, str]] = []
-        for position, group in groupby(rows, key=attrgetter("position")):
-            records = await self._replica.records(after=position - 1, limit=1)
-            await self._pacer.wait()
-            events, wanted = events_of(unseal(records[0].data)), [row.sequence for row in group]
-            try:
-                annotate = partial(self.feed.index.annotations, events, wanted)
-                annotations = await self.feed.read(annotate, position)
-            except OSError:
-                if is_complete:
-                    raise
-                annotations = []
-            for sequence, annotation in zip_longest(wanted, annotations):
+        unread = {
+            position: [row.sequence for row in group]
+            for position, group in groupby(rows, key=attrgetter("position"))
+        }
+        while unread:
+            for recorded, annotation in await self._read_next(unread, is_complete=is_complete):
                 if len(entries) % ENTRIES_PER_SLICE == ENTRIES_PER_SLICE - 1:
                     await self._pacer.wait()
-                entry = full_entry(events[sequence - events[0].sequence], annotation, is_visible)
+                entry = full_entry(recorded, annotation, is_visible)
                 bytes_left -= len(entry["detail"])
                 if bytes_left <= 0 and entries:
                     if is_complete:
@@ -444,6 +453,37 @@ class AuditLog:
                     entry |= {"detail": "{}"}
                 entries.append(entry)
         return entries
+
+    async def _read_next(
+        self, unread: dict[int, list[int]], *, is_complete: bool
+    ) -> list[tuple[RecordedEvent, Annotation | None]]:
+        """Remove the first consecutive records from `unread`, and return their wanted events.
+
+        `unread` has the wanted sequence numbers by position. Unless the result must be complete,
+        the annotations are None if the index lacks the records.
+        """
+        first = next(iter(unread))
+        count = next((n for n in range(1, RECORDS_PER_READ) if first + n not in unread), None)
+        records = await self._replica.records(after=first - 1, limit=count or RECORDS_PER_READ)
+        if not records or records[0].position != first:
+            raise LogReplicaError(f"the log replica lacks record {first}")
+        batch: list[tuple[list[RecordedEvent], list[int]]] = []
+        for position, record in enumerate(records, first):
+            if record.position == position:
+                await self._pacer.wait()
+                batch.append((events_of(unseal(record.data)), unread.pop(position)))
+
+        def annotate() -> list[Annotation]:
+            return [x for each in batch for x in self.feed.index.annotations(*each)]
+
+        try:
+            annotations = await self.feed.read(annotate, first + len(batch) - 1)
+        except OSError:
+            if is_complete:
+                raise
+            annotations = []
+        found = [events[x - events[0].sequence] for events, wanted in batch for x in wanted]
+        return list(zip_longest(found, annotations))
 
 
 def _index_unavailable(error: OSError) -> OperationNotAllowed:

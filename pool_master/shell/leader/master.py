@@ -46,6 +46,7 @@ from pool_master.core.vm.templates import create_default_templates
 from pool_master.shell.api.caller import LeaderServices
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.audit.publisher import EventPublisher
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.election.leadership import Election, Leadership
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.election.transfer import LeadershipTransfer
@@ -123,6 +124,7 @@ class MasterParts:
     topics: Topics
     event_log: EventLog
     replica: LogReplica
+    audit: AuditLog
     leadership: Leadership
     master_registry: MasterRegistry
     lease_times: LeaseTimes
@@ -405,7 +407,7 @@ class Master:
             notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us)
             async with in_background(
                 link.run,
-                EventPublisher(parts.bus, parts.topics, self._log, writer).run,
+                EventPublisher(parts.bus, parts.topics, parts.audit, writer).run,
                 ReconcileLoop(writer).run,
                 self.jobs.runner(clocks.compare),
                 *self._periodic_jobs(writer, changes, notifier),

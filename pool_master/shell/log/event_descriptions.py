@@ -547,6 +547,7 @@ def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, 
     match event_type:
         case "SubjectCreated":
             kind = "API token" if detail.get("is_token") else "user or group"
+            kind = "event consumer" if detail.get("is_consumer") else kind
             return {"kind": kind, "name": detail["config"]["subject_identifier"]}
         case "LoginSucceeded" | "LoginFailed" | "LoggedOut" | "AuditLogRead" | "AccessDenied":
             times = f", {detail['count']} times within an hour" if "count" in detail else ""

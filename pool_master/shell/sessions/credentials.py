@@ -93,7 +93,28 @@ def read_password_file(admin_name: str, file: Path) -> dict[str, tuple[Role, str
 
 def new_token(subject_uuid: str) -> str:
     """Return a new random API token for the subject with this UUID."""
-    return f"vmpool_{subject_uuid.replace('-', '')}_{secrets.token_urlsafe(32)}"
+    return _token(subject_uuid, secrets.token_bytes(32))
+
+
+def consumer_token(subject_uuid: str, machine_secret: str) -> str:
+    """Return the API token of an event consumer, which is also its NATS password.
+
+    The token is derived from the masters' machine secret. Each master's machine can therefore write
+    it into nats.conf, although the event log has only its hash (ADR 123).
+    """
+    # Seed of derived tokens: do not reword.
+    message = f"event consumer {subject_uuid}".encode()
+    return _token(subject_uuid, hmac.digest(machine_secret.encode(), message, "sha256"))
+
+
+def consumer_user(subject_uuid: str) -> str:
+    """Return the name of an event consumer's NATS user and account."""
+    return f"consumer-{subject_uuid}"
+
+
+def _token(subject_uuid: str, secret: bytes) -> str:
+    encoded = base64.urlsafe_b64encode(secret).decode().rstrip("=")
+    return f"vmpool_{subject_uuid.replace('-', '')}_{encoded}"
 
 
 def subject_uuid_in(token: str) -> str:

@@ -20,15 +20,20 @@ def is_reserved_name(name: str) -> bool:
     return name.casefold().split()[:1] == [MACHINE_NAME]
 
 
-def is_machine(claim: MachineLogin, secret_file: Path | None) -> bool:
-    """Return whether a claim has the machine secret. The result is False without a secret.
+def read_machine_secret(secret_file: Path | None) -> bytes:
+    """Return the machine secret, which is empty if this master has none.
 
-    The file is read at each login, because the machine service may write it after the master starts.
+    The file is read at each use, because the machine service may write it after the master starts.
     """
     try:
-        secret = secret_file.read_bytes().strip() if secret_file else b""
+        return secret_file.read_bytes().strip() if secret_file else b""
     except OSError as error:
         log.warning("login.machine_secret_unreadable", why=str(error))
-        return False
+        return b""
+
+
+def is_machine(claim: MachineLogin, secret_file: Path | None) -> bool:
+    """Return whether a claim has the machine secret. The result is False without a secret."""
+    secret = read_machine_secret(secret_file)
     is_equal = hmac.compare_digest(secret, claim.secret.encode("utf-8", "replace"))
     return bool(secret) and is_equal and len(claim.job) <= JOB_ID_CHARACTERS_MAX

@@ -1,4 +1,4 @@
-"""Attacks on a pool with a host's key, a listener's password and a read-only user.
+"""Attacks on a pool with a host's key, a consumer's token and a read-only user.
 
 Each attempt must be refused or ignored, and must leave the pool, its guests and its event log
 unchanged.
@@ -34,8 +34,8 @@ from tests.e2e.cluster.checks import assert_one_history, guests, homes, running_
 from tests.integration.nats.attacks import attacks, intruder
 from tests.support.cluster import RunningCluster
 from tests.support.keys import session_at
+from tests.support.nats_consumers import CONSUMER
 from tests.support.pool import refusal
-from vmpool.machine.config.nats_config import LISTENER
 
 pytestmark = pytest.mark.nats
 
@@ -79,7 +79,7 @@ def snapshot_of_objects(cluster: RunningCluster) -> dict[str, Any]:
     return there
 
 
-@pytest.mark.parametrize("who", [LISTENER, STOLEN])
+@pytest.mark.parametrize("who", [CONSUMER, STOLEN], ids=["consumer", "host"])
 def test_a_stolen_nats_login_reaches_neither_log_nor_hosts_nor_consoles(
     cluster: RunningCluster, who: str
 ) -> None:

@@ -17,16 +17,19 @@ from typing import Any, Final
 
 import pytest
 import XenAPI
+from nats.errors import Error as NatsError
 
 from pool_master.core.leases.lease import LeaseTimes
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_MIN
 from tests.e2e.cluster.checks import assert_one_history, create, followers, guests, running_vm
+from tests.integration.nats.attacks import intruder
 from tests.support.cli import vmpool_on
 from tests.support.cluster import HOST, PASSWORD, USER, RunningCluster, are_hosts_live
 from tests.support.consoles import raw_console
 from tests.support.keys import connection_to, proxy_of, session_at
+from tests.support.nats_consumers import CONSUMER
 from tests.support.pool import WAIT_TIMEOUT_S, refusal, until
 from vmpool.machine.config.machine_files import AUTHORITY_S
 
@@ -229,16 +232,16 @@ def lose_disk(cluster: RunningCluster, server: str) -> None:
     shutil.rmtree(cluster.state(server))
 
 
-# --- NATS accounts, which separate masters, hosts and listeners
+# --- NATS accounts, which separate masters, hosts and consumers
 
 
-def test_consoles_and_listeners_work_and_a_foreign_record_in_the_log_is_reported(
+def test_consoles_and_consumers_work_and_a_foreign_record_in_the_log_is_reported(
     cluster: RunningCluster,
 ) -> None:
     vm, _ = running_vm(cluster, "guarded")
     assert_console_speaks(cluster, vm)
     until(lambda: asyncio.run(plant(cluster)), what="the record is in the log")
-    until(lambda: asyncio.run(can_read_events(cluster)), what="a listener reads the events")
+    until(lambda: asyncio.run(can_read_events(cluster)), what="a consumer reads the events")
     until(lambda: cluster.call_with_retry(alerts), what="an alert reports the foreign record")
     cluster.call_with_retry(lambda x: x.VM.pause(vm))
     assert_one_history(cluster)
@@ -264,15 +267,14 @@ async def plant(cluster: RunningCluster) -> bool:
 
 
 async def can_read_events(cluster: RunningCluster) -> bool:
-    """Return whether a listener can read the event of the VM's start."""
-    listener = await cluster.nats_of("listener")
-    try:
-        kept = await listener.read(TOPICS.event_stream, after=0, limit=1000)
-    except BusUnavailable:
-        return False
-    finally:
-        await listener.close()
-    return any(message.subject.endswith("VmStarted") for message in kept)
+    """Return whether a consumer can read the event of the VM's start."""
+    async with intruder(cluster.nats_urls[0], cluster.nats_login(CONSUMER)) as client:
+        subject = TOPICS.event("VM", "*", "VmStarted")
+        try:
+            await client.jetstream().get_last_msg(TOPICS.event_stream, subject, direct=True)
+        except NatsError:
+            return False
+    return True
 
 
 def alerts(xenapi: Any) -> list[str]:

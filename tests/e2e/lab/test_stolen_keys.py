@@ -27,6 +27,7 @@ from deploy.lab.preflight import lab_unavailable_reason
 from host_agent.config import PEER_PORT
 from host_agent.core.control.lease import PeerRequest
 from pool_master.shell.http.join_tokens import JOINING_PATH, SIGNATURE_HEADER
+from pool_master.shell.sessions.credentials import consumer_user, subject_uuid_in
 from shared.messaging.nats_bus import Credentials
 from shared.messaging.nkeys import Nkey
 from shared.messaging.topics import Topics
@@ -47,7 +48,7 @@ from vmpool.client.errors import ApiError, ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 from vmpool.machine.config.machine_files import CA_FILE, ETC, HOST_SEED, KEY_FILES, MASTER_SEED
-from vmpool.machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT, LISTENER
+from vmpool.machine.config.nats_config import CLIENT_PORT, CLUSTER_PORT
 from vmpool.machine.config.plan import Plan
 from vmpool.machine.config.service_keys import Service
 from vmpool.machine.joining.client import connection_to
@@ -151,9 +152,11 @@ def stolen_keys(pool: Attacked, *, master: CleanMachine, host: CleanMachine) -> 
             client.call("subject.create_token", name, role_ref(role), "29991231T00:00:00Z")
             for name, role in (("site", Role.REPLICATOR), ("backups", Role.POOL_OPERATOR))
         )
+        consumer = of_host(password=client.call("subject.create_consumer", "billing")["token"])
+    until(lambda: reads_events(pool, consumer), what="nats-server accepts the consumer")
     return {
         "none": of_host(),
-        "listener": of_host(password=pool.plan.nats_passwords[LISTENER]),
+        "event consumer": consumer,
         "`host.seed`": of_host(seed=str(host.directory / HOST_SEED)),
         "`key.pem`": of_service(host, Service.AGENT),
         "QEMU's key of a master": of_service(master, Service.QEMU),
@@ -175,7 +178,7 @@ def answered(pool: Attacked, key: Key, subject: str, data: bytes, **headers: str
     """Return what a request is answered with; None if it is not, or the key is not let in."""
     who = Credentials(nkey_seed_file=key.seed, tls=showing(pool, key))
     if not key.seed:
-        who = replace(who, user=LISTENER, password=key.password)
+        who = replace(who, user=consumer_user(subject_uuid_in(key.password)), password=key.password)
 
     async def ask() -> bytes | None:
         with suppress(NatsError, TimeoutError):

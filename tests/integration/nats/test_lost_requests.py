@@ -16,7 +16,7 @@ from shared.messaging.topics import Topics
 from tests.support.http import eventually
 from tests.support.nats import RESPONSE_TIMEOUT_S, RunningNats, connected, frozen, running_nats
 from tests.support.parallel import free_port
-from vmpool.machine.config.nats_config import LISTENER, MASTER, SERVER, ServerSettings, nats_config
+from vmpool.machine.config.nats_config import MASTER, SERVER, ServerSettings, nats_config
 
 pytestmark = pytest.mark.nats
 
@@ -116,7 +116,7 @@ async def test_an_installed_server_closes_an_unresponsive_route(tmp_path: Path) 
 
     def settings(address: str) -> str:
         seat = ServerSettings(name=address.replace(".", "-"), listen=address, cluster_port=port)
-        logins = {user: ["secret"] for user in (MASTER, LISTENER, SERVER)}
+        logins = {user: ["secret"] for user in (MASTER, SERVER)}
         config = nats_config("lost", seat, addresses, {}, logins)
         cluster = config[config.index("\ncluster {") : config.index("\naccounts {")]
         return f"server_name: n{seat.name}{cluster}"

@@ -1,5 +1,6 @@
 """Planted bugs in masters, whose effects the simulation must detect."""
 
+import itertools
 import math
 import sys
 from dataclasses import replace
@@ -34,6 +35,7 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm import boot as vm_boot
 from pool_master.core.vm import operations
 from pool_master.shell.api.async_calls import AsyncCalls
+from pool_master.shell.audit import publisher
 from pool_master.shell.audit.publisher import EventPublisher
 from pool_master.shell.hosts import commands
 from pool_master.shell.hosts import link as host_link
@@ -431,16 +433,15 @@ def takes_the_dead_for_powered_off(patch: Patch) -> None:
 
 
 def tells_every_event_twice(patch: Patch) -> None:
-    publish, go_on = EventPublisher._message_for, EventPublisher._resume_after
+    publish, go_on, numbers = publisher.message_for, EventPublisher._resume_after, itertools.count()
 
-    def outgoing(self: EventPublisher, recorded: Any) -> Any:
-        told = publish(self, recorded)
-        return replace(told, message_id=f"{self._writer.term}/{told.message_id}")
+    def outgoing(entry: Any, topics: Any) -> Any:
+        return replace(publish(entry, topics), message_id=str(next(numbers)))
 
     def go_on_after(self: EventPublisher, _held: Any) -> None:
         go_on(self, None)
 
-    patch.setattr(EventPublisher, "_message_for", outgoing)
+    patch.setattr(publisher, "message_for", outgoing)
     patch.setattr(EventPublisher, "_resume_after", go_on_after)
 
 

@@ -33,6 +33,7 @@ from shared.process.supervision import Child, ChildFailed
 from shared.protocol.machine_login import MachineLogin
 from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 from shared.xenapi.jobs import BackupTargetJob, ForecastJob, ValidationJob
+from vmpool.cli.up.consumers import ConsumerAccounts
 from vmpool.cli.up.options import (
     UpError,
     UpOptions,
@@ -141,6 +142,8 @@ async def _up(options: UpOptions) -> int:
                 options, data, address, password_file, Path(pool.plan.shared_directory) / "iso"
             )
             tasks.append(asyncio.create_task(_job_dispatcher(data).run(PeriodicJobs())))
+            consumers = ConsumerAccounts(pool, children.values())
+            tasks.append(asyncio.create_task(PeriodicJobs().runner(consumers.update)()))
             await _unless_master_fails(master, stop.wait())
         console.print("stopping…")
     return 0

@@ -378,7 +378,6 @@ def nats_text(
     is_arbiter: bool = False,
 ) -> str:
     """Return the nats.conf text for a machine's nats-server, or for its arbiter."""
-    hosts = {each.user: each.uuid for each in plan.members if each.is_host}
     servers = [each.address for each in plan.master_machines]
     arbiter = plan.member(plan.arbiter) if plan.arbiter else None
     settings = ServerSettings(
@@ -401,8 +400,9 @@ def nats_text(
         plan.pool,
         settings,
         servers,
-        hosts,
+        plan.host_users,
         plan.logins,
+        consumers=list(plan.consumer_logins),
         arbiter=arbiter.address if arbiter else "",
         tls=tls,
     )

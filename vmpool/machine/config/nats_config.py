@@ -1,6 +1,6 @@
 """Generates the configuration of a pool's nats-servers, including their accounts.
 
-Accounts isolate hosts and event listeners from the event log and from each other (I24). This module
+Accounts isolate hosts and event consumers from the event log and from each other (I24). This module
 is the only place that defines who may reach which subject. The example deploy/nats/nats.conf is
 generated from it.
 
@@ -21,9 +21,14 @@ CLIENT_PORT: Final = 4222
 CLUSTER_PORT: Final = 6222
 ARBITER_PORT: Final = 6223
 MASTER: Final = "master"
-LISTENER: Final = "listener"
 SERVER: Final = "server"
 ARBITER_SUFFIX: Final = "-arbiter"
+# The limits of one consumer: its connections to all servers, and the subscriptions of each.
+CONSUMER_CONNECTIONS_MAX: Final = 8
+CONSUMER_SUBSCRIPTIONS_MAX: Final = 16
+# This fits {"seq": 9999999999}, but no request for more than 9 messages. With a longer request, a
+# consumer could make the server load the whole stream, and queue it without any limit.
+CONSUMER_REQUEST_BYTES_MAX: Final = 19
 
 _HEAD: Final = """\
 server_name: {name}
@@ -73,7 +78,7 @@ tls {{ cert_file: "{certificate}", key_file: "{key}", ca_file: "{authority}"{pin
 """
 _MASTERS: Final = """
 accounts {{
-  # The masters and all streams. Only masters may create consumers, because a consumer can deliver
+  # The masters and all streams. Only masters may create JetStream consumers, which can deliver
   # to any subject, including the subject of the event log.
   masters {{
     jetstream: enabled
@@ -82,7 +87,7 @@ accounts {{
       {{ service: "{lease}" }}
       {{ service: "{reports}" }}
       {{ stream: "{event}" }}
-      {{ service: "$JS.API.DIRECT.GET.{events}", response_type: stream }}
+      {{ service: "$JS.API.DIRECT.GET.{events}" }}
       {{ service: "$JS.API.DIRECT.GET.{events}.>" }}
     ]
     imports: [
@@ -108,10 +113,11 @@ _HOST: Final = """\
     ]
   }}
 """
-_LISTENER: Final = """\
-  # Event listeners, which can only read the published events, live and from their stream.
-  listener {{
-    users: [{users}]
+_CONSUMER: Final = """\
+  # An event consumer, which can only read the published events, live and from their stream.
+  {user} {{
+    users: [{{ user: {user}, password: {password}, permissions: {{ publish: [{requests}] }} }}]
+    limits: {{ max_connections: {connections}, max_subscriptions: {subscriptions}, max_payload: {payload} }}
     imports: [
       {{ stream: {{ account: masters, subject: "{event}" }} }}
       {{ service: {{ account: masters, subject: "$JS.API.DIRECT.GET.{events}" }} }}
@@ -163,6 +169,7 @@ def nats_config(
     hosts: Mapping[str, str],
     logins: Mapping[str, Sequence[str]],
     *,
+    consumers: Sequence[str] = (),
     arbiter: str = "",
     tls: TlsFiles | None = None,
 ) -> str:
@@ -174,8 +181,9 @@ def nats_config(
         servers: the host names or addresses of all servers.
         hosts: the UUIDs of the pool's hosts, by NATS user.
         logins: the credentials of each user: public keys, passwords, or "$NAME" for a password from
-            the environment. The users are "master", "listener", each host, and "server", whose
+            the environment. The users are "master", each host and consumer, and "server", whose
             single password authenticates the routes between the servers.
+        consumers: the NATS users of the event consumers, each of which has one password.
         arbiter: the address of an additional server that only votes, or "". A cluster must elect a
             leader, which a single server cannot do (nats-server 2.15), and a server that starts
             outside a cluster can never join one with its streams.
@@ -208,7 +216,7 @@ def nats_config(
             no_advertise=_NO_ADVERTISE if settings.is_arbiter else "",
             tls=f"  {_route_tls(tls)}" if tls else "",
         )
-    return text + accounts_block(Topics(pool), hosts, logins)
+    return text + accounts_block(Topics(pool), hosts, logins, consumers)
 
 
 def _route_tls(tls: TlsFiles) -> str:
@@ -230,12 +238,15 @@ def needs_nats_restart(before: str, after: str, abandoned: Iterable[str]) -> boo
 
 
 def accounts_block(
-    topics: Topics, hosts: Mapping[str, str], logins: Mapping[str, Sequence[str]]
+    topics: Topics,
+    hosts: Mapping[str, str],
+    logins: Mapping[str, Sequence[str]],
+    consumers: Sequence[str],
 ) -> str:
     """Return the `accounts` block of nats.conf, with all users, exports and imports.
 
     `hosts` maps each host's NATS user to the host's UUID. `logins` maps each NATS user to its
-    public keys or passwords.
+    public keys or passwords. `consumers` are the users of the event consumers.
     """
     streams = {"events": topics.event_stream, "event": topics.all_events}
     text = _MASTERS.format(
@@ -259,7 +270,17 @@ def accounts_block(
             commands=topics.commands(uuid),
             reports=topics.reports(uuid),
         )
-    text += _LISTENER.format(users=_users(LISTENER, logins), **streams)
+    direct_get = f"$JS.API.DIRECT.GET.{topics.event_stream}"
+    for user in consumers:
+        text += _CONSUMER.format(
+            user=user,
+            password=logins[user][0],
+            requests=f'"{direct_get}", "{direct_get}.>"',
+            connections=CONSUMER_CONNECTIONS_MAX,
+            subscriptions=CONSUMER_SUBSCRIPTIONS_MAX,
+            payload=CONSUMER_REQUEST_BYTES_MAX,
+            **streams,
+        )
     if SERVER in logins:
         text += _SYSTEM.format(users=_users(SERVER, logins))
     return f"{text}}}\n"

@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+import msgspec
 from msgspec.structs import replace
 
 from pool_master.shell.process.nats_server import find_binary
+from shared.messaging.topics import Topics
 from shared.process.own_python import PYTHON_COMMAND
-from vmpool.machine.config.machine_files import AGENT, MASTER, NATS, MachineLayout
-from vmpool.machine.config.machines import load_or_create_plan, with_machines, write_machines
+from vmpool.machine.config.machine_files import AGENT, MASTER, NATS, MachineLayout, write_private
+from vmpool.machine.config.machines import PLAN, load_or_create_plan, with_machines, write_machines
+from vmpool.machine.config.nats_config import accounts_block
 from vmpool.machine.config.plan import Machine, Plan
 
 # The names of a machine's services.
@@ -62,6 +65,21 @@ class PoolOnOneMachine:
         )
         plan = write_machines(directory, with_machines(plan, machines), layout_of)
         return cls(directory=directory, plan=plan)
+
+    def with_accounts(self, plan: Plan) -> Self:
+        """Store a plan that differs only in its NATS users, update each nats.conf, and return the pool.
+
+        Raises:
+            OSError: the directory cannot be written.
+        """
+        write_private(self.directory / PLAN, msgspec.json.format(msgspec.json.encode(plan)))
+        consumers = list(plan.consumer_logins)
+        accounts = accounts_block(Topics(plan.pool), plan.host_users, plan.logins, consumers)
+        for machine in plan.master_machines:
+            file = self.directory / machine.name / NATS
+            head = file.read_text().partition("\naccounts {")[0]
+            write_private(file, f"{head}{accounts}".encode())
+        return type(self)(directory=self.directory, plan=plan)
 
     def machine(self, name: str) -> Machine:
         """Return the member with this name or UUID, which must exist."""

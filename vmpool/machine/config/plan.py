@@ -6,15 +6,16 @@ nats-server has been configured with the machine's keys.
 The first three machines (or only the first) run a nats-server and a master. All machines except
 tiebreakers run guests. When a master is removed permanently, a host is promoted in its place.
 
-Each master stores the plan, and merges the other masters' changes into it (`merge`). Machines are
-only ever added, and a revoked machine stays revoked, so the order in which the masters receive
-changes does not matter.
+Each master stores the plan, and merges the other masters' changes into it (`merge`). Machines and
+event consumers are only ever added, and a revoked one stays revoked, so the order in which the
+masters receive changes does not matter.
 """
 
 import hmac
 import re
 import secrets
 import uuid
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
@@ -22,12 +23,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from pool_master.shell.sessions.credentials import consumer_token, consumer_user
 from shared.limits.names import is_share
 from shared.messaging.nkeys import is_public_key
 from shared.protocol.version import earlier_build_error
 from shared.storage.drivers.directory import mount_point_of
 from vmpool.machine.config.certificate_authority import Authority, longer_crl, revoked_serials
-from vmpool.machine.config.nats_config import LISTENER, MASTER, SERVER
+from vmpool.machine.config.nats_config import MASTER, SERVER
 
 MASTERS: Final = 3
 # Increase this when the previous version would misread the plan. Every version must read all
@@ -167,6 +169,8 @@ class Plan(Struct, kw_only=True):
         libvirt_revocations: a CRL that also lists QEMU's certificates, which libvirt would
             otherwise accept.
         installation: the current step of a rolling update.
+        consumers: the UUIDs of the event consumers that the nats-servers accept, sorted.
+        revoked_consumers: the UUIDs of all former event consumers, sorted.
     """
 
     pool: str
@@ -184,6 +188,8 @@ class Plan(Struct, kw_only=True):
     revocations: str = ""
     libvirt_revocations: str = ""
     installation: Installation = Installation()
+    consumers: list[str] = []
+    revoked_consumers: list[str] = []
 
     @property
     def members(self) -> list[Machine]:
@@ -254,7 +260,18 @@ class Plan(Struct, kw_only=True):
         """The public keys or passwords that nats-server accepts, by NATS user."""
         found = {each.user: _non_empty(each.host_key) for each in self.members}
         found[MASTER] = _non_empty(*(machine.master_key for machine in self.master_machines))
-        return found | {user: [self.nats_passwords[user]] for user in (LISTENER, SERVER)}
+        return found | self.consumer_logins | {SERVER: [self.nats_passwords[SERVER]]}
+
+    @property
+    def host_users(self) -> dict[str, str]:
+        """The UUIDs of the members that run guests, by NATS user."""
+        return {each.user: each.uuid for each in self.members if each.is_host}
+
+    @property
+    def consumer_logins(self) -> dict[str, list[str]]:
+        """The passwords of the event consumers, by NATS user."""
+        secret = self.machine_secret
+        return {consumer_user(each): [consumer_token(each, secret)] for each in self.consumers}
 
 
 def _non_empty(*logins: str) -> list[str]:
@@ -305,7 +322,7 @@ def new_plan(pool: str, masters: int) -> Plan:
         masters=masters,
         authority=Authority.create(pool),
         password=secrets.token_urlsafe(18),
-        nats_passwords={user: _new_password() for user in (LISTENER, SERVER)},
+        nats_passwords={SERVER: _new_password()},
     )
     return with_revocations(plan)
 
@@ -500,6 +517,19 @@ def with_host_added(plan: Plan, uuid: str) -> Plan:
     return replace(plan, machines=machines)
 
 
+def with_consumers(plan: Plan, *, added: Iterable[str] = (), revoked: Iterable[str] = ()) -> Plan:
+    """Return the plan with more event consumers and revocations, given by UUID.
+
+    Raises:
+        DeployError: a UUID contains characters that could be misinterpreted in nats.conf.
+    """
+    all_revoked = {*plan.revoked_consumers, *revoked}
+    consumers = {*plan.consumers, *added} - all_revoked
+    if not all(map(WORD_PATTERN.fullmatch, consumers)):
+        raise DeployError("an event consumer's UUID may contain only letters, digits and hyphens")
+    return replace(plan, consumers=sorted(consumers), revoked_consumers=sorted(all_revoked))
+
+
 def with_installation(plan: Plan, request: Installation) -> Plan:
     """Return the plan with `request` as its installation request, under the next sequence number."""
     return replace(plan, installation=replace(request, number=plan.installation.number + 1))
@@ -545,10 +575,10 @@ def with_renewed_authority(plan: Plan, now: datetime) -> Plan:
 def merge(mine: Plan, other: Plan) -> Plan:
     """Return a plan that contains the changes of two masters' plans.
 
-    The machines, masters and revocations of both are combined, and the CRLs are signed again if
-    necessary. For addresses, shared storage, the CA certificate and the installation request, the
-    more recent value wins. The arbiter remains only if both plans have one. All other fields come
-    from `mine`.
+    The machines, masters, event consumers and revocations of both are combined, and the CRLs are
+    signed again if necessary. For addresses, shared storage, the CA certificate and the installation
+    request, the more recent value wins. The arbiter remains only if both plans have one. All other
+    fields come from `mine`.
     """
     theirs = {machine.uuid: machine for machine in other.machines}
     machines = [
@@ -568,6 +598,7 @@ def merge(mine: Plan, other: Plan) -> Plan:
         libvirt_revocations=longer_crl(mine.libvirt_revocations, other.libvirt_revocations),
         installation=_merge_installation(mine.installation, other.installation),
     )
+    plan = with_consumers(plan, added=other.consumers, revoked=other.revoked_consumers)
     return with_revocations(plan)
 
 

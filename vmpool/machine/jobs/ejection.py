@@ -37,6 +37,7 @@ from vmpool.client.retry import (
 )
 from vmpool.client.tasks import start_task
 from vmpool.machine.config.plan import MASTERS, Machine, Plan, revoke, why_indispensable
+from vmpool.machine.jobs.consumers import fetch_consumer_changes
 from vmpool.machine.jobs.dispatcher import IDLE_POLL_INTERVAL_S
 from vmpool.machine.joining.plan_store import PlanStore
 
@@ -50,15 +51,16 @@ REPLICATION_TIMEOUT_S: Final = 1_800.0
 EVACUATED, HOST_DELETED, REPLICATING = 0.5, 0.7, 0.8
 
 
-@periodic("removable machines", every_s=REPORT_INTERVAL_S)
+@periodic("machines and consumers", every_s=REPORT_INTERVAL_S)
 async def report_machines_periodically(client: PoolClient, store: PlanStore) -> float | None:
-    """Update the pool's `machines` field from the plan, as one run of a periodic job.
+    """Update the pool's `machines` field from the plan, and the plan's consumers from the pool.
 
     Returns:
         None for the normal interval, or a longer delay in seconds if an API call fails, as when the
         client's master is not the leader.
     """
     try:
+        await asyncio.to_thread(lambda: store.change(fetch_consumer_changes(client, store.read())))
         await asyncio.to_thread(report_machines, client, store)
     except ClientError:
         return IDLE_POLL_INTERVAL_S

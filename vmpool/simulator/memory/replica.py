@@ -1,6 +1,7 @@
 """An in-memory log replica, which survives its master but can lose its last records."""
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -128,9 +129,10 @@ class MemoryLogReplica:
 
     async def find_events(self, query: AuditQuery) -> list[AuditRow]:
         await asyncio.sleep(0)
+        start = bisect_right(self._disk.rows, query.after_sequence, key=lambda row: row.sequence)
         found = [
             AuditRow(row.position, row.sequence)
-            for row in self._disk.rows
+            for row in self._disk.rows[start:]
             if _matches_query(row, query)
         ]
         found.sort(key=lambda row: row.sequence)

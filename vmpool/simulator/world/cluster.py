@@ -425,8 +425,8 @@ class Cluster:
             new_id=lambda: str(uuid.UUID(int=rng.getrandbits(128), version=4)),
         )
         replica = cast("LogReplica", MemoryLogReplica(node.disk))
-        sessions, metrics = Sessions({}, sources=sources), Metrics()
-        calls = ShellCalls(sessions, AuditLog(replica), HostQueries(bus, self.topics))
+        sessions, metrics, audit = Sessions({}, sources=sources), Metrics(), AuditLog(replica)
+        calls = ShellCalls(sessions, audit, HostQueries(bus, self.topics))
         node.api = Api(sessions, calls, sources=sources, metrics=metrics)
         candidacy = create_candidacy(
             bus, self.topics, node.name, node.start_count, self.lease_times
@@ -440,6 +440,7 @@ class Cluster:
             topics=self.topics,
             event_log=JetStreamLog(bus, self.topics),
             replica=replica,
+            audit=audit,
             leadership=candidacy.leadership,
             master_registry=candidacy.master_registry,
             lease_times=self.lease_times,
@@ -461,7 +462,8 @@ class Cluster:
 
         async def run() -> None:
             node.master = Master(parts)
-            await node.master.run()
+            with parts.audit.feed.holding_open():
+                await node.master.run()
             api.leader.close()
 
         self._supervise(process, run())

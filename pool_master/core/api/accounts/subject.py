@@ -1,13 +1,16 @@
 """The API class `subject`: users, groups and API tokens (XenAPI reference 4.4).
 
-The shell answers `set_password` and `create_token`, because hashing needs randomness and is slow.
+The shell answers `set_password`, `create_token` and `create_consumer`, because they need secrets or
+randomness, and hashing is slow.
 """
 
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Annotated, Final
+
+from msgspec.structs import replace
 
 from pool_master.core.api.accessors import class_model
 from pool_master.core.api.accounts import totp
@@ -25,6 +28,7 @@ from pool_master.core.schema.datamodel import (
     command,
     derived,
     fields_of,
+    map_of,
     query,
     record_of,
     secret_call,
@@ -33,11 +37,21 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import Subject, SubjectConfig
 from shared.protocol.codec import datetime_from_us, datetime_to_us
 from shared.xenapi.enums import Role
-from shared.xenapi.errors import InvalidValue, RoleAlreadyExists, RoleNotFound, SubjectAlreadyExists
+from shared.xenapi.errors import (
+    InvalidValue,
+    OperationNotAllowed,
+    RoleAlreadyExists,
+    RoleNotFound,
+    SubjectAlreadyExists,
+)
 from shared.xenapi.refs import RoleRef, SubjectRef, derive, derive_ref
 
 # XenServer's key in other_config: "true" or "false".
 IS_GROUP: Final = "subject-is-group"
+# Each consumer has an account on every nats-server, which receives its own copy of every event.
+CONSUMERS_MAX: Final = 32
+# nats-server cannot let a password expire, so a consumer's token is valid until it is revoked.
+CONSUMER_VALID_UNTIL: Final = datetime(2999, 12, 31, tzinfo=UTC)
 
 
 def created_subject(context: Context) -> SubjectRef:
@@ -105,6 +119,7 @@ def add_to_roles(self: Subject, role: RoleRef) -> list[Event]:
 
     The subject's sessions end, so that it logs in again with the new role. XenAPI reference 4.4.
     """
+    _assert_not_consumer(self)
     added = role_of(role)
     if added in self.roles:
         raise RoleAlreadyExists()
@@ -112,9 +127,10 @@ def add_to_roles(self: Subject, role: RoleRef) -> list[Event]:
     return [sev.SubjectRolesSet(subject=self.ref, roles=(*self.roles, added))]
 
 
-@call(command, role=Role.POOL_ADMIN)
+@call(command, role=Role.POOL_ADMIN, errors=("OPERATION_NOT_ALLOWED",))
 def remove_from_roles(self: Subject, role: RoleRef) -> list[Event]:
     """Remove a role from a subject, and end its sessions. XenAPI reference 4.4."""
+    _assert_not_consumer(self)
     removed = role_of(role)
     if removed not in self.roles:
         raise RoleNotFound()
@@ -130,6 +146,7 @@ def set_scope(pool: Pool, self: Subject, value: tuple[str, ...]) -> list[Event]:
     VM group (group:UUID). With an empty list, the roles apply to the whole pool. A scoped subject
     cannot see other VMs, and the VMs that it creates are assigned to the first entry.
     """
+    _assert_not_consumer(self)
     scope = validate_scope(pool, value)
     assert_roles_allow_scope(self.roles, scope)
     return [] if scope == self.scope else [sev.SubjectScopeSet(subject=self.ref, scope=scope)]
@@ -215,6 +232,64 @@ def decide_create_token(
         scope=validate_scope(pool, request.scope),
     )
     return [created]
+
+
+@call(
+    secret_call,
+    name="create_consumer",
+    audit=Audit.OWN_EVENT,
+    returns=map_of(STRING, STRING),
+    role=Role.POOL_ADMIN,
+    errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED", "SUBJECT_ALREADY_EXISTS"),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CreateConsumer:
+    """vmpool extension: create read-only credentials for an event consumer, and return them.
+
+    `token` is an API token with the role read-only. It is also the password of `nats_user` on
+    `nats_servers` (separated by commas), whose certificates `nats_ca` has signed. `nats_stream` and
+    `nats_subject` name the events, and `servers` has the API's URLs. `subject.destroy` revokes
+    the credentials.
+    """
+
+    subject_identifier: str
+
+
+def decide_create_consumer(
+    pool: Pool, request: CreateConsumer, context: Context, credential: str
+) -> list[Event]:
+    """Return the events that create a consumer's API token with the hash `credential`.
+
+    Raises:
+        XenApiError: the identifier is invalid or in use, or the pool has too many consumers.
+    """
+    if len(get_consumers(pool)) >= CONSUMERS_MAX:
+        raise OperationNotAllowed(
+            f"the pool already has {CONSUMERS_MAX} event consumers, which is the maximum: "
+            "revoke one first"
+        )
+    token = CreateToken(
+        subject_identifier=request.subject_identifier,
+        role=ROLE_REFS[Role.READ_ONLY],
+        valid_until=CONSUMER_VALID_UNTIL,
+    )
+    events = decide_create_token(pool, token, context, credential)
+    return [replace(event, is_consumer=True) for event in events]
+
+
+@call(query)
+def get_consumers(pool: Pool) -> tuple[str, ...]:
+    """vmpool extension: return the UUIDs of the subjects that are event consumers."""
+    return tuple(subject.uuid for subject in pool.subjects.values() if subject.is_consumer)
+
+
+def _assert_not_consumer(subject: Subject) -> None:
+    """Raise OperationNotAllowed for a consumer, whose access on NATS follows no role or scope."""
+    if subject.is_consumer:
+        raise OperationNotAllowed(
+            f"{subject.config.subject_identifier} is an event consumer, which is always read-only "
+            "for the whole pool: revoke it, or create a separate API token"
+        )
 
 
 SUBJECT_FIELDS: Final = (
