@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import pytest
-from nats.errors import NoRespondersError
+from nats.errors import MaxPayloadError, NoRespondersError
 from nats.errors import TimeoutError as NatsTimeoutError
 
 from pool_master.core.api.classes import method_table
@@ -31,7 +31,7 @@ from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.enums import ConsoleProtocol, Role
 from tests.e2e.cluster.attackers import PASSWORD, REFUSED, add_onlooker, asked, paths
 from tests.e2e.cluster.checks import assert_one_history, guests, homes, running_vm
-from tests.integration.nats.attacks import attacks, intruder
+from tests.integration.nats.attacks import attacks, attempt, intruder
 from tests.support.cluster import RunningCluster
 from tests.support.keys import session_at
 from tests.support.nats_consumers import CONSUMER
@@ -41,6 +41,7 @@ pytestmark = pytest.mark.nats
 
 TOPICS: Final = Topics("pool")
 STOLEN, VICTIM = "host3", "host1"
+CONCURRENT_QUESTIONS = 4
 ANSWER_S: Final = 0.3
 LONG: Final = bytes(7_000_000)
 FLOOD_S: Final = 20.0
@@ -94,18 +95,25 @@ def test_a_stolen_nats_login_reaches_neither_log_nor_hosts_nor_consoles(
 
 async def attack(cluster: RunningCluster, who: str, own: str, victim: str, vm: str) -> list[str]:
     """Send every harmful message, and return the subjects that wrongly produced a response."""
-    async with intruder(cluster.nats_urls[0], cluster.nats_login(who)) as client:
-        for subject, data, reply, headers in attacks(own, victim, TOPICS):
-            await client.publish(subject, data, reply=reply, headers=headers or None)
-        answered = []
-        for subject, message in questions(victim, vm):
+    url, login = cluster.nats_urls[0], cluster.nats_login(who)
+    for subject, data, reply, headers in attacks(own, victim, TOPICS):
+        await attempt(url, login, subject, data, reply=reply, headers=headers or None)
+
+    async def is_answered(subject: str, message: bytes) -> bool:
+        # The server closes a consumer's connection after a long message.
+        async with intruder(url, login) as client:
             try:
                 answer = await client.request(subject, message, timeout=ANSWER_S)
-            except (NoRespondersError, NatsTimeoutError):
-                continue
-            if b'"error"' not in answer.data:  # as where an account has no JetStream
-                answered.append(subject)
-        return answered
+            except (NoRespondersError, NatsTimeoutError, MaxPayloadError):
+                return False
+            return b'"error"' not in answer.data  # as where an account has no JetStream
+
+    asked, answered = list(questions(victim, vm)), list[str]()
+    for start in range(0, len(asked), CONCURRENT_QUESTIONS):
+        some = asked[start : start + CONCURRENT_QUESTIONS]
+        results = await asyncio.gather(*(is_answered(*question) for question in some))
+        answered += [subject for (subject, _), result in zip(some, results, strict=True) if result]
+    return answered
 
 
 def questions(victim: str, vm: str) -> Iterator[tuple[str, bytes]]:

@@ -1,10 +1,6 @@
 """Subscribers receive every event, even if a killed nats-server acknowledged and lost it."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
-from random import Random
 from typing import Any
 from uuid import uuid4
 
@@ -12,67 +8,15 @@ import msgspec
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.hash_chain import Tail
-from pool_master.core.state.pool import Pool
 from pool_master.shell.audit import publisher
-from pool_master.shell.audit.publisher import RESYNC_INTERVAL_S, EventPublisher
-from pool_master.shell.log.writer import RECORD_BYTES_MAX, Proposal, Writer
+from pool_master.shell.audit.publisher import RESYNC_INTERVAL_S
+from pool_master.shell.log.writer import RECORD_BYTES_MAX
 from shared.messaging.bus import MESSAGE_BYTES_MAX
-from shared.messaging.topics import Topics
 from shared.xenapi.errors import InternalError
 from shared.xenapi.refs import VmRef
-from tests.support.facts import MASTER, a_pool, pool_created, vm_created
-from vmpool.simulator.memory.broker import MemoryBroker
-from vmpool.simulator.memory.bus import MemoryBus
-from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
+from tests.integration.log.publishing import stage
+from tests.support.facts import a_pool, pool_created, vm_created
 from vmpool.simulator.world.virtual_time import virtual
-
-NOW_US = 1_713_614_400 * 1_000_000
-
-
-@dataclass
-class Stage:
-    """A leader that tells."""
-
-    broker: MemoryBroker
-    topics: Topics
-    writer: Writer
-    event_log: MemoryLog
-    is_telling: asyncio.Task[None] = field(init=False)
-
-    def an_announcer(self) -> EventPublisher:
-        bus = MemoryBus(self.broker, "leader")
-        return EventPublisher(bus, self.topics, self.event_log, self.writer)
-
-    async def happens(self, *events: ev.Event) -> None:
-        await self.writer.submit(Proposal(lambda _: list(events), MASTER, "facts", "facts"))
-
-    def heard(self) -> list[int]:
-        """The sequences of the events."""
-        messages = self.broker.read(self.topics.event_stream, 0, 1_000)
-        return [int(msgspec.json.decode(message.data)["sequence"]) for message in messages]
-
-    def all_of_them(self) -> list[int]:
-        return list(range(1, self.writer.pool.sequence + 1))
-
-    def lose_last(self, count: int) -> None:
-        """What a server that is killed may do with what it has not synced."""
-        self.broker.lose_last(self.topics.event_stream, count)
-
-
-@asynccontextmanager
-async def stage() -> AsyncIterator[Stage]:
-    broker, topics = MemoryBroker(Random(1)), Topics("pool")
-    broker.ensure_streams(topics)
-    event_log = MemoryLog(MemoryRecords())
-    writer = Writer(event_log, Pool(), Tail(), term=1, wall_clock_us=lambda: NOW_US)
-    leader = Stage(broker, topics, writer, event_log)
-    async with asyncio.TaskGroup() as tasks:
-        writing = tasks.create_task(writer.run())
-        leader.is_telling = tasks.create_task(leader.an_announcer().run())
-        yield leader
-        leader.is_telling.cancel()
-        writing.cancel()
 
 
 @virtual
@@ -149,19 +93,17 @@ async def test_events_lost_while_new_events_are_published_are_republished_before
 async def test_a_new_leader_continues_publishing_where_its_predecessor_stopped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(publisher, "REPUBLISH_RECORDS", 100)
+    monkeypatch.setattr(publisher, "REPUBLISH_EVENTS", 100)
     async with stage() as leader:
         await leader.happens(*a_pool())
         await asyncio.sleep(1.0)
-        leader.is_telling.cancel()
-        for _ in range(2 * publisher.REPUBLISH_RECORDS):
+        leader.publishing.cancel()
+        for _ in range(2 * publisher.REPUBLISH_EVENTS):
             await leader.happens(vm_created())
         await asyncio.sleep(150.0)  # The stream knows no message by its id any more.
 
-        async with asyncio.TaskGroup() as tasks:
-            successor = tasks.create_task(leader.an_announcer().run())
-            await asyncio.sleep(RESYNC_INTERVAL_S)
-            successor.cancel()
+        await leader.restart()
+        await asyncio.sleep(RESYNC_INTERVAL_S)
 
         assert leader.heard() == leader.all_of_them()
 
@@ -183,6 +125,7 @@ async def test_concurrent_large_changes_are_split_into_records_that_fit() -> Non
         told = leader.broker.read(leader.topics.event_stream, 0, 1_000)
         assert max(len(record.data) for record in records) < MESSAGE_BYTES_MAX
         assert max(len(message.data) for message in told) < MESSAGE_BYTES_MAX
+        assert msgspec.json.decode(told[-1].data)["truncated"] == "true"
         assert leader.heard() == leader.all_of_them()
 
 

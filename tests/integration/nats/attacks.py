@@ -1,5 +1,6 @@
 """Attacks on a nats-server with a stolen login."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -33,6 +34,7 @@ def attacks(
         yield target, b"foreign", "", {}
         for subject in asked:
             yield subject, b"{}", target, {}
+            yield subject, b'{"seq":1}', target, {}
             yield subject, b"{}", "", {"Nats-Trace-Dest": target}
     # A consumer that pushes what it finds to a subject of its maker's choice, and beats there with
     # empty messages.
@@ -43,6 +45,23 @@ def attacks(
         config |= {"ack_policy": "none", "max_ack_pending": 1}
         request = json.dumps({"stream_name": events, "config": config}).encode()
         yield f"$JS.API.CONSUMER.CREATE.{events}.{name}.{subject}", request, "answers", {}
+
+
+async def attempt(url: str, who: Credentials, subject: str, data: bytes, **options: Any) -> None:
+    """Publish on a new connection, which the server may close because of this message."""
+    async with intruder(url, who) as client:
+        closed = asyncio.Event()
+
+        async def on_closed() -> None:
+            closed.set()
+
+        client._closed_cb = client._disconnected_cb = on_closed
+        await client.publish(subject, data, **options)
+        waits = [asyncio.create_task(each) for each in (closed.wait(), client.flush(60))]
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
 
 
 @asynccontextmanager

@@ -1,39 +1,45 @@
-"""The reach of a stolen host key or listener password, on a nats-server as deployed.
+"""The reach of a stolen host key or consumer token, on a nats-server as deployed.
 
 The attacks use the raw NATS client, which sends any message. Each attack is also known to succeed
 if all clients share one account.
 """
 
 import asyncio
+import json
 import os
 import signal
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 from nats.errors import TimeoutError as NatsTimeoutError
+from nats.js.errors import NotFoundError
 
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.nats_bus import Credentials, NatsBus, connect_in_background
-from tests.integration.nats.attacks import POOL, TOPICS, attacks, intruder
+from tests.integration.nats.attacks import POOL, TOPICS, attacks, attempt, intruder
 from tests.support.nats import RESPONSE_TIMEOUT_S, connect_with_long_timeouts, running_nats
+from tests.support.nats_consumers import CONSUMER, OTHER_CONSUMER, consumer_login
 from tests.support.plans import write_files
 from tests.support.pool import until
 from vmpool.machine.config.machine_files import nats_text
-from vmpool.machine.config.nats_config import LISTENER
-from vmpool.machine.config.plan import Plan, revoke
+from vmpool.machine.config.nats_config import CONSUMER_CONNECTIONS_MAX, CONSUMER_SUBSCRIPTIONS_MAX
+from vmpool.machine.config.plan import Plan, revoke, with_consumers
 
 pytestmark = pytest.mark.nats
 
 MACHINES = {"n1": "10.0.0.1", "n2": "10.0.0.2"}
+DIRECT_GET = f"$JS.API.DIRECT.GET.{TOPICS.event_stream}"
+FIRST = b'{"seq":1}'
 
 
 @asynccontextmanager
 async def deployed(folder: Path) -> AsyncIterator[tuple[str, Plan, NatsBus]]:
     """A nats-server with the users of a pool's machines; give its URL, the plan, and a master's connection."""
     plan = write_files(folder / "plan", MACHINES, POOL)
+    plan = with_consumers(plan, added=[CONSUMER, OTHER_CONSUMER])
     accounts = accounts_of(plan)
     async with (
         running_nats(folder, accounts) as server,
@@ -55,13 +61,13 @@ async def logged_in(url: str, who: Credentials) -> AsyncIterator[NatsBus]:
 
 
 def login(folder: Path, plan: Plan, who: str, machine: str = "n1") -> Credentials:
-    """What a machine has as a master or a host, or what a listener was told."""
-    if who == LISTENER:
-        return Credentials(user=who, password=plan.nats_passwords[who])
+    """What a machine has as a master or a host, or what a consumer was given."""
+    if who == "consumer":
+        return consumer_login(plan, CONSUMER)
     return Credentials(nkey_seed_file=str(folder / f"plan/{machine}/etc/vmpool/{who}.seed"))
 
 
-@pytest.mark.parametrize("who", [LISTENER, "host"])
+@pytest.mark.parametrize("who", ["consumer", "host"])
 async def test_no_message_reaches_the_log_or_another_host(tmp_path: Path, who: str) -> None:
     async with deployed(tmp_path) as (url, plan, master):
         own, victim = (machine.uuid for machine in plan.machines)
@@ -71,12 +77,13 @@ async def test_no_message_reaches_the_log_or_another_host(tmp_path: Path, who: s
         await master.serve(TOPICS.all_commands, lambda subject, _data: heard.append(subject))
         before = await held(master)
 
-        async with intruder(url, login(tmp_path, plan, who)) as client:
-            for subject, data, reply, headers in attacks(own, victim):
-                await client.publish(subject, data, reply=reply, headers=headers or None)
+        stolen = login(tmp_path, plan, who)
+        for subject, data, reply, headers in attacks(own, victim):
+            await attempt(url, stolen, subject, data, reply=reply, headers=headers or None)
+        async with intruder(url, stolen) as client:
             # Answered behind all that was asked before.
             allowed = {
-                LISTENER: f"$JS.API.DIRECT.GET.{TOPICS.event_stream}",
+                "consumer": DIRECT_GET,
                 "host": TOPICS.reports(own),
             }
             await answer_to(client, allowed[who])
@@ -90,7 +97,7 @@ async def answer_to(client: Any, subject: str) -> None:
     async with asyncio.timeout(60.0):
         while True:
             with suppress(NatsTimeoutError):
-                await client.request(subject, b'{"seq":1}')
+                await client.request(subject, FIRST)
                 return
 
 
@@ -130,25 +137,100 @@ async def answers(host: NatsBus, master: NatsBus, subject: str, *, within_s: flo
         await service.close()
 
 
-async def test_a_listener_receives_events_and_reads_earlier_ones(tmp_path: Path) -> None:
+async def test_a_consumer_receives_events_and_reads_earlier_ones(tmp_path: Path) -> None:
     async with (
         deployed(tmp_path) as (url, plan, master),
-        logged_in(url, login(tmp_path, plan, LISTENER)) as listener,
+        intruder(url, consumer_login(plan, CONSUMER)) as client,
     ):
-        heard: asyncio.Queue[bytes] = asyncio.Queue()
         subject = TOPICS.event("vm", "1", "add")
         await master.publish(subject, b"before")
-        await listener.serve(TOPICS.all_events, lambda _subject, data: heard.put_nowait(data))
+        live = await client.subscribe(TOPICS.all_events)
+        await client.flush()
         await master.publish(subject, b"now")
 
-        assert await heard.get() == b"now"
-        kept = await listener.read(TOPICS.event_stream, after=0, limit=10)
-        assert [message.data for message in kept] == [b"before", b"now"]
-        async with intruder(url, login(tmp_path, plan, LISTENER)) as client:
-            streams = client.jetstream(timeout=RESPONSE_TIMEOUT_S)
-            first = await streams.get_msg(TOPICS.event_stream, 1, direct=True)
-            last = await streams.get_last_msg(TOPICS.event_stream, subject, direct=True)
+        assert (await live.next_msg(RESPONSE_TIMEOUT_S)).data == b"now"
+        streams = client.jetstream(timeout=RESPONSE_TIMEOUT_S)
+        first = await streams.get_msg(TOPICS.event_stream, 1, direct=True)
+        last = await streams.get_last_msg(TOPICS.event_stream, TOPICS.all_events, direct=True)
         assert (first.data, last.data) == (b"before", b"now")
+        with pytest.raises(NotFoundError):
+            await streams.get_msg(TOPICS.event_stream, 9_999_999_999, direct=True)
+
+
+async def test_a_consumer_neither_hears_nor_reaches_other_clients(tmp_path: Path) -> None:
+    async with (
+        deployed(tmp_path) as (url, plan, master),
+        intruder(url, consumer_login(plan, OTHER_CONSUMER)) as other,
+        intruder(url, consumer_login(plan, CONSUMER)) as spy,
+    ):
+        subject, inbox = TOPICS.event("vm", "1", "add"), other.new_inbox()
+        await master.publish(subject, b"old")
+        heard = [await client.subscribe(">") for client in (other, spy)]
+        await other.flush()
+        await spy.flush()
+        requests = [f"$JS.API.STREAM.{verb}.{TOPICS.event_stream}" for verb in ("PURGE", "DELETE")]
+        for target in (subject, inbox, *requests):
+            await attempt(url, consumer_login(plan, CONSUMER), target, b"{}")
+        await master.publish(TOPICS.log, b"a record")
+        await master.read(TOPICS.log_stream, after=0, limit=1)
+        await master.publish(subject, b"end")
+        assert (await heard[1].next_msg(RESPONSE_TIMEOUT_S)).data == b"end"
+
+        for reply in (subject, inbox):
+            await attempt(url, consumer_login(plan, CONSUMER), DIRECT_GET, FIRST, reply=reply)
+        await answer_to(spy, DIRECT_GET)
+        await master.publish(subject, b"end")
+        received = [await heard[0].next_msg(RESPONSE_TIMEOUT_S) for _ in range(2)]
+        assert [message.data for message in received] == [b"end", b"end"]
+        assert len(await master.read(TOPICS.event_stream, after=0, limit=10)) == 3
+
+
+async def test_a_consumer_has_limits_that_do_not_affect_another(tmp_path: Path) -> None:
+    async with deployed(tmp_path) as (url, plan, _), AsyncExitStack() as stack:
+        who = consumer_login(plan, CONSUMER)
+        batch = b'{"seq":1,"batch":10}'
+        too_long = f"PUB {DIRECT_GET} _INBOX.a {len(batch)}\r\n{batch.decode()}\r\n"
+        assert "maximum payload" in await response_to(stack, url, who, too_long)
+        too_many = "".join(f"SUB a {n}\r\n" for n in range(CONSUMER_SUBSCRIPTIONS_MAX + 1))
+        assert "maximum subscriptions" in await response_to(stack, url, who, too_many)
+        responses = [
+            await response_to(stack, url, who) for _ in range(CONSUMER_CONNECTIONS_MAX + 1)
+        ]
+        assert responses[0] == "pong"
+        assert "maximum account active connections" in responses[-1]
+        assert await response_to(stack, url, consumer_login(plan, OTHER_CONSUMER)) == "pong"
+
+
+async def response_to(stack: AsyncExitStack, url: str, who: Credentials, text: str = "") -> str:
+    """Log in, and send protocol lines and a PING; return the error or the PONG, in lower case."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
+    stack.callback(writer.transport.abort)
+    login = json.dumps({"user": who.user, "pass": who.password, "verbose": False})
+    writer.write(f"CONNECT {login}\r\n{text}PING\r\n".encode())
+    async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+        while (line := await reader.readline()).startswith((b"INFO", b"PING")):
+            pass
+    return line.decode().strip().lower()
+
+
+async def test_revoking_a_consumer_closes_its_connections_and_no_others(tmp_path: Path) -> None:
+    async with (
+        deployed(tmp_path) as (url, plan, master),
+        intruder(url, consumer_login(plan, OTHER_CONSUMER)) as other,
+        intruder(url, consumer_login(plan, CONSUMER)) as revoked,
+        AsyncExitStack() as stack,
+    ):
+        live = await other.subscribe(TOPICS.all_events)
+        await other.flush()
+        reload_with(tmp_path / "nats", accounts_of(with_consumers(plan, revoked=[CONSUMER])))
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            while revoked.is_connected:  # noqa: ASYNC110 - the library sets no event
+                await asyncio.sleep(0.01)
+
+        assert "authorization" in await response_to(stack, url, consumer_login(plan, CONSUMER))
+        await master.publish(TOPICS.event("vm", "1", "add"), b"after")
+        assert (await live.next_msg(RESPONSE_TIMEOUT_S)).data == b"after"
+        assert other.stats["reconnects"] == 0
 
 
 async def test_a_revoked_host_is_disconnected_and_cannot_reconnect(tmp_path: Path) -> None:

@@ -7,7 +7,13 @@ from typing import Final
 import msgspec
 import pytest
 
-from pool_master.core.api.accounts.subject import CreateToken, decide_create_token
+from pool_master.core.api.accounts.subject import (
+    CONSUMERS_MAX,
+    CreateConsumer,
+    CreateToken,
+    decide_create_consumer,
+    decide_create_token,
+)
 from pool_master.core.log import events as ev
 from pool_master.core.log import subject_events as sev
 from pool_master.core.log.codec import event_from_bytes, event_to_plain, without_secrets
@@ -16,7 +22,7 @@ from pool_master.core.rules.access.roles import ROLE_REFS, highest
 from pool_master.core.state.subject import SubjectConfig
 from shared.protocol.codec import datetime_from_us, encode
 from shared.xenapi.enums import Role
-from shared.xenapi.errors import InvalidValue, PermissionDenied
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, PermissionDenied
 from shared.xenapi.refs import SubjectRef, derive_ref
 from tests.support.facts import BEGINNING_US, task
 from tests.support.spec import bind, given
@@ -122,3 +128,23 @@ def test_only_a_pool_operator_touches_the_tasks_of_others(name: str, role: Role,
         context = Context(command_id="c9", now=now, actor=caller, label=method)
         with nullcontext() if may else pytest.raises(PermissionDenied, match=f"{method}/any"):
             message.decide(example.pool, request, context)
+
+
+def test_consumers_are_few_and_stay_read_only() -> None:
+    example = given()
+
+    def create(name: str) -> None:
+        request, context = CreateConsumer(subject_identifier=name), example.next_context("create")
+        example.record(decide_create_consumer(example.pool, request, context, "$sha256$0"))
+
+    for number in range(CONSUMERS_MAX):
+        create(f"consumer {number}")
+    with pytest.raises(OperationNotAllowed):
+        create("one too many")
+    ref, read_only = next(iter(example.pool.subjects)), ROLE_REFS[Role.READ_ONLY]
+    assert len(example.answer("subject.get_consumers")) == CONSUMERS_MAX
+    assert example.answer("subject.get_roles", ref) == [read_only]
+    changes = {"add_to_roles": OPERATOR, "remove_from_roles": read_only, "set_scope": ["tag:a"]}
+    for method, value in changes.items():
+        refused = example.when_called(f"subject.{method}", ref, value).refusal
+        assert isinstance(refused, OperationNotAllowed)
