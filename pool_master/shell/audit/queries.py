@@ -31,7 +31,7 @@ from pool_master.shell.audit.entries import full_entry
 from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.audit.past_state import PoolHistory
-from pool_master.shell.log.changes import ANY, ChangeNotifier
+from pool_master.shell.log.changes import ANY_EVENT, ChangeNotifier
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, split_actor, truncate
 from pool_master.shell.log.integrity.tree_builder import LogTree
 from pool_master.shell.log.replica import AuditQuery, AuditRow, LogReplica, LogReplicaError
@@ -39,11 +39,14 @@ from pool_master.shell.log.writer import Writer
 from shared.process.slices import Pacer
 from shared.protocol.codec import datetime_to_us
 from shared.xenapi.errors import (
+    EventsLost,
     HostStillBooting,
     InvalidValue,
     OperationNotAllowed,
+    PermissionDenied,
     ValueNotSupported,
 )
+from shared.xenapi.positions import position_of, sequence_in
 
 LIMIT_MAX: Final = 1_000
 # The limit on the event details in one response. Further events are returned without details; a
@@ -75,6 +78,7 @@ FILTER_KEYS: Final = (
     "bookkeeping",
     "command_id",
     "after",
+    "after_position",
     "before",
     "limit",
     "wait",
@@ -157,9 +161,13 @@ class AuditLog:
         Raises:
             InvalidValue: a key is unknown, or a value is invalid.
             OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete.
-            HostStillBooting: this master stopped leading during the wait.
+            HostStillBooting: this master stopped leading during the wait, or its replica is behind.
+            EventsLost: the log does not contain the event at `after_position`.
+            PermissionDenied: `after_position` is combined with a scope.
         """
         query, wait_s = _parse_filters(filters)
+        if "after_position" in filters:
+            query = await self._resume(query, filters["after_position"], writer, scope)
         keys, is_complete = _parse_keys(filters), filters.get("complete") == "true"
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
@@ -183,7 +191,30 @@ class AuditLog:
             if not writer.is_open:
                 raise HostStillBooting()
             if writer.tail.position == position:
-                await changes.wait(ANY, left_s)
+                await changes.wait(ANY_EVENT, left_s)
+
+    async def _resume(
+        self, query: AuditQuery, position: str, writer: Writer, scope: AuditScope | None
+    ) -> AuditQuery:
+        """Check a consumer's position, which may be empty, and return the query after it (ADR 124)."""
+        if scope is not None:
+            raise PermissionDenied(
+                "event.get_log",
+                "a scoped role cannot follow events without gaps, because it sees no events of "
+                "deleted VMs: use a token with the role read-only for the whole pool",
+            )
+        if not position:
+            return query
+        sequence = sequence_in(position)
+        if sequence is None:
+            raise InvalidValue("after_position", f"{truncate(position)} (must be SEQUENCE/ID/TIME)")
+        await self.wait_for_replica(writer.tail.position)
+        found = await self._find(AuditQuery(after_sequence=sequence - 1, limit=1))
+        if not found and sequence < writer.tail.next_sequence:
+            raise HostStillBooting()
+        if not found or position_of(found[0]) != position:
+            raise EventsLost()
+        return replace(query, after_sequence=max(sequence, query.after_sequence))
 
     async def _prepare_search(self, vm: str, keys: Keys, *, is_complete: bool) -> _Search:
         """Update the audit index if the search needs it, and add the key of `vm` to `keys`.

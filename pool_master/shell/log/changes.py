@@ -15,6 +15,8 @@ from shared.xenapi.refs import TaskRef
 
 # Wait on this reference to be woken by a change of any object.
 ANY: Final = "*"
+# Wait on this reference to be woken by every commit, even if it changes no object.
+ANY_EVENT: Final = "**"
 RECHECK_INTERVAL_S: Final = 30.0
 
 
@@ -28,6 +30,7 @@ class ChangeNotifier:
     def on_commit(self, commit: Commit) -> None:
         """Wake the waiters for objects that this commit changed."""
         refs = dict.fromkeys(ref for touched in commit.touched for _, ref in touched)
+        self.wake(ANY_EVENT)
         if refs:
             self.wake(ANY)
         for ref in refs:

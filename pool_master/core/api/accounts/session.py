@@ -254,6 +254,10 @@ class EventGetLog:
     complete=true, with which no entry lacks its names or details: it equals the event's message on
     NATS. A response may then have fewer entries than the limit although more events follow.
 
+    The key after_position resumes after an entry. Its value is that entry's sequence, id and time,
+    joined by slashes, or is empty at the start. The call fails with EVENTS_LOST if the log does not
+    contain that entry, as after a pool restore. The key needs a role for the whole pool.
+
     An entry's `text` contains references, and its `message` the names that the objects had at that
     time. The reference page "Audit log fields" describes all keys of an entry.
     """
@@ -381,7 +385,7 @@ EVENT_MODEL: Final = ClassModel(
             "get_log",
             set_of(map_of(STRING, STRING)),
             audit=Audit.AUDIT_LOG,
-            errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
+            errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED", "EVENTS_LOST"),
         ),
         _shell_method(
             EventGetProof,
