@@ -19,7 +19,7 @@ def name_of(path: Path) -> str:
 
 
 def text_files() -> Iterator[Path]:
-    for directory in (*PACKAGES, "docs", ".github"):
+    for directory in (*PACKAGES, "docs", "examples", ".github"):
         for path in sorted((ROOT / directory).rglob("*")):
             if path.suffix in TEXT_SUFFIXES and "__pycache__" not in path.parts:
                 yield path

@@ -24,7 +24,7 @@ from tests.source_files import text_files
 from tests.support.pool import running_pool
 
 ROOT = Path(__file__).parents[1]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("docs/**/*.md")])
 HOST = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70"
 OTHER_HOST = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e71"
 PASSWORD = "secret" * 4
