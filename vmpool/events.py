@@ -25,7 +25,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from os import PathLike, fspath
+from os import PathLike
+from pathlib import Path
 from typing import Any, Final
 
 from shared.process.backoff import Backoff
@@ -33,7 +34,7 @@ from shared.xenapi.positions import position_of, sequence_in
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable, UsageError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.retry import is_leader_unavailable
-from vmpool.client.settings import GlobalOptions, resolve_target
+from vmpool.client.settings import GlobalOptions, Target, options_from_directory, resolve_target
 
 __all__ = ["ApiError", "ClientError", "Event", "PositionNotFound", "Unreachable", "follow"]
 
@@ -59,7 +60,8 @@ class Event:
         sequence: The event's number. The first event is 1, and no number is skipped.
         time: The time in UTC. It decreases only at a `ClockStepped` event.
         type: The event type, such as "VmStarted". Ignore types that you do not know.
-        detail: The fields of that type. Passwords, tokens and tickets are empty or absent.
+        detail: The fields of that type. A field that has its default value is absent, and so are
+            secrets. docs/reference/event-types.md lists the fields and their defaults.
         message: A sentence for people. Its wording can change.
         actor: Who caused the event, such as "user:anna" or "host:UUID".
         initiator: The actor whose request led to the event, such as the user who started the VM.
@@ -113,23 +115,20 @@ def follow(
     *,
     start: int = 1,
     wait: bool = True,
-    server: str = "",
-    token_file: str | PathLike[str] = "",
-    ca_file: str | PathLike[str] = "",
+    data: str | PathLike[str] | None = None,
     retry_timeout_s: float = RETRY_TIMEOUT_S,
 ) -> Iterator[Event]:
     """Yield every event after a position, once and in order.
 
     Leader changes, hung masters, expired sessions and outages are retried. Each retry is logged as
-    a warning. By default, the pool and the credentials are those of the `vmpool` command.
+    a warning.
 
     Args:
         after: The `position` of the last event that was handled. None or "" if there is none yet.
         start: The sequence number of the first event, if `after` is empty.
         wait: Whether to wait for new events. If false, the iteration ends with the last event.
-        server: The URLs of all masters, separated by commas.
-        token_file: A file that contains an API token. Its role must apply to the whole pool.
-        ca_file: The pool's CA certificate.
+        data: The directory that `vmpool consumer create` has written. By default, the pool and the
+            credentials are those of the `vmpool` command, which reads VMPOOL_DATA.
         retry_timeout_s: How long one outage may last.
 
     Raises:
@@ -142,11 +141,7 @@ def follow(
             damaged. This is the base class of the other errors.
     """
     position, last = "" if after is None else after, _last_sequence(after, start)
-    options = GlobalOptions(
-        server=server, password_file=fspath(token_file), ca_file=fspath(ca_file)
-    )
-    target = resolve_target(options, may_prompt=False)
-    client = PoolClient(target, response_timeout_s=RESPONSE_TIMEOUT_S)
+    client = PoolClient(_find_pool(data), response_timeout_s=RESPONSE_TIMEOUT_S)
     wait_s = LONG_POLL_TIMEOUT_S if wait else 0
     page = {"complete": "true", "limit": str(PAGE_EVENTS_MAX), "wait": str(wait_s)}
     try:
@@ -165,6 +160,18 @@ def follow(
                 yield event
     finally:
         client.logout()
+
+
+def _find_pool(data: str | PathLike[str] | None) -> Target:
+    """Return the servers and credentials in a data directory, or those of the `vmpool` command."""
+    options = GlobalOptions() if data is None else options_from_directory(Path(data))
+    try:
+        return resolve_target(options, may_prompt=False)
+    except UsageError as error:
+        raise UsageError(
+            "cannot find a pool and its credentials: run `vmpool consumer create NAME`, and pass "
+            f"the new directory as `data` or in VMPOOL_DATA ({error})"
+        ) from error
 
 
 def _last_sequence(after: object, start: int) -> int:

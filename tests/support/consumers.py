@@ -1,28 +1,38 @@
 """Runs event consumers, and compares the inventory example with a pool."""
 
-import json
 import sqlite3
-from collections.abc import Callable
-from contextlib import closing
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster import RunningCluster
-from vmpool.client.settings import CONFIG_FILE
-from vmpool.machine.config.machine_files import CA_FILE
+from shared.process.programs import die_with_parent
+from tests.source_files import ROOT
+from tests.support.cli import environment
 
 
-def client_directory(cluster: RunningCluster, directory: Path, token: str) -> Path:
-    """Create a data directory with which a consumer on another machine reaches all masters."""
-    directory.mkdir(exist_ok=True)
-    (directory / "token").write_text(token)
-    (directory / "cacert.pem").write_text(
-        (cluster.config("master1").parent / CA_FILE.name).read_text()
-    )
-    servers = ",".join(f"https://{address}" for address in cluster.addresses.values())
-    config = {"server": servers, "password_file": "token", "ca_file": "cacert.pem"}
-    (directory / CONFIG_FILE).write_text(json.dumps(config))
-    return directory
+@contextmanager
+def running(directory: Path, *argv: str | Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a Python program in a data directory, and kill it after the block.
+
+    Its output is appended to the files `out` and `err` there.
+    """
+    with (directory / "out").open("a") as out, (directory / "err").open("a") as err:
+        process = subprocess.Popen(
+            [sys.executable, "-u", *argv],
+            cwd=directory,
+            env=environment(directory, PYTHONPATH=str(ROOT)),
+            stdout=out,
+            stderr=err,
+            preexec_fn=die_with_parent,
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
 
 
 def rows(database: Path, sql: str) -> list[Any]:

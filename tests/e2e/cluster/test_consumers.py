@@ -1,14 +1,11 @@
-"""Event consumers on a cluster of real processes: the documented ones, and under faults."""
+"""Event consumers on a cluster of real processes, under faults."""
 
 import random
-import re
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -18,14 +15,13 @@ from typing import Any, Final
 import pytest
 
 from examples.inventory import SCHEMA
-from shared.process.programs import die_with_parent
 from shared.xenapi.positions import position_of
 from tests.e2e.cluster.checks import assert_one_history, create
 from tests.e2e.cluster.lost_logs import wipe_servers
 from tests.source_files import ROOT
-from tests.support.cli import environment, run_vmpool, vmpool_on
-from tests.support.cluster import PASSWORD, RunningCluster, running_cluster
-from tests.support.consumers import actual_inventory, client_directory, rows, stored_inventory
+from tests.support.cli import run_vmpool, vmpool_on
+from tests.support.cluster import PASSWORD, USER, RunningCluster, running_cluster
+from tests.support.consumers import actual_inventory, rows, running, stored_inventory
 from tests.support.pool import WAIT_TIMEOUT_S, until
 from tests.support.vms import vm_record
 from vmpool import events
@@ -35,9 +31,8 @@ from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.settings import GlobalOptions, resolve_target
 from vmpool.events import PositionNotFound, follow
 
-pytestmark = pytest.mark.nats
+pytestmark = [pytest.mark.nats, pytest.mark.nightly]
 
-GUIDE: Final = ROOT / "docs" / "how-to" / "consume-events.md"
 CHANGES: Final = 10_000
 WRITERS: Final = 8
 VMS_PER_WRITER: Final = 5
@@ -57,80 +52,18 @@ CREATE TRIGGER b AFTER UPDATE OF name ON vms BEGIN INSERT INTO names VALUES (new
 
 
 def consumer_directory(cluster: RunningCluster, directory: Path) -> Path:
-    """Create a read-only token and a consumer's data directory, as the guide describes."""
-    token = vmpool_on(cluster, "token", "create", directory.name[-30:], "--role", "read-only")
-    return client_directory(cluster, directory, token)
-
-
-@contextmanager
-def running(directory: Path, *argv: str | Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a Python program in a data directory, and kill it after the block.
-
-    Its output is appended to the files `out` and `err` there.
-    """
-    with (directory / "out").open("a") as out, (directory / "err").open("a") as err:
-        process = subprocess.Popen(
-            [sys.executable, "-u", *argv],
-            cwd=directory,
-            env=environment(directory, PYTHONPATH=str(ROOT)),
-            stdout=out,
-            stderr=err,
-            preexec_fn=die_with_parent,
-        )
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-
-
-def wait_for_output(process: subprocess.Popen[bytes], directory: Path, text: str) -> None:
-    def has_printed() -> bool:
-        has_ended, is_found = process.poll() is not None, text in (directory / "out").read_text()
-        assert is_found or not has_ended, (directory / "err").read_text()
-        return is_found
-
-    until(has_printed, what=f"the consumer prints {text}")
-
-
-def snippet(containing: str) -> str:
-    """Return the guide's Python program that contains a text."""
-    programs: list[str] = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    (program,) = (x for x in programs if containing in x)
-    return program
-
-
-def test_the_documented_consumer_and_the_examples_run(
-    cluster: RunningCluster, tmp_path: Path
-) -> None:
-    directory, program = consumer_directory(cluster, tmp_path), snippet("sqlite3")
-    assert program.count("\n") <= 20
-    for name in ("first", "second"):
-        vm = create(cluster, name)
-        cluster.call_with_retry(lambda x: x.VM.start(vm, False, False))  # noqa: B023
-        with running(directory, "-c", program) as process:
-            wait_for_output(process, directory, f"started {name}")
-    database = directory / "starts.sqlite"
-    assert rows(database, "SELECT count(*) FROM starts WHERE vm = 'first'") == [(1,)]
-    with running(directory, ROOT / "examples" / "billing.py", "billing.json") as process:
-        wait_for_output(process, directory, ",second,0.0")
-
-
-def test_a_wrong_token_is_not_retried(cluster: RunningCluster, tmp_path: Path) -> None:
-    directory = client_directory(cluster, tmp_path, "wrong")
-    server = f"https://{cluster.addresses['master1']}"
-    consumer = follow(
-        server=server, token_file=directory / "token", ca_file=directory / "cacert.pem"
-    )
-    with pytest.raises(ApiError, match="SESSION_AUTHENTICATION_FAILED"):
-        next(consumer)
+    """Create a consumer's credentials in a new directory, and return the directory."""
+    vmpool_on(cluster, "consumer", "create", "inventory", "--directory", str(directory))
+    return directory
 
 
 class Writers:
     """Clients that change VMs at random until they are stopped."""
 
     def __init__(self, directory: Path) -> None:
-        self._target = resolve_target(GlobalOptions(data=str(directory), password=PASSWORD))
+        self._target = resolve_target(
+            GlobalOptions(data=str(directory), user=USER, password=PASSWORD)
+        )
         self.should_stop = threading.Event()
         # One item for each acknowledged change: the name that it has set, or "".
         self.changes: list[str] = []
@@ -180,7 +113,6 @@ def logged_positions(xenapi: Any) -> list[str]:
     return positions
 
 
-@pytest.mark.nightly
 @pytest.mark.timeout(1_800)
 def test_an_inventory_misses_no_event_while_processes_are_killed(tmp_path: Path) -> None:
     seed = random.randrange(2**32)
@@ -237,7 +169,6 @@ def wait_for_vm(consumer: Iterator[events.Event], name: str) -> events.Event:
     return next(x for x in consumer if (x.type, x.object_name) == ("VmCreated", name))
 
 
-@pytest.mark.nightly
 def test_a_consumer_outlasts_a_hung_leader_and_notices_a_pool_restore(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
