@@ -75,6 +75,7 @@ from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import HttpServer, TcpListener, UnixListener, serve_http
 from pool_master.shell.sessions.accounts import LoginSecrets, User, read_users
 from pool_master.shell.sessions.chap_passwords import ChapPasswords
+from pool_master.shell.sessions.credentials import CONSUMER_SECRET_FILE
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.sessions import Sessions
@@ -102,7 +103,7 @@ from shared.process.logs import log_as_json
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.priority import reset_priority_on_fork
 from shared.protocol.certificate import HostCa
-from shared.protocol.machine_login import MACHINE_SECRET_FILE
+from shared.protocol.machine_login import MACHINE_DIGEST_FILE
 from shared.tls.certificates import CertificateFiles, ensure_certificate
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from shared.xenapi.product import PRODUCT
@@ -230,7 +231,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
         sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
         audit = AuditLog(replica, signer.tree, Path(config.data_dir) / INDEX_FILE)
         calls = ShellCalls(sessions, audit, host_queries, _join_tokens(config))
-        calls.describe_stream = partial(_describe_stream, config, bus)
+        _enable_consumers(calls, config, bus)
         api = Api(sessions, calls, metrics=metrics)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
@@ -277,6 +278,13 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
 
 def _join_tokens(config: MasterConfig) -> JoinTokens:
     return JoinTokens(seed_file=config.nats_nkey_seed_file, tls_context=_client_tls_context(config))
+
+
+def _enable_consumers(calls: ShellCalls, config: MasterConfig, bus: NatsBus) -> None:
+    """Provide the secret and the addresses that `subject.create_consumer` needs."""
+    calls.describe_stream = partial(_describe_stream, config, bus)
+    if seed := config.nats_nkey_seed_file:
+        calls.consumer_secret_file = Path(seed).with_name(CONSUMER_SECRET_FILE)
 
 
 def _describe_stream(config: MasterConfig, bus: NatsBus, masters: list[str]) -> dict[str, str]:
@@ -447,8 +455,8 @@ def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics) -> Sessions:
         _load_users(config), directory=directory, provider=provider, secrets=secrets
     )
     if config.nats_nkey_seed_file:
-        sessions.machine_secret_file = Path(config.nats_nkey_seed_file).with_name(
-            MACHINE_SECRET_FILE
+        sessions.machine_digest_file = Path(config.nats_nkey_seed_file).with_name(
+            MACHINE_DIGEST_FILE
         )
     return sessions
 

@@ -21,7 +21,7 @@ OTHER_CONSUMER: Final = "c0c0c0c0-0000-4000-8000-000000000002"
 
 def consumer_login(plan: Plan, uuid: str, tls: ssl.SSLContext | None = None) -> Credentials:
     """Return the NATS credentials that `vmpool consumer create` would write."""
-    password = consumer_token(uuid, plan.machine_secret)
+    password = consumer_token(uuid, plan.consumer_secret)
     return Credentials(user=consumer_user(uuid), password=password, tls=tls)
 
 

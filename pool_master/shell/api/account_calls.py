@@ -5,6 +5,8 @@ core/api/accounts/subject.py.
 """
 
 import asyncio
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, get_args
 
 from pool_master.core.api.accounts.session import (
@@ -27,17 +29,17 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.sessions.credentials import (
+    CONSUMER_SECRET_FILE,
     consumer_token,
     consumer_user,
     hash_password,
     hash_token,
     new_token,
 )
-from pool_master.shell.sessions.machine_secret import read_machine_secret
 from pool_master.shell.sessions.password_strength import validate_new_password
-from pool_master.shell.sessions.sessions import Sessions
+from pool_master.shell.sessions.sessions import NO_PASSWORD_IN_POOL, Sessions
 from shared.xenapi.errors import OperationNotAllowed
-from shared.xenapi.refs import SubjectRef, derive
+from shared.xenapi.refs import NULL_SUBJECT, SubjectRef, derive
 
 Request = (
     SetPassword | CreateToken | ChangePassword | GetAllSubjectIdentifiers | LogoutSubjectIdentifier
@@ -68,8 +70,10 @@ async def handle_account_call(
                 # Validate before reauthenticating, so that a weak password does not use up a
                 # one-time code.
                 await validate_new_password(request.new_pwd, caller.session.auth_user_name)
-                subject = await sessions.reauthenticate(caller.session, request.old_pwd, writer)
-                await _set_password(caller, subject.ref, request.new_pwd, writer)
+                if caller.session.subject == NULL_SUBJECT:
+                    raise OperationNotAllowed(NO_PASSWORD_IN_POOL)
+                user = await sessions.reauthenticate(caller.session, request.old_pwd, writer)
+                await _set_password(caller, user.subject, request.new_pwd, writer)
         case GetAllSubjectIdentifiers():
             return sessions.subject_identifiers()
         case LogoutSubjectIdentifier():
@@ -103,18 +107,21 @@ async def _create_token(
 
 
 async def create_consumer(
-    sessions: Sessions, caller: Caller, request: CreateConsumer, services: LeaderServices
+    secret_file: Path | None, caller: Caller, request: CreateConsumer, services: LeaderServices
 ) -> dict[str, str]:
     """Create an event consumer, record its token's hash in the event log, and return its login.
 
     Raises:
-        OperationNotAllowed: the master has no machine secret, or the pool has too many consumers.
+        OperationNotAllowed: the master has no consumer secret, or the pool has too many consumers.
     """
-    secret = read_machine_secret(sessions.machine_secret_file).decode()
+    secret = ""
+    with suppress(OSError):
+        secret = secret_file.read_text().strip() if secret_file else ""  # noqa: ASYNC240 - a small local file
     if not secret:
         raise OperationNotAllowed(
-            "this master has no machine secret, so vmpool does not manage its nats-servers: add "
-            "the consumer's account to nats.conf, and create a read-only API token"
+            f"this master cannot read the file {CONSUMER_SECRET_FILE}, which vmpool-machine writes. "
+            "If you manage the nats-servers yourself, add the consumer's account to nats.conf, and "
+            "create a read-only API token"
         )
     context = caller.context(services.now)
     uuid = derive(context.command_id, "subject")

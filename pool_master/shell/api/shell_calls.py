@@ -6,6 +6,7 @@ They use the sessions, the leader's in-memory state, or queries to hosts.
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from pool_master.core.api.accounts.session import (
@@ -132,6 +133,7 @@ class ShellCalls:
         self._join_tokens = join_tokens
         # Returns the keys that all results of `subject.create_consumer` share, given the masters.
         self.describe_stream: Callable[[list[str]], dict[str, str]] = lambda _addresses: {}
+        self.consumer_secret_file: Path | None = None
         self._recommendations = SlowResult[list[dict[str, str]]](
             lambda: asyncio.get_running_loop().time()
         )
@@ -163,7 +165,9 @@ class ShellCalls:
             )
         if isinstance(request, CreateConsumer):
             stream = self.describe_stream(services.leadership_transfer.addresses())
-            return stream | await create_consumer(self._sessions, caller, request, services)
+            return stream | await create_consumer(
+                self.consumer_secret_file, caller, request, services
+            )
         if isinstance(request, LOGIN_REQUESTS):
             return await self._logins.execute(caller, request, services)
         if isinstance(request, ConfirmTime):
@@ -302,7 +306,7 @@ class ShellCalls:
             return await store.get(request.name)
         if isinstance(request, GetBackupSecrets):
             schedule = settings_of(services.writer.pool.record, request.name)
-            return await store.get(request.name, server_of(target_of(schedule)))
+            return await store.get(request.name, server_of(request.target or target_of(schedule)))
         audit_arguments = (services.writer, caller.actor, caller.command_id)
         await store.update(request.name, request.value, *audit_arguments)
         return None

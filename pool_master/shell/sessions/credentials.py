@@ -24,6 +24,8 @@ PARALLELISM: Final = 5
 MEMORY_BYTES_MAX: Final = 256 * 1024 * 1024
 PASSWORD_CHARACTERS_MIN: Final = 8
 PASSWORD_CHARACTERS_MAX: Final = 1_000
+# The file with the secret of `consumer_token`, in the directory of the master's NATS key.
+CONSUMER_SECRET_FILE: Final = "consumer-secret"  # noqa: S105 - a file name
 
 _SCRYPT: Final = re.compile(r"\$scrypt\$ln=(\d+),r=(\d+),p=(\d+)\$([^$]+)\$([^$]+)")
 _CURRENT_PREFIX: Final = f"$scrypt$ln={COST_LOG2},r={BLOCK_SIZE},p={PARALLELISM}$"
@@ -96,15 +98,14 @@ def new_token(subject_uuid: str) -> str:
     return _token(subject_uuid, secrets.token_bytes(32))
 
 
-def consumer_token(subject_uuid: str, machine_secret: str) -> str:
+def consumer_token(subject_uuid: str, consumer_secret: str) -> str:
     """Return the API token of an event consumer, which is also its NATS password.
 
-    The token is derived from the masters' machine secret. Each master's machine can therefore write
+    The token is derived from the masters' consumer secret. Each master's machine can therefore write
     it into nats.conf, although the event log has only its hash (ADR 123).
     """
-    # Seed of derived tokens: do not reword.
-    message = f"event consumer {subject_uuid}".encode()
-    return _token(subject_uuid, hmac.digest(machine_secret.encode(), message, "sha256"))
+    message = subject_uuid.encode()
+    return _token(subject_uuid, hmac.digest(consumer_secret.encode(), message, "sha256"))
 
 
 def consumer_user(subject_uuid: str) -> str:

@@ -32,6 +32,7 @@ from tests.support.cli import (
 )
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
+from vmpool.cli.completion import SOURCES
 from vmpool.client.errors import ApiError
 from vmpool.client.log_location import locate_log, log_connection
 from vmpool.client.pool_client import open_client
@@ -405,6 +406,52 @@ def test_the_demo_is_made_once(pool: RunningPool) -> None:
     assert [name for name in names if name.startswith("demo-")] == ["demo-large", "demo-small"]
 
 
+def test_tags_select_vms(pool: RunningPool) -> None:
+    for name in ("tagged", "plain"):
+        create_vm(pool, name)
+    for _ in range(2):
+        assert json_output(pool, "vm", "add-tag", "tagged", "a", "b")["tags"] == ["a", "b"]
+    listed = json_output(pool, "vm", "list", "--tag", "b", "--tag", "c")
+    assert [(row["name"], row["tags"]) for row in listed] == [("tagged", ["a", "b"])]
+    assert "no tag 'B'" in refusal(pool, "vm", "remove-tag", "tagged", "a", "B")
+    assert json_output(pool, "vm", "remove-tag", "tagged", "b")["tags"] == ["a"]
+
+
+def test_a_reset_needs_a_confirmation_and_reports_each_vm(pool: RunningPool) -> None:
+    for name in ("hung", "off"):
+        create_vm(pool, name)
+    vmpool(pool, "vm", "start", "hung")
+    assert "reset-power-state" in refusal(pool, "vm", "reset", "hung")
+    failed = json.loads(vmpool(pool, "vm", "reset", "hung", "off", "-y", "--json", code=1).stdout)
+    assert [(x["name"], x["power_state"]) for x in failed["results"]] == [("hung", "Running")]
+    error = json.loads(vmpool(pool, "vm", "reset", "off", "-y", "--json", code=1).stdout)["error"]
+    assert error["code"] == "VM_BAD_POWER_STATE"
+    vmpool(pool, "vm", "poweroff", "hung")
+
+
+def test_eject_keeps_an_image_and_destroy_deletes_it(pool: RunningPool, tmp_path: Path) -> None:
+    vm = create_vm(pool, "player")
+    for device, name in (("2", "one.iso"), ("3", "two.iso")):
+        (tmp_path / name).write_bytes(b"x" * 2**20)
+        vmpool(pool, "vdi", "import", str(tmp_path / name), "--name", name)
+        vmpool(pool, "vm-cd-add", f"uuid={vm}", f"cd-name={name}", f"device={device}")
+    assert "2 (one.iso), 3 (two.iso)" in refusal(pool, "vm", "eject-cd", vm)
+    assert json_output(pool, "vm", "eject-cd", vm, "two.iso")["device"] == "3"
+    assert "one.iso was ejected" in vmpool(pool, "vm", "eject-cd", vm).stdout
+    assert "no CD" in refusal(pool, "vm", "eject-cd", vm)
+    assert "--yes" in refusal(pool, "vdi", "destroy", "one.iso")
+    assert json_output(pool, "vdi", "destroy", "one.iso", "--yes")["destroyed"]
+    assert "there is no VDI" in refusal(pool, "vdi", "destroy", "one.iso", "--yes")
+    vmpool(pool, "vdi", "destroy", "two.iso", "--yes")
+
+
+def test_the_pool_and_its_high_availability_are_shown(pool: RunningPool) -> None:
+    assert json_output(pool, "pool", "show")["uuid"] == json_output(pool, "status")["uuid"]
+    assert "host1, host2" in vmpool(pool, "pool", "show").stdout
+    assert json_output(pool, "ha", "status")["pending_restarts"] == []
+    assert "High availability is" in vmpool(pool, "ha", "status").stdout
+
+
 # --- refusals and exit codes
 
 
@@ -567,21 +614,34 @@ def test_help_and_completion_need_no_pool(tmp_path: Path) -> None:
 
 
 def test_the_shell_completes_names_from_the_pool(pool: RunningPool) -> None:
-    create_vm(pool, "completable")
-    more = {
-        "_VMPOOL_COMPLETE": "complete_bash",
-        "COMP_WORDS": "vmpool vm start comple",
-        "COMP_CWORD": "3",
-    }
-    done = subprocess.run(
-        argv(),
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_TIMEOUT_S,
-        check=False,
-        env=environment(pool.data, **more),
+    def complete(*words: str) -> list[str]:
+        more = {
+            "_VMPOOL_COMPLETE": "complete_bash",
+            "COMP_WORDS": "\n".join(["vmpool", *words]),
+            "COMP_CWORD": str(len(words)),
+        }
+        done = subprocess.run(
+            argv(),
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+            env=environment(pool.data, **more),
+        )
+        return done.stdout.splitlines()
+
+    for name in ("completable (1)", "completable;reboot"):
+        create_vm(pool, name)
+    # Completion gives up after a short time, which a busy machine can exceed.
+    until(
+        lambda: complete("vm", "start", "comple") == [r"completable\ \(1\)"],
+        what="the harmless name is offered",
     )
-    assert done.stdout.split() == ["completable"]
+    with open_client(resolve_target(options_from_directory(pool.data))) as client:
+        given = {"vm": "completable (1)"}
+        names = {kind: [*source(client, given)] for kind, source in SOURCES.items()}
+    assert "host1" in names["HOST"]
+    assert names["MASTER"] == ["master"]
 
 
 def _others_can_run_it() -> bool:

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -49,7 +48,11 @@ def test_a_consumer_follows_a_vm_to_its_deletion_until_it_is_revoked(tmp_path: P
 
 async def follow_until_revoked(pool: RunningPool, files: Path, url: str) -> list[dict[str, str]]:
     """Watch a VM's life on its subject, revoke the consumer, and return the stream's events."""
-    run, settings = partial(asyncio.to_thread, vmpool, pool), nats_settings(files)
+
+    async def run(*words: str) -> None:
+        await asyncio.to_thread(vmpool, pool, *words)
+
+    settings = nats_settings(files)
     uuid = await asyncio.to_thread(create_vm, pool, "web")
     async with connected_consumer(files, url) as client, asyncio.timeout(RESPONSE_TIMEOUT_S):
         live = await client.subscribe(settings["subject"].replace(">", f"VM.{uuid}.*"))

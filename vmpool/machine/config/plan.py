@@ -47,6 +47,8 @@ EARLIER_ADDRESSES_MAX: Final = 16
 PROBLEM_LENGTH_MAX: Final = 2_000
 # The rate limit for a host's address changes. A host polls the masters once a minute.
 ADDRESS_CHANGE_INTERVAL_S_MIN: Final = 50.0
+# Seed of derived IDs: do not reword.
+_CONSUMER_KEY_SEED: Final = "consumer secret"
 
 
 class DeployError(ValueError):
@@ -223,9 +225,16 @@ class Plan(Struct, kw_only=True):
 
     @property
     def machine_secret(self) -> str:
-        """The secret with which the masters' machines identify themselves in the audit log."""
-        key = self.nats_passwords.get(SERVER, "").encode()
+        """The secret that identifies root on a master's machine; "" in a host's view of the plan."""
+        # The master's user can read the NATS passwords, but not the CA's key.
+        key = self.authority.key.encode()
         return hmac.new(key, b"machine secret", "sha256").hexdigest() if key else ""
+
+    @property
+    def consumer_secret(self) -> str:
+        """The secret from which the masters derive the tokens of event consumers."""
+        key = self.nats_passwords.get(SERVER, "").encode()
+        return hmac.new(key, _CONSUMER_KEY_SEED.encode(), "sha256").hexdigest() if key else ""
 
     @property
     def has_secrets(self) -> bool:
@@ -270,7 +279,7 @@ class Plan(Struct, kw_only=True):
     @property
     def consumer_logins(self) -> dict[str, list[str]]:
         """The passwords of the event consumers, by NATS user."""
-        secret = self.machine_secret
+        secret = self.consumer_secret
         return {consumer_user(each): [consumer_token(each, secret)] for each in self.consumers}
 
 
