@@ -223,15 +223,15 @@ async def _open_event_log(
 
 async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     """Construct the master and its HTTP server, and run them until the master stops."""
-    topics = Topics(config.pool)
+    topics, metrics = Topics(config.pool), Metrics()
     event_log, wait_for_log = await _open_event_log(config, bus, topics)
-    metrics, tls_files, host_queries = Metrics(), _api_certificate(config), HostQueries(bus, topics)
+    tls_files, host_queries = _api_certificate(config), HostQueries(bus, topics)
     replica, limits = await _open_replica(config), HttpLimits(body_bytes_max=config.body_bytes_max)
-    try:
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(replica.close)
         sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
         audit = AuditLog(replica, signer.tree, Path(config.data_dir) / INDEX_FILE)
-        calls = ShellCalls(sessions, audit, host_queries, _join_tokens(config))
-        _enable_consumers(calls, config, bus)
+        calls = _shell_calls(config, bus, sessions, audit, host_queries)
         api = Api(sessions, calls, metrics=metrics)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
@@ -272,19 +272,21 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 wait_for_complete_log=wait_for_log,
             )
             await _run_with_tasks(parts, *_background_tasks(config, signer, parts))
-    finally:
-        await replica.close()
 
 
 def _join_tokens(config: MasterConfig) -> JoinTokens:
     return JoinTokens(seed_file=config.nats_nkey_seed_file, tls_context=_client_tls_context(config))
 
 
-def _enable_consumers(calls: ShellCalls, config: MasterConfig, bus: NatsBus) -> None:
-    """Provide the secret and the addresses that `subject.create_consumer` needs."""
+def _shell_calls(
+    config: MasterConfig, bus: NatsBus, sessions: Sessions, audit: AuditLog, hosts: HostQueries
+) -> ShellCalls:
+    """Return the handlers of the shell's methods, with what join tokens and consumers need."""
+    calls = ShellCalls(sessions, audit, hosts, _join_tokens(config))
     calls.describe_stream = partial(_describe_stream, config, bus)
     if seed := config.nats_nkey_seed_file:
         calls.consumer_secret_file = Path(seed).with_name(CONSUMER_SECRET_FILE)
+    return calls
 
 
 def _describe_stream(config: MasterConfig, bus: NatsBus, masters: list[str]) -> dict[str, str]:

@@ -41,6 +41,7 @@ def test_a_consumer_follows_a_vm_to_its_deletion_until_it_is_revoked(tmp_path: P
         assert_matches_schema(entry)
     assert [x["message"] for x in audited if x["object_class"] == "subject"] == [
         "the event consumer billing was created",
+        "was denied subject.destroy on billing: the role does not allow it",
         "billing was deleted, and can no longer log in",
     ]
     assert not [x for x in ((files / "token").read_text(), pool.password) if x in repr(audited)]
