@@ -562,7 +562,7 @@ def _roll_back(
         pool, list(destination_vdis(operation)), operation.task, lost_host=dead_host
     )
     cleanup = [*([stale] if may_have_domain else []), *destroy_vtpms(pool, vm)]
-    return [failed, *cleanup, ev.VmDestroyed(vm=vm.ref), *disks]
+    return [failed, *cleanup, ev.VmDestroyed.of(vm), *disks]
 
 
 def _handle_host_loss(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:

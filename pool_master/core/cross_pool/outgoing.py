@@ -307,8 +307,8 @@ def _handle_commit_response(
             disks = list(operation.arguments.srs)
             # Keep the disks. If the destination host never returns, they are the only copy.
             if response.state is MigrationState.LOST:
-                return [*waiting, end, ev.VmDestroyed(vm=vm.ref)]
-            deletions = [ev.VmDestroyed(vm=vm.ref), *delete_images(pool, disks, task)]
+                return [*waiting, end, ev.VmDestroyed.of(vm)]
+            deletions = [ev.VmDestroyed.of(vm), *delete_images(pool, disks, task)]
             return [*waiting, end, *destroy_vtpms(pool, vm), *deletions]
         case MigrationState.ABSENT:
             return _halt_at_source(pool, operation, vm, "lost in migration to another pool")

@@ -185,7 +185,7 @@ def _validate_numbers(config: VmConfig, found: FoundDomain) -> None:
 
 
 def _undo_if_failed(
-    _pool: Pool, operation: Operation, _vm: Vm, result: CommandSucceeded | CommandFailed
+    pool: Pool, operation: Operation, _vm: Vm, result: CommandSucceeded | CommandFailed
 ) -> list[ev.Event]:
     """Return the events that undo the adoption if the host did not take over the domain."""
     if isinstance(result, CommandSucceeded):
@@ -193,14 +193,14 @@ def _undo_if_failed(
     observed = result.observation
     if observed is not None and observed.incarnation == operation.incarnation:
         return []  # The domain was taken over; only a later step failed.
-    return undo_adoption(operation, (result.code, *result.parameters))
+    return undo_adoption(pool, operation, (result.code, *result.parameters))
 
 
-def _undo_after_host_loss(_pool: Pool, operation: Operation, _vm: Vm) -> list[ev.Event]:
-    return undo_adoption(operation, (HostOffline.code, operation.host))
+def _undo_after_host_loss(pool: Pool, operation: Operation, _vm: Vm) -> list[ev.Event]:
+    return undo_adoption(pool, operation, (HostOffline.code, operation.host))
 
 
-def undo_adoption(operation: Operation, error_info: tuple[str, ...]) -> list[ev.Event]:
+def undo_adoption(pool: Pool, operation: Operation, error_info: tuple[str, ...]) -> list[ev.Event]:
     """Return the events that fail an adoption and remove its VM and new VDI records.
 
     `error_info` is the task's XenAPI error. The disks' files stay. The result is empty if the
@@ -210,7 +210,7 @@ def undo_adoption(operation: Operation, error_info: tuple[str, ...]) -> list[ev.
         return []
     return [
         ev.TaskFailed(task=operation.task, error_info=error_info),
-        ev.VmDestroyed(vm=operation.vm),
+        ev.VmDestroyed.of(pool.vms[operation.vm]),
         *(sev.VdiForgotten(vdi=disk) for disk in operation.arguments.vdis),
     ]
 

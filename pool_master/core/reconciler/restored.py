@@ -37,7 +37,7 @@ def decide_pool_restore(pool: Pool) -> list[ev.Event]:
         if task.is_finished:
             continue
         error, operation = (TaskCancelled.code, task.ref), pool.operations.get(task.ref)
-        undone = undo_adoption(operation, error) if isinstance(operation, Operation) else []
+        undone = undo_adoption(pool, operation, error) if isinstance(operation, Operation) else []
         events += undone or [ev.TaskFailed(task=task.ref, error_info=error)]
     return events
 

@@ -171,7 +171,7 @@ def destroy(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     assert_vm_operation_allowed(self, VmOperation.DESTROY)
     cleanup = [*discard_saved_memory(pool, self, context.command_id), *destroy_vtpms(pool, self)]
     cleanup += replica_cleanup_events(pool, self, context.now)
-    return [*cleanup, ev.VmDestroyed(vm=self.ref)]
+    return [*cleanup, ev.VmDestroyed.of(self)]
 
 
 @call(command, role=Role.VM_ADMIN, waits=True, operation=VmOperation.MAKE_INTO_TEMPLATE)
