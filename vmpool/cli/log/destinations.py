@@ -5,17 +5,21 @@ flight are lost if the connection breaks. The receiver can detect this as a gap 
 numbers.
 """
 
+import fcntl
 import os
 import socket
 import ssl
+import stat
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from pool_master.shell.http.post import post
+from shared.process.files import fsync_path
 from vmpool.cli.log.formats import Format
 from vmpool.client.errors import UsageError
 
@@ -55,6 +59,8 @@ def open_destination(target: str, export_format: Format, *, append: bool) -> Des
     scheme = target.partition("://")[0] if "://" in target else ""
     match scheme, export_format:
         case ("", _) if target == STDOUT:
+            if append and (path := _file_of_standard_output()):
+                return FileDestination(path, append=True, mode=0o600)
             return StandardOutput()
         case ("", _):
             # The format `records` contains password hashes and migration tickets.
@@ -69,6 +75,13 @@ def open_destination(target: str, export_format: Format, *, append: bool) -> Des
                 f"cannot send {export_format} to {scheme}://. Use tcp:// or tls:// for syslog, and "
                 "https:// for cloudevents"
             )
+
+
+def _file_of_standard_output() -> str:
+    """Return the file to which standard output is appended (>>), if it can be reopened; else ""."""
+    path = os.path.realpath("/proc/self/fd/1")
+    is_appended = stat.S_ISREG(os.fstat(1).st_mode) and fcntl.fcntl(1, fcntl.F_GETFL) & os.O_APPEND
+    return path if is_appended and os.access(path, os.R_OK | os.W_OK) else ""
 
 
 class StandardOutput:
@@ -89,28 +102,45 @@ class FileDestination:
     def __init__(self, target: str, *, append: bool, mode: int) -> None:
         opener = partial(os.open, mode=mode)
         self._file = open(target, "ab" if append else "wb", buffering=0, opener=opener)  # noqa: SIM115 - closed by `close`
+        self.path = Path(target).absolute()
+        self.inode = os.fstat(self._file.fileno()).st_ino
+        # The number of bytes that a failed write has left in the file.
+        self._leftover = 0
+        with suppress(OSError):  # The directory may not be readable.
+            fsync_path(self.path.parent)
+
+    @property
+    def size(self) -> int:
+        """The size of the file, without the rest of a failed write."""
+        return os.fstat(self._file.fileno()).st_size - self._leftover
 
     def write(self, lines: Sequence[bytes]) -> None:
         """Write the lines, and sync them to disk.
 
-        After an error, such as a full disk, the file has its previous length. A retry would
-        otherwise continue an incomplete line.
+        After an error, such as a full disk, the file has its previous length. If the file is
+        append-only, a retry with the same lines continues where this call has failed.
         """
-        size = os.fstat(self._file.fileno()).st_size
-        rest = memoryview(b"".join(line + b"\n" for line in lines))
+        size, data = self.size, memoryview(join_lines(lines))
         try:
-            while rest:
-                rest = rest[self._file.write(rest) :]
+            while self._leftover < len(data):
+                self._leftover += self._file.write(data[self._leftover :])
             os.fsync(self._file.fileno())
         except OSError:
-            with suppress(OSError):  # The file may be append-only.
+            with suppress(OSError):
                 self._file.truncate(size)
                 self._file.seek(size)
+                self._leftover = 0
             raise
+        self._leftover = 0
 
     def close(self) -> None:
         """Close the file."""
         self._file.close()
+
+
+def join_lines(lines: Sequence[bytes]) -> bytes:
+    """Return the lines as a file contains them."""
+    return b"".join(line + b"\n" for line in lines)
 
 
 class SyslogServer:

@@ -1,8 +1,6 @@
 """`vmpool log export`: exports the event log for other systems or `sim --from-log`.
 
-With --resume, a file stores the position of the last delivered record. The file is updated only
-after the delivery, so delivery is at least once: after a failure, events may be repeated, but none
-is skipped.
+With --resume, a file stores the position of the last delivered record (resume.py).
 
 In the format `records`, the master's key signs the last record, so that `vmpool log verify` can
 detect a truncated export.
@@ -15,23 +13,35 @@ position, so that the next run need not read the log from its start.
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
-from msgspec import Struct, ValidationError, json
 
 from pool_master.shell.audit.categories import Category, Outcome, is_selected
 from shared.process.backoff import Backoff
-from shared.process.files import write_atomically
-from vmpool.cli.log.destinations import STDOUT, Destination, open_destination
+from vmpool.cli.log.destinations import (
+    STDOUT,
+    Destination,
+    FileDestination,
+    join_lines,
+    open_destination,
+)
 from vmpool.cli.log.filters import CategoryFilter, OutcomeFilter, parse_choices
 from vmpool.cli.log.formats import FORMATTERS, Format
 from vmpool.cli.log.keys import own_key
 from vmpool.cli.log.restore import ConfigOption, DataOption
+from vmpool.cli.log.resume import (
+    ExportPosition,
+    PendingBatch,
+    lock_position,
+    pending_batch,
+    recover_position,
+    save_position,
+)
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.log_location import LogLocation, locate_log, log_connection
 from vmpool.client.options import options_of
@@ -46,13 +56,6 @@ if TYPE_CHECKING:
 BATCH_RECORDS: Final = 200
 POLL_INTERVAL_S: Final = 1.0
 RETRY_DELAY_S_MAX: Final = 30.0
-
-
-class ExportPosition(Struct, frozen=True):
-    """The contents of the --resume file: the number and hash of the last exported record."""
-
-    record: int = 0
-    hash: str = ""
 
 
 TargetArgument = Annotated[
@@ -113,12 +116,15 @@ def export(
     if from_replica and not location.replica_path.is_file():
         raise OperationError(f"there is no log replica at {location.replica_path}")
     try:
-        destination = open_destination(target, export_format, append=resume is not None)
-        exporter = LogExporter(location.pool, export_format, destination, resume, follows=follow)
-        if export_format is Format.RECORDS:
-            exporter.sign = _signer(location)
-        exporter.categories, exporter.outcomes = categories, outcomes
-        asyncio.run(_export(exporter, location, from_replica=from_replica))
+        with lock_position(resume) if resume else nullcontext():
+            destination = open_destination(target, export_format, append=resume is not None)
+            exporter = LogExporter(
+                location.pool, export_format, destination, resume, follows=follow
+            )
+            if export_format is Format.RECORDS:
+                exporter.sign = _signer(location)
+            exporter.categories, exporter.outcomes = categories, outcomes
+            asyncio.run(_export(exporter, location, from_replica=from_replica))
     except AuditIndexError as error:
         raise OperationError(f"{error}; run the export again") from error
     except OSError as error:
@@ -170,7 +176,12 @@ class LogExporter:
         self.outcomes: Sequence[str] = ()
         self.count = 0
         self.sign: Callable[[int, bytes], Checkpoint] | None = None
-        self.position = _read_position(resume)
+        target = destination.path if isinstance(destination, FileDestination) else None
+        try:
+            self.position = recover_position(resume, target) if resume else ExportPosition()
+        except BaseException:
+            destination.close()
+            raise
         self._pool = pool
         self._format = export_format
         self._destination = destination
@@ -180,6 +191,14 @@ class LogExporter:
         self._index = AuditIndex(resume and Path(f"{resume}.index"), is_searchable=False)
         if self.position.record == 0:
             self._index.discard()
+
+    @property
+    def needs_end_of_log(self) -> bool:
+        """Whether a batch must not be delivered before it is known whether it is the last.
+
+        A resumed export could not add the signature afterwards.
+        """
+        return self.sign is not None and self._resume is not None
 
     def first_needed(self) -> int:
         """Return the number of the first record that `export_batch` needs.
@@ -223,18 +242,27 @@ class LogExporter:
         if not batch:
             return
         signed = _last_record_number(batch) if is_last else 0
-        self._deliver(
-            [
-                line
-                for record, data in batch
-                for line in self._format_record(record, data, is_signed=record == signed)
-            ]
-        )
+        lines = [
+            line
+            for record, data in batch
+            for line in self._format_record(record, data, is_signed=record == signed)
+        ]
+        self._commit(lines, ExportPosition(batch[-1][0], _hash_of(batch[-1][1])))
         self.count += len(batch)
-        record, data = batch[-1]
-        self.position = ExportPosition(record, _hash_of(data))
-        if self._resume is not None:
-            write_atomically(self._resume, json.encode(self.position))
+
+    def _commit(self, lines: list[bytes], position: ExportPosition) -> None:
+        """Deliver lines and advance to `position`, in the order that resume.py requires."""
+        file = self._destination
+        with ExitStack() as stack:
+            if self._resume and lines and isinstance(file, FileDestination):
+                batch = PendingBatch(str(file.path), file.inode, file.size, join_lines(lines))
+                stack.enter_context(
+                    pending_batch(self._resume, batch, before=self.position, after=position)
+                )
+            self._deliver(lines)
+        self.position = position
+        if self._resume:
+            save_position(self._resume, position)
 
     def _check_same_log(self, found: tuple[int, bytes] | None) -> None:
         """Raise an `OperationError` unless `found` has the last exported number and hash.
@@ -346,15 +374,6 @@ def _hash_of(data: bytes) -> str:
     return hash_of(data).hex()
 
 
-def _read_position(file: Path | None) -> ExportPosition:
-    if file is None or not file.exists():
-        return ExportPosition()
-    try:
-        return json.decode(file.read_bytes(), type=ExportPosition)
-    except (ValidationError, ValueError) as error:
-        raise UsageError(f"{file} is not a valid --resume file: {error}") from error
-
-
 async def _export(exporter: LogExporter, location: LogLocation, *, from_replica: bool) -> None:
     from pool_master.core.log.hash_chain import RecordDamaged
     from pool_master.shell.log.archived_records import LogWithArchive
@@ -399,20 +418,20 @@ async def export_batches(
     """Export batches until an empty one marks the end of the log, or forever with --follow.
 
     Each batch is delivered after the next one has been read, which shows whether it is the last.
-    If that read fails, the batch is still delivered.
+    If that read fails, the batch is still delivered, unless the exporter needs that information.
     """
     import asyncio
 
     batch = await anext(batches)
     while True:
-        following, is_last = [], False
+        following, is_last = None, False
         try:
-            if batch:
-                following = await anext(batches)
-                is_last = not _last_record_number(following)
+            following = await anext(batches) if batch else []
+            is_last = not _last_record_number(following)
         finally:
-            # Use a thread, so that a slow destination does not block the NATS connection.
-            await asyncio.to_thread(exporter.export_batch, batch, is_last=is_last)
+            if following is not None or not exporter.needs_end_of_log:
+                # Use a thread, so that a slow destination does not block the NATS connection.
+                await asyncio.to_thread(exporter.export_batch, batch, is_last=is_last)
         if not following and not exporter.follows:
             return
         await asyncio.sleep(0 if following else POLL_INTERVAL_S)
