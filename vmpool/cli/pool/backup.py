@@ -181,7 +181,7 @@ def restore(
             )
         location.replica_path.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=location.replica_path.parent, prefix=".restore-") as staging:
-            awaited = asyncio.run(_restore(location, extract_log(archive, Path(staging))))
+            awaited = asyncio.run(_restore(location, extract_log(archive, Path(staging)), manifest))
     terminal.print_json({**asdict(manifest), "hosts": awaited})
     terminal.print_text(
         "The pool is restored. The running masters will elect a leader within seconds.", "green"
@@ -254,7 +254,24 @@ def _open_backup(file: Path) -> Iterator[tuple[tarfile.TarFile, Manifest]]:
         raise OperationError(f"{file} cannot be restored: {error}") from error
 
 
-async def _restore(location: LogLocation, path: Path) -> int:
+async def _check_manifest(path: Path, manifest: Manifest) -> None:
+    """Raise an `OperationError` unless the replica ends where the confirmed manifest says."""
+    from pool_master.shell.log.replica import LogReplica
+
+    replica = await LogReplica.open(path)
+    try:
+        last = await replica.tail()
+    finally:
+        await replica.close()
+    records, events = (last.position, last.last_sequence) if last else (0, 0)
+    if (records, events) != (manifest.records, manifest.events):
+        raise OperationError(
+            f"the backup was changed: its log has {records} records and {events} events, but its "
+            f"manifest states {manifest.records} and {manifest.events}; use another backup"
+        )
+
+
+async def _restore(location: LogLocation, path: Path, manifest: Manifest) -> int:
     """Restore the event log from the replica at `path`, and install that as this master's own.
 
     The records are appended to the event log on NATS, and the pool is marked as restored from a
@@ -270,6 +287,7 @@ async def _restore(location: LogLocation, path: Path) -> int:
 
     from pool_master.shell.log.restore import mark_restored_from_backup
 
+    await _check_manifest(path, manifest)
     remedy = "the pool is running, and does not need to be restored"
     async with restore_log(location, [path], remedy) as (_plan, _count, log, replica):
         awaited = await mark_restored_from_backup(log, replica, lambda: time.time_ns() // 1_000)

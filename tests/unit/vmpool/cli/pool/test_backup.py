@@ -2,6 +2,7 @@
 
 import json
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from pool_master.shell.archive.segments import Archive, ArchiveDamaged
 from pool_master.shell.log.backup_file import write_backup
 from pool_master.shell.log.backup_format import FIRST_FORMAT, FORMAT, MANIFEST
 from pool_master.shell.log.replica import LogReplica
-from vmpool.cli.pool.backup import _open_backup, extract_log
+from vmpool.cli.pool.backup import _check_manifest, _open_backup, extract_log
 from vmpool.client.errors import OperationError
 
 
@@ -28,6 +29,9 @@ async def test_the_log_and_its_archive_are_extracted_from_a_backup(tmp_path: Pat
 
     assert (manifest.format, log.stat().st_size > 0) == (FORMAT, True)
     assert [x.read_bytes() for x in (folder / "archive").iterdir()] == [b"old records"]
+    await _check_manifest(log, manifest)
+    with pytest.raises(OperationError, match="the backup was changed"):
+        await _check_manifest(log, replace(manifest, events=7))
 
 
 async def test_a_damaged_archive_is_named_and_replaces_no_earlier_backup(tmp_path: Path) -> None:
