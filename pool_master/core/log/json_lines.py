@@ -143,7 +143,10 @@ def check_readable_fields(line: ExportLine) -> object:
     Raises:
         InvalidExport: a field differs, or this version cannot decode an event.
     """
-    rendered = export_line(line.tail.position, line.data)
+    try:
+        rendered = export_line(line.tail.position, line.data)
+    except (ValueError, OverflowError) as error:  # For example, a time beyond the year 9999.
+        raise InvalidExport(f"line {line.number}: an event is invalid: {error}") from error
     if line.text.rstrip() == rendered:
         return None
     try:

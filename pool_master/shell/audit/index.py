@@ -16,7 +16,7 @@ import json
 import sqlite3
 import weakref
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
 from operator import attrgetter
@@ -210,6 +210,11 @@ class AuditIndex:
                 )
                 found = sorted((sequence for (sequence,) in rows), reverse=is_backwards)
         return found, last
+
+    def rows(self, query: str) -> Generator[tuple[object, ...], None, None]:
+        """Yield the result of an SQL query, for a comparison with another index."""
+        with self._transaction() as connection:
+            yield from connection.execute(query)
 
     def discard(self) -> None:
         """Delete the index, so that its next use starts with an empty one."""

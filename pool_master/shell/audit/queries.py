@@ -185,6 +185,12 @@ class AuditLog:
             if writer.tail.position == position:
                 await changes.wait(ANY, left_s)
 
+    async def find_in_replica(self, filters: Mapping[str, str]) -> list[dict[str, str]]:
+        """Return the matching events like `find`, for a replica to which no master appends."""
+        query, keys = _parse_filters(filters)[0], _parse_keys(filters)
+        search = await self._prepare_search(filters.get("vm", ""), keys, is_complete=False)
+        return await self._find(query, search)
+
     async def _prepare_search(self, vm: str, keys: Keys, *, is_complete: bool) -> _Search:
         """Update the audit index if the search needs it, and add the key of `vm` to `keys`.
 

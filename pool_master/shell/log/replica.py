@@ -183,7 +183,12 @@ def objects_digest(rows: Iterable[IndexRow]) -> int:
     The checksum is comparable only within one process. It cannot be forged, because Python's string
     hashes use a secret key that each process chooses at random.
     """
-    return sum([hash(f"{ref} {row.sequence}") for row in rows for ref in row.object_refs])
+    return sum([_entry_hash((ref, row.sequence)) for row in rows for ref in row.object_refs])
+
+
+def _entry_hash(entry: Iterable[object]) -> int:
+    """Hash a row with the types of its values. A query for a text does not find an equal blob."""
+    return hash(repr(tuple(entry)))
 
 
 class LogReplica:
@@ -491,13 +496,33 @@ class LogReplica:
                 self._reader, "SELECT count(*) FROM events WHERE sequence <= ?", up_to
             )
             async with self._reader.execute(
-                "SELECT object_ref || ' ' || sequence FROM event_objects WHERE sequence <= ?",
+                "SELECT object_ref, sequence FROM event_objects WHERE sequence <= ?",
                 (up_to,),
             ) as cursor:
                 while found := await cursor.fetchmany(SCAN_BATCH_ROWS):
-                    digest += sum([hash(entry) for (entry,) in found])
+                    digest += sum(map(_entry_hash, found))
         assert counted is not None
         return counted[0], digest
+
+    async def index_problem(self, up_to: int) -> str:
+        """Describe a fault of the index that no comparison with the events reveals; "" for none.
+
+        Such faults are entries after the last record, and SQLite indexes that differ from their
+        tables. The entries up to the sequence number `up_to` must have been compared already.
+        """
+        with _translate_errors():
+            for table in ("events", "event_objects"):
+                checked = await _fetch_one(self._reader, f"PRAGMA integrity_check({table})")
+                if checked != ("ok",):
+                    return f"SQLite reports: {checked and checked[0]}"
+                if await _fetch_one(
+                    self._reader,
+                    f"SELECT 1 FROM {table} WHERE sequence > max(?, coalesce("  # noqa: S608 - constant table names
+                    "(SELECT last_sequence FROM records ORDER BY first_sequence DESC LIMIT 1), 0))",
+                    up_to,
+                ):
+                    return "the index has entries after the last event"
+        return ""
 
     async def save_savepoint(self, savepoint: Savepoint) -> None:
         """Save a savepoint, and delete those that are no longer needed."""

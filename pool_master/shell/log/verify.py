@@ -62,7 +62,7 @@ class Finding:
     """A problem that verification found in the event log or in a log replica.
 
     Attributes:
-        where: "stream", "copy" (the log replica's records), "index" or "savepoint".
+        where: "stream", "copy" (the log replica's records), "index", "audit index" or "savepoint".
         position: the position of the affected record.
         sequence: the sequence number of the affected event, or 0 if it is unknown.
         error: a description for operators.
@@ -103,6 +103,8 @@ class VerifyReport:
     # The number of checkpoints that agree with the stream, and the last of them.
     confirmed: int = 0
     last_confirmed: Checkpoint | None = None
+    # The number of checkpoints for archived records that the replica lacks.
+    skipped: int = 0
 
     @property
     def is_intact(self) -> bool:
@@ -131,6 +133,7 @@ async def verify(
     progress: Progress = lambda _: None,
     *,
     checkpoints: Iterable[Checkpoint] = (),
+    doubtful: Iterable[Checkpoint] = (),
     pause_s: float = 0.0,
 ) -> VerifyReport:
     """Verify the stream and a log replica to their ends, and compare them with each other.
@@ -141,13 +144,14 @@ async def verify(
         progress: called with the position up to which records have been verified.
         checkpoints: signed checkpoints to compare with the log. They must predate this call,
             because their records are expected in the stream.
+        doubtful: further checkpoints, which must match but confirm nothing.
         pause_s: the delay after each batch, which limits the load.
 
     Raises:
         LogUnavailable: the stream does not respond.
     """
     stream, local = _Walk(STREAM), _Walk(REPLICA)
-    stream.comparison = comparison = HistoryComparison(checkpoints)
+    stream.comparison = comparison = HistoryComparison(checkpoints, doubtful)
     local.is_finished = replica is None
     differs_at = await _walk_both(log, replica, stream, local, progress, pause_s=pause_s)
     findings = _missing_start_findings(stream)
@@ -173,6 +177,7 @@ async def verify(
         archived=stream.begins_after,
         confirmed=comparison.confirmed,
         last_confirmed=comparison.last_confirmed,
+        skipped=comparison.skipped,
     )
 
 
@@ -260,6 +265,7 @@ def _divergence_finding(position: int) -> Finding:
 
 def _checkpoint_findings(comparison: HistoryComparison, end: Tail) -> list[Finding]:
     """Return a finding if a log with a valid hash chain contradicts or lacks a signed record."""
+    comparison.finish(end.next_sequence - 1)
     if checkpoint := comparison.contradicted:
         problem = (
             f"history was replaced: this record differs from the checkpoint signed by {checkpoint}"
@@ -323,7 +329,7 @@ class _Walk:
         self.hashes[position] = row.hash
         self.foreign += record is None
         if self.comparison is not None:
-            self.comparison.compare(position, row.hash)
+            self.comparison.compare(position, row.hash, row.last_sequence)
         return row
 
     async def wait_for_record(self, end: int) -> None:

@@ -134,6 +134,27 @@ def test_proofs_and_an_export_are_verified_without_the_pool(
     assert "specify them with --key" in verify(export, code=1)
 
 
+def test_the_audit_of_an_export_equals_that_of_the_pool(pool: RunningPool, tmp_path: Path) -> None:
+    export = str(tmp_path / "export")
+    create_vm(pool, "audited")
+    with pool.session() as session:
+        session.VM.destroy(session.VM.get_by_name_label("audited")[0])
+    live = json_output(pool, "audit", "--vm", "audited")
+    vmpool(pool, "log", "export", export)
+    assert json_output(pool, "audit", "--vm", "audited", "--from-log", export) == live
+    deletion = next(json.loads(x["detail"]) for x in live if x["type"] == "VmDestroyed")
+    assert (deletion["name_label"], deletion["uuid"]) == ("audited", live[0]["vm_uuid"])
+
+    path = pool.data / "master" / MASTER_DATA / "audit.sqlite"
+    with closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as index:
+        row = index.execute("SELECT * FROM event_keys WHERE key LIKE 'vm/%'").fetchone()
+        index.execute("DELETE FROM event_keys WHERE key = ? AND sequence = ?", row)
+        told = vmpool(pool, "log", "verify", code=1).stdout
+        index.execute("INSERT INTO event_keys VALUES (?, ?)", row)
+    assert "damage found: audit index" in told
+    vmpool(pool, "log", "verify")
+
+
 def test_a_checkpoint_counts_only_with_the_key_of_a_master_or_a_given_key(
     pool: RunningPool, tmp_path: Path
 ) -> None:

@@ -29,6 +29,7 @@ from pool_master.shell.log.verify import verify
 from shared.messaging.bus import StoredMessage
 from shared.messaging.streams import WrongStream
 from shared.messaging.topics import Topics
+from tests.integration.log.checkpoints import checkpoint
 from tests.integration.log.followers import an_example, copy_in, records_of
 from tests.support.facts import BEGINNING_US, MASTER
 from tests.support.nats import connected, running_nats
@@ -165,6 +166,13 @@ async def test_a_stream_that_begins_later_than_the_log_says_has_lost_records(
         (finding,) = (await verify(world.stream, copy)).findings
     assert (finding.where, finding.position) == ("stream", 1)
     assert "position gap" in finding.error
+
+
+async def test_checkpoints_for_missing_archived_records_are_counted(world: World) -> None:
+    await world.write()
+    await world.bus.discard(TOPICS.log_stream, up_to=world.archived)
+    report = await verify(world.stream, None, checkpoints=[checkpoint(1)])
+    assert (report.confirmed, report.skipped) == (0, 1)
 
 
 class Overtaken(JetStreamLog):

@@ -1,9 +1,16 @@
 """Verification of a log replica's derived data: the audit index and the savepoints."""
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from pool_master.core.log.hash_chain import hash_of
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.savepoint import seal_savepoint
+from pool_master.shell.audit.index import AuditIndex
+from pool_master.shell.audit.index_verify import verify_audit_index
 from pool_master.shell.log.replica_verify import verify_derived_data
 from tests.integration.log.followers import (
     FLIP,
@@ -41,6 +48,13 @@ async def test_a_replica_that_a_master_has_written_verifies(tmp_path: Path) -> N
             0,
         ),
         ("INSERT INTO event_objects VALUES ('OpaqueRef:other', 2)", "index", -1),
+        ("INSERT INTO event_objects VALUES ('OpaqueRef:other', 9999)", "index", -1),
+        ("INSERT INTO events VALUES (9999, 1, 1, 'VmDestroyed', '', '', '', '', '')", "index", -1),
+        (
+            f"UPDATE event_objects SET object_ref = CAST(object_ref AS BLOB) WHERE object_ref = '{VM}'",
+            "index",
+            0,
+        ),
         (f"{FLIP} WHERE position = (SELECT max(position) FROM savepoints)", "savepoint", -1),
     ],
 )
@@ -55,3 +69,54 @@ async def test_the_first_difference_is_named(
 
     expected = {0: about_vm, -1: len(records)}.get(sequence, sequence)
     assert await found(tmp_path) == [(where, expected)]
+
+
+async def test_a_forged_savepoint_with_a_valid_digest_is_found(tmp_path: Path) -> None:
+    records = records_of(an_example())
+    await follow_and_save(tmp_path, records, len(records))
+    forged = seal_savepoint(Pool(), hash_of(records[-1]))
+    change(tmp_path, f"UPDATE savepoints SET data = x'{forged.hex()}'")
+    assert await found(tmp_path) == [("savepoint", len(records))]
+
+
+async def audit_findings(folder: Path, indexed: list[bytes], damage: str = "") -> list[str]:
+    """Index some records, change the index with an SQL script, and verify it against the example."""
+    records, path = records_of(an_example()), folder / "audit.sqlite"
+    await follow_and_save(folder, records, len(records))
+    with closing(AuditIndex(path)) as index:
+        index.add(list(enumerate(indexed, 1)))
+        with closing(sqlite3.connect(path)) as database:
+            database.executescript(damage)
+        async with copy_in(folder) as replica:
+            return [str(finding) for finding in await verify_audit_index(replica, path)]
+
+
+@pytest.mark.parametrize("end", [0, 3, None])
+async def test_an_audit_index_may_lag_behind_the_replica(tmp_path: Path, end: int | None) -> None:
+    assert await audit_findings(tmp_path, records_of(an_example())[:end]) == []
+
+
+@pytest.mark.parametrize(
+    ("damage", "problem"),
+    [
+        ("DELETE FROM event_keys WHERE sequence = 3", "record 3 (from event 3): the entry"),
+        ("DELETE FROM event_keys WHERE key LIKE 'vm/%'", "is missing or wrong"),
+        (f"DELETE FROM versions WHERE key = '{VM}'", "is missing or wrong"),
+        ("DROP TABLE event_keys", "is missing or wrong"),
+        ("UPDATE versions SET value = x'c0', checksum = 1231433021", "is missing or wrong"),
+        ("UPDATE event_keys SET key = CAST(key AS BLOB)", "is missing or wrong"),
+        ("INSERT INTO event_keys VALUES ('vm/other', 2)", "'vm/other' matches no event"),
+        ("INSERT INTO event_keys VALUES ('zz', 9999)", "'zz' matches no event"),
+        ("INSERT INTO event_keys VALUES ('zz', 'x')", "an invalid entry"),
+        ("DELETE FROM progress", "matches no event"),
+        ("INSERT INTO progress VALUES (9999, x'00')", "its position is invalid"),
+        ("PRAGMA user_version = 999", "cannot be verified"),
+        (
+            "CREATE TRIGGER hide BEFORE INSERT ON event_keys BEGIN SELECT RAISE(IGNORE); END",
+            "redefined",
+        ),
+    ],
+)
+async def test_a_changed_audit_index_is_found(tmp_path: Path, damage: str, problem: str) -> None:
+    (finding,) = await audit_findings(tmp_path, records_of(an_example()), damage)
+    assert problem in finding

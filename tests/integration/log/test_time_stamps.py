@@ -120,7 +120,8 @@ def test_only_a_checkpoint_that_was_stamped_when_it_was_made_counts(
 
     read = ParsedCheckpoints((true, late, another, checkpoint(15)))
 
-    assert filter_time_stamped(read, load_authorities(root)) == ParsedCheckpoints((true,), 3)
+    stamped = filter_time_stamped(read, load_authorities(root))
+    assert stamped == ParsedCheckpoints((true,), 3, doubtful=read.checkpoints[1:])
     assert filter_time_stamped(read, []).checkpoints == ()
 
 

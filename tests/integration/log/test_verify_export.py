@@ -5,19 +5,31 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import chain, cycle
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pool_master.core.log.hash_chain import hash_of, unseal
+from pool_master.core.log.events import HostEnabled
+from pool_master.core.log.hash_chain import unseal
 from pool_master.core.log.json_lines import InvalidExport, export_line
 from pool_master.core.log.live_events import VmReverted
-from pool_master.shell.log.integrity.checkpoints import Checkpoint, sign_checkpoint
-from pool_master.shell.log.integrity.proofs import TreeHead, TrustedKey, sign_note
+from pool_master.shell.log.integrity.checkpoints import (
+    Checkpoint,
+    ParsedCheckpoints,
+    parse_given_checkpoints,
+    sign_checkpoint,
+)
+from pool_master.shell.log.integrity.proofs import TrustedKey
 from pool_master.shell.log.integrity.verify_export import verify_export
 from shared.messaging.nkeys import Nkey
+from shared.xenapi.refs import HostRef
+from tests.integration.log.exports import EARLIER, LOG, Lines, checkpoint, exported, verified
 from tests.support.signed_logs import (
     KEY,
     POOL_NAME,
@@ -26,37 +38,10 @@ from tests.support.signed_logs import (
     events,
     leaves,
     records,
-    reference_root,
 )
 from vmpool.cli.log.destinations import open_destination
 from vmpool.cli.log.export import LogExporter, export_batches, sign_export
 from vmpool.cli.log.formats import Format
-
-LOG = records(events(40))
-EARLIER = datetime(2020, 1, 1, tzinfo=UTC)
-Lines = list[bytes]
-
-
-def exported(log: list[bytes], key: Nkey | None = KEY) -> Lines:
-    signature = key and sign_export(key, len(log), log[-1], pool="pool", master="master1")
-    lines = [export_line(position, data) for position, data in enumerate(log, 1)]
-    return [*lines[:-1], export_line(len(log), log[-1], signature)]
-
-
-def checkpoint(record: int, log: list[bytes] = LOG, time: datetime = EARLIER) -> Checkpoint:
-    size = unseal(log[record - 1]).last_sequence
-    head = TreeHead(origin=POOL_NAME, size=size, root=reference_root(leaves(log[:record])))
-    unsigned = Checkpoint(
-        pool="pool",
-        master="master1",
-        time=time,
-        record=record,
-        event=size,
-        hash=hash_of(log[record - 1]).hex(),
-        key="",
-        note=sign_note(head, KEY, name=POOL_NAME),
-    )
-    return sign_checkpoint(unsigned, KEY)
 
 
 def edited(change: Callable[[dict[str, Any]], object], number: int = 2) -> Lines:
@@ -73,11 +58,96 @@ PERIODIC_AT_END = [*EXPORT[:4], export_line(5, LOG[4], checkpoint(5))]
 OTHER_POOL = records(events(40, uuid="other"))
 
 
-def test_a_complete_export_matches_earlier_checkpoints_and_ignores_later_ones() -> None:
+def test_an_export_before_a_checkpoint_is_valid_only_if_a_partial_one_is_accepted() -> None:
     later = checkpoint(9, time=datetime.now(UTC) + timedelta(days=1))
-    result = verify_export(exported(LOG[:6]), [TRUSTED], [checkpoint(2), checkpoint(6), later])
+    lines, signed = exported(LOG[:6]), (checkpoint(2), checkpoint(6), later)
+    with pytest.raises(InvalidExport, match="--allow-partial"):
+        verified(lines, *signed)
+    result = verified(lines, *signed, allow_partial=True)
     assert (result.pool, result.tail.position) == (POOL_NAME, 6)
-    assert (result.confirmed, result.newer) == (2, 1)
+    assert (result.confirmed, result.unmatched) == (2, 1)
+
+
+@settings(max_examples=200)
+@given(
+    genuine=st.lists(st.integers(1, len(LOG)), min_size=1, max_size=3, unique=True).map(sorted),
+    changed=st.none() | st.integers(1, 39),
+    removed=st.integers(0, 2),
+    length=st.just(40) | st.integers(1, 45),
+    retained=st.integers(0, len(LOG)),
+    merged=st.sampled_from([(1, 3, 7), (1,), (2, 9), (100,)]),
+    foreign=st.tuples(st.integers(0, 12), st.sampled_from([0, 0, 1, 20])),
+    days=st.sampled_from([-400, 0, 4_000]),
+    appends=st.booleans(),
+    allow_partial=st.booleans(),
+)
+def test_a_forger_with_the_key_cannot_change_a_confirmed_event(
+    *,
+    genuine: list[int],
+    changed: int | None,
+    removed: int,
+    length: int,
+    retained: int,
+    merged: tuple[int, ...],
+    foreign: tuple[int, int],
+    days: int,
+    appends: bool,
+    allow_partial: bool,
+) -> None:
+    """The forger edits, regroups, pads and backdates the log, and appends to the checkpoints."""
+    history = events(45)
+    if changed is not None:
+        history[changed : changed + removed] = [HostEnabled(host=HostRef("forged"))]
+    sizes = chain((len(unseal(each).events) for each in LOG[:retained]), cycle(merged))
+    log = records(history[:length], sizes)
+    at = min(foreign[0], len(log) - 1)
+    log[at:at] = [b"foreign"] * foreign[1]
+    own = checkpoint(len(log), log, EARLIER + timedelta(days=days))
+    lines = exported(log)
+    signature = sign_checkpoint(replace(own, is_export=True, note=""), KEY)
+    lines[-1] = export_line(len(log), log[-1], signature)
+    signed = [checkpoint(record) for record in genuine]
+
+    try:
+        result = verified(lines, *signed, *[own] * appends, allow_partial=allow_partial)
+    except InvalidExport:
+        assert log[: genuine[-1]] != LOG[: genuine[-1]]
+        return
+    if result.unmatched:
+        assert allow_partial
+        assert len(leaves(log)) < signed[-1].event
+        confirmed = result.last_confirmed.event if result.last_confirmed else 0
+    else:
+        confirmed = signed[-1].event
+    assert leaves(log)[:confirmed] == leaves(LOG)[:confirmed]
+
+
+@pytest.mark.parametrize(
+    "disguise",
+    [
+        lambda x: msgspec.json.encode(sign_checkpoint(x, Nkey.generate())),
+        lambda x: msgspec.json.encode(replace(x, signature="")),
+        lambda x: b'{"pool":"po' + msgspec.json.encode(x),
+    ],
+    ids=["other key", "no signature", "after an incomplete line"],
+)
+def test_no_given_checkpoint_of_the_pool_is_left_out(
+    disguise: Callable[[Checkpoint], bytes],
+) -> None:
+    other_pool = sign_checkpoint(replace(checkpoint(2, OTHER_POOL), pool="other"), Nkey.generate())
+    lines = [*map(msgspec.json.encode, (checkpoint(1), other_pool)), disguise(checkpoint(9))]
+    parsed = parse_given_checkpoints(lines, {KEY.public})
+    assert verify_export(EXPORT, [TRUSTED], parsed).unmatched == 0
+    with pytest.raises(InvalidExport, match="history was replaced: record 9"):
+        verify_export(exported(records(events(40), (1, 100))), [TRUSTED], parsed)
+
+
+def test_the_key_of_another_pool_confirms_nothing() -> None:
+    other = Nkey.generate()
+    keys = [TRUSTED, TrustedKey(other.public, "vmpool/other")]
+    signed = sign_checkpoint(replace(checkpoint(5), note=""), other)
+    with pytest.raises(InvalidExport, match="is not signed"):
+        verify_export(exported(LOG[:5], None), keys, ParsedCheckpoints((signed,)))
 
 
 def test_an_export_of_every_event_type_may_be_reformatted() -> None:
@@ -85,7 +155,7 @@ def test_an_export_of_every_event_type_may_be_reformatted() -> None:
     reformatted = [
         json.dumps(json.loads(line), sort_keys=True).encode() + b"\r\n" for line in lines
     ]
-    assert verify_export(reformatted, [TRUSTED]).tail.position == len(lines)
+    assert verified(reformatted).tail.position == len(lines)
 
 
 @pytest.mark.parametrize(
@@ -122,11 +192,11 @@ def test_an_export_of_every_event_type_may_be_reformatted() -> None:
 )
 def test_an_invalid_export_is_refused_with_the_reason(lines: Lines, reason: str) -> None:
     with pytest.raises(InvalidExport, match=reason):
-        verify_export(lines, [TRUSTED])
+        verified(lines)
 
 
 @pytest.mark.parametrize(
-    ("lines", "given", "reason"),
+    ("lines", "signed", "reason"),
     [
         (exported(LOG[:5]), checkpoint(6), "truncated: it ends at record 5"),
         (EXPORT, checkpoint(3, OTHER_POOL), "history was replaced: record 3"),
@@ -138,15 +208,15 @@ def test_an_invalid_export_is_refused_with_the_reason(lines: Lines, reason: str)
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_an_export_that_contradicts_a_checkpoint_is_refused(
-    lines: Lines, given: Checkpoint, reason: str
+    lines: Lines, signed: Checkpoint, reason: str
 ) -> None:
     with pytest.raises(InvalidExport, match=reason):
-        verify_export(lines, [TrustedKey(KEY.public)], [given])
+        verify_export(lines, [TrustedKey(KEY.public)], ParsedCheckpoints((signed,)))
 
 
 def test_an_unsigned_export_is_valid_up_to_a_checkpoint_without_a_note() -> None:
     old = replace(checkpoint(5), note="")
-    assert verify_export(exported(LOG[:5], None), [TRUSTED], [old]).signature == old
+    assert verified(exported(LOG[:5], None), old).signature == old
 
 
 def test_a_readable_event_may_lack_only_fields_that_have_their_default() -> None:
@@ -158,7 +228,7 @@ def test_a_readable_event_may_lack_only_fields_that_have_their_default() -> None
         plain = json.loads(line)
         del plain["events"][1]["event"]["config"][name]
         with suppress(InvalidExport):
-            verify_export([json.dumps(plain).encode()], [TRUSTED])
+            verified([json.dumps(plain).encode()])
             accepted.append(name)
     assert accepted
     assert "name_label" not in accepted
@@ -180,7 +250,7 @@ async def test_the_exporter_signs_its_last_record(tmp_path: Path, foreign: list[
 
     lines = file.read_bytes().splitlines()
     assert len(lines) == len(numbered)
-    assert verify_export(lines, [TRUSTED]).tail.position == len(LOG)
+    assert verified(lines).tail.position == len(LOG)
     for count in range(len(LOG)):
         with pytest.raises(InvalidExport):
-            verify_export(lines[:count], [TRUSTED])
+            verified(lines[:count])

@@ -5,7 +5,10 @@ event shown, even after an outage of the server. A gap in an unfiltered stream i
 """
 
 import time
+from contextlib import AbstractContextManager
+from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Annotated, Final
 
 import typer
@@ -29,9 +32,17 @@ from vmpool.cli.log.history import (
     read_pages,
     vm_filter,
 )
+from vmpool.cli.log.keys import KeyOption
 from vmpool.cli.log.proofs import ProofOption, write_proofs
-from vmpool.client.errors import ApiError, Unreachable
-from vmpool.client.options import JsonFlag, pool_session
+from vmpool.cli.log.trust import (
+    AllowPartialFlag,
+    CheckpointsOption,
+    Trust,
+    TsaCertificateOption,
+    trusted_keys,
+)
+from vmpool.client.errors import ApiError, Unreachable, UsageError
+from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal, as_json
 from vmpool.client.output.sizes import format_span, parse_time
 from vmpool.client.pool_client import PoolClient
@@ -89,6 +100,13 @@ LimitOption = Annotated[
         min=1,
         max=100_000,
         help="Maximum number of actions or events. The newest are shown.",
+    ),
+]
+FromLogOption = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE",
+        help="Verify this export like `vmpool log verify`, and read it instead of the pool.",
     ),
 ]
 StepsFlag = Annotated[bool, typer.Option("--steps", help="Show the steps beneath each action.")]
@@ -157,6 +175,11 @@ def audit(
     steps: StepsFlag = False,
     everything: AllFlag = False,
     proof: ProofOption = None,
+    from_log: FromLogOption = None,
+    key: KeyOption = None,
+    checkpoints: CheckpointsOption = None,
+    tsa_certificate: TsaCertificateOption = None,
+    allow_partial: AllowPartialFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Show the audit log: who read or changed what, when and from where, and who was denied.
@@ -165,24 +188,64 @@ def audit(
     """
     terminal = Terminal(is_json=as_json)
     others = {"type": event_type, "address": address, **_choice_filters(category, outcome)}
-    for key, text in (("since", since), ("until", until)):
-        others[key] = text and parse_time(text, datetime.now(UTC)).isoformat()
-    printer = EventPrinter(terminal, include_bookkeeping=True)
-    with pool_session(context) as client:
+    for name, text in (("since", since), ("until", until)):
+        others[name] = text and parse_time(text, datetime.now(UTC)).isoformat()
+    if from_log and proof:
+        raise UsageError("--proof needs the running pool, and cannot be combined with --from-log")
+    trust = Trust(
+        files=checkpoints or [],
+        authority=tsa_certificate,
+        allow_partial=allow_partial,
+        terminal=terminal,
+        keys=[],
+    )
+    with _open_log(context, from_log, key, trust) as client:
         query = _build_filter(client, vm, actor, others)
-        if everything or event_type or as_json:
-            found = newest_events(client, query, limit=limit, include_bookkeeping=True)
-            is_partial = len(found) == limit
-            terminal.print_json(found)
-            printer.show([] if as_json else found)
-        else:
-            found, is_partial = _show_actions(client, query, printer, limit=limit, steps=steps)
+        is_per_event = everything or bool(event_type) or as_json
+        found = _show_audit(client, query, terminal, limit, steps=steps, is_per_event=is_per_event)
         if proof:
             write_proofs(client, [int(event["sequence"]) for event in found], proof, terminal)
+
+
+def _open_log(
+    context: typer.Context, export: Path | None, key: list[str] | None, trust: Trust
+) -> AbstractContextManager[PoolClient]:
+    """Return a session of the pool, or the verified export. `trust` gets its keys from `key`."""
+    if export is None:
+        if key or trust.files or trust.authority or trust.allow_partial:
+            raise UsageError(
+                "--key, --checkpoints, --tsa-certificate and --allow-partial require --from-log"
+            )
+        return pool_session(context)
+    from vmpool.cli.log.exported_log import open_export
+
+    keys = trusted_keys(key, options_of(context).data, None)
+    return open_export(export, replace(trust, keys=keys))
+
+
+def _show_audit(
+    client: PoolClient,
+    query: Filter,
+    terminal: Terminal,
+    limit: int,
+    *,
+    steps: bool,
+    is_per_event: bool,
+) -> list[LogEvent]:
+    """Print the newest matching actions or events, and return their events."""
+    printer = EventPrinter(terminal, include_bookkeeping=True)
+    if is_per_event:
+        found = newest_events(client, query, limit=limit, include_bookkeeping=True)
+        is_partial = len(found) == limit
+        terminal.print_json(found)
+        printer.show([] if terminal.is_json else found)
+    else:
+        found, is_partial = _show_actions(client, query, printer, limit=limit, steps=steps)
     if not found:
         terminal.print_text("No matching events.", "dim")
     elif is_partial:
         terminal.print_note("earlier matches are not shown; use --limit or --until to show them")
+    return found
 
 
 def _show_actions(

@@ -2,17 +2,24 @@
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from shared.process.extras import install_command
 from vmpool.cli.log.export import export
-from vmpool.cli.log.keys import KeyOption, keys, master_keys, parse_keys
+from vmpool.cli.log.keys import KeyOption, keys
 from vmpool.cli.log.restore import ConfigOption, DataOption, restore
 from vmpool.cli.log.savepoint import savepoint
+from vmpool.cli.log.trust import (
+    AllowPartialFlag,
+    CheckpointsOption,
+    Trust,
+    TsaCertificateOption,
+    trusted_keys,
+)
 from vmpool.client.errors import OperationError, wrap_os_error
 from vmpool.client.exit_codes import EXIT_REFUSED
 from vmpool.client.log_location import LogLocation, locate_log, log_connection
@@ -21,12 +28,12 @@ from vmpool.client.output.render import Terminal
 
 if TYPE_CHECKING:
     from pool_master.shell.log.integrity.checkpoints import ParsedCheckpoints
-    from pool_master.shell.log.integrity.proofs import TrustedKey
+    from pool_master.shell.log.replica import LogReplica
+    from pool_master.shell.log.verify import Finding
     from shared.messaging.nats_bus import NatsBus
 
 CHECKPOINT_TIMEOUT_S: Final = 1.0
 STORE_TIMEOUT_S: Final = 10.0
-UNTRUSTED_KEYS_MAX: Final = 10
 STORE_DAMAGED_RUNBOOK: Final = "docs/how-to/runbook/store-damaged.md"
 
 app = typer.Typer(
@@ -48,69 +55,6 @@ FilesArgument = Annotated[
         "event log of the running pool.",
     ),
 ]
-CheckpointsOption = Annotated[
-    list[Path] | None,
-    typer.Option(
-        "--checkpoints",
-        metavar="FILE",
-        help="File with signed checkpoints to check in addition to those of the masters "
-        "(repeatable).",
-    ),
-]
-TsaCertificateOption = Annotated[
-    Path | None,
-    typer.Option(
-        metavar="FILE",
-        help="Accept only checkpoints that were time-stamped by this authority (PEM certificate).",
-    ),
-]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Trust:
-    """The rules for the checkpoints that count.
-
-    Attributes:
-        keys: The trusted keys.
-        are_keys_given: Whether `keys` come from --key. They must then have signed a checkpoint.
-        files: The files from --checkpoints.
-        pool: The name of the pool, or None if it is unknown.
-        authority: The certificate of the required time-stamping authority, if any.
-    """
-
-    keys: list["TrustedKey"]
-    are_keys_given: bool
-    files: list[Path]
-    pool: str | None
-    authority: Path | None
-    terminal: Terminal
-
-    def select(self, from_pool: "ParsedCheckpoints") -> "ParsedCheckpoints":
-        """Return the checkpoints that count, from the running pool and from `files`.
-
-        The keys of the other checkpoints are reported.
-
-        Raises:
-            OperationError: A file cannot be read, or the trusted keys signed none of its
-                checkpoints, or none at all although they were given.
-        """
-        found, trusted = from_pool, {key.public for key in self.keys}
-        for file in self.files:
-            in_file = _read_checkpoints(file, self.pool)
-            if not in_file.signed_by(trusted).checkpoints:
-                raise OperationError(
-                    f"{file} has no checkpoint of this pool that a trusted key has signed: check "
-                    "the file, or specify the key with --key"
-                )
-            found += in_file
-        for key in sorted({each.key for each in found.checkpoints} - trusted)[:UNTRUSTED_KEYS_MAX]:
-            self.terminal.print_note(
-                f"the checkpoints of the key {key} are ignored; to trust it, use --key", "yellow"
-            )
-        signed = found.signed_by(trusted)
-        if self.are_keys_given and not signed.checkpoints:
-            raise OperationError("the keys from --key have signed no checkpoint of this pool")
-        return _filter_time_stamped(signed, self.authority)
 
 
 @app.command()
@@ -123,69 +67,43 @@ def verify(
     data: DataOption = "",
     checkpoints: CheckpointsOption = None,
     tsa_certificate: TsaCertificateOption = None,
+    allow_partial: AllowPartialFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Verify the event log, an export or inclusion proofs. The exit status is 1 on failure.
 
     Without FILE, the command recomputes and compares the hash chains of the log and of this
-    master's log replica, and checks the replica's index and each nats-server's log store. It also
-    checks the signed checkpoints of all running masters, which reveal a log that was replaced.
+    master's log replica, and checks the indexes, the savepoints and each nats-server's log store.
+    It also checks the signed checkpoints of all running masters, which reveal a replaced log.
 
     With FILE and --key, the command needs no pool. An export must be complete and signed, and its
     readable events must match their bytes. A proof shows that its event is in the log, but not that
     no event was left out.
     """
-    from pool_master.shell.log.integrity.proofs import TrustedKey
-
-    terminal, location = Terminal(is_json=as_json), None
-    if not (files and key):
-        location = _locate_log(data or options_of(context).data, config, needs_key=bool(files))
-    masters = master_keys(location) if location and not key else {}
-    trust = _Trust(
-        keys=parse_keys(key or []) or [TrustedKey(public) for public in masters],
-        are_keys_given=bool(key) and not files,
+    data = data or options_of(context).data
+    location = None if files else locate_log(data, config)
+    trust = Trust(
+        keys=trusted_keys(key, data, config),
         files=checkpoints or [],
-        pool=location.pool if location else None,
         authority=tsa_certificate,
-        terminal=terminal,
+        allow_partial=allow_partial,
+        terminal=Terminal(is_json=as_json),
     )
-    is_valid = (
-        _verify_pool(location, trust)
-        if location and not files
-        else _verify_files(files or [], trust)
-    )
+    if location:
+        is_valid = _verify_pool(location, trust, needs_checkpoint=bool(key))
+    else:
+        from vmpool.cli.log.verify_files import verify_files
+
+        is_valid = verify_files(files or [], trust)
     if not is_valid:
         raise typer.Exit(EXIT_REFUSED)
 
 
-def _locate_log(data: str, config: Path | None, *, needs_key: bool) -> LogLocation:
-    """Return the log's location. With `needs_key`, it is needed only for the masters' keys."""
-    try:
-        return locate_log(data, config)
-    except OperationError as error:
-        if not needs_key:
-            raise
-        raise OperationError(
-            "the masters' keys are unknown on this machine: specify them with --key; "
-            "`vmpool log keys` prints them on a master"
-        ) from error
+def _verify_pool(location: LogLocation, trust: Trust, *, needs_checkpoint: bool) -> bool:
+    """Verify the event log of a running pool, print the report, and return whether it is intact.
 
-
-def _verify_files(files: list[Path], trust: _Trust) -> bool:
-    """Verify exports and proofs, print the results, and return whether all are valid."""
-    from pool_master.shell.log.integrity.checkpoints import ParsedCheckpoints
-    from vmpool.cli.log.verify_files import verify_files
-
-    signed = trust.select(ParsedCheckpoints()).checkpoints
-    if trust.authority and not signed:
-        raise OperationError(
-            f"no checkpoint from --checkpoints has a time stamp by {trust.authority}"
-        )
-    return verify_files(files, trust.keys, signed, trust.terminal)
-
-
-def _verify_pool(location: LogLocation, trust: _Trust) -> bool:
-    """Verify the event log of a running pool, print the report, and return whether it is intact."""
+    With `needs_checkpoint`, the trusted keys must have signed a checkpoint.
+    """
     import asyncio
 
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn
@@ -196,13 +114,17 @@ def _verify_pool(location: LogLocation, trust: _Trust) -> bool:
     with Progress(*columns, console=terminal.err, transient=True, disable=is_quiet) as progress:
         task = progress.add_task("", total=None)
 
-        def step(position: int, total: int) -> None:
+        def step(total: int, position: int) -> None:
             progress.update(task, completed=position, total=max(position, total) or None)
 
-        report, ignored, stores = asyncio.run(_verify(location, trust, step))
+        report, ignored, stores = asyncio.run(
+            _verify(location, trust, step, needs_checkpoint=needs_checkpoint)
+        )
+    is_complete = trust.allow_partial or not report.skipped
+    is_valid = report.is_intact and is_complete and not any(stores.values())
     if terminal.is_json:
-        extra = {"ignored_checkpoints": ignored, "servers": stores}
-        terminal.print_json(_report_as_json(report) | extra)
+        extra = {"is_valid": is_valid, "ignored_checkpoints": ignored, "servers": stores}
+        terminal.print_json(extra | _report_as_json(report))
     else:
         if ignored:
             terminal.print_text(
@@ -211,22 +133,28 @@ def _verify_pool(location: LogLocation, trust: _Trust) -> bool:
             )
         _print_stores(stores, terminal)
         _print_report(report, location, terminal)
-    return report.is_intact and not any(stores.values())
+    if report.skipped:
+        advice = "" if is_complete else ": run this on another master, or use --allow-partial"
+        terminal.print_note(
+            f"{report.skipped} checkpoints cannot be matched, because this machine lacks the "
+            f"archived records{advice}",
+            "yellow" if is_complete else "bold red",
+        )
+    return is_valid
 
 
 async def _verify(
     location: LogLocation,
-    trust: _Trust,
+    trust: Trust,
     on_progress: Callable[[int, int], None],
+    *,
+    needs_checkpoint: bool,
 ) -> tuple[Any, int, dict[str, str | None]]:
     """Verify the log, the local log replica if there is one, and the log stores.
 
     The hash chains are compared with each other and with the signed checkpoints. If they are
-    intact, the replica's derived data is checked too.
-
-    Args:
-        trust: Selects the checkpoints that count.
-        on_progress: Is called with the current record number and the total.
+    intact, the replica's derived data is checked too. `on_progress` receives the total number of
+    records, and the current one.
 
     Returns:
         The report, the number of ignored checkpoint lines, and the result of `_check_stores`.
@@ -235,7 +163,6 @@ async def _verify(
         OperationError: The log replica, a checkpoint file or the certificate cannot be read.
     """
     from pool_master.shell.log.replica import LogReplica, LogReplicaError
-    from pool_master.shell.log.replica_verify import verify_derived_data
     from pool_master.shell.log.stream import JetStreamLog, LogDamaged
     from pool_master.shell.log.verify import verify as verify_histories
     from shared.messaging.topics import Topics
@@ -245,29 +172,41 @@ async def _verify(
             bus = await stack.enter_async_context(log_connection(location, "vmpool log verify"))
             log = JetStreamLog(bus, Topics(location.pool))
             signed = trust.select(await _load_checkpoints(location, bus))
-            total = await _last_record_number(log, LogDamaged)
+            if needs_checkpoint and not signed.checkpoints:
+                raise OperationError("the keys from --key have signed no checkpoint of this pool")
+            step = partial(on_progress, await _last_record_number(log, LogDamaged))
             replica = None
             if location.replica_path.is_file():
                 replica = await LogReplica.open(location.replica_path)
                 stack.push_async_callback(replica.close)
             report = await verify_histories(
-                log,
-                replica,
-                lambda position: on_progress(position, total),
-                checkpoints=signed.checkpoints,
+                log, replica, step, checkpoints=signed.checkpoints, doubtful=signed.doubtful
             )
             if replica is not None and report.is_intact:
-                findings = await verify_derived_data(
-                    replica, lambda position: on_progress(position, total)
-                )
-                report = replace(report, findings=tuple(findings))
-            return (
-                report,
-                signed.ignored,
-                await _check_stores(bus, location, report.stream.position),
-            )
+                report = replace(report, findings=await _verify_derived(replica, location, step))
+            stores = await _check_stores(bus, location, report.stream.position)
+            return report, signed.ignored, stores
     except LogReplicaError as error:
         raise OperationError(f"cannot read the log replica: {error}") from error
+
+
+async def _verify_derived(
+    replica: "LogReplica", location: LogLocation, progress: Callable[[int], None]
+) -> tuple["Finding", ...]:
+    """Return the findings in the replica's index and savepoints, and in the audit index."""
+    from pool_master.shell.audit.index import INDEX_FILE, AuditIndexError
+    from pool_master.shell.audit.index_verify import verify_audit_index
+    from pool_master.shell.log.replica_verify import verify_derived_data
+
+    findings = await verify_derived_data(replica, progress)
+    try:
+        path = location.replica_path.with_name(INDEX_FILE)
+        return (*findings, *await verify_audit_index(replica, path, progress))
+    except AuditIndexError as error:
+        raise OperationError(
+            f"cannot verify the audit index: {error}; if /var/tmp is full, set TMPDIR to another "
+            "directory"
+        ) from error
 
 
 async def _check_stores(bus: "NatsBus", location: LogLocation, end: int) -> dict[str, str | None]:
@@ -319,45 +258,15 @@ async def _load_checkpoints(location: LogLocation, bus: "NatsBus") -> "ParsedChe
         OperationError: A checkpoint file cannot be read.
     """
     from pool_master.shell.log.integrity.checkpoint_loop import collect_checkpoints
-    from pool_master.shell.log.integrity.checkpoints import CHECKPOINTS
+    from pool_master.shell.log.integrity.checkpoints import CHECKPOINTS, parse_checkpoints
     from shared.messaging.topics import Topics
 
     found = await collect_checkpoints(bus, Topics(location.pool), wait_s=CHECKPOINT_TIMEOUT_S)
     local_files = [location.replica_path.with_name(CHECKPOINTS), location.checkpoint_file]
     for file in (each for each in local_files if each and each.exists()):
-        found += _read_checkpoints(file, location.pool)
+        with wrap_os_error(f"cannot read {file}"), file.open("rb") as lines:
+            found += parse_checkpoints(lines, location.pool)
     return found
-
-
-def _read_checkpoints(file: Path, pool: str | None) -> "ParsedCheckpoints":
-    from pool_master.shell.log.integrity.checkpoints import parse_checkpoints
-
-    with wrap_os_error(f"cannot read {file}"):
-        return parse_checkpoints(file.read_bytes().splitlines(), pool)
-
-
-def _filter_time_stamped(
-    checkpoints: "ParsedCheckpoints", authority: Path | None
-) -> "ParsedCheckpoints":
-    """Return only the checkpoints that `authority` has time-stamped, or all if it is None.
-
-    Raises:
-        OperationError: The certificate cannot be loaded, or the optional package for time stamps is
-            not installed.
-    """
-    if authority is None:
-        return checkpoints
-    from pool_master.shell.log.integrity.time_stamps import filter_time_stamped, load_authorities
-
-    try:
-        return filter_time_stamped(checkpoints, load_authorities(authority))
-    except ImportError as error:
-        raise OperationError(
-            "--tsa-certificate requires an additional package: "
-            f"{install_command('rfc3161-client', 'time-stamps')}"
-        ) from error
-    except (OSError, ValueError) as error:
-        raise OperationError(f"cannot load a certificate from {authority}: {error}") from error
 
 
 async def _last_record_number(log: Any, damaged: type[Exception]) -> int:
@@ -384,12 +293,12 @@ def _report_as_json(report: Any) -> dict[str, Any]:
         for x in report.findings
     ]
     return {
-        "is_valid": report.is_intact,
         "stream": tail(report.stream),
         "copy": tail(report.replica),
         "archived_records": report.archived,
         "foreign_records": report.foreign,
         "checkpoints": report.confirmed,
+        "unmatched_checkpoints": report.skipped,
         "findings": findings,
         "runbook": "" if report.is_intact else report.runbook.value,
     }
@@ -440,6 +349,8 @@ def _next_step(report: Any, location: LogLocation) -> str:
     The operator should preserve the evidence of a replaced history, delete a damaged log replica,
     or otherwise stop the masters and restore the log.
     """
+    from pool_master.shell.audit.index import INDEX_FILE
+    from pool_master.shell.audit.index_verify import AUDIT_INDEX
     from pool_master.shell.log.verify import Runbook
 
     match report.runbook:
@@ -449,10 +360,16 @@ def _next_step(report: Any, location: LogLocation) -> str:
                 "and checkpoints."
             )
         case Runbook.REPLICA_DAMAGED:
+            files = dict.fromkeys(
+                location.replica_path.with_name(INDEX_FILE)
+                if finding.where == AUDIT_INDEX
+                else location.replica_path
+                for finding in report.findings
+            )
+            paths = " ".join(f"{file} {file}-*" for file in files)
             return (
-                "The log itself is intact, and a master rebuilds a missing log replica. Stop "
-                f"this master, run `rm -f {location.replica_path} {location.replica_path}-*`, and start "
-                "it again."
+                "The log itself is intact, and a master rebuilds a missing log replica or index. "
+                f"Stop this master, run `rm -f {paths}`, and start it again."
             )
         case _:
             return (

@@ -9,11 +9,14 @@ A checkpoint file has one JSON object per line. Invalid lines and lines with a b
 ignored and counted.
 
 Safety: each record contains the hash of the previous one, so a checkpoint covers the whole history
-up to its record. A log that differs anywhere before that record contradicts the checkpoint.
+up to its record. A log that differs anywhere before that record contradicts the checkpoint. Only a
+trusted checkpoint confirms a log, but a doubtful one can still contradict it. Discarding a
+checkpoint could only help a forger.
 """
 
 import os
-from collections.abc import Container, Iterable
+import re
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -32,6 +35,8 @@ CHECKPOINTS: Final = "checkpoints.jsonl"
 # About three weeks of checkpoints from three busy masters. At this size, every second line is
 # dropped, because later checkpoints cover the same history.
 LINES_MAX: Final = 20_000
+# An interrupted append leaves an incomplete line, which the next checkpoint continues.
+_START_OF_CHECKPOINT: Final = re.compile(rb'(?=\{"pool":)')
 
 
 class Checkpoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -89,20 +94,38 @@ def sign_checkpoint(checkpoint: Checkpoint, key: Nkey) -> Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class ParsedCheckpoints:
-    """The valid checkpoints that were read, and the number of lines that were ignored."""
+    """The checkpoints that were read, in their original order.
+
+    Attributes:
+        checkpoints: the checkpoints that can confirm a log.
+        ignored: the number of other lines.
+        doubtful: checkpoints among those lines that a log must match too, but that confirm nothing.
+    """
 
     checkpoints: tuple[Checkpoint, ...] = ()
     ignored: int = 0
+    doubtful: tuple[Checkpoint, ...] = ()
 
     def __add__(self, other: "ParsedCheckpoints") -> "ParsedCheckpoints":
         """Return the union of both results, without duplicate checkpoints."""
         both = dict.fromkeys((*self.checkpoints, *other.checkpoints))
-        return ParsedCheckpoints(tuple(both), self.ignored + other.ignored)
+        doubtful = dict.fromkeys((*self.doubtful, *other.doubtful))
+        return ParsedCheckpoints(tuple(both), self.ignored + other.ignored, tuple(doubtful))
 
     def signed_by(self, keys: Container[str]) -> "ParsedCheckpoints":
         """Return only the checkpoints of these public nkeys, and count the others as ignored."""
         trusted = tuple(each for each in self.checkpoints if each.key in keys)
         return ParsedCheckpoints(trusted, self.ignored + len(self.checkpoints) - len(trusted))
+
+    def doubt_unless(self, is_trusted: Callable[[Checkpoint], bool]) -> "ParsedCheckpoints":
+        """Return a copy in which the checkpoints that are not trusted have become doubtful."""
+        trusted: list[Checkpoint] = []
+        others: list[Checkpoint] = []
+        for each in self.checkpoints:
+            (trusted if is_trusted(each) else others).append(each)
+        return ParsedCheckpoints(
+            tuple(trusted), self.ignored + len(others), (*self.doubtful, *others)
+        )
 
 
 def parse_checkpoints(lines: Iterable[bytes], pool: str | None) -> ParsedCheckpoints:
@@ -111,17 +134,33 @@ def parse_checkpoints(lines: Iterable[bytes], pool: str | None) -> ParsedCheckpo
     All other lines, except blank ones, are counted as ignored. The signing keys are not checked;
     see `ParsedCheckpoints.signed_by`.
     """
+    decoded = _decode_checkpoints(lines)
+    valid = decoded.doubt_unless(lambda x: pool in {None, x.pool} and x.has_valid_signature)
+    return ParsedCheckpoints(valid.checkpoints, valid.ignored)
+
+
+def parse_given_checkpoints(lines: Iterable[bytes], keys: Container[str]) -> ParsedCheckpoints:
+    """Return the checkpoints that an auditor has given, who trusts the public nkeys `keys`.
+
+    A checkpoint without a valid signature by one of `keys` is doubtful. It is left out if it names
+    a pool for which no trusted key has signed, because several pools may share one file.
+    """
+    found = _decode_checkpoints(lines).doubt_unless(
+        lambda each: each.key in keys and each.has_valid_signature
+    )
+    pools = {each.pool for each in found.checkpoints}
+    doubtful = tuple(each for each in found.doubtful if each.pool in pools or each.key in keys)
+    return ParsedCheckpoints(found.checkpoints, found.ignored, doubtful)
+
+
+def _decode_checkpoints(lines: Iterable[bytes]) -> ParsedCheckpoints:
+    """Decode checkpoints without checking their signatures."""
     found, ignored = [], 0
-    for line in lines:
+    for text in (part for line in lines for part in _START_OF_CHECKPOINT.split(line)):
         try:
-            checkpoint = msgspec.json.decode(line, type=Checkpoint)
-        except (msgspec.DecodeError, ValueError):
-            ignored += bool(line.strip())
-            continue
-        if pool in {None, checkpoint.pool} and checkpoint.has_valid_signature:
-            found.append(checkpoint)
-        else:
-            ignored += 1
+            found.append(msgspec.json.decode(text, type=Checkpoint))
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            ignored += bool(text.strip())
     return ParsedCheckpoints(tuple(found), ignored)
 
 
@@ -173,38 +212,62 @@ def sample_evenly(lines: list[bytes], limit: int) -> list[bytes]:
 class HistoryComparison:
     """Compares signed checkpoints with the records of a log, which must be passed in order.
 
+    The `doubtful` checkpoints must match too, but do not count as confirmed.
+
     Attributes:
         confirmed: the number of checkpoints that match their record.
         last_confirmed: the last of those checkpoints.
         contradicted: the first checkpoint that does not match. The comparison stops there.
+        skipped: the number of checkpoints whose records were not available.
     """
 
-    def __init__(self, checkpoints: Iterable[Checkpoint]) -> None:
-        self._remaining = sorted(checkpoints, key=lambda each: (-each.record, each.time))
+    def __init__(
+        self, checkpoints: Iterable[Checkpoint], doubtful: Iterable[Checkpoint] = ()
+    ) -> None:
+        self._trusted = dict.fromkeys(checkpoints)
+        self._remaining = sorted(
+            dict.fromkeys((*self._trusted, *doubtful)), key=lambda each: (-each.record, each.time)
+        )
         self.confirmed = 0
         self.last_confirmed: Checkpoint | None = None
         self.contradicted: Checkpoint | None = None
+        self.skipped = 0
 
-    def compare(self, position: int, record_hash: bytes) -> list[Checkpoint]:
-        """Compare a record with the checkpoints up to its position; return those that match it."""
-        matching = []
+    def compare(self, position: int, record_hash: bytes, last_event: int) -> list[Checkpoint]:
+        """Compare a record with the checkpoints up to its position; return those that confirm it.
+
+        `record_hash` is empty for a foreign message, which matches no checkpoint.
+        """
+        confirming = []
         while (
             self._remaining and self._remaining[-1].record <= position and self.contradicted is None
         ):
             checkpoint = self._remaining.pop()
-            if checkpoint.record == position and checkpoint.hash == record_hash.hex():
+            stated = (checkpoint.record, checkpoint.hash, checkpoint.event)
+            if not record_hash or stated != (position, record_hash.hex(), last_event):
+                self.contradicted = checkpoint
+            elif checkpoint in self._trusted:
                 self.confirmed += 1
                 self.last_confirmed = checkpoint
-                matching.append(checkpoint)
-            else:
-                self.contradicted = checkpoint
-        return matching
+                confirming.append(checkpoint)
+        return confirming
+
+    def finish(self, last_event: int) -> list[Checkpoint]:
+        """End the comparison at the log's last event; return the checkpoints beyond the log's end.
+
+        A checkpoint for a later record contradicts the log if the log has its event: a forger has
+        then merged records, to move the end of the log before the checkpoint.
+        """
+        self.contradicted = self.contradicted or next(
+            (each for each in reversed(self._remaining) if each.event <= last_event), None
+        )
+        return self._remaining[::-1]
 
     def skip_through(self, position: int) -> None:
-        """Discard the checkpoints up to `position`, whose records are not available."""
-        self._remaining = [
-            checkpoint for checkpoint in self._remaining if checkpoint.record > position
-        ]
+        """Discard and count the checkpoints up to `position`, whose records are not available."""
+        later = [checkpoint for checkpoint in self._remaining if checkpoint.record > position]
+        self.skipped += len(self._remaining) - len(later)
+        self._remaining = later
 
     @property
     def missing(self) -> Checkpoint | None:

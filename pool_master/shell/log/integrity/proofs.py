@@ -89,6 +89,11 @@ class TreeHead:
     size: int
     root: bytes
 
+    @property
+    def text(self) -> str:
+        """The signed text, with which a note begins."""
+        return f"{self.origin}\n{self.size}\n{_to_base64(self.root)}\n"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proof:
@@ -120,9 +125,8 @@ def key_name_of(first: CommitRecord) -> str:
 
 def sign_note(head: TreeHead, key: Nkey, *, name: str) -> str:
     """Return the signed note for a tree head, signed under the key name `name`."""
-    text = f"{head.origin}\n{head.size}\n{_to_base64(head.root)}\n"
-    signature = _key_id(name, key.public) + b64decode(key.sign(text.encode()))
-    return f"{text}\n— {name} {_to_base64(signature)}\n"
+    signature = _key_id(name, key.public) + b64decode(key.sign(head.text.encode()))
+    return f"{head.text}\n— {name} {_to_base64(signature)}\n"
 
 
 def verify_note(note: str, keys: Iterable[TrustedKey]) -> tuple[TreeHead, TrustedKey]:

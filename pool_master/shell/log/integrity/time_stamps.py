@@ -59,10 +59,9 @@ def filter_time_stamped(
     """Return only the checkpoints with a valid time stamp from one of these authorities.
 
     The time stamp must be within TIME_DIFFERENCE_MAX of the checkpoint's own time. The other
-    checkpoints are counted as ignored.
+    checkpoints become doubtful, because a forger can keep a master from reaching the authority.
     """
-    valid = tuple(each for each in parsed.checkpoints if _has_valid_time_stamp(each, authorities))
-    return ParsedCheckpoints(valid, parsed.ignored + len(parsed.checkpoints) - len(valid))
+    return parsed.doubt_unless(lambda each: _has_valid_time_stamp(each, authorities))
 
 
 def _has_valid_time_stamp(checkpoint: Checkpoint, authorities: Sequence[x509.Certificate]) -> bool:

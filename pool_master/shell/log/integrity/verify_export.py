@@ -5,16 +5,19 @@ that was rewritten as a whole. Readers also rely on the readable events, which n
 
 Mechanism: `vmpool log export` signs its last record with the master's key. An export is valid only
 if a trusted key has signed its last record, and if each line is the rendering of its own bytes.
-Checkpoints from before the export show that the history was not replaced before it was exported.
+Checkpoints from outside the pool show that the history was not replaced before it was exported.
 
-Safety: the signature of an export is marked as such, so a periodic checkpoint cannot be attached to
-a truncated export in its place.
+Safety:
+- The signature of an export is marked as such, so a periodic checkpoint cannot be attached to a
+  truncated export in its place.
+- A forger with a master's key chooses every number and time in the export. None of them excuses a
+  checkpoint: each given checkpoint must match a record (ADR 125).
+- The lines are read once. A caller that needs the records gets them from that pass.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Final
+from itertools import takewhile
 
 import msgspec
 
@@ -26,7 +29,11 @@ from pool_master.core.log.json_lines import (
     read_export,
 )
 from pool_master.core.log.merkle_tree import EventTree
-from pool_master.shell.log.integrity.checkpoints import Checkpoint, HistoryComparison
+from pool_master.shell.log.integrity.checkpoints import (
+    Checkpoint,
+    HistoryComparison,
+    ParsedCheckpoints,
+)
 from pool_master.shell.log.integrity.proofs import (
     InvalidProof,
     TrustedKey,
@@ -34,10 +41,6 @@ from pool_master.shell.log.integrity.proofs import (
     verify_note,
 )
 from shared.protocol.codec import DecodeError
-
-# An export may lack the records of a checkpoint that seems this much older than the export, because
-# the masters' clocks differ and a log replica lags behind.
-TIME_TOLERANCE: Final = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,8 +51,9 @@ class VerifiedExport:
         pool: the pool's key name, `vmpool/UUID`.
         tail: the end of the export.
         signature: the checkpoint that covers the last record.
-        confirmed: the number of given checkpoints that match, and `last_confirmed` the last of them.
-        newer: the number of given checkpoints for records that were appended after the export.
+        confirmed: the number of given checkpoints that confirm the export, and `last_confirmed`
+            the last of them. The holder of a master's key could have changed the later events.
+        unmatched: the number of given checkpoints beyond the end of a partial export.
     """
 
     pool: str
@@ -57,46 +61,77 @@ class VerifiedExport:
     signature: Checkpoint
     confirmed: int
     last_confirmed: Checkpoint | None
-    newer: int
+    unmatched: int
 
 
 def verify_export(
-    lines: Iterable[bytes], keys: Sequence[TrustedKey], checkpoints: Sequence[Checkpoint] = ()
+    lines: Iterable[bytes],
+    keys: Sequence[TrustedKey],
+    given: ParsedCheckpoints,
+    *,
+    allow_partial: bool = False,
+    on_line: Callable[[ExportLine], None] = lambda _line: None,
 ) -> VerifiedExport:
-    """Verify the lines of an export. `checkpoints` must have valid signatures by `keys`.
+    """Verify the lines of an export.
+
+    Args:
+        given: the checkpoints to compare with. Their signatures must have been checked.
+        allow_partial: accept an export that ends before some of the checkpoints.
+        on_line: receives each line. The caller may trust the lines only after this call returns.
 
     Raises:
         InvalidExport: the export is empty, changed, incomplete, or not signed by one of `keys`.
     """
-    comparison, tree = HistoryComparison(checkpoints), EventTree()
+    comparison, tree = HistoryComparison(()), EventTree()
     pool, tail, signature = "", EMPTY_TAIL, None
     for line in read_export(lines):
         embedded = check_readable_fields(line)
-        if line.record is None:
-            continue
-        if not pool:
-            pool, keys = _keys_for_pool(line, keys)
-        tail, signature = line.tail, _embedded_checkpoint(line, embedded)
-        for event in line.record.events:
-            tree.append(event)
-        for checkpoint in comparison.compare(tail.position, tail.hash):
-            _check_note(checkpoint, tree)
-        if differing := comparison.contradicted:
-            raise InvalidExport(
-                f"history was replaced: record {differing.record} differs from the checkpoint "
-                f"signed by {differing}; {comparison.confirmed_summary}"
-            )
+        if line.record is not None:
+            if not pool:
+                pool, keys = _keys_for_pool(line, keys)
+                given = _trusting_only(keys, given)
+                comparison = HistoryComparison(given.checkpoints, given.doubtful)
+            tail, signature = line.tail, _embedded_checkpoint(line, embedded)
+            for event in line.record.events:
+                tree.append(event)
+            for checkpoint in comparison.compare(tail.position, tail.hash, tree.size):
+                _check_note(checkpoint, tree)
+            _refuse_contradiction(comparison)
+        on_line(line)
     if not pool:
         raise InvalidExport("the export is empty")
-    later = [each for each in checkpoints if each.record > tail.position]
+    beyond = _checkpoints_beyond(tail, comparison, allow_partial=allow_partial)
+    # A forger can append checkpoints for a truncated history, but only after the genuine ones.
+    confirming = list(takewhile(lambda each: each.record <= tail.position, given.checkpoints))
     return VerifiedExport(
         pool=pool,
         tail=tail,
-        signature=_final_signature(tail, signature, keys, comparison=comparison, later=later),
-        confirmed=comparison.confirmed,
-        last_confirmed=comparison.last_confirmed,
-        newer=len(later),
+        signature=_final_signature(tail, signature, keys, comparison),
+        confirmed=len(confirming),
+        last_confirmed=max(confirming, key=lambda each: each.record, default=None),
+        unmatched=beyond,
     )
+
+
+def _refuse_contradiction(comparison: HistoryComparison) -> None:
+    if differing := comparison.contradicted:
+        raise InvalidExport(
+            f"history was replaced: record {differing.record} differs from the checkpoint "
+            f"signed by {differing}; {comparison.confirmed_summary}"
+        )
+
+
+def _checkpoints_beyond(tail: Tail, comparison: HistoryComparison, *, allow_partial: bool) -> int:
+    """Return the number of checkpoints after the export's end; raise unless they are acceptable."""
+    beyond = comparison.finish(tail.next_sequence - 1)
+    _refuse_contradiction(comparison)
+    if beyond and not allow_partial:
+        raise InvalidExport(
+            f"the export is truncated: it ends at record {tail.position}, but record "
+            f"{beyond[0].record} is in the checkpoint signed by {beyond[0]}; export the log again, "
+            "or accept an older export with --allow-partial"
+        )
+    return len(beyond)
 
 
 def _keys_for_pool(first: ExportLine, keys: Sequence[TrustedKey]) -> tuple[str, list[TrustedKey]]:
@@ -112,6 +147,12 @@ def _keys_for_pool(first: ExportLine, keys: Sequence[TrustedKey]) -> tuple[str, 
     return pool, usable
 
 
+def _trusting_only(keys: Sequence[TrustedKey], given: ParsedCheckpoints) -> ParsedCheckpoints:
+    """Return `given`, in which only the checkpoints of `keys` can confirm an export."""
+    trusted = {key.public for key in keys}
+    return given.doubt_unless(lambda each: each.key in trusted)
+
+
 def _embedded_checkpoint(line: ExportLine, plain: object) -> Checkpoint | None:
     """Return the signature on a line, after checking that it is valid for the line's record."""
     if plain is None:
@@ -120,7 +161,8 @@ def _embedded_checkpoint(line: ExportLine, plain: object) -> Checkpoint | None:
         checkpoint = msgspec.convert(plain, Checkpoint)
     except msgspec.ValidationError as error:
         raise InvalidExport(f"line {line.number}: invalid signature: {error}") from error
-    is_for_line = (checkpoint.record, checkpoint.hash) == (line.tail.position, line.tail.hash.hex())
+    actual = (line.tail.position, line.tail.next_sequence - 1, line.tail.hash.hex())
+    is_for_line = (checkpoint.record, checkpoint.event, checkpoint.hash) == actual
     # A reader could mistake any other content for a part of the signed export.
     is_all_signed = plain == msgspec.json.decode(checkpoint.signed_bytes) | {
         "signature": checkpoint.signature
@@ -149,26 +191,18 @@ def _final_signature(
     tail: Tail,
     signature: Checkpoint | None,
     keys: Sequence[TrustedKey],
-    *,
     comparison: HistoryComparison,
-    later: Sequence[Checkpoint],
 ) -> Checkpoint:
     """Return the trusted checkpoint that shows that the export is complete.
 
     That is `signature`, from the last line. An export that was made without a master's key has
-    none, and must end exactly at the newest of the given checkpoints.
+    none, and must end exactly at one of the given checkpoints.
     """
     if signature is not None and all(key.public != signature.key for key in keys):
         raise InvalidExport(
             f"it was signed by {signature}, which is not a trusted key: the key is wrong, or the "
             "export is from another pool"
         )
-    for checkpoint in later:
-        if signature is None or checkpoint.time < signature.time - TIME_TOLERANCE:
-            raise InvalidExport(
-                f"the export is truncated: it ends at record {tail.position}, but record "
-                f"{checkpoint.record} is in the checkpoint signed by {checkpoint}"
-            )
     last = signature or comparison.last_confirmed
     if last is None or last.record != tail.position:
         raise InvalidExport(
