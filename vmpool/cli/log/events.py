@@ -43,7 +43,7 @@ from vmpool.cli.log.trust import (
 )
 from vmpool.client.errors import ApiError, Unreachable, UsageError
 from vmpool.client.options import JsonFlag, options_of, pool_session
-from vmpool.client.output.render import Terminal, as_json
+from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_span, parse_time
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.retry import is_leader_unavailable
@@ -306,7 +306,7 @@ class EventPrinter:
             if event["type"] in BOOKKEEPING_EVENTS and not self.include_bookkeeping:
                 continue
             if self.terminal.is_json:
-                print(as_json(event, is_compact=True), flush=True)
+                self.terminal.print_json_line(event)
             else:
                 self._write(event)
 
