@@ -118,14 +118,12 @@ def export(
     location = locate_log(data or options_of(context).data, config)
     if from_replica and not location.replica_path.is_file():
         raise OperationError(f"there is no log replica at {location.replica_path}")
+    pool = location.pool
     try:
         with lock_position(resume) if resume else nullcontext():
             destination = open_destination(target, export_format, append=resume is not None)
-            exporter = LogExporter(
-                location.pool, export_format, destination, resume, follows=follow
-            )
-            if export_format is Format.RECORDS:
-                exporter.sign = _signer(location)
+            exporter = LogExporter(pool, export_format, destination, resume, follows=follow)
+            exporter.sign = _signer(location) if export_format is Format.RECORDS else None
             exporter.categories, exporter.outcomes = categories, outcomes
             asyncio.run(_export(exporter, location, from_replica=from_replica))
     except AuditIndexError as error:
