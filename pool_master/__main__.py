@@ -75,6 +75,7 @@ from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import HttpServer, TcpListener, UnixListener, serve_http
 from pool_master.shell.sessions.accounts import LoginSecrets, User, read_users
 from pool_master.shell.sessions.chap_passwords import ChapPasswords
+from pool_master.shell.sessions.credentials import CONSUMER_SECRET_FILE
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.sessions import Sessions
@@ -222,14 +223,15 @@ async def _open_event_log(
 
 async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     """Construct the master and its HTTP server, and run them until the master stops."""
-    topics = Topics(config.pool)
+    topics, metrics = Topics(config.pool), Metrics()
     event_log, wait_for_log = await _open_event_log(config, bus, topics)
-    metrics, tls_files, host_queries = Metrics(), _api_certificate(config), HostQueries(bus, topics)
+    tls_files, host_queries = _api_certificate(config), HostQueries(bus, topics)
     replica, limits = await _open_replica(config), HttpLimits(body_bytes_max=config.body_bytes_max)
-    try:
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(replica.close)
         sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
         audit = AuditLog(replica, signer.tree, Path(config.data_dir) / INDEX_FILE)
-        calls = ShellCalls(sessions, audit, host_queries, _join_tokens(config))
+        calls = _shell_calls(config, bus, sessions, audit, host_queries)
         api = Api(sessions, calls, metrics=metrics)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
@@ -249,6 +251,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 topics=topics,
                 event_log=event_log,
                 replica=replica,
+                audit=audit,
                 leadership=leadership,
                 master_registry=master_registry,
                 lease_times=config.lease_times,
@@ -268,13 +271,34 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_jobs=(*calls.jobs, incoming.abandon_stalled),
                 wait_for_complete_log=wait_for_log,
             )
-            await _run_with_tasks(parts, *_background_tasks(config, signer, parts, audit))
-    finally:
-        await replica.close()
+            await _run_with_tasks(parts, *_background_tasks(config, signer, parts))
 
 
 def _join_tokens(config: MasterConfig) -> JoinTokens:
     return JoinTokens(seed_file=config.nats_nkey_seed_file, tls_context=_client_tls_context(config))
+
+
+def _shell_calls(
+    config: MasterConfig, bus: NatsBus, sessions: Sessions, audit: AuditLog, hosts: HostQueries
+) -> ShellCalls:
+    """Return the handlers of the shell's methods, with what join tokens and consumers need."""
+    calls = ShellCalls(sessions, audit, hosts, _join_tokens(config))
+    calls.describe_stream = partial(_describe_stream, config, bus)
+    if seed := config.nats_nkey_seed_file:
+        calls.consumer_secret_file = Path(seed).with_name(CONSUMER_SECRET_FILE)
+    return calls
+
+
+def _describe_stream(config: MasterConfig, bus: NatsBus, masters: list[str]) -> dict[str, str]:
+    """Return the servers, CA, stream and subject of event consumers. `masters` are addresses."""
+    topics, scheme = Topics(config.pool), "tls" if config.tls_ca_file else "nats"
+    return {
+        "servers": ",".join(f"{_scheme(config)}://{each}" for each in masters),
+        "nats_servers": ",".join(f"{scheme}://{each}" for each in bus.server_addresses()),
+        "nats_ca": _host_ca(config).certificate,
+        "nats_stream": topics.event_stream,
+        "nats_subject": topics.all_events,
+    }
 
 
 def _replica_path(config: MasterConfig) -> Path:
@@ -312,7 +336,7 @@ async def _run_with_tasks(
 
 
 def _background_tasks(
-    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts, audit: AuditLog
+    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts
 ) -> tuple[Callable[[PeriodicJobs], AbstractAsyncContextManager[None]], ...]:
     """Return the factories of the background tasks that every master runs.
 
@@ -330,8 +354,8 @@ def _background_tasks(
 
     def periodic_jobs(jobs: PeriodicJobs) -> AbstractAsyncContextManager[None]:
         write_job_states = jobs.runner(jobs.write_states, Path(config.data_dir))
-        update_index = jobs.runner(audit.feed.maintain)
-        expire_past = jobs.runner(audit.past.expire)
+        update_index = jobs.runner(parts.audit.feed.maintain)
+        expire_past = jobs.runner(parts.audit.past.expire)
         return in_background(
             jobs.runner(log_check.check), update_index, expire_past, write_job_states
         )

@@ -24,11 +24,11 @@ from tests.source_files import text_files
 from tests.support.pool import running_pool
 
 ROOT = Path(__file__).parents[1]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("docs/**/*.md")])
 HOST = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70"
 OTHER_HOST = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e71"
 PASSWORD = "secret" * 4
-PASSWORDS = dict.fromkeys(("MASTER_PASSWORD", "HOST1_PASSWORD", "LISTENER_PASSWORD"), PASSWORD)
+PASSWORDS = dict.fromkeys(("MASTER_PASSWORD", "HOST1_PASSWORD", "CONSUMER1_PASSWORD"), PASSWORD)
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#\s]+)(#[^)]*)?\)")
 PAGE = re.compile(r"\bdocs/[\w/.-]+\.md")
 CODE = re.compile(r"`([A-Za-z_]\w*)`")

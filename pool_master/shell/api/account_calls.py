@@ -5,6 +5,8 @@ core/api/accounts/subject.py.
 """
 
 import asyncio
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, get_args
 
 from pool_master.core.api.accounts.session import (
@@ -13,8 +15,10 @@ from pool_master.core.api.accounts.session import (
     LogoutSubjectIdentifier,
 )
 from pool_master.core.api.accounts.subject import (
+    CreateConsumer,
     CreateToken,
     SetPassword,
+    decide_create_consumer,
     decide_create_token,
     decide_set_password,
 )
@@ -22,9 +26,12 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.rules.lookup import lookup_record
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import Caller
+from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.sessions.credentials import (
+    CONSUMER_SECRET_FILE,
+    consumer_token,
+    consumer_user,
     hash_password,
     hash_token,
     new_token,
@@ -97,3 +104,31 @@ async def _create_token(
 
     await writer.submit(caller.proposal(decide))
     return token
+
+
+async def create_consumer(
+    secret_file: Path | None, caller: Caller, request: CreateConsumer, services: LeaderServices
+) -> dict[str, str]:
+    """Create an event consumer, record its token's hash in the event log, and return its login.
+
+    Raises:
+        OperationNotAllowed: the master has no consumer secret, or the pool has too many consumers.
+    """
+    secret = ""
+    with suppress(OSError):
+        secret = secret_file.read_text().strip() if secret_file else ""  # noqa: ASYNC240 - a small local file
+    if not secret:
+        raise OperationNotAllowed(
+            f"this master cannot read the file {CONSUMER_SECRET_FILE}, which vmpool-machine writes. "
+            "If you manage the nats-servers yourself, add the consumer's account to nats.conf, and "
+            "create a read-only API token"
+        )
+    context = caller.context(services.now)
+    uuid = derive(context.command_id, "subject")
+    token = consumer_token(uuid, secret)
+
+    def decide(pool: Pool) -> list[Event]:
+        return decide_create_consumer(pool, request, context, hash_token(token))
+
+    await services.writer.submit(caller.proposal(decide))
+    return {"token": token, "nats_user": consumer_user(uuid)}

@@ -35,6 +35,7 @@ from shared.protocol.machine_login import MachineLogin
 from shared.tls.certificates import ensure_certificate
 from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 from shared.xenapi.jobs import BackupTargetJob, ForecastJob, ValidationJob
+from vmpool.cli.up.consumers import ConsumerAccounts
 from vmpool.cli.up.options import (
     UpError,
     UpOptions,
@@ -144,6 +145,8 @@ async def _up(options: UpOptions) -> int:
             _announce(options, urls, password_file, Path(pool.plan.shared_directory) / "iso")
             dispatchers = (_job_dispatcher(data, name, url) for name, url in urls.items())
             tasks += [asyncio.create_task(each.run(PeriodicJobs())) for each in dispatchers]
+            consumers = PeriodicJobs().runner(ConsumerAccounts(pool, children.values()).update)
+            tasks.append(asyncio.create_task(consumers()))
             await _unless_master_fails(master_tasks, stop.wait())
         console.print("stopping…")
     return 0

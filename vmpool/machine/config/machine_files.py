@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 import deploy
 from pool_master.core.leases.lease import LeaseTimes
+from pool_master.shell.sessions.credentials import CONSUMER_SECRET_FILE
 from shared.messaging.nkeys import Nkey
 from shared.process.config import as_toml
 from shared.process.files import write_atomically
@@ -273,13 +274,14 @@ def plan_dependent_files(
 ) -> dict[Path, bytes]:
     """Return the files of a master that are regenerated whenever the plan changes.
 
-    These are vmpool.json, the machine secret, its digest, and the configurations of the machine's
-    nats-servers.
+    These are vmpool.json, the machine secret, its digest, the consumer secret, and the
+    configurations of the machine's nats-servers.
     """
     found = {
         CLIENT: _client_config(plan, machine),
         MACHINE_SECRET: plan.machine_secret.encode(),
         MACHINE_DIGEST: MachineLogin(plan.machine_secret).digest,
+        ETC / CONSUMER_SECRET_FILE: plan.consumer_secret.encode(),
         NATS: nats_text(plan, machine, layout).encode(),
     }
     if plan.arbiter == machine.name:
@@ -381,7 +383,6 @@ def nats_text(
     is_arbiter: bool = False,
 ) -> str:
     """Return the nats.conf text for a machine's nats-server, or for its arbiter."""
-    hosts = {each.user: each.uuid for each in plan.members if each.is_host}
     servers = [each.address for each in plan.master_machines]
     arbiter = plan.member(plan.arbiter) if plan.arbiter else None
     settings = ServerSettings(
@@ -404,8 +405,9 @@ def nats_text(
         plan.pool,
         settings,
         servers,
-        hosts,
+        plan.host_users,
         plan.logins,
+        consumers=list(plan.consumer_logins),
         arbiter=arbiter.address if arbiter else "",
         tls=tls,
     )
