@@ -48,7 +48,11 @@ def test_vmpool_up_restarts_and_runs_jobs_although_root_needs_a_code(tmp_path: P
         (store := tmp_path / "backups").mkdir()
         vmpool(pool, "backup", "schedule", "--to", str(store), "--verify", "0")
         vmpool(pool, "backup", "run")
+        vmpool(pool, "vm", "start", "web", "--on", "host2")
+        vmpool(pool, "ha", "enable", "--tolerate", "1")
+        vmpool(pool, "vm", "protect", "web")
         assert json_output(pool, "ha", "forecast", "--kill", "host2")
+        vmpool(pool, "ha", "disable")
 
         log_in = ("session.login_with_password", pool.user)
         assert "one-time code" in refusal(pool.call, *log_in, pool.password)[2]

@@ -79,7 +79,10 @@ def test_jobs_and_an_update_run_without_a_refused_login(site: Site, next_package
     second.vmpool("backup", "schedule", "--to", "/srv/backups", "--verify", "0")
     second.vmpool("backup", "run")
     third.vmpool("backup", "restore", "web", "--name", "restored")
-    assert json.loads(third.vmpool("ha", "forecast", "--kill", site.host.name, "--json"))
+    first.vmpool("ha", "enable", "--tolerate", "1")
+    first.vmpool("vm", "protect", "web")
+    assert json.loads(third.vmpool("ha", "forecast", "--kill", first.name, "--json"))
+    first.vmpool("ha", "disable")  # A later test stops all masters.
     shutil.copy(next_package, first.shared)
     first.vmpool("pool", "update", f"/srv/{next_package.name}")
     wait_for_hosts(site.masters, 4)
