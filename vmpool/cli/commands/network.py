@@ -148,7 +148,7 @@ def create(
 @app.command()
 def plug(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name or UUID of the network.")],
+    name: Annotated[str, typer.Argument(metavar="NETWORK", help="Name or UUID of the network.")],
     *,
     as_json: JsonFlag = False,
 ) -> None:
@@ -172,12 +172,17 @@ def plug(
 @app.command()
 def destroy(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name or UUID of the network.")],
+    name: Annotated[str, typer.Argument(metavar="NETWORK", help="Name or UUID of the network.")],
+    *,
+    as_json: JsonFlag = False,
 ) -> None:
     """Delete a network, and disconnect all hosts from it. No running VM may be using it."""
     with pool_session(context) as client:
-        _destroy_network(client, find(client, "network", name))
-    Terminal().print_text(f"Deleted network {name}.")
+        ref = find(client, "network", name)
+        _destroy_network(client, ref)
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"ref": ref, "destroyed": True})
+    terminal.print_text(f"Deleted network {name}.")
 
 
 def _destroy_network(client: PoolClient, network: str) -> None:
