@@ -12,6 +12,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from shared.forecast.assumptions import Assumption
+
 TIME_LIMIT_S_DEFAULT: Final = 300
 # The cases other than pairs continue for this long after the time limit, and are then left out too.
 OVERTIME_S: Final = 3_000
@@ -39,18 +41,20 @@ class Wait(Struct, frozen=True):
 class VmForecast(Struct, frozen=True, kw_only=True):
     """The outcome of one case for a VM whose guest stops.
 
-    If both failures of a sequence stop the guest, this is the worse of the two outages.
+    If the guest stops more than once, this is the longest outage. Outages that overlap count as one.
 
     Attributes:
         vm: The VM's reference.
         priority: The restart priority: "restart" (protected), "best-effort", or "" (unprotected).
         host: The name of the host on which the VM ran before the failure.
-        restarted_on: The name of the host on which it runs afterwards, or "" if it stays down.
-        restart_s: The time from the failure until the guest is started. None if it stays down.
-        downtime_s: The time from the failure until the guest has booted. None if it stays down.
+        restarted_on: The name of the host on which it runs afterwards, or "" if it is still down.
+        restart_s: The time from the failure until the guest is started. None if it is still down.
+        downtime_s: The time from the failure until the guest has booted. None if it is still down.
+        is_delayed: Whether the VM is still down at the end of the simulation, but waits for a timer
+            or a retry, so that it may start later without an operator.
         is_boot_assumed: Whether the event log has no boot time for the VM.
         waits: The parts of the downtime, in order.
-        reason: The reason why the VM stays down, in whole sentences. It names no other VM.
+        reason: The reason why the VM is still down, in whole sentences. It names no other VM.
         data_loss_s: The age of the replica to which the VM fails over, and at least the
             replication interval. None if it uses no replica.
         rto_s: The VM's recovery time objective, or 0 if it has none.
@@ -63,6 +67,7 @@ class VmForecast(Struct, frozen=True, kw_only=True):
     restarted_on: str = ""
     restart_s: float | None = None
     downtime_s: float | None = None
+    is_delayed: bool = False
     is_boot_assumed: bool = False
     waits: tuple[Wait, ...] = ()
     reason: str = ""
@@ -76,12 +81,17 @@ class VmForecast(Struct, frozen=True, kw_only=True):
 
     @property
     def stays_down(self) -> bool:
-        """Whether the VM is not restarted."""
-        return self.downtime_s is None
+        """Whether the VM is not restarted without an operator."""
+        return self.downtime_s is None and not self.is_delayed
+
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether the VM misses its objective, or is protected and still down."""
+        return self.misses_objective or (self.is_protected and self.downtime_s is None)
 
     @property
     def misses_objective(self) -> bool:
-        """Whether the VM has an objective, and stays down or is down for longer."""
+        """Whether the VM has an objective, and is still down or was down for longer."""
         return self.rto_s > 0 and (self.downtime_s is None or self.downtime_s > self.rto_s)
 
 
@@ -125,7 +135,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
         failures_to_tolerate: The pool's setting. No case has more than two failures, unless the
             request names them.
         vms_down: The protected VMs that are down before any failure, and so are in no case.
-        assumptions: Sentences about the inputs that the event log does not provide.
+        assumed: The inputs that the event log does not provide.
         cpu_s: The CPU time of the forecast's process.
         memory_bytes: The peak resident memory of that process.
     """
@@ -138,9 +148,14 @@ class Forecast(Struct, frozen=True, kw_only=True):
     tolerated_skipped: int = 0
     failures_to_tolerate: int = 0
     vms_down: tuple[VmForecast, ...] = ()
-    assumptions: tuple[str, ...] = ()
+    assumed: tuple[Assumption, ...] = ()
     cpu_s: float = 0.0
     memory_bytes: int = 0
+
+    @property
+    def assumptions(self) -> tuple[str, ...]:
+        """The text of each assumption."""
+        return tuple(each.text for each in self.assumed)
 
     def restricted_to(self, vms: Container[str]) -> "Forecast":
         """Return the forecast for a user who may see only the VMs with these references (I32).

@@ -13,6 +13,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
+from shared.forecast.assumptions import Assumption, Topic
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
 
 # These limits keep a report below the size limit of an API parameter.
@@ -32,8 +33,9 @@ Seconds = Annotated[int, Meta(ge=0, le=10**6)]
 class VmPrediction(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """The outcome of one case for a VM. The fields are those of `VmForecast`.
 
-    `key` is the VM's `vm_key`. Both times are None if the VM stays down. Only the entries of
-    `ForecastSummary.risks` have `rto_s`.
+    `key` is the VM's `vm_key`. Both times are None if the VM stays down. A delayed VM has no
+    `downtime_s`, and a `restart_s` of 0: another field would exceed the size limit of a report.
+    Only the entries of `ForecastSummary.risks` have `rto_s`.
     """
 
     key: str
@@ -41,6 +43,11 @@ class VmPrediction(Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     downtime_s: Seconds | None
     is_boot_assumed: bool = False
     rto_s: Seconds = 0
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the VM is still down, but may start later."""
+        return self.downtime_s is None and self.restart_s is not None
 
 
 class CaseSummary(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -62,7 +69,7 @@ class ForecastSummary(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
 
     Attributes:
         machines: The failure of each single machine, for protected and best-effort VMs.
-        risks: The protected VMs that stay down or miss their objective within the tolerated
+        risks: The protected VMs that are still down or miss their objective within the tolerated
             failures. Each VM is listed once, under its worst case.
         cases: The number of cases that were simulated.
         cases_skipped: The number of tolerated cases that did not run because of the time limit.
@@ -72,6 +79,7 @@ class ForecastSummary(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     risks: tuple[CaseSummary, ...] = ()
     cases: int = 0
     cases_skipped: int = 0
+    assumed: Annotated[tuple[Assumption, ...], Meta(max_length=len(Topic))] = ()
 
 
 class ForecastReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -112,6 +120,7 @@ def summarize(forecast: Forecast, problem: str = "") -> ForecastReport:
             risks=truncate_cases(_worst_cases(tolerated), RISKS_MAX),
             cases=len(forecast.cases),
             cases_skipped=forecast.tolerated_skipped,
+            assumed=forecast.assumed,
         ),
         checked_cases=None if is_complete else checksums,
         error=problem[:PROBLEM_CHARACTERS_MAX],
@@ -151,15 +160,15 @@ def truncate_cases(cases: Iterable[CaseSummary], vms_max: int) -> tuple[CaseSumm
 def _worst_cases(cases: list[CaseForecast]) -> Iterator[CaseSummary]:
     """Yield the cases with the protected VMs that stay down or are near their objective.
 
-    Each VM is in the first case that has its worst outcome: staying down, or else missing its
-    objective. Single failures come first, so that few cases are needed.
+    Each VM is in the first case that has its worst outcome: staying down, being delayed, or
+    missing its objective. Single failures come first, so that few cases are needed.
     """
     ordered = sorted(cases, key=lambda case: len(case.machines))
     worst: dict[str, tuple[int, int, VmForecast]] = {}
     for number, case in enumerate(ordered):
         for vm in (vm for vm in case.vms if vm.is_protected):
             is_near = vm.downtime_s is None or is_near_objective(vm.downtime_s, vm.rto_s)
-            severity = is_near + vm.misses_objective + 2 * vm.stays_down
+            severity = is_near + vm.misses_objective + 2 * vm.is_delayed + 4 * vm.stays_down
             if severity > worst.get(vm.vm, (0,))[0]:
                 worst[vm.vm] = severity, number, vm
     by_case: dict[int, list[VmPrediction]] = {}
@@ -172,9 +181,8 @@ def _worst_cases(cases: list[CaseForecast]) -> Iterator[CaseSummary]:
 
 
 def _prediction(vm: VmForecast, *, rto_s: int) -> VmPrediction:
-    return VmPrediction(
-        vm_key(vm.vm), _seconds(vm.restart_s), _seconds(vm.downtime_s), vm.is_boot_assumed, rto_s
-    )
+    times = 0 if vm.is_delayed else _seconds(vm.restart_s), _seconds(vm.downtime_s)
+    return VmPrediction(vm_key(vm.vm), *times, vm.is_boot_assumed, rto_s)
 
 
 def _seconds(value: float | None) -> int | None:

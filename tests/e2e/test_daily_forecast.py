@@ -62,6 +62,8 @@ def test_the_failure_simulation_shows_the_predicted_downtime(
         times = region(page, "Predicted downtime")
         times.get_by_text(f"{web['downtime_s']} s").wait_for()
         times.get_by_text("Daily forecast of").wait_for()
+        times.get_by_text("Assumptions", exact=True).click()
+        times.get_by_text("No operator acts").wait_for()
 
 
 def test_the_report_of_a_real_failover_agrees_with_the_forecast(ha_pool: RunningPool) -> None:

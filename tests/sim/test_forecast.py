@@ -33,11 +33,12 @@ from vmpool.client.exit_codes import EXIT_REFUSED, EXIT_USAGE
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.forecast import run as forecast_run
 from vmpool.simulator.forecast.cases import POWER_OUTAGE_S, Case, find_case, scenario_text
-from vmpool.simulator.forecast.outcomes import NO_QUORUM, STILL_FROZEN, YIELDS, forecast_case
+from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.forecast.reduction import without_snapshots
 from vmpool.simulator.forecast.run import NoFailover, make_forecast
 from vmpool.simulator.runs.incident import Incident, IncidentError, save_incident
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S
+from vmpool.simulator.scenarios.downtimes import EARLIER_OUTAGE, NO_QUORUM, STILL_FROZEN, YIELDS
 from vmpool.simulator.scenarios.player import OutOfTime, play
 from vmpool.simulator.scenarios.reader import ScenarioError, read_scenario
 
@@ -146,7 +147,7 @@ def test_vms_that_stay_down_have_a_reason() -> None:
     vms = vms_in("rack 2")
     assert vms["big"].stays_down
     assert "too little free memory" in vms["big"].reason
-    assert vms["batch"].reason == YIELDS
+    assert (vms["batch"].reason, vms["batch"].is_delayed) == (YIELDS, True)
 
 
 def test_a_lost_quorum_also_stops_the_guests_of_the_surviving_host() -> None:
@@ -174,6 +175,9 @@ def test_the_second_failure_of_a_sequence_hits_the_restarted_vms() -> None:
     (first,) = forecast_case(real, find_case(real, "d")).vms
     (second,) = forecast_case(real, find_case(real, f"d,{first.restarted_on}")).vms
     assert second.restarted_on not in {"", "d", first.restarted_on}
+    # The guest was still booting, so it has one outage.
+    assert (second.host, second.waits[0].cause) == ("d", EARLIER_OUTAGE)
+    assert (second.restart_s or 0) > 2 * (first.restart_s or 0)
 
 
 def test_the_time_limit_omits_only_pairs_and_counts_them(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -290,6 +294,7 @@ def test_a_scenario_uses_the_names_of_the_real_pool() -> None:
         ('steps = [{ call = "VM.pause twin" }]', "twin is ambiguous"),
         ('steps = [{ do = "guest twin crash" }]', "twin is ambiguous"),
         ('steps = [{ a = "live" }]\npool.hosts = 2', "pool.hosts: cannot be combined"),
+        ('steps = [{ "a.downtime_s_max" = 1 }]', "a host has no field"),
     ],
 )
 def test_a_scenario_with_a_bad_name_is_refused(line: str, text: str) -> None:
@@ -305,7 +310,7 @@ def test_the_command_saves_a_case_that_the_simulator_runs(
     words = ("--from-log", savepoint)
     assert run("ha", "forecast", *words, "--kill", "rack 2", "--json", "--save", file) == 0
     (case,) = json.loads(capsys.readouterr().out)["cases"]
-    assert {vm["name"]: vm["stays_down"] for vm in case["vms"]} == {"big": True, "batch": True}
+    assert {vm["name"]: vm["stays_down"] for vm in case["vms"]} == {"big": True, "batch": False}
     file.write_text(file.read_text().replace("\n]", '\n{ big = "Halted", "rack 2" = "lost" },\n]'))
     assert run("sim", "--scenario", file, *words) == 0
 
@@ -318,7 +323,8 @@ def test_the_overview_names_the_vms_at_risk(
     monkeypatch.setattr(command, "run_forecast", lambda *_: result)
     assert run("ha", "forecast", "--from-log", "x") == 0
     printed = capsys.readouterr().out
-    assert "miss their objective: web.example, big." in printed
+    assert "miss their objective: web.example, big." in " ".join(printed.split())
+    assert "delayed: batch" in printed
     assert "7 cases did not run" in printed
 
 
@@ -335,6 +341,7 @@ def test_the_overview_names_the_vms_at_risk(
             "configured to tolerate 3",
         ),
         (ev.VmPowerStateReset(vm=pool().vm("big").ref, evidence="test"), "already down: big"),
+        (ev.HostFencingRequested(host=pool().hosts[1].ref), "are being fenced: rack 2"),
     ],
 )
 def test_the_verdict_is_not_ok_if_the_cases_do_not_cover_the_pool(

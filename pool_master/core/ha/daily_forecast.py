@@ -76,8 +76,8 @@ class CaseOutcome(NamedTuple):
 
     @property
     def stays_down(self) -> bool:
-        """Whether the VM is not restarted. Otherwise it misses its objective."""
-        return self.outcome.downtime_s is None
+        """Whether the VM is not restarted. Otherwise it is delayed, or misses its objective."""
+        return self.outcome.downtime_s is None and not self.outcome.is_delayed
 
 
 # --- scheduling
@@ -315,12 +315,17 @@ def _risk_alert(
 
 def _describe_risks(risks: dict[str, CaseOutcome], names: dict[str, str]) -> Iterator[str]:
     down = [f"{names[key]} (case {x.case})" for key, x in risks.items() if x.stays_down]
+    delayed = [f"{names[key]} (case {x.case})" for key, x in risks.items() if x.outcome.is_delayed]
     late = [
         f"{names[key]} ({x.outcome.downtime_s} s instead of {x.outcome.rto_s} s, case {x.case})"
         for key, x in risks.items()
-        if not x.stays_down
+        if x.outcome.downtime_s is not None
     ]
-    for listed, outcome in ((down, "stay down"), (late, "miss their recovery time objective")):
+    for listed, outcome in (
+        (down, "stay down"),
+        (delayed, "be delayed beyond the end of the simulation"),
+        (late, "miss their recovery time objective"),
+    ):
         if listed:
             yield f"These protected VMs would {outcome}: {join_truncated(listed, LISTED_VMS_MAX)}."
 
@@ -340,12 +345,14 @@ def ha_get_forecast(pool: Pool) -> dict[str, dict[str, str]]:
     """vmpool extension: return the last daily failover forecast, by pool and VM reference.
 
     The pool's entry has `status` (none, ok, at-risk, or failed if the last run failed), `time`
-    (ISO 8601, of the last result), `is_requested`, `cases` and `cases_skipped`.
+    (ISO 8601, of the last result), `is_requested`, `cases`, `cases_skipped` and `assumptions`
+    (one per line).
 
     The entry of a protected or best-effort VM describes the failure of the machine `host`:
-    `restart_s` and `downtime_s`, which are empty if the VM stays down, and `is_boot_assumed`. If the
-    VM is at risk within the tolerated failures, `risk` is stays-down or misses-objective, and
-    `risk_case` names the failure.
+    `restart_s` and `downtime_s`, which are empty if the VM is still down when the simulation ends,
+    `is_delayed` (it may then start later) and `is_boot_assumed`. If the VM is at risk within the
+    tolerated failures, `risk` is stays-down, delayed or misses-objective, and `risk_case` names the
+    failure.
     """
     state = pool.record.forecast if pool.record.ha_enabled else NO_FORECAST
     has_result, summary = state.completed_at != EPOCH, state.summary
@@ -357,6 +364,7 @@ def ha_get_forecast(pool: Pool) -> dict[str, dict[str, str]]:
             "is_requested": str(state.requested_at != EPOCH).lower(),
             "cases": str(summary.cases),
             "cases_skipped": str(summary.cases_skipped),
+            "assumptions": "\n".join(each.text for each in summary.assumed),
         }
     }
     times, risks = outcomes_by_vm(summary.machines), outcomes_by_vm(summary.risks)
@@ -370,10 +378,13 @@ def _vm_entry(single: CaseOutcome | None, risk: CaseOutcome | None) -> dict[str,
     entry = {}
     if single is not None:
         entry["host"] = single.case
-        entry["restart_s"] = "" if single.stays_down else str(single.outcome.restart_s)
-        entry["downtime_s"] = "" if single.stays_down else str(single.outcome.downtime_s)
+        is_down = single.outcome.downtime_s is None
+        entry["restart_s"] = "" if is_down else str(single.outcome.restart_s)
+        entry["downtime_s"] = "" if is_down else str(single.outcome.downtime_s)
+        entry["is_delayed"] = str(single.outcome.is_delayed).lower()
         entry["is_boot_assumed"] = str(single.outcome.is_boot_assumed).lower()
     if risk is not None:
-        entry["risk"] = "stays-down" if risk.stays_down else "misses-objective"
+        lesser = "delayed" if risk.outcome.is_delayed else "misses-objective"
+        entry["risk"] = "stays-down" if risk.stays_down else lesser
         entry["risk_case"] = risk.case
     return entry

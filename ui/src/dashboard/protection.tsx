@@ -16,7 +16,7 @@ import {
 } from "../model/view";
 import { Meter, SeverityIcon, type Tone } from "../severity";
 import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
-import { fetchForecast } from "../host/forecast";
+import { Assumptions, fetchForecast } from "../host/forecast";
 import { formatTimeOrDate } from "../time";
 import { useQuery } from "../use-query";
 
@@ -115,7 +115,7 @@ function FailoverCapacity({
 /** The result of the last daily failover forecast. Renders nothing if the leader's version has no forecasts. */
 function Forecast({ pool: { ref } }: { pool: Pool }) {
   const forecast = useQuery(fetchForecast, [], FORECAST_INTERVAL_MS);
-  const { status, time } = forecast?.[ref] ?? {};
+  const { status, time, assumptions } = forecast?.[ref] ?? {};
   if (!forecast || !status) return null;
   if (status === "failed") return <Fact tone="warning">The last failover forecast failed.</Fact>;
   if (!time) return <Fact tone="info">The failover forecast has no result yet.</Fact>;
@@ -129,6 +129,7 @@ function Forecast({ pool: { ref } }: { pool: Pool }) {
           LISTED_NAMES_MAX,
         ) || "see the alerts"}
         .
+        <Assumptions text={assumptions} />
       </Fact>
     );
   const longest = guests.value.reduce(
@@ -139,6 +140,7 @@ function Forecast({ pool: { ref } }: { pool: Pool }) {
     <Fact tone="good">
       {label}: no VM is at risk.
       {longest > 0 && ` The longest downtime after a host failure is ${longest} s.`}
+      <Assumptions text={assumptions} />
     </Fact>
   );
 }

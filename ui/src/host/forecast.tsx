@@ -8,16 +8,24 @@ import { useQuery } from "../use-query";
 
 const REFRESH_INTERVAL_MS = 30_000;
 const LISTED_NAMES_MAX = 20;
+const CONSEQUENCES = {
+  "stays-down": "stays down",
+  delayed: "is delayed",
+  "misses-objective": "misses its RTO",
+} as const;
 
-/** An entry of pool.ha_get_forecast. The pool's entry has `status` and `time`, and a VM's entry has the other keys. */
+/** An entry of pool.ha_get_forecast. The pool's entry has the first three keys, and a VM's entry the others. */
 export interface ForecastEntry {
   status?: "none" | "ok" | "at-risk" | "failed";
   time?: string;
+  /** One assumption per line. */
+  assumptions?: string;
   host?: string;
-  /** Whole seconds, or "" if the VM stays down. */
+  /** Whole seconds, or "" if the VM is still down when the simulation ends. */
   downtime_s?: string;
+  is_delayed?: string;
   is_boot_assumed?: string;
-  risk?: "stays-down" | "misses-objective";
+  risk?: "stays-down" | "delayed" | "misses-objective";
   risk_case?: string;
 }
 
@@ -26,16 +34,30 @@ export const fetchForecast = () => call<Record<Ref, ForecastEntry>>("pool.ha_get
 
 /** Describe the outcome for a VM. A time applies only if the VM was on this host at the time of the forecast. */
 function describeOutcome(
-  { host, downtime_s, is_boot_assumed, risk, risk_case }: ForecastEntry,
+  { host, downtime_s, is_delayed, is_boot_assumed, risk, risk_case }: ForecastEntry,
   hostName: string,
 ): string {
   if (host !== hostName) return "Not in the forecast";
   const downtime = downtime_s
     ? `${downtime_s} s${is_boot_assumed === "true" ? " (boot time assumed)" : ""}`
-    : "Stays down";
+    : is_delayed === "true"
+      ? "Delayed beyond the end of the simulation"
+      : "Stays down";
   if (!risk || !downtime_s) return downtime;
-  const consequence = risk === "stays-down" ? "stays down" : "misses its RTO";
-  return `${downtime}, ${consequence}${risk_case === hostName ? "" : ` in case ${risk_case}`}`;
+  return `${downtime}, ${CONSEQUENCES[risk]}${risk_case === hostName ? "" : ` in case ${risk_case}`}`;
+}
+
+/** The assumptions of a forecast, which `text` has on separate lines. */
+export function Assumptions({ text }: { text: string | undefined }) {
+  if (!text) return null;
+  return (
+    <details class="detail">
+      <summary>Assumptions</summary>
+      {text.split("\n").map((line) => (
+        <p key={line}>{line}</p>
+      ))}
+    </details>
+  );
 }
 
 /** The predicted downtime of each restartable VM of a host, with the date of the forecast. */
@@ -68,6 +90,7 @@ export function ForecastTimes({ host }: { host: HostView }) {
           ? `Daily forecast of ${formatMoment(new Date(summary.time))}.`
           : "The daily forecast has no result yet."}
       </p>
+      <Assumptions text={summary.assumptions} />
     </section>
   );
 }

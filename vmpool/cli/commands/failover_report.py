@@ -118,8 +118,10 @@ def _vm_row(outage: VmOutage, prediction: CaseOutcome | None) -> Report:
     """Return a VM's row. A prediction counts only if the VM was on the same host at that time."""
     forecast = None
     if prediction is not None and prediction.case == case_label(outage.host):
-        names = ("restart_s", "downtime_s", "is_boot_assumed")
+        names = ("restart_s", "downtime_s", "is_boot_assumed", "is_delayed")
         forecast = {name: getattr(prediction.outcome, name) for name in names}
+        if prediction.outcome.is_delayed:
+            forecast["restart_s"] = None
     downtime_s, rto_s = outage.downtime_s, outage.objective_s
     return {
         "name": outage.name,

@@ -172,6 +172,8 @@ def _run_with_progress(request: ForecastRequest, terminal: Terminal) -> Forecast
 def _as_record(result: Forecast) -> object:
     """Return the JSON output, in which each VM also has `stays_down` and `misses_objective`."""
     record = msgspec.to_builtins(result)
+    record["assumptions"] = result.assumptions
+    record["assumed"] = list(map(msgspec.structs.asdict, result.assumed))
     for case, case_record in zip(result.cases, record["cases"], strict=True):
         for vm, vm_record in zip(case.vms, case_record["vms"], strict=True):
             vm_record.update(stays_down=vm.stays_down, misses_objective=vm.misses_objective)

@@ -5,6 +5,7 @@ from typing import Final
 
 from rich.text import Text
 
+from shared.forecast.assumptions import Topic
 from shared.forecast.results import PAIR, CaseForecast, CaseKind, Forecast, VmForecast
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import format_time
@@ -38,15 +39,17 @@ def print_forecast(terminal: Terminal, forecast: Forecast, *, is_detailed: bool)
         terminal.print_text(
             f"{ASSUMED_MARK} marks a time that includes an assumed boot time.", "dim"
         )
+    if forecast.assumed:
+        terminal.print_text("Assumptions", "bold")
     for assumption in forecast.assumptions:
-        terminal.print_text(assumption, "dim")
+        terminal.print_text(f"  {assumption}")
 
 
 def _print_overview(terminal: Terminal, forecast: Forecast) -> None:
     listing = table("CASE", "RESTARTED", "LONGEST", "NOTES", right=("RESTARTED", "LONGEST"))
     for case in forecast.cases:
         protected = [vm for vm in case.vms if vm.is_protected]
-        running = [vm for vm in protected if not vm.stays_down]
+        running = [vm for vm in protected if vm.downtime_s is not None]
         slowest = max(running, key=lambda vm: vm.downtime_s or 0.0, default=None)
         listing.add_row(
             Text(case.name, style="bold" if case.is_tolerated else ""),
@@ -78,7 +81,8 @@ def _case_notes(case: CaseForecast) -> Text:
     severe = "red" if case.is_tolerated else "yellow"
     groups = (
         ("stay down", [vm for vm in down if vm.is_protected], severe),
-        ("miss rto-s", [x for x in case.vms if x.misses_objective and not x.stays_down], severe),
+        ("delayed", [vm for vm in case.vms if vm.is_delayed], severe),
+        ("miss rto-s", [x for x in case.vms if x.misses_objective and x.downtime_s], severe),
         ("best-effort left out", [vm for vm in down if vm.priority == BEST_EFFORT], "yellow"),
         ("unprotected", [vm for vm in down if not vm.priority], "dim"),
     )
@@ -89,15 +93,15 @@ def _case_notes(case: CaseForecast) -> Text:
 
 
 def _print_reasons(terminal: Terminal, cases: Sequence[CaseForecast]) -> None:
-    """Print each reason why protected VMs stay down once, with its cases and VMs."""
+    """Print each reason why protected VMs are still down once, with its cases and VMs."""
     found: dict[str, tuple[dict[str, None], dict[str, VmForecast]]] = {}
     for case in sorted(cases, key=lambda case: not case.is_tolerated):
-        for vm in (vm for vm in case.vms if vm.is_protected and vm.stays_down):
+        for vm in (vm for vm in case.vms if vm.is_protected and vm.downtime_s is None):
             names, vms = found.setdefault(vm.reason, ({}, {}))
             names[case.name], vms[vm.vm] = None, vm
     terminal.print_text("")
     if found:
-        terminal.print_text("Why protected VMs stay down", "bold")
+        terminal.print_text("Why protected VMs are not restarted", "bold")
     for reason, (names, vms) in list(found.items())[:REASONS_MAX]:
         affected = _names(sorted(vms.values(), key=lambda vm: vm.name))
         terminal.print_text(f"  {affected} (in {_join(list(names), ' / ')}): {reason}")
@@ -110,16 +114,11 @@ def _print_reasons(terminal: Terminal, cases: Sequence[CaseForecast]) -> None:
 def _verdict(forecast: Forecast) -> Text:
     """Return one sentence about the failures that the pool is configured to tolerate."""
     tolerated = [case for case in forecast.cases if case.is_tolerated]
-    at_risk = {
-        vm.vm: vm
-        for case in tolerated
-        for vm in case.vms
-        if vm.misses_objective or (vm.is_protected and vm.stays_down)
-    }
+    at_risk = {vm.vm: vm for case in tolerated for vm in case.vms if vm.is_at_risk}
     if at_risk:
         return Text(
-            "At risk: within the tolerated failures, these VMs stay down or miss their objective: "
-            f"{_names(at_risk.values())}.",
+            "At risk: within the tolerated failures, these VMs stay down, are delayed or miss "
+            f"their objective: {_names(at_risk.values())}.",
             style="bold red",
         )
     if forecast.tolerated_skipped or any(case.defects for case in tolerated):
@@ -133,8 +132,11 @@ def _verdict(forecast: Forecast) -> Text:
         )
     if forecast.vms_down:
         return Text("Incomplete: no running VM is at risk.", style="bold yellow")
+    if any(each.topic is Topic.UNRESPONSIVE_HOSTS for each in forecast.assumed):
+        return Text("Incomplete: no VM is at risk if all hosts recover.", style="bold yellow")
     return Text(
-        "OK: within the tolerated failures, every protected VM restarts and meets its objective.",
+        "OK: within the tolerated failures and the assumptions below, every protected VM restarts "
+        "and meets its objective.",
         style="bold green",
     )
 
@@ -153,12 +155,11 @@ def _print_case(terminal: Terminal, case: CaseForecast) -> None:
         "VM", "PRIORITY", "RESTARTS ON", "DOWNTIME", "RTO", "NOTES", right=("DOWNTIME", "RTO")
     )
     for vm in case.vms:
-        is_bad = vm.misses_objective or (vm.is_protected and vm.stays_down)
         listing.add_row(
             Text(vm.name),
             vm.priority or "-",
             Text(vm.restarted_on or "-"),
-            Text(_downtime(vm), style="red" if is_bad else ""),
+            Text(_downtime(vm), style="red" if vm.is_at_risk else ""),
             f"{vm.rto_s} s" if vm.rto_s else "-",
             _vm_notes(vm),
         )
@@ -180,7 +181,7 @@ def _describe(case: CaseForecast) -> str:
 
 
 def _vm_notes(vm: VmForecast) -> Text:
-    if vm.stays_down:
+    if vm.downtime_s is None:
         return Text(vm.reason, style="red" if vm.is_protected else "dim")
     waits = (f"{x.cause} {x.seconds:.0f} s" for x in vm.waits if x.seconds > WAIT_S_MIN)
     notes = [Text("misses rto-s", style="red")] if vm.misses_objective else []
@@ -191,7 +192,7 @@ def _vm_notes(vm: VmForecast) -> Text:
 
 def _downtime(vm: VmForecast) -> str:
     if vm.downtime_s is None:
-        return "stays down"
+        return "delayed" if vm.is_delayed else "stays down"
     return f"{ASSUMED_MARK if vm.is_boot_assumed else ''}{vm.downtime_s:.0f} s"
 
 

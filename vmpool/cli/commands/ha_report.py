@@ -142,7 +142,8 @@ def _compare(measured_s: float | None, forecast: Report | None, key: str) -> str
     """Return a measured time, followed by the predicted one in parentheses if there is one."""
     if forecast is None:
         return _seconds(measured_s)
-    return f"{_seconds(measured_s)} ({_seconds(forecast[key], missing='down')})"
+    missing = "delayed" if forecast.get("is_delayed") else "down"
+    return f"{_seconds(measured_s)} ({_seconds(forecast[key], missing=missing)})"
 
 
 def _seconds(value: float | None, missing: str = "-") -> str:
@@ -193,6 +194,7 @@ def daily_forecast(
         problem = _last_problem(client) if summary["status"] == "failed" else ""
     vms = [{"name": records[x]["name_label"], **entries[x]} for x in entries if x in records]
     vms.sort(key=lambda vm: ("risk" not in vm, vm["name"]))
+    summary["assumptions"] = summary["assumptions"].splitlines()
     if terminal.is_json:
         terminal.print_json({**summary, "vms": vms})
     else:
@@ -232,7 +234,7 @@ def _print_forecast(terminal: Terminal, summary: Report, vms: list[Report]) -> N
     )
     listing = table("VM", "HOST", "DOWNTIME", "RISK", right=("DOWNTIME",))
     for vm in vms:
-        downtime = vm.get("downtime_s", "-")
+        downtime = "delayed" if vm.get("is_delayed") == "true" else vm.get("downtime_s", "-")
         risk = f"{vm['risk'].replace('-', ' ')} (case {vm['risk_case']})" if "risk" in vm else ""
         listing.add_row(
             Text(vm["name"]),
@@ -242,3 +244,5 @@ def _print_forecast(terminal: Terminal, summary: Report, vms: list[Report]) -> N
         )
     if vms:
         terminal.out.print(listing)
+    for assumption in summary["assumptions"]:
+        terminal.print_text(assumption, "dim")

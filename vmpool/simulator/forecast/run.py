@@ -14,6 +14,7 @@ from itertools import takewhile
 from typing import Final
 
 from pool_master.core.ha.planner import ALIVE, RESTART, is_protected
+from shared.forecast.assumptions import Assumption, Topic, assume_about
 from shared.forecast.results import (
     OVERTIME_S,
     PAIR,
@@ -35,7 +36,9 @@ from vmpool.simulator.forecast.cases import (
 )
 from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.runs.incident import Incident, IncidentError
+from vmpool.simulator.runs.incident_world import REAL_TIMINGS
 from vmpool.simulator.runs.simulation import reduce_garbage_collection
+from vmpool.simulator.runs.topology import assumptions_of, degraded_masters, srs_on_machines
 from vmpool.simulator.scenarios.player import OutOfTime
 
 KIB: Final = 1 << 10
@@ -62,7 +65,7 @@ def make_forecast(
             the simulated pool does not match the real one.
     """
     deadline = time.monotonic() + request.time_limit_s
-    _check_pool(incident)
+    check_pool(incident)
     if (selected := _selected_case(incident, request)) is None:
         mandatory, pairs = mandatory_cases(incident), count_pair_cases(incident)
         queue = _cases_in_time(incident, deadline)
@@ -96,7 +99,7 @@ def make_forecast(
             for vm in incident.pool.vms.values()
             if is_protected(vm) and vm.power_state not in ALIVE
         ),
-        assumptions=(*incident.assumptions, *_assumptions_of(incident, cases)),
+        assumed=(*failure_assumptions(incident), *_case_assumptions(incident, cases)),
         cpu_s=round(time.process_time(), 1),
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
     )
@@ -120,7 +123,7 @@ def _selected_case(incident: Incident, request: ForecastRequest) -> Case | None:
     return find_case(incident, request.case) if request.case else None
 
 
-def _check_pool(incident: Incident) -> None:
+def check_pool(incident: Incident) -> None:
     """Raise `NoFailover` or `IncidentError` unless the pool is protected and complete."""
     pool, prefix = incident.pool, "there is no failover to forecast"
     if len(incident.hosts) < PAIR:
@@ -137,16 +140,28 @@ def _check_pool(incident: Incident) -> None:
         )
 
 
-def _assumptions_of(incident: Incident, cases: list[CaseForecast]) -> list[str]:
-    kinds, found = {case.kind for case in cases}, []
+def failure_assumptions(incident: Incident) -> list[Assumption]:
+    """Return the assumptions behind the downtimes after a `power_loss` of any machines."""
+    pool, machines = incident.pool, incident.machines
+    has_devices = any(host.trusted_fence_device for host in incident.hosts)
+    internal = srs_on_machines(pool, machines)
+    external = [x.name_label for x in pool.srs.values() if x.shared and x.ref not in internal]
+    return [
+        *([Assumption(Topic.FENCE_DEVICES)] if has_devices else []),
+        *assume_about(Topic.DEGRADED_MASTERS, [x.name for x in degraded_masters(pool, machines)]),
+        *assumptions_of(pool, machines),
+        *assume_about(Topic.STORAGE_ON_MACHINE, [pool.srs[x].name_label for x in internal]),
+        *assume_about(Topic.EXTERNAL_STORAGE, external),
+        Assumption(Topic.NO_OPERATOR),
+        Assumption(Topic.SPEED, seconds=round(REAL_TIMINGS.start_s)),
+    ]
+
+
+def _case_assumptions(incident: Incident, cases: list[CaseForecast]) -> Iterator[Assumption]:
+    kinds = {case.kind for case in cases}
     if CaseKind.SWITCH in kinds:
-        found.append(
-            f"The switch outage lasts {switch_outage_s(incident)} s, and does not affect storage."
-        )
+        yield Assumption(Topic.SWITCH_OUTAGE, seconds=switch_outage_s(incident))
     if CaseKind.POWER in kinds:
-        found.append(f"After the power failure, all machines run again after {POWER_OUTAGE_S} s.")
+        yield Assumption(Topic.POWER_FAILURE, seconds=POWER_OUTAGE_S)
     if any(vm.data_loss_s is not None for case in cases for vm in case.vms):
-        found.append(
-            "Data loss is at least the replication interval. A slow replication adds to it."
-        )
-    return found
+        yield Assumption(Topic.DATA_LOSS)

@@ -36,10 +36,11 @@ from shared.protocol.codec import DecodeError
 from vmpool.simulator.runs.topology import (
     BootTime,
     MachineRoles,
+    assumed_boot_time_s,
     assumptions_of,
-    boot_time_of,
     leader_of,
     machines_of,
+    measured_boot_time_s,
 )
 
 SQLITE_HEADER: Final = b"SQLite format 3\0"
@@ -83,11 +84,16 @@ class Incident:
     @property
     def assumptions(self) -> tuple[str, ...]:
         """A sentence for each fact that a simulation needs, and that the event log lacks."""
-        return assumptions_of(self.pool, self.machines)
+        return tuple(each.text for each in assumptions_of(self.pool, self.machines))
+
+    @cached_property
+    def _assumed_boot_time_s(self) -> float:
+        return assumed_boot_time_s(self.pool)
 
     def boot_time(self, vm: Vm) -> BootTime:
         """Return the time from the VM's start to its first response."""
-        return boot_time_of(vm)
+        measured_s = measured_boot_time_s(vm)
+        return BootTime(measured_s or self._assumed_boot_time_s, is_assumed=not measured_s)
 
     def machine(self, name: str) -> MachineRoles:
         """Return the machine with this name or UUID.

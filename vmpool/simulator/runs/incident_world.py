@@ -59,7 +59,7 @@ from vmpool.simulator.memory.replica import LogOrigin
 from vmpool.simulator.runs.incident import Incident, IncidentError
 from vmpool.simulator.runs.incident_san import restore_san, simulated_access
 from vmpool.simulator.runs.topology import (
-    boot_time_of,
+    has_closed_port,
     has_storage_heartbeats,
     is_replication_stalled,
     lock_times_of,
@@ -110,7 +110,7 @@ def create_cluster(loop: SimulationLoop, seed: int, incident: Incident) -> Clust
     cluster.lock_times_s = lock_times_of(pool)
     cluster.fabric.locks.enforcers += bool(cluster.lock_times_s)
     for vm in pool.vms.values():
-        _restore_boot_times(cluster, pool, vm)
+        _restore_boot_times(cluster, incident, vm)
     restore_state(cluster, pool)
     return cluster
 
@@ -136,11 +136,12 @@ def _assemble_machines(cluster: Cluster, incident: Incident) -> None:
         cluster.disruptions.append(Disruption(servers=(server.name,)))
 
 
-def _restore_boot_times(cluster: Cluster, pool: Pool, vm: Vm) -> None:
-    guest, boot_s = pool.vm_guest_metrics.get(vm.guest_metrics), boot_time_of(vm).seconds
+def _restore_boot_times(cluster: Cluster, incident: Incident, vm: Vm) -> None:
+    guest = incident.pool.vm_guest_metrics.get(vm.guest_metrics)
+    boot_s = incident.boot_time(vm).seconds
     if vm.agent_boot_s or (guest is not None and guest.PV_drivers_detected):
         cluster.boots.agent_delays_s[vm.uuid] = vm.agent_boot_s or boot_s
-    if READY_PORT.value_in(vm.config.other_config) is not None:
+    if READY_PORT.value_in(vm.config.other_config) is not None and not has_closed_port(vm):
         cluster.boots.port_delays_s[vm.uuid] = boot_s
 
 

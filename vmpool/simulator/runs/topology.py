@@ -3,9 +3,11 @@
 Facts that the event log lacks are assumed, and `assumptions_of` lists them.
 """
 
+import math
 from typing import Final, NamedTuple
 
 from pool_master.core.ha.planner import ALIVE
+from pool_master.core.rules.masters import failed_masters
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
@@ -15,10 +17,12 @@ from pool_master.core.state.protection.host_replication import (
 )
 from pool_master.core.state.storage import Pbd
 from pool_master.core.state.vm import Vm
-from shared.settings.definitions import LOCK_RELEASE, READY_PORT
-from shared.xenapi.refs import HostRef, is_null
+from shared.forecast.assumptions import Assumption, Topic, assume_about
+from shared.settings.definitions import LOCK_RELEASE, NEEDS, READY_PORT
+from shared.xenapi.refs import HostRef, SrRef, is_null
 from vmpool.simulator.memory.servers import SERVERS
 
+# The shortest time that is assumed for a boot that was never measured.
 ASSUMED_BOOT_TIME_S: Final = 30.0
 # The end of the location of the SR that `vmpool pool init --shared` creates. The hosts write their
 # storage heartbeats there.
@@ -85,7 +89,24 @@ def _assumed_servers(pool: Pool, machines: list[MachineRoles]) -> dict[str, int]
 
 def _leads(pool: Pool, machine: MachineRoles) -> bool:
     """Return whether the last elected master has the name with which this machine joined."""
-    return pool.record.machines.get(machine.uuid, {}).get("name", machine.name) == pool.master
+    return _joined_name(pool, machine) == pool.master
+
+
+def _joined_name(pool: Pool, machine: MachineRoles) -> str:
+    """Return the name with which the machine joined, which is also that of its master."""
+    return pool.record.machines.get(machine.uuid, {}).get("name", machine.name)
+
+
+def degraded_masters(pool: Pool, machines: tuple[MachineRoles, ...]) -> list[MachineRoles]:
+    """Return the machines whose standby master is down, or lacks a part of the event log."""
+    failed, leader = failed_masters(pool), leader_of(pool, machines)
+    return [x for x in machines if x.is_master and x != leader and _joined_name(pool, x) in failed]
+
+
+def unresponsive_hosts(pool: Pool) -> list[str]:
+    """Return the names of the live hosts that miss heartbeats, or are being fenced."""
+    hosts = (x for x in pool.hosts.values() if pool.is_reachable(x.ref))
+    return [x.name_label for x in hosts if x.is_unresponsive or x.is_fencing_requested]
 
 
 def leader_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> MachineRoles:
@@ -94,15 +115,44 @@ def leader_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> MachineRoles:
     return next((machine for machine in masters if _leads(pool, machine)), masters[0])
 
 
-def boot_time_of(vm: Vm) -> BootTime:
-    """Return the VM's last measured boot time, or an assumed one.
+def assumed_boot_time_s(pool: Pool) -> float:
+    """Return the time for a boot that was never measured: that of the slowest running guest."""
+    running = (vm for vm in pool.vms.values() if vm.power_state in ALIVE)
+    return max([ASSUMED_BOOT_TIME_S, *(max(vm.agent_boot_s, vm.port_boot_s) for vm in running)])
 
-    With a `ready-port`, the boot ends when that port accepts connections. If that was never
-    measured, the response of the guest agent is the best estimate.
+
+def measured_boot_time_s(vm: Vm) -> float:
+    """Return the VM's last measured boot time, or 0 if there is none.
+
+    With a `ready-port`, the boot ends when that port accepts connections. Otherwise it ends when
+    the guest agent responds.
     """
     has_port = READY_PORT.value_in(vm.config.other_config) is not None
-    measured_s = vm.port_boot_s if has_port else vm.agent_boot_s
-    return BootTime(measured_s or vm.agent_boot_s or ASSUMED_BOOT_TIME_S, not measured_s)
+    return vm.port_boot_s if has_port else vm.agent_boot_s
+
+
+def has_closed_port(vm: Vm) -> bool:
+    """Return whether the VM has a `ready-port` that is not known to accept connections."""
+    has_opened = vm.port_boot_s or 0 < vm.ready_incarnation == vm.incarnation
+    return READY_PORT.value_in(vm.config.other_config) is not None and not has_opened
+
+
+def srs_on_machines(pool: Pool, machines: tuple[MachineRoles, ...]) -> dict[SrRef, str]:
+    """Return the name of the machine for each shared SR whose only server is that machine.
+
+    A server is recognized by the names and addresses that the pool knows, without DNS.
+    """
+    known = {name: x.name for x in machines for name in (x.name, _joined_name(pool, x))}
+    for host in pool.hosts.values():
+        known |= dict.fromkeys((host.hostname, host.address), host.name_label)
+    known |= {x.IP: pool.hosts[x.host].name_label for x in pool.pifs.values()}
+    found = {}
+    for pbd in (x for x in pool.pbds.values() if pool.srs[x.SR].shared):
+        servers = type_of(pool.srs[pbd.SR]).parse(pbd.device_config).servers
+        names = {known.get(x) or known.get(x.partition(".")[0], "") for x in servers if x}
+        if len(names) == 1 and "" not in names:
+            found[pbd.SR] = names.pop()
+    return found
 
 
 def _shared_directories(pool: Pool) -> dict[str, Pbd]:
@@ -138,27 +188,24 @@ def is_replication_stalled(vm: Vm) -> bool:
     return bool(replication.error) or replication.is_overdue or is_null(replication.replica)
 
 
-def assumptions_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> tuple[str, ...]:
-    """Return a sentence for each assumed fact. The sentences name no VM."""
-    found = []
-    if not _recorded_servers(pool):
-        masters = ", ".join(machine.name for machine in machines if machine.is_master)
-        found.append(f"The event log does not name the masters. They are assumed to be {masters}.")
+def assumptions_of(pool: Pool, machines: tuple[MachineRoles, ...]) -> tuple[Assumption, ...]:
+    """Return the facts that every simulation of this pool assumes."""
+    guessed = [] if _recorded_servers(pool) else [x.name for x in machines if x.is_master]
+    degraded = [host.name_label for host in pool.hosts.values() if host.reported_conditions]
     srs = {pbd.SR: pool.srs[pbd.SR] for pbd in _shared_directories(pool).values()}
-    found += [
-        f"The SR {sr.name_label} is assumed to release the disk locks of a failed host after "
-        f"{LOCK_RELEASE.default} s. Its setting {LOCK_RELEASE.key} changes this time."
-        for sr in srs.values()
-        if LOCK_RELEASE.key not in sr.other_config
+    unset = [sr.name_label for sr in srs.values() if LOCK_RELEASE.key not in sr.other_config]
+    found = [
+        *assume_about(Topic.MASTERS, guessed),
+        *assume_about(Topic.DEGRADED_HOSTS, degraded),
+        *assume_about(Topic.UNRESPONSIVE_HOSTS, unresponsive_hosts(pool)),
+        *assume_about(Topic.DISK_LOCKS, unset, seconds=LOCK_RELEASE.default),
     ]
-    running = (vm for vm in pool.vms.values() if is_guest(vm) and vm.power_state in ALIVE)
-    if any(boot_time_of(vm).is_assumed for vm in running):
-        found.append(
-            f"A VM whose boot time was never measured is assumed to boot in "
-            f"{ASSUMED_BOOT_TIME_S:.0f} s."
-        )
+    running = [vm for vm in pool.vms.values() if is_guest(vm) and vm.power_state in ALIVE]
+    if not all(map(measured_boot_time_s, running)):
+        found.append(Assumption(Topic.BOOT_TIME, seconds=math.ceil(assumed_boot_time_s(pool))))
+    needed = {uuid for vm in running for uuid in NEEDS.value_in(vm.config.other_config)}
+    if any(vm.uuid in needed and has_closed_port(vm) for vm in running):
+        found.append(Assumption(Topic.READY_PORT))
     if any(map(is_replication_stalled, pool.vms.values())):
-        found.append("A replication that is failing, late or new is assumed to make no progress.")
-    if degraded := [host.name_label for host in pool.hosts.values() if host.reported_conditions]:
-        found.append(f"The current conditions of {', '.join(degraded)} are assumed to last.")
+        found.append(Assumption(Topic.STALLED_REPLICATION))
     return tuple(found)

@@ -5,19 +5,21 @@ tasks are taken from the event log alone.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, Final
 
 from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.schema.marshal import field_value
 from pool_master.core.state.vm import Vm
+from shared.forecast.results import VmForecast
 from shared.protocol.messages import DomainState
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import HostRef, TaskRef
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.checks.log_checks import PRESERVED
-from vmpool.simulator.scenarios.scenario import split_key
+from vmpool.simulator.scenarios.scenario import DOWNTIME_LIMIT, split_key
 from vmpool.simulator.world.cluster import Cluster
 
 STATES: Final = {DomainState.RUNNING: "Running", DomainState.PAUSED: "Paused"}
@@ -47,9 +49,20 @@ class ReferenceNames:
 
 
 class Expectations:
-    """Evaluates a scenario's expectations against one cluster."""
+    """Evaluates a scenario's expectations against one cluster.
 
-    def __init__(self, cluster: Cluster, checks: Checks, names: ReferenceNames) -> None:
+    `downtimes` returns the longest outage so far of each VM that has had one.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        checks: Checks,
+        names: ReferenceNames,
+        *,
+        downtimes: Callable[[], Sequence[VmForecast]] = tuple,
+    ) -> None:
+        self._downtimes = downtimes
         self._cluster = cluster
         self._checks = checks
         self._names = names
@@ -69,10 +82,17 @@ class Expectations:
         `wanted` maps an object's name to its expected state, or "NAME.ATTRIBUTE" to the expected
         value.
         """
-        return [text for key, value in wanted.items() for text in self._difference(key, value)]
+        downtimes = cache(self._downtimes)
+        return [text for key, x in wanted.items() for text in self._difference(key, x, downtimes)]
 
-    def _difference(self, key: str, wanted: Any) -> Iterator[str]:
+    def _difference(
+        self, key: str, wanted: Any, downtimes: Callable[[], Sequence[VmForecast]]
+    ) -> Iterator[str]:
         name, attribute = split_key(key, self._names.refs)
+        if attribute == DOWNTIME_LIMIT:
+            own = (x for x in downtimes() if x.vm == self._names.refs[name])
+            yield from filter(None, (describe_excess(x, wanted) for x in own))
+            return
         if attribute:
             seen = self._attribute(name, attribute)
             if seen != wanted:
@@ -173,6 +193,17 @@ class Expectations:
             for ref, alert in self._checks.pool.alerts.items()
             if alert.obj_uuid == uuid and ref not in self._old_alerts
         ]
+
+
+def describe_excess(vm: VmForecast, limit_s: float) -> str:
+    """Describe how a VM's outage exceeds a limit for its downtime; "" if it does not."""
+    if vm.downtime_s is None:
+        state = "is still waiting for its restart" if vm.is_delayed else "stays down"
+        return f"{vm.name} {state}. {vm.reason}"
+    if vm.downtime_s <= limit_s:
+        return ""
+    waits = ", ".join(f"{wait.cause} {wait.seconds:g} s" for wait in vm.waits)
+    return f"{vm.name} is down for {vm.downtime_s:g} s instead of at most {limit_s:g} s ({waits})"
 
 
 def state_matches(expected: str, actual: str) -> bool:

@@ -17,6 +17,7 @@ from typing import Final
 
 from host_agent.shell.simulated.cpu_load import IS_BUSY
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
+from shared.forecast.results import VmForecast
 from shared.settings.definitions import VM_BALANCE
 from shared.settings.ha_timeout import TIMEOUT_KEY
 from vmpool.simulator.checks.coverage import POOL
@@ -37,6 +38,7 @@ from vmpool.simulator.runs.simulation import (
 )
 from vmpool.simulator.scenarios.actions import ALL_FAULTS, ActionRunner, NoEffect
 from vmpool.simulator.scenarios.calls import make_call
+from vmpool.simulator.scenarios.downtimes import downtimes_of
 from vmpool.simulator.scenarios.expectations import Expectations, ReferenceNames
 from vmpool.simulator.scenarios.failover import FailoverObserver, Outages
 from vmpool.simulator.scenarios.real_names import RealNames
@@ -147,7 +149,9 @@ class ScenarioRun:
         self.disk_checks = DiskChecks(self.cluster, self.checks)
         self.san_checks = SanChecks(self.cluster, self.checks)
         self.names = ReferenceNames()
-        self.expectations = Expectations(self.cluster, self.checks, self.names)
+        self.expectations = Expectations(
+            self.cluster, self.checks, self.names, downtimes=self._downtimes
+        )
         self.runner = ActionRunner(
             self.cluster, vm_uuid=self.vm_uuid, leader=lambda: self.checks.pool.master
         )
@@ -161,6 +165,11 @@ class ScenarioRun:
         """Return the UUID of the named VM, or "" if it does not exist."""
         vm = self.checks.vm(self.names.refs.get(name, ""))
         return vm.uuid if vm is not None else ""
+
+    def _downtimes(self) -> tuple[VmForecast, ...]:
+        real_pool = self.scenario.real_pool
+        assert real_pool is not None
+        return downtimes_of(real_pool, self.failover.outages(real_pool.pool))
 
     async def run(self, began: float) -> ScenarioResult:
         """Run the scenario, and return its result. `began` is the `perf_counter` at its start."""

@@ -4,6 +4,7 @@ Every key and value is validated before anything runs. An error is a single line
 location and the allowed values.
 """
 
+import math
 import shlex
 import tomllib
 from collections.abc import Iterable
@@ -18,7 +19,15 @@ from vmpool.simulator.faults.verbs import Action
 from vmpool.simulator.runs.incident import Incident
 from vmpool.simulator.scenarios.actions import ALL_FAULTS, POWER_CUT, ROLES, VERBS
 from vmpool.simulator.scenarios.real_names import RealNames
-from vmpool.simulator.scenarios.scenario import Call, PoolSpec, Scenario, Step, VmSpec, split_key
+from vmpool.simulator.scenarios.scenario import (
+    DOWNTIME_LIMIT,
+    Call,
+    PoolSpec,
+    Scenario,
+    Step,
+    VmSpec,
+    split_key,
+)
 
 SCENARIO_DIRECTORY: Final = Path(__file__).parent
 TIMES: Final[tuple[str, ...]] = ("at", "by", "until")
@@ -285,7 +294,9 @@ class _Reader:
             name, attribute = split_key(key, self._real_names.refs)
             self._check_unambiguous(name, location)
             kind = self._kind_of(name, location)
-            if attribute:
+            if kind == "vm" and attribute == DOWNTIME_LIMIT:
+                self._check_downtime_limit(wanted, f"{location}, {key}")
+            elif attribute:
                 _check_attribute(kind, attribute, f"{location}, {key}")
             elif not isinstance(wanted, str):
                 raise _Invalid(f"{location}, {key}", f"{wanted!r} is not a string")
@@ -293,6 +304,12 @@ class _Reader:
                 for state in wanted.split(" or "):
                     self._check_state(kind, state.split(), f"{location}, {key}")
         return table
+
+    def _check_downtime_limit(self, limit: Any, location: str) -> None:
+        if self._real_pool is None:
+            raise _Invalid(location, "needs a real pool, from --from-log")
+        if type(limit) not in {int, float} or not 0 <= limit < math.inf:
+            raise _Invalid(location, f"{limit!r} is not a number of seconds")
 
     def _kind_of(self, name: str, location: str) -> str:
         for kind in ("vm", "host", "master", "result"):

@@ -2,10 +2,13 @@
 
 from collections.abc import Container
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from vmpool.simulator.faults.verbs import Action
 from vmpool.simulator.runs.incident import Incident
+
+# The attribute of an expectation that limits the downtime of a real pool's VM.
+DOWNTIME_LIMIT: Final = "downtime_s_max"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

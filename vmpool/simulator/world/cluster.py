@@ -193,8 +193,8 @@ class MasterNode:
 class Machine:
     """The host, master and nats-servers that share one power supply and one network cable.
 
-    `outage` is set while the machine has no power. `release_locks` releases the disk locks that the
-    storage has retained since the power cut.
+    `outage` is set while the machine has no power, and `outages` has all power cuts so far.
+    `release_locks` releases the disk locks that the storage has retained since the power cut.
     """
 
     name: str
@@ -203,6 +203,7 @@ class Machine:
     master: MasterNode | None
     servers: tuple[NatsServer, ...]
     outage: Disruption | None = None
+    outages: list[Disruption] = field(default_factory=list)
     release_locks: Callable[[], None] = lambda: None
 
     def disruption(self) -> Disruption:
@@ -660,6 +661,7 @@ class Cluster:
         machine.outage = machine.disruption()
         machine.outage.began_at = self.loop.time()
         self.disruptions.append(machine.outage)
+        machine.outages.append(machine.outage)
         if machine.host is not None:
             machine.release_locks = self.retain_locks(machine.host)
             self._stop_host(machine.host)

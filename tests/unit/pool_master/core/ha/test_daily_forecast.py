@@ -10,6 +10,7 @@ from pool_master.core.log.ha_events import (
     HostBecameUnreachable,
 )
 from pool_master.core.schema.sizes import VALUE_BYTES_MAX
+from shared.forecast.assumptions import Topic, assume_about
 from shared.forecast.results import Forecast
 from shared.forecast.summary import summarize
 from shared.protocol.codec import encode
@@ -73,6 +74,25 @@ def test_a_vm_that_missed_its_objective_and_now_stays_down_raises_another_alert(
     example = a_protected_pool()
     assert next_day(example, case("host-1", outcome("db", 70, 60))) == ["HA_FORECAST_AT_RISK"]
     assert next_day(example, case("host-1", outcome("db", None, 60))) == ["HA_FORECAST_AT_RISK"]
+
+
+def test_a_delayed_vm_is_at_risk_but_does_not_stay_down() -> None:
+    example, delayed = a_protected_pool(), case("host-1", outcome("db", None, is_delayed=True))
+    assert next_day(example, delayed) == ["HA_FORECAST_AT_RISK"]
+    assert "stay down" not in last_text(example)
+    entry = example.answer("pool.ha_get_forecast")[vm_ref("db")]
+    assert (entry["risk"], entry["is_delayed"], entry["downtime_s"]) == ("delayed", "true", "")
+    assert next_day(example, delayed) == []
+    assert next_day(example, case("host-1", outcome("db", None))) == ["HA_FORECAST_AT_RISK"]
+
+
+def test_the_result_has_each_assumption_on_one_short_line() -> None:
+    example, names = a_protected_pool(), ["a\n{b}" * 1_000] * 100
+    assumed = tuple(x for topic in Topic for x in assume_about(topic, names))
+    next_day(example, case("host-1", outcome("db", 40)), assumed=assumed)
+    lines = example.answer("pool.ha_get_forecast")[POOL]["assumptions"].splitlines()
+    assert len(lines) == len(Topic)
+    assert max(map(len, lines)) < 500
 
 
 def test_only_protected_vms_within_the_tolerated_failures_are_at_risk() -> None:
@@ -225,7 +245,8 @@ def test_the_summary_of_a_large_pool_is_bounded(
     forecast = Forecast(
         pool=POOL, sequence=1, time_us=1, cases=(*cases, *pairs), tolerated_skipped=1
     )
-    report = summarize(forecast, "x" * 5_000)
+    assumed = tuple(x for topic in Topic for x in assume_about(topic, [name] * hosts))
+    report = summarize(msgspec.structs.replace(forecast, assumed=assumed), "x" * 5_000)
     assert len(encode(report.summary)) < kib_max * 1_024
     assert len(msgspec.json.encode(report)) < VALUE_BYTES_MAX
     assert sum(len(x.vms) for x in report.summary.machines) >= 3_000
