@@ -27,7 +27,7 @@ INPUT_PREFIX: Final = "#   "
 # Debian 12 and 13. The first Python is the oldest that the lock files cover.
 PYTHONS: Final = ("3.11", "3.13")
 PLATFORMS: Final = ("x86_64-manylinux_2_36", "aarch64-manylinux_2_36")
-# These extras need a compiler. All others, except dev, are part of runtime.txt and of the package.
+# These extras need a compiler. All others, except dev and testing, are part of runtime.txt and of the package.
 SOURCE_EXTRAS: Final = ("libvirt",)
 RESOLVE_TIMEOUT_S: Final = 600.0
 
@@ -62,6 +62,7 @@ def read_inputs() -> dict[str, list[str]]:
     config = tomllib.loads((ROOT / "pyproject.toml").read_text())
     extras = dict(config["project"]["optional-dependencies"])
     groups = dict(config["dependency-groups"])
+    extras["dev"] = list(dict.fromkeys((*extras["dev"], *extras.pop("testing"))))
     oldest, newest = min(SUPPORTED_SERIES), max(SUPPORTED_SERIES)
     supported = f">={oldest[0]}.{oldest[1]},<{newest[0]}.{newest[1] + 1}"
     inputs = {

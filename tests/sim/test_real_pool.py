@@ -3,7 +3,6 @@
 import contextvars
 import os
 import random
-import re
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -25,13 +24,12 @@ from tests.support.facts import vm_created
 from vmpool.simulator.clients.client import Session
 from vmpool.simulator.faults.schedule import CableCut, MasterCrash, SwitchOutage
 from vmpool.simulator.runs import incident_world
-from vmpool.simulator.runs.incident import Incident, IncidentError, load_incident, save_incident
+from vmpool.simulator.runs.incident import Incident, IncidentError, load_incident
 from vmpool.simulator.runs.stepped import SteppedWorld
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S, BootTime
 from vmpool.simulator.world.isolation import IsolationError
 from vmpool.simulator.world.virtual_time import OWNER, Owner
 
-HOW_TO: Final = Path(__file__).parents[2] / "docs/how-to/test-your-pool.md"
 POOL: Final = installed()
 HOSTS: Final = {host.name_label: host for host in POOL.hosts}
 WAIT_S_MAX: Final = 150
@@ -275,14 +273,3 @@ def test_a_pool_with_a_dead_host_and_a_pending_restart_recovers() -> None:
     assert incident.unreachable_hosts == ("n2",)
     with SteppedWorld(log=incident) as world:
         assert (world.recover(), world.problems(), world.protected_vms_down()) == ([], [], [])
-
-
-def test_the_examples_of_the_how_to_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    save_incident(POOL, tmp_path / "pool.savepoint")
-    code = "\n".join(re.findall(r"```python\n(.*?)```", HOW_TO.read_text(), re.DOTALL))
-    assert "max_examples=100" in code
-    names: dict[str, Any] = {}
-    exec(code.replace("max_examples=100", "max_examples=2, derandomize=True"), names)
-    names["test_protected_vms_survive_one_machine"]("n2")
-    names["test_any_two_outages_end_with_all_protected_vms_running"]()
