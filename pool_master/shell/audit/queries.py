@@ -31,7 +31,7 @@ from pool_master.shell.audit.entries import Annotation, full_entry
 from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.audit.past_state import PoolHistory
-from pool_master.shell.log.changes import ANY, ChangeNotifier
+from pool_master.shell.log.changes import ANY_EVENT, ChangeNotifier
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, split_actor, truncate
 from pool_master.shell.log.integrity.tree_builder import LogTree
 from pool_master.shell.log.replica import AuditQuery, AuditRow, LogReplica, LogReplicaError
@@ -39,11 +39,14 @@ from pool_master.shell.log.writer import Writer
 from shared.process.slices import Pacer
 from shared.protocol.codec import datetime_to_us
 from shared.xenapi.errors import (
+    EventsLost,
     HostStillBooting,
     InvalidValue,
     OperationNotAllowed,
+    PermissionDenied,
     ValueNotSupported,
 )
+from shared.xenapi.positions import position_of, sequence_in
 
 LIMIT_MAX: Final = 1_000
 # The limit on the event details in one response. Further events are returned without details; a
@@ -75,9 +78,11 @@ FILTER_KEYS: Final = (
     "bookkeeping",
     "command_id",
     "after",
+    "after_position",
     "before",
     "limit",
     "wait",
+    "complete",
 )
 
 # How many events are read at most for one response that is restricted to a scope.
@@ -85,6 +90,8 @@ SCOPED_READ_MAX: Final = 10_000
 # Each search holds up to DETAILS_BYTES_MAX. Further ones wait.
 CONCURRENT_SEARCHES_MAX: Final = 4
 ENTRIES_PER_SLICE: Final = 20
+# Consecutive records are read together, because each read waits for two threads.
+RECORDS_PER_READ: Final = 20
 
 Entry = Mapping[str, str]
 # Groups of keys for `AuditIndex.search`.
@@ -103,6 +110,16 @@ class AuditScope(NamedTuple):
     refs: tuple[str, ...]
     filter_visible: Callable[[list[dict[str, str]]], list[dict[str, str]]]
     is_visible: Callable[[str], bool]
+
+
+class _Search(NamedTuple):
+    """The use of the audit index in a search: its keys, and the filter `complete`."""
+
+    keys: Keys
+    is_complete: bool
+
+
+_PLAIN_SEARCH: Final = _Search((), is_complete=False)
 
 
 class AuditLog:
@@ -136,7 +153,8 @@ class AuditLog:
 
         Args:
             filters: values for FILTER_KEYS. With `wait`, the call waits up to that many seconds for
-                a match.
+                a match. With `complete`, no entry lacks its names or details: the call fails if the
+                audit index is unavailable, and the result ends where its details exceed the limit.
             changes: notifies of new commits during the wait.
             writer: the leader's writer.
             scope: restricts the result to the events that the caller may see. Only SCOPED_READ_MAX
@@ -145,16 +163,22 @@ class AuditLog:
         Raises:
             InvalidValue: a key is unknown, or a value is invalid.
             OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete.
-            HostStillBooting: this master stopped leading during the wait.
+            HostStillBooting: this master stopped leading during the wait, or its replica is behind.
+            EventsLost: the log does not contain the event at `after_position`.
+            PermissionDenied: `after_position` is combined with a scope.
         """
         query, wait_s = _parse_filters(filters)
-        keys = _parse_keys(filters)
+        if "after_position" in filters:
+            query = await self._resume(query, filters["after_position"], writer, scope)
+        keys, is_complete = _parse_keys(filters), filters.get("complete") == "true"
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         while True:
             position = writer.tail.position
             await self.wait_for_replica(position)
-            search = await self._prepare_search(filters.get("vm", ""), keys)
+            search = await self._prepare_search(
+                filters.get("vm", ""), keys, is_complete=is_complete
+            )
             try:
                 found = await (
                     self._find(query, search)
@@ -169,16 +193,39 @@ class AuditLog:
             if not writer.is_open:
                 raise HostStillBooting()
             if writer.tail.position == position:
-                await changes.wait(ANY, left_s)
+                await changes.wait(ANY_EVENT, left_s)
 
-    async def _prepare_search(self, vm: str, keys: Keys) -> Keys:
-        """Update the audit index if the search needs it, and return `keys` with the key of `vm`.
+    async def _resume(
+        self, query: AuditQuery, position: str, writer: Writer, scope: AuditScope | None
+    ) -> AuditQuery:
+        """Check a consumer's position, which may be empty, and return the query after it (ADR 124)."""
+        if scope is not None:
+            raise PermissionDenied(
+                "event.get_log",
+                "a scoped role cannot follow events without gaps, because it sees no events of "
+                "deleted VMs: use a token with the role read-only for the whole pool",
+            )
+        if not position:
+            return query
+        sequence = sequence_in(position)
+        if sequence is None:
+            raise InvalidValue("after_position", f"{truncate(position)} (must be SEQUENCE/ID/TIME)")
+        await self.wait_for_replica(writer.tail.position)
+        found = await self._find(AuditQuery(after_sequence=sequence - 1, limit=1))
+        if not found and sequence < writer.tail.next_sequence:
+            raise HostStillBooting()
+        if not found or position_of(found[0]) != position:
+            raise EventsLost()
+        return replace(query, after_sequence=max(sequence, query.after_sequence))
+
+    async def _prepare_search(self, vm: str, keys: Keys, *, is_complete: bool) -> _Search:
+        """Update the audit index if the search needs it, and add the key of `vm` to `keys`.
 
         Raises:
             OperationNotAllowed: the index is incomplete or unavailable.
         """
-        if not (vm or keys):
-            return ()
+        if not (vm or keys or is_complete):
+            return _PLAIN_SEARCH
         try:
             if remaining := await self.feed.catch_up():
                 raise OperationNotAllowed(
@@ -189,10 +236,11 @@ class AuditLog:
         except OSError as error:
             raise _index_unavailable(error) from error
         # Only the actions are more selective than the VM.
-        return sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
+        keys = sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
+        return _Search(keys, is_complete)
 
     async def _find_in_scope(
-        self, scope: AuditScope, query: AuditQuery, keys: Keys
+        self, scope: AuditScope, query: AuditQuery, search: _Search
     ) -> list[dict[str, str]]:
         """Return the matching events that are visible in `scope`.
 
@@ -201,19 +249,33 @@ class AuditLog:
         found: list[dict[str, str]] = []
         page = replace(query, among=scope.refs, limit=max(query.limit, SETTINGS_READ_MAX))
         for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
-            read = await self._find(page, keys, scope.is_visible)
+            read = await self._find(page, search, scope.is_visible)
             visible: list[dict[str, str]] = []
             for entries in batches(read, ENTRIES_PER_SLICE):
                 await self._pacer.wait()
                 visible += scope.filter_visible(entries)
             found = visible + found if query.before_sequence else found + visible
-            if len(found) >= query.limit or len(read) < page.limit:
+            is_last = not read if search.is_complete else len(read) < page.limit
+            if len(found) >= query.limit or is_last:
                 break
             if query.before_sequence:
                 page = replace(page, before_sequence=_sequence(read[0]))
             else:
                 page = replace(page, after_sequence=_sequence(read[-1]))
         return found[-query.limit :] if query.before_sequence else found[: query.limit]
+
+    async def entries_after(self, sequence: int, limit: int) -> list[dict[str, str]]:
+        """Return complete entries of the next events that the log replica has, at most `limit`.
+
+        This is the publisher's query, which does not queue behind the searches of clients.
+
+        Raises:
+            OSError: the audit index is incomplete or unavailable, or the replica cannot be read.
+        """
+        rows = await self._replica.find_events(AuditQuery(after_sequence=sequence, limit=limit))
+        if remaining := await self.feed.catch_up():
+            raise AuditIndexError(f"the audit index is being built, and {remaining} records remain")
+        return await self._read_entries(rows, lambda _ref: True, is_complete=True)
 
     async def prove(self, sequence: int, writer: Writer) -> str:
         """Return the inclusion proof of an event, as the text of a c2sp.org/tlog-proof file.
@@ -385,48 +447,74 @@ class AuditLog:
     async def _find(
         self,
         query: AuditQuery,
-        keys: Keys = (),
+        search: _Search = _PLAIN_SEARCH,
         is_visible: Callable[[str], bool] = lambda _ref: True,
     ) -> list[dict[str, str]]:
         """Return the matching events as string maps.
 
         Details beyond a total of DETAILS_BYTES_MAX are replaced with "{}", except for the first
-        event.
+        event. A complete search leaves those events out instead.
         """
+        keys = search.keys
         rows = await (self.feed.search(query, keys) if keys else self._replica.find_events(query))
         if rows:
             with suppress(OSError):  # The periodic job reports the error.
                 await self.feed.catch_up()
         async with self._searches:
-            return await self._read_entries(rows, is_visible)
+            return await self._read_entries(rows, is_visible, is_complete=search.is_complete)
 
     async def _read_entries(
-        self, rows: Sequence[AuditRow], is_visible: Callable[[str], bool]
+        self, rows: Sequence[AuditRow], is_visible: Callable[[str], bool], *, is_complete: bool
     ) -> list[dict[str, str]]:
         bytes_left = DETAILS_BYTES_MAX
         entries: list[dict[str, str]] = []
-        for position, group in groupby(rows, key=attrgetter("position")):
-            records = await self._replica.records(after=position - 1, limit=1)
-            await self._pacer.wait()
-            events, wanted = events_of(unseal(records[0].data)), [row.sequence for row in group]
-            annotations = await self._annotations(position, events, wanted)
-            for sequence, annotation in zip_longest(wanted, annotations):
+        unread = {
+            position: [row.sequence for row in group]
+            for position, group in groupby(rows, key=attrgetter("position"))
+        }
+        while unread:
+            for recorded, annotation in await self._read_next(unread, is_complete=is_complete):
                 if len(entries) % ENTRIES_PER_SLICE == ENTRIES_PER_SLICE - 1:
                     await self._pacer.wait()
-                entry = full_entry(events[sequence - events[0].sequence], annotation, is_visible)
+                entry = full_entry(recorded, annotation, is_visible)
                 bytes_left -= len(entry["detail"])
-                entries.append(entry if bytes_left > 0 or not entries else entry | {"detail": "{}"})
+                if bytes_left <= 0 and entries:
+                    if is_complete:
+                        return entries
+                    entry |= {"detail": "{}"}
+                entries.append(entry)
         return entries
 
-    async def _annotations(
-        self, position: int, events: Sequence[RecordedEvent], wanted: Sequence[int]
-    ) -> list[Annotation]:
-        """Return the annotations of some events of a record; none if the index lacks the record."""
+    async def _read_next(
+        self, unread: dict[int, list[int]], *, is_complete: bool
+    ) -> list[tuple[RecordedEvent, Annotation | None]]:
+        """Remove the first consecutive records from `unread`, and return their wanted events.
+
+        `unread` has the wanted sequence numbers by position. Unless the result must be complete,
+        the annotations are None if the index lacks the records.
+        """
+        first = next(iter(unread))
+        count = next((n for n in range(1, RECORDS_PER_READ) if first + n not in unread), None)
+        records = await self._replica.records(after=first - 1, limit=count or RECORDS_PER_READ)
+        if not records or records[0].position != first:
+            raise LogReplicaError(f"the log replica lacks record {first}")
+        batch: list[tuple[list[RecordedEvent], list[int]]] = []
+        for position, record in enumerate(records, first):
+            if record.position == position:
+                await self._pacer.wait()
+                batch.append((events_of(unseal(record.data)), unread.pop(position)))
+
+        def annotate() -> list[Annotation]:
+            return [x for each in batch for x in self.feed.index.annotations(*each)]
+
         try:
-            annotate = partial(self.feed.index.annotations, events, wanted)
-            return await self.feed.read(annotate, position)
+            annotations = await self.feed.read(annotate, first + len(batch) - 1)
         except OSError:
-            return []
+            if is_complete:
+                raise
+            annotations = []
+        found = [events[x - events[0].sequence] for events, wanted in batch for x in wanted]
+        return list(zip_longest(found, annotations))
 
 
 def _index_unavailable(error: OSError) -> OperationNotAllowed:
@@ -479,6 +567,8 @@ def _parse_filters(filters: Mapping[str, str]) -> tuple[AuditQuery, float]:
     for key in filters:
         if key not in FILTER_KEYS:
             raise InvalidValue(key, f"unknown key; valid keys: {', '.join(FILTER_KEYS)}")
+    if filters.get("complete") == "true" and "before" in filters:
+        raise InvalidValue("before", "cannot be combined with `complete`, which reads forwards")
     query = AuditQuery(
         object_ref=filters.get("ref", ""),
         actor=split_actor(filters.get("actor", ""))[1],
