@@ -6,9 +6,10 @@ that self-fencing freezes are observed on the hypervisors, because no event reco
 
 import asyncio
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 from pool_master.core.ha.pause import is_paused
@@ -202,15 +203,20 @@ class FailoverObserver:
         down = [ref for ref in active if pool.vms[ref].power_state not in ALIVE]
         if down and len(down) < len(active):
             return True  # The `start_delay` of a restarted VM has not passed.
+        yielding = cache(partial(_yielding_vms, pool))
         # A best-effort VM yields for so long that simulating the wait would dominate a forecast.
-        return bool(self._waiting_vms().intersection(down) - _yielding_vms(pool))
+        return any(
+            is_protected(pool.vms[ref]) or ref not in yielding()
+            for ref in self._waiting_vms()
+            if not pool.restarts[ref].is_abandoned
+        )
 
-    def _waiting_vms(self) -> frozenset[VmRef]:
-        """Return the VMs whose restart waits only for a timer, a retry or other VMs."""
+    def _waiting_vms(self) -> Iterator[VmRef]:
+        """Yield the VMs whose restart waits only for a timer, a retry or other VMs."""
         pool = self._checks.pool
         now = datetime_from_us(self._log_time_us(self._cluster.loop.time()))
         queue, unfenced = RestartQueue(pool), self._unfenced_vms()
-        return frozenset(
+        yield from (
             vm.ref
             for restart in pool.restarts.values()
             if (vm := pool.vms.get(restart.vm)) and vm.power_state not in ALIVE
@@ -223,7 +229,8 @@ class FailoverObserver:
         pool = self._checks.pool
         hosts = filter(self._may_be_fenced, pool.hosts.values()) if pool.record.ha_enabled else ()
         residents = (ref for host in hosts for ref in pool.residents_of(host.ref))
-        return self._waiting_vms().union(x for x in residents if is_restarted_by_ha(pool.vms[x]))
+        stranded = (ref for ref in residents if is_restarted_by_ha(pool.vms[ref]))
+        return frozenset((*self._waiting_vms(), *stranded))
 
     def _may_be_fenced(self, host: Host) -> bool:
         """Return whether the host is off, and the pool may still get a proof of that."""
