@@ -96,7 +96,8 @@ def test_each_documented_file_runs_unchanged_in_pytest(
 ) -> None:
     save(tmp_path, events_of(vms))
     (tmp_path / "test_failover.py").write_text(DOCUMENTED[source])
-    command = [sys.executable, "-m", "pytest", "-q", "-W", "error"]
+    # The extra `testing` does not install pytest-asyncio, which warns without its configuration.
+    command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:asyncio"]
     run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     count = DOCUMENTED[source].count("def test_")
     assert f"\n{count} {'passed' if vms is GOOD else 'failed'} in " in run.stdout, run.stdout
