@@ -17,6 +17,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from pool_master.shell.http.addresses import netloc_of
+from pool_master.shell.server.documentation import Documentation
 
 UI_PATH: Final = "/ui/"
 UI_DIRECTORY: Final = Path(__file__).parents[2] / "ui"
@@ -63,7 +64,7 @@ Masters = Callable[[], Sequence[str]]
 
 
 def web_ui_routes(masters: Masters) -> list[Route]:
-    """Load the web UI's files, and return the routes that serve them.
+    """Load the web UI's files, and return the routes that serve them and the documentation.
 
     `masters` returns the addresses to which the content security policy lets the web UI connect.
     """
@@ -77,10 +78,20 @@ def web_ui_routes(masters: Masters) -> list[Route]:
         file = files.get(request.path_params["name"] or _INDEX)
         return _file_response(file, request, masters()) if file else Response(status_code=404)
 
+    documentation = Documentation()
+
+    async def serve_documentation(request: Request) -> Response:
+        found = await documentation.get(request.path_params["name"])
+        if found is None:
+            return Response(status_code=404)
+        headers = {**_HEADERS, "Content-Security-Policy": _POLICY, "Content-Type": found[1]}
+        return Response(found[0], headers=headers)
+
     async def redirect(_request: Request) -> Response:
         return RedirectResponse(UI_PATH)
 
     return [
+        Route(UI_PATH + "docs/{name:path}", serve_documentation, methods=["GET"]),
         Route(UI_PATH + "{name:path}", serve, methods=["GET"]),
         Route(UI_PATH.rstrip("/"), redirect, methods=["GET"]),
     ]
