@@ -21,6 +21,7 @@ command -v npm >/dev/null || {
 npm ci --ignore-scripts --prefer-offline --no-fund --no-audit --loglevel=error
 node_modules/.bin/biome ci --error-on-warnings
 node_modules/.bin/tsc
+node check-lookups.js
 rm -rf "$OUT"
 node bundle.js "$OUT"
 # Add preload links, so that the browser fetches the imports of main.js in parallel with main.js.

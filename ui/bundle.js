@@ -27,7 +27,7 @@ const oneInitialChunk = {
 };
 
 await build({
-  entryPoints: ["src/main.tsx", "src/main.css"],
+  entryPoints: ["src/main.tsx", "src/main.css", "src/docs.css"],
   outdir: process.argv[2],
   bundle: true,
   minify: true,

@@ -1,6 +1,7 @@
 """The dashboard, the command palette and the shared table of the web UI."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,14 @@ import pytest
 
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.transfers import new_disk
-from tests.support.browser import logged_in, needs_browser, open_view, region, table_row
+from tests.support.browser import (
+    logged_in,
+    needs_browser,
+    open_view,
+    region,
+    reload_with,
+    table_row,
+)
 from tests.support.pool import running_pool, until
 from tests.support.vms import vm_record
 
@@ -65,6 +73,49 @@ def test_the_command_palette_starts_and_opens_a_vm(page: Any, xenapi: Any, make_
 
     run("Start summoned")
     until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="the VM runs")
+
+
+def test_the_command_palette_offers_every_action_of_a_panel(
+    page: Any, xenapi: Any, hosts: dict[str, str], make_vm: MakeVm
+) -> None:
+    vm = make_vm("wandering")
+    make_vm("staying")
+    xenapi.VM.start_on(vm, hosts["host1"], False, False)
+    palette = page.get_by_role("dialog", name="Command palette")
+
+    def find(command: str) -> Any:
+        if not palette.count():
+            page.keyboard.press("Control+k")
+        palette.get_by_label("Command", exact=True).fill(command)
+        words = re.compile("".join(f"(?=.*{word})" for word in command.split()), re.IGNORECASE)
+        return palette.get_by_role("option").filter(has_text=words).first
+
+    for name in ("Shared storage", "host2", "wandering", "staying"):
+        find(name).click()
+        buttons = page.get_by_role("complementary", name=name).locator(".panel-heading button")
+        buttons.first.wait_for()
+        for label in set(buttons.all_text_contents()) - {"More"}:
+            find(f"{label.rstrip('…')} {name}").wait_for()
+
+    find("migrate wander").click()  # while the panel of another VM is open
+    page.get_by_label("Destination host").select_option(hosts["host3"])
+    page.get_by_role("dialog").get_by_role("button", name="Migrate").click()
+    until(lambda: xenapi.VM.get_resident_on(vm) == hosts["host3"], what="the VM has migrated")
+    for command, title in (("edit settings stay", "Edit staying"), ("evacuate host2", "Evacuate")):
+        find(command).click()
+        page.get_by_role("dialog", name=title).get_by_role("button", name="Cancel").click()
+
+
+def test_a_vm_on_a_dead_host_does_not_count_as_running(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    xenapi.VM.start(make_vm("stranded"), False, False)
+    reload_with(page, "host_metrics", live=False)
+    open_view(page, "Dashboard")
+    summary = re.compile(r"^0 VMs running on 0 hosts, \d+ on hosts that do not respond")
+    region(page, "Pool status").get_by_text(summary).wait_for()
+    page.locator("header").get_by_text(re.compile(r"^0 of \d+ VMs? running")).wait_for()
+    page.get_by_text("No running VMs").wait_for()
 
 
 def test_a_table_keeps_its_order_in_the_url_and_spares_hidden_rows(

@@ -8,30 +8,20 @@ import pytest
 from host_agent.shell.simulated.storage import MARKER
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.transfers import attach, new_disk
-from tests.support.browser import logged_in, needs_browser, open_view, region, table_row
+from tests.support.browser import (
+    logged_in,
+    needs_browser,
+    open_view,
+    region,
+    reload_with,
+    table_row,
+)
 from tests.support.pool import running_pool
 from tests.support.vms import vm_record
 
 pytestmark = [needs_browser, pytest.mark.nightly]
 
 GIB: Final = 1 << 30
-
-
-def reload_with(page: Any, table: str, **fields: Any) -> None:
-    """Reload the page, and replace these fields in all records of a class until they change."""
-
-    def respond(route: Any) -> None:
-        if route.request.post_data_json["method"] != "event.get_tables":
-            route.continue_()
-            return
-        body = route.fetch().json()
-        if columns := body["result"]["tables"].get(table):
-            assert fields.keys() <= columns.keys()
-            columns |= {name: [value] * len(columns["ref"]) for name, value in fields.items()}
-        route.fulfill(json=body)
-
-    page.route("**/jsonrpc", respond)
-    page.reload()
 
 
 def assert_host2_offered(page: Any, vm: str, state: str) -> None:

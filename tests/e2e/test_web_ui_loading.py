@@ -3,13 +3,24 @@
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
+
+import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.support.browser import needs_browser, new_context, region
+from tests.e2e.sdk.transfers import attach, new_disk
+from tests.support.browser import needs_browser, new_context, open_view, region
 from tests.support.pool import RunningPool, until
 
 pytestmark = needs_browser
+
+COVERED_CONTROLS: Final = """notice => {
+    const a = notice.getBoundingClientRect();
+    return [...document.querySelectorAll("main, a, button, input")].filter((control) => {
+        const b = control.getBoundingClientRect();
+        return a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    }).map((control) => control.textContent);
+}"""
 
 
 @contextmanager
@@ -146,6 +157,9 @@ def test_the_view_does_not_move_while_the_web_ui_reconnects(
 
         page.get_by_text("Reconnecting…").wait_for()
         assert page.locator("main").bounding_box() == before
+        for width in (1280, 390):
+            page.set_viewport_size({"width": width, "height": 720})
+            assert page.locator("header .lost").evaluate(COVERED_CONTROLS) == []
 
 
 def test_leaving_while_a_vm_is_created_needs_confirmation(page: Any) -> None:
@@ -196,3 +210,31 @@ def test_an_opened_vm_is_read_before_all_others(
         with page.expect_request(awaited_refs) as first:
             page.goto(f"{simulated_pool.server}/ui/#vm={xenapi.VM.get_uuid(vm)}")
         assert awaited_refs(first.value) == [vm]
+
+
+@pytest.mark.nightly
+def test_the_devices_of_snapshots_are_loaded_only_by_the_views_that_list_them(
+    browser: Any, simulated_pool: RunningPool, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vm, disk = make_vm("photographed"), new_disk(xenapi)
+    attach(xenapi, vm, disk)
+    network = xenapi.network.get_all()[0]
+    xenapi.VIF.create({"VM": vm, "network": network, "device": "0", "MAC": "", "MTU": "1500"})
+    snapshot = xenapi.VM.snapshot(vm, "photo")
+    (vbd,), (vif,) = xenapi.VM.get_VBDs(snapshot), xenapi.VM.get_VIFs(snapshot)
+    vdi = xenapi.VBD.get_VDI(vbd)
+    requested: set[str] = set()
+    with loading(browser, simulated_pool) as page:
+        page.on("request", lambda request: requested.update(awaited_refs(request)))
+        page.goto(f"{simulated_pool.server}/ui/")
+        region(page, "Protection").get_by_text("Replica", exact=True).wait_for()
+        assert requested & {disk, vbd, vif, vdi} == {disk}
+
+        open_view(page, "Storage").get_by_role("link", name="Disks", exact=True).click()
+        page.get_by_role("row").get_by_text("snapshot", exact=True).first.wait_for()
+        with page.expect_request(lambda request: vif in awaited_refs(request)):
+            open_view(page, "Networks")
+        assert requested & {vbd, vdi} == {vdi}
+    xenapi.VM.destroy(snapshot)
+    for each in (vdi, disk):
+        xenapi.VDI.destroy(each)

@@ -113,3 +113,23 @@ def open_form(page: Any, name: str) -> Any:
     """Open the dialog whose button and form have this name, and return the form's locator."""
     page.get_by_role("button", name=name).click()
     return page.get_by_role("form", name=name)
+
+
+def reload_with(page: Any, table: str, **fields: Any) -> None:
+    """Reload the page, and replace these fields in all records of a class until they change."""
+
+    def respond(route: Any) -> None:
+        if route.request.post_data_json["method"] != "event.get_tables":
+            route.continue_()
+            return
+        try:
+            body = route.fetch().json()
+        except playwright.Error:
+            return  # the test has ended, and its page is closed
+        if columns := body["result"]["tables"].get(table):
+            assert fields.keys() <= columns.keys()
+            columns |= {name: [value] * len(columns["ref"]) for name, value in fields.items()}
+        route.fulfill(json=body)
+
+    page.route("**/jsonrpc", respond)
+    page.reload()

@@ -4,6 +4,7 @@ import type { ComponentChildren } from "preact";
 import { Icon, type IconName } from "./icon";
 import { updateRoute } from "./model/view";
 import { Notices } from "./toasts";
+import { Boundary } from "./boundary";
 
 interface Props {
   title: string;
@@ -25,7 +26,7 @@ export function Card({ title, icon, label = title, aside, class: style = "", chi
         {aside}
       </div>
       <Notices place={`card ${label}`} />
-      {children}
+      <Boundary>{children}</Boundary>
     </section>
   );
 }

@@ -5,6 +5,7 @@
 
 import { errorMessage } from "./api/errors";
 import { ApiError } from "./api/xenapi";
+import { lookUp } from "./untrusted";
 
 type Control = HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement;
 
@@ -33,7 +34,7 @@ export function showFieldError(form: HTMLFormElement | undefined, error: unknown
   ];
   const [field = "", value = ""] = VALUE_ERRORS.includes(error.code) ? error.parameters : [];
   const path = field.split(" ")[0]!; // a remark may follow the name
-  const names = FIELDS_BY_CODE[error.code] ?? [path, path.split(":").at(-1), value];
+  const names = lookUp(FIELDS_BY_CODE, error.code) ?? [path, path.split(":").at(-1), value];
   const withValue = controls.filter(
     (each) => each.value && (each.value === value || value.startsWith(`${each.value} (`)),
   );

@@ -9,6 +9,7 @@ import { useDialog } from "./dialog";
 import { Icon, IconButton, type IconName } from "./icon";
 import { RequirePermission } from "./require-permission";
 import { Notices } from "./toasts";
+import { Boundary } from "./boundary";
 
 interface Props {
   /** The label of the button, and by default the title of the dialog. */
@@ -99,7 +100,7 @@ export function Modal({
     >
       <h2>{title}</h2>
       <Notices place={place} />
-      {children}
+      <Boundary>{children}</Boundary>
     </dialog>
   );
 }

@@ -24,6 +24,7 @@ const ICONS = {
   expand: lucide.ChevronDown,
   files: lucide.FolderOpen,
   good: lucide.CircleCheck,
+  help: lucide.CircleHelp,
   history: lucide.History,
   host: lucide.Server,
   info: lucide.Info,

@@ -17,6 +17,7 @@ import { LoginDialog } from "./users/login";
 import { currentView, isPaletteOpen } from "./navigation/navigation";
 import { isCreating, route, selectedHost, selectedSr, selectedVm } from "./model/view";
 import { Notices } from "./toasts";
+import { Boundary } from "./boundary";
 
 // Ordered by how soon users typically need them, which is also the preload order.
 const Palette = lazy(async () => (await import("./navigation/palette")).Palette);
@@ -53,29 +54,63 @@ function App() {
     <>
       {connection.value !== "" && (
         <div class="page">
-          <Header />
-          {isTimelineOpen.value && <Timeline />}
+          <Boundary>
+            <Header />
+          </Boundary>
+          {isTimelineOpen.value && (
+            <Boundary>
+              <Timeline />
+            </Boundary>
+          )}
           <div
             class={`columns${hasPanel ? " with-panel" : ""}${hasConsole ? " with-console" : ""}`}
             role={hasConsole ? "main" : undefined}
           >
             {/* Panels precede the list in tab order, because the list may have hundreds of tab stops. */}
-            {selectedVm.value && <VmPanel key={selectedVm.value.ref} vm={selectedVm.value} />}
-            {selectedHost.value && (
-              <HostPanel key={selectedHost.value.ref} host={selectedHost.value} />
+            {selectedVm.value && (
+              <Boundary key={selectedVm.value.ref}>
+                <VmPanel vm={selectedVm.value} />
+              </Boundary>
             )}
-            {selectedSr.value && <SrPanel key={selectedSr.value.ref} sr={selectedSr.value} />}
+            {selectedHost.value && (
+              <Boundary key={selectedHost.value.ref}>
+                <HostPanel host={selectedHost.value} />
+              </Boundary>
+            )}
+            {selectedSr.value && (
+              <Boundary key={selectedSr.value.ref}>
+                <SrPanel sr={selectedSr.value} />
+              </Boundary>
+            )}
             <main key="main">
-              <View />
-              {view !== "" && view !== "tasks" && <RunningTasks />}
+              <Boundary>
+                <View />
+              </Boundary>
+              {view !== "" && view !== "tasks" && (
+                <Boundary>
+                  <RunningTasks />
+                </Boundary>
+              )}
             </main>
           </div>
         </div>
       )}
-      <Notices />
-      {isPaletteOpen.value && <Palette />}
-      {isCreating.value && <CreateVm />}
-      <ActiveDialog />
+      <Boundary>
+        <Notices />
+      </Boundary>
+      {isPaletteOpen.value && (
+        <Boundary>
+          <Palette />
+        </Boundary>
+      )}
+      {isCreating.value && (
+        <Boundary>
+          <CreateVm />
+        </Boundary>
+      )}
+      <Boundary>
+        <ActiveDialog />
+      </Boundary>
       {session.value === "" && <LoginDialog />}
     </>
   );
@@ -88,7 +123,12 @@ effect(() => {
 void initialLoad.promise.then(preloadAll);
 const container = document.getElementById("page")!;
 container.replaceChildren(); // remove the load error placeholder
-render(<App />, container);
+render(
+  <Boundary>
+    <App />
+  </Boundary>,
+  container,
+);
 // Load the initial view in parallel with the first API calls.
 const initialView = VIEWS[currentView.peek().view];
 if ("load" in initialView) initialView.load();

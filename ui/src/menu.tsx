@@ -3,6 +3,7 @@
 import type { ComponentChildren } from "preact";
 import { useId, useRef } from "preact/hooks";
 import { Icon, type IconName } from "./icon";
+import { lookUp } from "./untrusted";
 
 const WIDTH_PX = 230;
 const MARGIN_PX = 8;
@@ -35,7 +36,7 @@ export function Menu({
   }
 
   function moveFocus(event: KeyboardEvent) {
-    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    const step = lookUp({ ArrowDown: 1, ArrowUp: -1 }, event.key);
     if (!step) return;
     event.preventDefault();
     const items = [...menu.current!.querySelectorAll<HTMLElement>(":is(button, input):enabled")];

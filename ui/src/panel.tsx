@@ -9,6 +9,9 @@ import { formatInstant } from "./time";
 import { Icon, type IconName } from "./icon";
 import { Tabs } from "./tabs";
 import { Notices } from "./toasts";
+import { lookUp } from "./untrusted";
+import { Boundary } from "./boundary";
+import { pendingAction } from "./navigation/navigation";
 
 export interface Tab<T> {
   label: string;
@@ -62,8 +65,8 @@ export function Panel<T extends object>({
   children,
 }: Props<T>) {
   const title = useRef<HTMLHeadingElement>(null);
-  const tab = tabs[route.value.tab ?? ""] ? (route.value.tab ?? "") : "";
-  const { label, Content } = tabs[tab]!;
+  const tab = lookUp(tabs, route.value.tab ?? "") ? (route.value.tab ?? "") : "";
+  const { label, Content } = lookUp(tabs, tab)!;
   const place = `panel ${Object.values(at)}`;
 
   useEffect(() => {
@@ -86,6 +89,13 @@ export function Panel<T extends object>({
     };
   }, []);
 
+  const pending = pendingAction.value;
+  useEffect(() => {
+    if (!pending || !Object.values(at).includes(pending.uuid)) return;
+    pendingAction.value = null;
+    pending.run();
+  }, [pending]);
+
   return (
     <aside class="panel" aria-labelledby="panel-title" data-place={place}>
       <div class="panel-heading">
@@ -103,7 +113,11 @@ export function Panel<T extends object>({
         <a class="close button quiet icon-only" aria-label="Close" href={linkTo({})}>
           <Icon name="close" />
         </a>
-        {!pastRecords.value && <div class="actions">{actions}</div>}
+        {!pastRecords.value && (
+          <div class="actions">
+            <Boundary>{actions}</Boundary>
+          </div>
+        )}
       </div>
       <Notices place={place} />
       <Tabs
@@ -115,7 +129,9 @@ export function Panel<T extends object>({
         }))}
       />
       <section aria-label={label}>
-        <Content {...of} />
+        <Boundary>
+          <Content {...of} />
+        </Boundary>
       </section>
       {children}
     </aside>

@@ -21,8 +21,11 @@ import { Icon, IconButton } from "./icon";
 import { matchesSearch, query } from "./model/search";
 import { compareNames, formatCount, formatNames, route, updateRoute } from "./model/view";
 import { Notices } from "./toasts";
+import { Boundary } from "./boundary";
+import { clip } from "./untrusted";
 
 const PAGE_SIZE = 80;
+const CELL_LENGTH_MAX = 400;
 /** The height of a row with virtual scrolling, as in components.css. */
 const ROW_PX = 40;
 /** The number of extra rows rendered above and below the viewport. */
@@ -205,13 +208,14 @@ function SortedTable<Row>(
       hasError: failedPlaces.has(place),
     };
     return (
-      <TableRow
-        key={id}
-        {...{ row, id, place, columns, actions, keys }}
-        {...state}
-        name={nameOf(row)}
-        number={virtualWidth && index + 2}
-      />
+      <Boundary key={id} as="tr">
+        <TableRow
+          {...{ row, id, place, columns, actions, keys }}
+          {...state}
+          name={nameOf(row)}
+          number={virtualWidth && index + 2}
+        />
+      </Boundary>
     );
   };
 
@@ -363,7 +367,12 @@ function TableRow<Row>({
     .filter(({ isHidden }) => !isHidden)
     .map((column, index) => {
       const value = (column.cell ?? column.value)?.(row);
-      const content = typeof value === "number" ? formatCount(value) : value;
+      const content =
+        typeof value === "number"
+          ? formatCount(value)
+          : typeof value === "string"
+            ? clip(value, CELL_LENGTH_MAX)
+            : value;
       // A column of fixed width may truncate its text.
       const title = column.px && typeof content === "string" ? content : undefined;
       return index === 0 ? (

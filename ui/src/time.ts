@@ -67,13 +67,13 @@ export function formatAxis(ticksS: number[], stepS: number): string[] {
   return ticksS.map((seconds, index) => formatAt(index)(new Date(1_000 * seconds)));
 }
 
-const ZONE_SUFFIX = / +([A-Za-z]\S*)$/;
+const ZONE_SUFFIX = / ([A-Za-z]\S*)$/;
 
 /** Return the time zone of a setting such as "Mon-Fri 07:00 Europe/Berlin", or "UTC" if it names none. */
 export const zoneOf = (text: string): string => ZONE_SUFFIX.exec(text)?.[1] ?? "UTC";
 /** Return a time setting such as "07:00" with its time zone appended ("07:00 UTC"). An empty setting stays empty. */
 export const withExplicitZone = (text = ""): string =>
-  text && `${text.replace(ZONE_SUFFIX, "")} ${zoneOf(text)}`;
+  text && `${text.replace(ZONE_SUFFIX, "").trimEnd()} ${zoneOf(text)}`;
 
 /** Return a time zone's UTC offset at the Unix time `moment`, both in milliseconds; 0 if the zone is unknown. */
 export function zoneOffset(timeZone: string, moment: number): number {

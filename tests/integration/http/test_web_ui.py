@@ -3,16 +3,19 @@
 import gzip
 import hashlib
 import re
+import tomllib
 from typing import Final
 
 import httpx
 
 from pool_master.shell.server.web_ui import UI_DIRECTORY
+from shared.alerts.catalog import ALERT_TYPES
 from tests.support.http import LOOPBACK, TIMEOUT_S, FakeApi, raw, serving
 
 SOURCES: Final = UI_DIRECTORY.parents[1] / "ui"
 FIRST_LOAD_BYTES_MAX: Final = 50 * 1024
 OUTSIDE: Final = ("../config.py", "..%2fconfig.py", "%2e%2e/config.py", "//etc/passwd", "sources")
+OUTSIDE_DOCS: Final = ("docs/../README.md", "docs/%2e%2e/README.md", "docs/generate.py")
 
 
 def test_the_web_ui_is_built_from_its_sources() -> None:
@@ -77,8 +80,38 @@ async def test_the_web_ui_may_call_only_the_pools_masters() -> None:
 
 async def test_nothing_outside_the_web_ui_is_served() -> None:
     async with serving(FakeApi()) as server:
-        for path in OUTSIDE:
+        for path in (*OUTSIDE, *OUTSIDE_DOCS):
             async with raw(server.port) as client:
                 await client.send(f"GET /ui/{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
                 status, _, body = await client.read_response()
                 assert (status, body) == (404, b""), path
+
+
+async def test_the_documentation_of_each_view_and_alert_is_served() -> None:
+    navigation = (SOURCES / "src/navigation/navigation.ts").read_text()
+    targets = re.findall(r'docs: "([^"]+)"', navigation)
+    assert len(targets) == navigation.count('view: "')
+    targets += [f"reference/alerts.md#{name}" for name in ALERT_TYPES]
+    async with serving(FakeApi()) as server, httpx.AsyncClient(timeout=TIMEOUT_S) as client:
+        pages = {
+            name: await client.get(f"http://{LOOPBACK}:{server.port}/ui/docs/{name}")
+            for name in {"", *(target.partition("#")[0] for target in targets)}
+        }
+    assert {page.status_code for page in pages.values()} == {200}
+    for name, _, anchor in (target.partition("#") for target in targets):
+        assert not anchor or f'id="{anchor}"' in pages[name].text, anchor
+    assert 'href="../how-to/runbook/host-lost.md"' in pages["reference/alerts.md"].text
+    assert 'href="../' not in pages[""].text, "files outside the documentation are not served"
+
+
+def test_the_wheel_contains_every_page_of_the_documentation() -> None:
+    root = SOURCES.parent
+    settings = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]
+    installed = {
+        f"{directory}/{path.name}"
+        for directory, patterns in settings["data-files"].items()
+        for pattern in patterns
+        for path in root.glob(pattern)
+    }
+    pages = {f"share/doc/vmpool/{path.relative_to(root)}" for path in root.glob("docs/**/*.md")}
+    assert pages <= installed

@@ -3,9 +3,10 @@
 import type { Alert } from "../api/records";
 import { records } from "../api/live";
 import { reportFailure, callAndReport } from "../api/tasks";
-import { confirmDeclareDead } from "../host/plan";
 import { hosts, linkTo, pool, type HostView, type Route } from "../model/view";
 import { LINKS, type Link } from "./catalog";
+import { lookUp } from "../untrusted";
+import { registerPreload } from "../lazy";
 
 /** The link or button next to an alert: its label, and its target or action. */
 export interface Remedy {
@@ -15,6 +16,8 @@ export interface Remedy {
   /** The API method that the action calls, for the permission check. */
   method?: string;
 }
+
+const loadPlan = registerPreload(() => import("../host/plan"));
 
 const PAUSE_DURATION_S = 3_600;
 
@@ -39,7 +42,7 @@ const pauseRemedy = (label: string, seconds: number): Remedy => ({
 
 export function remedyFor(alert: Alert): Remedy {
   const { name, cls, obj_uuid: uuid, about } = alert;
-  const link = LINKS[name] ?? "object";
+  const link = lookUp(LINKS, name) ?? "object";
   const view = VIEWS[link];
   if (view) return { label: `View ${view}`, to: linkTo({ view }) };
   if (link === "resume-ha") return pauseRemedy("Resume HA", 0);
@@ -70,7 +73,11 @@ function hostRemedyFor(host: HostView, link: Link, about: string): Remedy {
   if (link === "declare-dead" && !host.live) {
     return {
       label: "Declare dead…",
-      action: () => reportFailure(`Declare ${hostName} dead`, confirmDeclareDead(host)),
+      action: () =>
+        reportFailure(
+          `Declare ${hostName} dead`,
+          loadPlan().then(({ confirmDeclareDead }) => confirmDeclareDead(host)),
+        ),
       method: "host.declare_dead",
     };
   }

@@ -12,6 +12,10 @@ import { formatInstant, formatTimeOrDate } from "../time";
 import { severityOf } from "./alert-lists";
 import { remedyFor, type Remedy } from "./alert-links";
 import { formatCount, parseTime } from "../model/view";
+import { DocsLink } from "../navigation/docs-link";
+import { clip } from "../untrusted";
+
+const SUMMARY_LENGTH_MAX = 400;
 
 export const textOf = (alert: Alert): string => alert.body || alert.name;
 
@@ -41,7 +45,9 @@ export function ProblemRow({
 
 /** The first sentence of an alert, which says what happened. The advice and commands that follow it are collapsed. */
 export function AlertText({ text, count = 1 }: { text: string; count?: number }) {
-  const [, summary = text, rest] = /^(.+?\.)\s+([A-Z`].*)$/s.exec(text) ?? [];
+  const [, sentence = text, advice] = /^(.+?\.)\s+([A-Z`].*)$/s.exec(text) ?? [];
+  const summary = clip(sentence, SUMMARY_LENGTH_MAX);
+  const rest = sentence.length > SUMMARY_LENGTH_MAX ? text : advice;
   const line = (
     <>
       <TextWithCode text={summary} />
@@ -67,7 +73,7 @@ export function AlertRow({ alerts }: { alerts: Alert[] }) {
   const time = parseTime(alert.timestamp);
   const actions = (
     <>
-      <time dateTime={time.toISOString()} title={formatInstant(time)}>
+      <time dateTime={time.toJSON()} title={formatInstant(time)}>
         {formatTimeOrDate(time)}
       </time>
       <AlertActions alerts={alerts} />
@@ -81,8 +87,8 @@ export function AlertRow({ alerts }: { alerts: Alert[] }) {
 }
 
 /**
- * The remedy for a group of identical alerts and, with permission, a button that dismisses them.
- * The history has neither.
+ * The remedy and the documentation for a group of identical alerts and, with permission, a button
+ * that dismisses them. The history has none of these.
  */
 export function AlertActions({ alerts }: { alerts: Alert[] }) {
   if (pastRecords.value) return null;
@@ -95,6 +101,7 @@ export function AlertActions({ alerts }: { alerts: Alert[] }) {
   return (
     <>
       <RemedyButton {...remedyFor(alerts[0]!)} />
+      <AlertDocsLink name={alerts[0]!.name} />
       {isPermitted("message.destroy_many") && (
         <IconButton
           icon="close"
@@ -106,6 +113,14 @@ export function AlertActions({ alerts }: { alerts: Alert[] }) {
     </>
   );
 }
+
+/** A link to an alert's entry in the reference. For a name that a client has chosen, it leads to the top of that page. */
+export const AlertDocsLink = ({ name }: { name: string }) => (
+  <DocsLink
+    page={`reference/alerts.md#${encodeURIComponent(name)}`}
+    label="Documentation of this alert"
+  />
+);
 
 export function RemedyButton({ label, to, action, method = "" }: Remedy) {
   return action ? (

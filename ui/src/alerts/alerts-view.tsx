@@ -36,7 +36,7 @@ const columnsFor = (isResolved: boolean): Column<Group>[] => [
     label: "Last seen",
     kind: "numeric",
     value: (group) => time(group).getTime(),
-    cell: (group) => <time dateTime={time(group).toISOString()}>{formatMoment(time(group))}</time>,
+    cell: (group) => <time dateTime={time(group).toJSON()}>{formatMoment(time(group))}</time>,
   },
 ];
 

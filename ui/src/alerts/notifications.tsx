@@ -10,6 +10,7 @@ import { PropertyList } from "../panel";
 import { MAIL_SETTINGS, SettingField, saveSettings } from "../pool/general-settings";
 import { pool } from "../model/view";
 import { Card } from "../card";
+import { lookUp } from "../untrusted";
 
 /** The email settings that have dedicated fields. The others are under "Advanced". */
 const BASIC_KEYS = ["mail-destination", "ssmtp-mailhub", "mail-user", "mail-min-priority"];
@@ -141,9 +142,7 @@ export function Notifications() {
         properties={{
           "Email recipients": config["mail-destination"],
           "SMTP server": config["mail-destination"] && (config["ssmtp-mailhub"] || "not set"),
-          Severity:
-            config["mail-destination"] &&
-            SEVERITIES[Number(config["mail-min-priority"] ?? 4) as keyof typeof SEVERITIES],
+          Severity: config["mail-destination"] && lookUp(SEVERITIES, priority),
           Webhook: hasWebhook && "configured",
         }}
       />

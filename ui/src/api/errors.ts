@@ -2,6 +2,7 @@
 
 import { ApiError, loginRefusalOf, UnreachableError } from "./xenapi";
 import { formatBytes, nameOf } from "../model/view";
+import { lookUp } from "../untrusted";
 
 // {n} is the error's n-th parameter; a reference is replaced by the object's name. {n:size} formats a number of bytes.
 const ERROR_MESSAGES: Record<string, string> = {
@@ -32,6 +33,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   INVALID_VALUE: "Invalid value for {0}: {1}.",
   MAC_DOES_NOT_EXIST: "No host has unused network interfaces with these names.",
   MEMORY_CONSTRAINT_VIOLATION: "The memory size is below the minimum for a guest.",
+  NETWORK_CONTAINS_VIF: "The network is used by VMs or snapshots.",
   NO_HOSTS_AVAILABLE:
     "No host can run this VM. It requires an enabled host with enough free memory.",
   OPERATION_BLOCKED: "This operation is blocked for the VM: {1}",
@@ -93,7 +95,7 @@ export function errorMessage(error: unknown): string {
 export function errorMessageForCode(code: string, parameters: string[]): string {
   const readable = parameters.map((parameter) => nameOf(parameter) || parameter);
   // The errors with XenServer's numbers have a complete message.
-  const text = code.startsWith("SR_BACKEND_FAILURE_") ? "{1}." : ERROR_MESSAGES[code];
+  const text = code.startsWith("SR_BACKEND_FAILURE_") ? "{1}." : lookUp(ERROR_MESSAGES, code);
   if (!text) return [code.toLowerCase().replaceAll("_", " "), ...readable].join(": ");
   return text
     .replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {

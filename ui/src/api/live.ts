@@ -1,7 +1,7 @@
 // Keeps a local copy of the pool's records up to date by long-polling event.from.
 
 import { batch, computed, effect, signal, type ReadonlySignal, type Signal } from "@preact/signals";
-import { isFullyLoaded, REQUESTED_FIELDS, type Ref } from "./records";
+import { isFullyLoaded, REQUESTED_FIELDS, type Ref, type Vdi } from "./records";
 import {
   emptyTables,
   withDisplayName,
@@ -11,6 +11,9 @@ import {
   type Snapshot,
   type Table,
   type Tables,
+  BATCH_SIZE,
+  decodeRecords,
+  type Result,
 } from "./tables";
 import {
   callInSession,
@@ -21,6 +24,7 @@ import {
   sleep,
   RETRY_DELAY_MS,
   UnreachableError,
+  call,
 } from "./xenapi";
 
 /** The classes that the Hosts view needs. DETAIL_CLASSES are loaded only when a view or panel needs them. */
@@ -75,7 +79,6 @@ interface EventBatch {
   token: string;
   events: {
     class: ClassName;
-    operation: "add" | "mod" | "del";
     ref: Ref;
     obj_uuid: string;
     snapshot?: Snapshot;
@@ -115,8 +118,7 @@ export function watchDetails(): void {
 /**
  * Load the classes `names`, then long-poll their changes forever, following the leader and updating
  * `connection`. `delayMs` is the pause between polls; 0 selects a pause that grows with the number
- * of VMs. After an API or connection error, polling resumes; if the token was rejected, the classes
- * are loaded again. Any other error ends the loop.
+ * of VMs. After any error, polling resumes; if the token was rejected, the classes are loaded again.
  */
 async function watch(names: ClassName[], delayMs = 0): Promise<never> {
   let token = "";
@@ -143,7 +145,8 @@ async function watch(names: ClassName[], delayMs = 0): Promise<never> {
         ["EVENT_FROM_TOKEN_PARSE_FAILURE", "EVENTS_LOST"].includes(error.code)
       )
         token = "";
-      else if (!(error instanceof ApiError || error instanceof UnreachableError)) throw error;
+      else if (!(error instanceof ApiError || error instanceof UnreachableError))
+        console.error(error);
       if (connection.peek()) connection.value = "lost";
       await sleep(RETRY_DELAY_MS);
       await findLeader();
@@ -171,16 +174,65 @@ async function loadInitialRecords(names: ClassName[]): Promise<string> {
   // Each batch has its own timeout. The whole load may take minutes, and might never finish under a single timeout.
   const callApi = <Result>(...call: [string, ...unknown[]]) =>
     callWithDeadline<Result>(AbortSignal.timeout(BULK_TIMEOUT_MS), ...call);
+  const isDetails = names === DETAIL_CLASSES;
+  if (isDetails) hasDetails.value = false;
   let { token, loadRemaining } = await loadTables(currentRecords, names, callApi, priorityRefs);
   connection.value = "live";
-  await loadRemaining(async (loaded) => {
-    const eventBatch = await callApi<EventBatch>("event.from", names, token, 0, REQUESTED_FIELDS);
-    applyEvents(eventBatch, loaded);
-    token = eventBatch.token;
-  });
-  if (names === DETAIL_CLASSES) hasDetails.value = true;
+  await loadRemaining(
+    async (loaded) => {
+      const eventBatch = await callApi<EventBatch>("event.from", names, token, 0, REQUESTED_FIELDS);
+      applyEvents(eventBatch, loaded);
+      token = eventBatch.token;
+    },
+    isDetails ? deferSnapshotRecords() : undefined,
+  );
+  if (isDetails) {
+    // A snapshot's disk may be attached to a VM, for example by a backup program.
+    await loadDeferred(
+      "vdi",
+      [...currentRecords.vbd.peek().values()].map(({ VDI }) => VDI),
+    );
+    hasDetails.value = true;
+  }
   initialLoad.resolve();
   return token;
+}
+
+/**
+ * The objects that have not been loaded, with their classes: the devices and disks of snapshots, and base images. They
+ * are most of a large pool's records, and few views need them. An event about an object loads it.
+ */
+export const deferred = new Map<Ref, ClassName>();
+
+/** Empty `deferred`, and return a function that adds an object to it if appropriate, and returns whether it did. */
+function deferSnapshotRecords() {
+  deferred.clear();
+  const snapshots = [...currentRecords.vm.peek().values()].filter((vm) => vm.is_a_snapshot);
+  const devices = new Set(snapshots.flatMap((vm) => [...vm.VBDs, ...vm.VIFs]));
+  return (name: ClassName, { ref, is_a_snapshot, managed }: Snapshot & Partial<Vdi>) => {
+    if (name === "vdi" ? is_a_snapshot || !managed : devices.has(ref)) deferred.set(ref, name);
+    return deferred.has(ref);
+  };
+}
+
+/** Load those of `refs` that are deferred objects of one class, and publish them in one update. */
+export async function loadDeferred(name: ClassName, refs: Ref[]): Promise<void> {
+  const wanted = refs.filter((ref) => deferred.get(ref) === name);
+  const fetched: Snapshot[] = [];
+  for (let start = 0; start < wanted.length; start += BATCH_SIZE) {
+    const [fields, part] = [
+      { [name]: REQUESTED_FIELDS[name] },
+      wanted.slice(start, start + BATCH_SIZE),
+    ];
+    fetched.push(
+      ...decodeRecords((await call<Result>("event.get_tables", fields, part)).tables, name),
+    );
+  }
+  // If an object is no longer deferred, an event has brought a record that the following events keep up to date.
+  const events = fetched
+    .filter(({ ref }) => deferred.has(ref))
+    .map((snapshot) => ({ class: name, ref: snapshot.ref, obj_uuid: snapshot.uuid!, snapshot }));
+  applyEvents({ events });
 }
 
 /**
@@ -212,11 +264,12 @@ export async function loadHistoricalRecords(session: Ref, abortSignal: AbortSign
  * Apply a batch of events to the current records, in one update, and to `loaded`. An event without
  * a snapshot deletes its record. A VM with a blank name gets its UUID as its name.
  */
-function applyEvents({ events }: EventBatch, loaded?: Loaded): void {
+function applyEvents({ events }: Pick<EventBatch, "events">, loaded?: Loaded): void {
   const changed = new Map<ClassName, Map<Ref, Snapshot>>();
   for (const { class: name, ref, obj_uuid: uuid, snapshot } of events) {
     const table = changed.get(name) ?? new Map<Ref, Snapshot>(currentRecords[name].peek());
     changed.set(name, table);
+    deferred.delete(ref);
     const record = snapshot && Object.assign(snapshot, { ref, uuid });
     for (const each of [table, loaded?.get(name)])
       if (record) each?.set(ref, name === "vm" ? withDisplayName(record) : record);

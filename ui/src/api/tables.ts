@@ -23,7 +23,7 @@ export type Snapshot = { ref: Ref; uuid?: string; name_label?: string };
 type ApiCall = <Result>(method: string, ...parameters: unknown[]) => Promise<Result>;
 
 /** The result of event.get_tables: for each class, one array per field, all in the same row order. */
-interface Result {
+export interface Result {
   token: string;
   tables: Partial<Record<ClassName, { ref: Ref[] } & Record<string, unknown[]>>>;
 }
@@ -31,11 +31,17 @@ interface Result {
 /** The records that are being loaded, by class. They replace the published tables. */
 export type Loaded = Map<ClassName, Map<Ref, Snapshot>>;
 
-/** Loads the remaining fields, and awaits `betweenBatches` before each batch except the first. */
-type LoadRemaining = (betweenBatches?: (loaded: Loaded) => Promise<void>) => Promise<void>;
+/**
+ * Loads the remaining fields, and awaits `betweenBatches` before each batch except the first. It
+ * omits the objects for which `defer` returns true, given their initial fields.
+ */
+type LoadRemaining = (
+  betweenBatches?: (loaded: Loaded) => Promise<void>,
+  defer?: (name: ClassName, record: Snapshot) => boolean,
+) => Promise<void>;
 
 /** The number of objects per request in the second phase. Small batches keep the browser and the master responsive. */
-const BATCH_SIZE = 500;
+export const BATCH_SIZE = 500;
 
 export const emptyTables = (names: ClassName[]) =>
   Object.fromEntries(names.map((name) => [name, signal(new Map())])) as unknown as Tables;
@@ -69,12 +75,17 @@ export async function loadTables(
   if (tables.vm) await sleep(0); // yield, so that the browser handles user input before it renders
   publish(names.filter((name) => name === "vm" || !INITIAL_FIELDS[name]));
 
-  const loadRemaining: LoadRemaining = async (betweenBatches) => {
-    const pending = new Map(
-      names
-        .filter((name) => INITIAL_FIELDS[name])
-        .flatMap((name) => [...loaded.get(name)!.keys()].map((ref) => [ref, name])),
-    );
+  const loadRemaining: LoadRemaining = async (betweenBatches, defer) => {
+    const pending = new Map<Ref, ClassName>();
+    for (const name of names.filter((name) => INITIAL_FIELDS[name])) {
+      for (const [ref, record] of loaded.get(name)!)
+        if (!defer?.(name, record)) pending.set(ref, name);
+      // Only VMs have default values for missing fields, so other incomplete records must never be published.
+      if (name !== "vm") loaded.get(name)!.clear();
+    }
+    // After a reload, a table without pending objects may still have old records.
+    const pendingClasses = new Set(pending.values());
+    publish(names.filter((name) => INITIAL_FIELDS[name] && !pendingClasses.has(name)));
     for (let isFirst = true; pending.size > 0; isFirst = false) {
       if (!isFirst) await betweenBatches?.(loaded);
       const urgent = priorityRefs().filter((ref) => pending.has(ref));
@@ -112,13 +123,13 @@ function buildTable(records: Snapshot[], name: ClassName): Map<Ref, Snapshot> {
  * inherit the fields that were not loaded from EMPTY_VM, and a blank VM name is replaced by the
  * UUID.
  */
-function decodeRecords(tables: Result["tables"], name: ClassName): Snapshot[] {
+export function decodeRecords(tables: Result["tables"], name: ClassName): Snapshot[] {
   const { ref: refs, ...columns } = tables[name]!;
   const records = refs.map(
     (ref): Record<string, unknown> => (name === "vm" ? { __proto__: EMPTY_VM, ref } : { ref }),
   );
   // Filling the records column by column is several times faster in browsers.
-  for (const [field, values] of Object.entries(columns))
+  for (const [field, values] of Object.entries(columns) as [keyof Snapshot, unknown[]][])
     records.forEach((record, row) => {
       record[field] = values[row];
     });

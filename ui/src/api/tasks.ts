@@ -6,6 +6,7 @@ import { errorMessage } from "./errors";
 import { currentRecords } from "./live";
 import type { Ref, Task } from "./records";
 import { call, ApiError } from "./xenapi";
+import { lookUp } from "../untrusted";
 
 export interface ErrorNotice {
   id: number;
@@ -156,7 +157,7 @@ export async function setOtherConfig(
   value: string,
 ): Promise<void> {
   const old = value
-    ? (await call<Record<string, string>>(`${kind}.get_other_config`, ref))[key]
+    ? lookUp(await call<Record<string, string>>(`${kind}.get_other_config`, ref), key)
     : undefined;
   const add = (text: string) => call(`${kind}.add_to_other_config`, ref, key, text);
   await call(`${kind}.remove_from_other_config`, ref, key);

@@ -13,6 +13,7 @@ import { NumberField } from "../number-field";
 import type { BackupSchedule as Schedule } from "./next-run";
 import { TimeZoneField } from "../pool/time-zone";
 import { formatNames, guests, pool } from "../model/view";
+import { lookUp } from "../untrusted";
 
 /** The placeholder name of a schedule that is being created. */
 export const NEW = "\0";
@@ -61,13 +62,13 @@ export function ScheduleForm({
     ) as Schedule;
     const secrets = Object.fromEntries(
       Object.keys(SECRETS)
-        .filter((key) => entered[key])
-        .map((key) => [key, entered[key]]),
+        .filter((key) => lookUp(entered, key))
+        .map((key) => [key, lookUp(entered, key)]),
     );
     for (const key of Object.keys(SECRETS)) delete entered[key];
     const targetId =
       targetSrs.find((sr) => sr.name_label === entered.target)?.uuid ?? entered.target!;
-    if (name === NEW && scheduleName in pool.value!.backup_schedules) {
+    if (name === NEW && Object.hasOwn(pool.value!.backup_schedules, scheduleName)) {
       await showDialog({
         title: `Duplicate schedule name`,
         detail: `A schedule named ${scheduleName} already exists. Choose another name, or edit that schedule.`,
@@ -79,7 +80,7 @@ export function ScheduleForm({
     const formValues: Schedule = { VMs: "", ...entered, target: targetId };
     // An empty map would remove the schedule, so the target is always sent.
     const changes = Object.fromEntries(
-      Object.entries(formValues).filter(([key, value]) => value !== original[key]),
+      Object.entries(formValues).filter(([key, value]) => value !== lookUp(original, key)),
     );
     const update = { target: saved.target, ...changes };
     if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName)))

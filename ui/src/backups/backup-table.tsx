@@ -27,6 +27,7 @@ import {
   type RestorePoint,
 } from "./restore-points";
 import { byName, formatBytes, linkTo, pool, protectableGuests } from "../model/view";
+import { lookUp } from "../untrusted";
 
 const TIMELINE_DAYS = 30;
 const STATES = {
@@ -133,14 +134,14 @@ const selectPoint = (uuid: string, key: string) =>
 /** Return a VM's selected restore point, which is the newest by default, or undefined if it has none. */
 function selectedPoint(uuid: string): RestorePoint | undefined {
   const retained = restorePointsOf(uuid);
-  return retained.find((point) => keyOf(point) === selectedKeys.value[uuid]) ?? retained[0];
+  return retained.find((point) => keyOf(point) === lookUp(selectedKeys.value, uuid)) ?? retained[0];
 }
 
 /** Return the label, severity and tooltip of a restore point's damage or boot test result. */
 const stateOf = ({ damage, record, made }: RestorePoint) =>
   damage
     ? ({ label: "damaged", tone: "critical", title: damage } as const)
-    : STATES[record.backups[made]!];
+    : STATES[lookUp(record.backups, made)!];
 
 const verificationOf = (point?: RestorePoint) => (point ? stateOf(point).label : "");
 const formatSize = (point?: RestorePoint) => (point?.stored ? formatBytes(point.stored) : "");

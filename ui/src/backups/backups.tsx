@@ -16,6 +16,7 @@ import { NEW, ScheduleForm } from "./backup-schedule-form";
 import { BackupTable, TimelineLegend } from "./backup-table";
 import { nextBackup, type BackupSchedule as Schedule } from "./next-run";
 import { pool, parseTime, pluralize } from "../model/view";
+import { lookUp } from "../untrusted";
 
 const ALERTS_SHOWN_MAX = 3;
 
@@ -64,7 +65,7 @@ export function Backups() {
 /** The most urgent alerts about backups. Their buttons on the dashboard lead to this view. */
 function BackupAlerts() {
   const groups = groupAlerts(
-    activeAlerts.value.filter(({ name }) => LINKS[name] === "backups"),
+    activeAlerts.value.filter(({ name }) => lookUp(LINKS, name) === "backups"),
   ).slice(0, ALERTS_SHOWN_MAX);
   if (groups.length === 0) return null;
   return (

@@ -33,7 +33,7 @@ function nextOccurrence(
   periodHours: number,
   days = DAYS_FROM_SUNDAY,
 ): Date | undefined {
-  const period = periodHours * HOUR_MS;
+  const period = Math.max(1, periodHours) * HOUR_MS;
   const offset = zoneOffset(zone, Date.now());
   const now = Date.now() + offset;
   for (

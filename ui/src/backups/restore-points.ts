@@ -3,6 +3,7 @@
 import { computed } from "@preact/signals";
 import { records } from "../api/live";
 import type { VmBackup } from "../api/records";
+import { lookUp } from "../untrusted";
 
 /** The backup records keyed by VM UUID, one record per schedule. */
 export const backupsByVm = computed(() =>
@@ -18,7 +19,8 @@ const QUIESCENCE_LABELS: Record<string, string> = {
 };
 
 /** Return whether a restore point's file systems were quiesced, as a label; "" if that is unknown. */
-export const quiescenceLabel = (quiescence: string): string => QUIESCENCE_LABELS[quiescence] ?? "";
+export const quiescenceLabel = (quiescence: string): string =>
+  lookUp(QUIESCENCE_LABELS, quiescence) ?? "";
 
 /** One backup. Two schedules can create backups in the same second, so `made` alone does not identify it. */
 export interface RestorePoint {
@@ -46,7 +48,7 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
           checksums,
           stored = "0",
           quiescence = "unknown",
-        } = record.details[made] ?? {};
+        } = lookUp(record.details, made) ?? {};
         return {
           made,
           record,

@@ -17,21 +17,31 @@ import {
   memoryOf,
   pool,
   type HostView,
+  runningVms,
 } from "../model/view";
 import { Meter } from "../severity";
 import { formatMoment, formatWeekdayTime } from "../time";
 import { isReplicatedToHost } from "../vm/protection";
 import { Protection } from "./protection";
+import { Boundary } from "../boundary";
 
 const ROWS_MAX = 5;
 
 export function Cards() {
   return (
     <div class="dashboard-grid">
-      <Hosts />
-      <BusiestVms />
-      <Protection />
-      <Tasks />
+      <Boundary>
+        <Hosts />
+      </Boundary>
+      <Boundary>
+        <BusiestVms />
+      </Boundary>
+      <Boundary>
+        <Protection />
+      </Boundary>
+      <Boundary>
+        <Tasks />
+      </Boundary>
     </div>
   );
 }
@@ -65,9 +75,10 @@ function Hosts() {
 /** The running VMs with the highest CPU usage, or with the most memory where their usage is not polled. */
 function BusiestVms() {
   const isByLoad = hasVmLoads.value && !pastRecords.value;
-  const running = guests.value
-    .filter((vm) => vm.power_state === "Running")
-    .map((vm) => ({ vm, value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm) }));
+  const running = runningVms.value.map((vm) => ({
+    vm,
+    value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm),
+  }));
   const top = running.sort((a, b) => (b.value ?? 0) - (a.value ?? 0)).slice(0, ROWS_MAX);
   return (
     <Card
@@ -137,7 +148,9 @@ function Tasks() {
     >
       <ul>
         {running.slice(0, ROWS_MAX).map((task) => (
-          <TaskRow key={task.ref} task={task} />
+          <Boundary key={task.ref} as="li">
+            <TaskRow task={task} />
+          </Boundary>
         ))}
       </ul>
       <ul class="facts">
@@ -154,7 +167,7 @@ function Tasks() {
           <li key={index}>
             <Icon name="clock" />
             <span class="grow">{name}</span>
-            <time dateTime={time.toISOString()} title={formatMoment(time)}>
+            <time dateTime={time.toJSON()} title={formatMoment(time)}>
               {formatWeekdayTime(time)}
             </time>
           </li>

@@ -11,6 +11,7 @@ import { guests } from "../model/view";
 import { useQuery } from "../use-query";
 import { Capacity } from "./capacity";
 import { Status } from "./status";
+import { Boundary } from "../boundary";
 
 const Cards = lazy(async () => (await import("./cards")).Cards);
 const Checklist = lazy(async () => (await import("./checklist")).Checklist);
@@ -45,9 +46,17 @@ export function Dashboard() {
   useEffect(() => void (isIdle && watchDetails()), [isIdle]);
   return (
     <>
-      <Status masters={masters} />
-      {isNew && <Checklist />}
-      <Capacity masters={masters} hasTrends={isIdle && !pastRecords.value} />
+      <Boundary>
+        <Status masters={masters} />
+      </Boundary>
+      {isNew && (
+        <Boundary>
+          <Checklist />
+        </Boundary>
+      )}
+      <Boundary>
+        <Capacity masters={masters} hasTrends={isIdle && !pastRecords.value} />
+      </Boundary>
       {!isNew && isIdle && <Cards />}
     </>
   );

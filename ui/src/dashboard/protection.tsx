@@ -19,6 +19,7 @@ import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
 import { fetchForecast } from "../host/forecast";
 import { formatTimeOrDate } from "../time";
 import { useQuery } from "../use-query";
+import { lookUp } from "../untrusted";
 
 const LISTED_NAMES_MAX = 4;
 const FORECAST_INTERVAL_MS = 60_000;
@@ -58,7 +59,7 @@ function Coverage() {
     <div class="protection">
       <ul class="ranking">
         {Object.entries(KINDS).map(([kind, label]) => {
-          const count = vms.filter((each) => each[kind as keyof typeof KINDS]).length;
+          const count = vms.filter((each) => lookUp(each, kind)).length;
           return (
             <li key={kind}>
               <span>{label}</span>
@@ -115,7 +116,7 @@ function FailoverCapacity({
 /** The result of the last daily failover forecast. Renders nothing if the leader's version has no forecasts. */
 function Forecast({ pool: { ref } }: { pool: Pool }) {
   const forecast = useQuery(fetchForecast, [], FORECAST_INTERVAL_MS);
-  const { status, time } = forecast?.[ref] ?? {};
+  const { status, time } = lookUp(forecast, ref) ?? {};
   if (!forecast || !status) return null;
   if (status === "failed") return <Fact tone="warning">The last failover forecast failed.</Fact>;
   if (!time) return <Fact tone="info">The failover forecast has no result yet.</Fact>;
@@ -125,14 +126,14 @@ function Forecast({ pool: { ref } }: { pool: Pool }) {
       <Fact tone="warning">
         {label}, at risk:{" "}
         {formatNames(
-          guests.value.filter((vm) => forecast[vm.ref]?.risk),
+          guests.value.filter((vm) => lookUp(forecast, vm.ref)?.risk),
           LISTED_NAMES_MAX,
         ) || "see the alerts"}
         .
       </Fact>
     );
   const longest = guests.value.reduce(
-    (seconds, vm) => Math.max(seconds, Number(forecast[vm.ref]?.downtime_s ?? 0)),
+    (seconds, vm) => Math.max(seconds, Number(lookUp(forecast, vm.ref)?.downtime_s ?? 0)),
     0,
   );
   return (

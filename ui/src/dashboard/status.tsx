@@ -7,7 +7,13 @@ import { records } from "../api/live";
 import type { Master } from "../api/records";
 import { connection } from "../api/xenapi";
 import { activeAlerts, severityOf } from "../alerts/alert-lists";
-import { AlertRow, groupAlerts, ProblemRow, RemedyButton } from "../alerts/alert-rows";
+import {
+  AlertRow,
+  groupAlerts,
+  ProblemRow,
+  RemedyButton,
+  AlertDocsLink,
+} from "../alerts/alert-rows";
 import type { Remedy } from "../alerts/alert-links";
 import {
   HA_HOST_FAILED,
@@ -29,10 +35,12 @@ import {
   linkTo,
   pluralize,
   pool,
-  stoppedVms,
+  runningVms,
+  hostProblemOf,
   formatNames,
 } from "../model/view";
 import { formatPercent, SEVERITIES, SeverityIcon, usageSeverity, type Severity } from "../severity";
+import { Boundary } from "../boundary";
 
 const SHOWN_MAX = 4;
 const HOST_NAMES_MAX = 3;
@@ -129,13 +137,18 @@ function problemRows(masters: Record<string, Master>) {
     ),
   );
   const rows = [
-    ...problems.map(({ severity, text, remedy }) => ({
+    ...problems.map(({ severity, text, remedy, alert = HOST_DEGRADED }) => ({
       severity,
       row: (
         <ProblemRow
-          key={`${remedy.to} ${text.replace(/\d+ s/, "")}`}
+          key={`${remedy.to} ${text.replace(/\b\d+ s/, "")}`}
           tone={severity}
-          actions={<RemedyButton {...remedy} />}
+          actions={
+            <>
+              <RemedyButton {...remedy} />
+              <AlertDocsLink name={alert.split(" ")[0]!} />
+            </>
+          }
         >
           {text}
         </ProblemRow>
@@ -143,7 +156,11 @@ function problemRows(masters: Record<string, Master>) {
     })),
     ...alerts.map((group) => ({
       severity: severityOf(group[0]!),
-      row: <AlertRow key={group[0]!.ref} alerts={group} />,
+      row: (
+        <Boundary key={group[0]!.ref} as="li">
+          <AlertRow alerts={group} />
+        </Boundary>
+      ),
     })),
   ];
   return SEVERITIES.flatMap((severity) => rows.filter((row) => row.severity === severity));
@@ -159,6 +176,8 @@ export function Status({ masters }: { masters: Record<string, Master> }) {
       ? "The pool is healthy"
       : `${pluralize(urgent.length, "problem")} ${urgent.length === 1 ? "needs" : "need"} attention`;
   const available = hosts.value.filter((host) => host.live && !host.is_unresponsive).length;
+  const running = runningVms.value.length;
+  const unknown = guests.value.filter(hostProblemOf).length;
   return (
     <section class="card status-card" aria-label="Pool status">
       <div class="overall">
@@ -166,8 +185,9 @@ export function Status({ masters }: { masters: Record<string, Master> }) {
         <div class="grow">
           <h2 aria-live="polite">{isStale ? "The status is unknown" : headline}</h2>
           <p class="detail">
-            {pluralize(guests.value.length - stoppedVms.value.length, "VM")} running on{" "}
-            {pluralize(available, "host")}, {formatCount(stoppedVms.value.length)} not running
+            {pluralize(running, "VM")} running on {pluralize(available, "host")},{" "}
+            {unknown > 0 && `${formatCount(unknown)} on hosts that do not respond, `}
+            {formatCount(guests.value.length - running - unknown)} not running
           </p>
         </div>
         {rows.length > SHOWN_MAX && (

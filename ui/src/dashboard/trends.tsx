@@ -2,7 +2,7 @@
 
 import { fetchMetrics, type Metrics } from "../api/metrics";
 import type { Sr } from "../api/records";
-import { fetchEventsOfType, type LogEvent } from "../history/log";
+import { fetchEventsOfType, type LogEvent, detailOf } from "../history/log";
 import { cpuUsage, sum } from "../model/load";
 import { hosts } from "../model/view";
 import { Bar, formatPercent, usageSeverity } from "../severity";
@@ -64,9 +64,9 @@ export function HostTrend({ of, current }: { of: "CPU" | "Memory"; current?: num
  * first measurement, an SR counts with that measurement, or with its current usage if it has none.
  */
 function storageHistory(srs: Sr[], events: LogEvent[]): number[] {
-  const measurements = events.map(({ time, detail }) => ({
-    at: Date.parse(time),
-    ...(JSON.parse(detail) as { sr: string; physical_utilisation: number }),
+  const measurements = events.map((event) => ({
+    at: Date.parse(event.time),
+    ...detailOf<{ sr: string; physical_utilisation: number }>(event),
   }));
   const bySr = Map.groupBy(measurements, ({ sr }) => sr);
   const start = measurements[0]!.at;

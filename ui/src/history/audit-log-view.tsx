@@ -19,6 +19,7 @@ import { Table, type Column } from "../table";
 import { formatInstant } from "../time";
 import { useQuery } from "../use-query";
 import { route, updateRoute } from "../model/view";
+import { lookUp } from "../untrusted";
 
 const CATEGORIES: Record<string, string> = {
   authentication: "Authentication",
@@ -97,7 +98,7 @@ export function Activity() {
   );
 }
 
-const categoryOf = ({ event }: Entry) => CATEGORIES[event.category] ?? "";
+const categoryOf = ({ event }: Entry) => lookUp(CATEGORIES, event.category) ?? "";
 
 const COLUMNS: Column<Entry>[] = [
   {

@@ -33,6 +33,15 @@ export interface LogEvent {
   lacksSteps?: boolean;
 }
 
+/** Return an event's fields, or none if they are not valid JSON. */
+export function detailOf<Fields>({ detail }: LogEvent): Partial<Fields> {
+  try {
+    return JSON.parse(detail) ?? {};
+  } catch {
+    return {};
+  }
+}
+
 export type Filter = Record<string, string>;
 
 export const LATEST_SEQUENCE = String(2 ** 53);

@@ -3,6 +3,7 @@
 
 import { formatBytes } from "../model/view";
 import type { LogEvent } from "./log";
+import { lookUp } from "../untrusted";
 
 /** The names of fields. Any other field is shown with spaces in place of its underscores. */
 const FIELD_LABELS: Record<string, string> = {
@@ -42,7 +43,7 @@ export const capitalize = (text: string): string => text.charAt(0).toUpperCase()
  */
 function describeSetting(sentence: string): string {
   const field = /^\w+/.exec(sentence)?.[0] ?? "";
-  const label = FIELD_LABELS[field] ?? field.replaceAll("_", " ");
+  const label = lookUp(FIELD_LABELS, field) ?? field.replaceAll("_", " ");
   const text = sentence
     .replace(new RegExp(`(^|; )${field}(:| (?=of ))`, "g"), `$1the ${label} `)
     .replace(' was changed from "" to ', " was set to ");

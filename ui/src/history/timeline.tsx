@@ -19,6 +19,7 @@ import {
 } from "./log";
 import { actorName, describeEvent } from "./sentences";
 import { returnToPresent, isTimelineOpen, lastEvent, showMoment, shownTime } from "./moment";
+import { lookUp } from "../untrusted";
 
 const TIME_RANGES_S: Record<string, number> = {
   hour: 3_600,
@@ -34,7 +35,7 @@ const DEBOUNCE_MS = 120;
 
 export function Timeline() {
   const range = useSignal("hour");
-  const milliseconds = TIME_RANGES_S[range.value]! * 1_000;
+  const milliseconds = lookUp(TIME_RANGES_S, range.value)! * 1_000;
   const start = useMemo(() => Date.now() - milliseconds, [milliseconds]);
   const fractionOf = (time: number) => Math.max(0, Math.min(1, (time - start) / milliseconds));
   const marks = useQuery(

@@ -5,6 +5,7 @@ import { call } from "../api/xenapi";
 import { formatNames, pool, type HostView } from "../model/view";
 import { formatMoment } from "../time";
 import { useQuery } from "../use-query";
+import { lookUp } from "../untrusted";
 
 const REFRESH_INTERVAL_MS = 30_000;
 const LISTED_NAMES_MAX = 20;
@@ -41,10 +42,10 @@ function describeOutcome(
 /** The predicted downtime of each restartable VM of a host, with the date of the forecast. */
 export function ForecastTimes({ host }: { host: HostView }) {
   const forecast = useQuery(fetchForecast, [host.ref], REFRESH_INTERVAL_MS);
-  const summary = pool.value?.ha_enabled ? forecast?.[pool.value.ref] : undefined;
+  const summary = pool.value?.ha_enabled ? lookUp(forecast, pool.value.ref) : undefined;
   const vms = host.vms.filter((vm) => vm.ha_restart_priority);
   if (!forecast || !summary || vms.length === 0) return null;
-  const isAtRisk = (ref: Ref) => !!forecast[ref]?.risk;
+  const isAtRisk = (ref: Ref) => !!lookUp(forecast, ref)?.risk;
   return (
     <section aria-label="Predicted downtime">
       <h3>Predicted downtime</h3>
@@ -54,7 +55,9 @@ export function ForecastTimes({ host }: { host: HostView }) {
       {summary.time && (
         <dl class="properties">
           {[
-            ...Map.groupBy(vms, (vm) => describeOutcome(forecast[vm.ref] ?? {}, host.name_label)),
+            ...Map.groupBy(vms, (vm) =>
+              describeOutcome(lookUp(forecast, vm.ref) ?? {}, host.name_label),
+            ),
           ].map(([outcome, group]) => (
             <div key={outcome} class={group.some((vm) => isAtRisk(vm.ref)) ? "problem" : ""}>
               <dt>{formatNames(group, LISTED_NAMES_MAX)}</dt>

@@ -9,7 +9,7 @@ import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import type { Vm } from "../api/records";
-import { plan } from "./plan";
+import { plan } from "./shown-plan";
 import {
   performAction,
   shutdownActionFor,
@@ -41,6 +41,7 @@ import { Badge, formatPercent } from "../severity";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
 import { Conditions, HostStatus, stateOf } from "./host-status";
+import { Boundary } from "../boundary";
 
 const HostTable = lazy(async () => (await import("./host-table")).HostTable);
 const Recommendations = lazy(async () => (await import("./balance")).Recommendations);
@@ -91,7 +92,9 @@ export function HostsView() {
         <SectionTabs sections={SECTIONS} />
         <AddHost />
       </div>
-      <Recommendations />
+      <Boundary>
+        <Recommendations />
+      </Boundary>
       {currentSection(SECTIONS) ? <HostTable rows={hosts.value} /> : <HostGrid />}
     </>
   );
@@ -107,7 +110,9 @@ function HostGrid() {
     <>
       <div class="hosts">
         {shown.map((host) => (
-          <HostCard key={host.ref} host={host} />
+          <Boundary key={host.ref}>
+            <HostCard host={host} />
+          </Boundary>
         ))}
         {(stopped.length > 0 || stopAction) && (
           <section
@@ -246,7 +251,9 @@ function VmTiles({ vms, searchTerm }: { vms: Vm[]; searchTerm: string }) {
   return (
     <ul class="vms">
       {vms.slice(0, count).map((vm) => (
-        <VmTile key={vm.ref} vm={vm} />
+        <Boundary key={vm.ref} as="li">
+          <VmTile vm={vm} />
+        </Boundary>
       ))}
       {vms.length > count && (
         <li>

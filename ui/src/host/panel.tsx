@@ -1,13 +1,12 @@
 // The host panel: status, performance, actions, and the preview of a failure or evacuation.
 
-import { useEffect } from "preact/hooks";
+import { useLayoutEffect } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, runAndReport, callAndReport } from "../api/tasks";
 import { Charts } from "../charts/charts";
 import { AuditLog } from "../history/audit-log";
 import { Explanation } from "../history/explanation";
-import { RequirePermission } from "../require-permission";
 import { PropertyList, Panel, type Tab } from "../panel";
 import {
   updateRoute,
@@ -26,16 +25,17 @@ import { ForecastTimes } from "./forecast";
 import { stateOf } from "./host-status";
 import { confirmFence, confirmHypervisorRestart } from "./recovery";
 import { SystemTab } from "./system";
-import { confirmDeclareDead, plan, computePlan, EVACUATION_ACTIONS, type Plan } from "./plan";
+import { confirmDeclareDead, computePlan, EVACUATION_ACTIONS } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
 import { Modal } from "../form-dialog";
-import { Icon, IconButton } from "../icon";
-import { Menu } from "../menu";
+import { IconButton, type IconName } from "../icon";
+import { ActionBar, offered, type ObjectAction } from "../object-actions";
+import { plan, type Plan } from "./shown-plan";
 
 /** The maximum number of VM names in one list. */
 const LISTED_NAMES_MAX = 20;
 
-const TABS: Record<string, Tab<{ host: HostView }>> = {
+export const TABS: Record<string, Tab<{ host: HostView }>> = {
   "": { label: "Overview", Content: Overview },
   machine: { label: "System", Content: SystemTab },
   console: { label: "Console", Content: HostConsole },
@@ -43,7 +43,7 @@ const TABS: Record<string, Tab<{ host: HostView }>> = {
 };
 
 export function HostPanel({ host }: { host: HostView }) {
-  useEffect(
+  useLayoutEffect(
     () => () => {
       plan.value = null;
     },
@@ -66,7 +66,7 @@ export function HostPanel({ host }: { host: HostView }) {
       ]
         .filter(Boolean)
         .join(", ")}
-      actions={<Actions host={host} />}
+      actions={<ActionBar actions={hostActions(host)} />}
       tabs={TABS}
       of={{ host }}
       at={{ host: host.uuid }}
@@ -74,101 +74,73 @@ export function HostPanel({ host }: { host: HostView }) {
   );
 }
 
-function Actions({ host }: { host: HostView }) {
-  const name = host.name_label;
+/** Return the actions of a host's panel. Those that show a plan require the panel to be open. */
+export function hostActions(host: HostView): ObjectAction[] {
+  const { name_label: name, ref, live, enabled } = host;
   // The plan is shown on the Overview tab.
-  const showPlan = (kind: Plan["kind"]) => {
+  const showPlan = (kind: Plan["kind"]) => () => {
     updateRoute({ tab: "" });
-    void computePlan(kind, host);
+    return computePlan(kind, host);
   };
+  const evacuation = (kind: keyof typeof EVACUATION_ACTIONS, icon: IconName, isButton = false) =>
+    live && { label: `${EVACUATION_ACTIONS[kind].label}…`, icon, run: showPlan(kind), isButton };
   const isEvacuating = Object.values(host.current_operations).includes("evacuate");
-  return (
-    <>
-      <RequirePermission method="host.disable">
-        {!host.enabled && (
-          <button
-            type="button"
-            class="primary"
-            disabled={isEvacuating}
-            title={isEvacuating ? "The host is still being evacuated." : ""}
-            onClick={() => void callAndReport(`Enable ${name}`, "host.enable", host.ref)}
-          >
-            Enable
-          </button>
-        )}
-        {host.live && (
-          <button type="button" onClick={() => showPlan("evacuate")}>
-            {EVACUATION_ACTIONS.evacuate.label}…
-          </button>
-        )}
-        {(!host.live || host.is_unresponsive) && (
-          <button
-            type="button"
-            class="danger"
-            onClick={() => reportFailure(`Declare ${name} dead`, confirmDeclareDead(host))}
-          >
-            Declare dead…
-          </button>
-        )}
-      </RequirePermission>
-      <Menu label="More">
-        <button
-          type="button"
-          title="Show where the VMs would restart if this host failed. Nothing is changed."
-          onClick={() => showPlan("failure")}
-        >
-          <Icon name="protection" />
-          Preview failover
-        </button>
-        <hr />
-        <RequirePermission method="host.disable">
-          {host.enabled && (
-            <button
-              type="button"
-              title="Prevent new VMs from starting on this host. Running VMs keep running."
-              onClick={() => void callAndReport(`Disable ${name}`, "host.disable", host.ref)}
-            >
-              <Icon name="pause" />
-              Disable
-            </button>
-          )}
-          {host.live &&
-            (["reboot", "shutdown"] as const).map((kind) => (
-              <button type="button" key={kind} onClick={() => showPlan(kind)}>
-                <Icon name={kind === "reboot" ? kind : "power"} />
-                {EVACUATION_ACTIONS[kind].label}…
-              </button>
-            ))}
-          {host.live && (
-            <>
-              <button
-                type="button"
-                title="End the operations that are stuck on this host. Its VMs keep running."
-                onClick={() => void confirmHypervisorRestart(host)}
-              >
-                <Icon name="reboot" />
-                Restart libvirtd…
-              </button>
-              <button
-                type="button"
-                class="danger"
-                title="The last resort for stuck operations. It stops VMs."
-                onClick={() => void confirmFence(host)}
-              >
-                <Icon name="power" />
-                Fence…
-              </button>
-            </>
-          )}
-          <button type="button" class="danger" onClick={() => showPlan("removal")}>
-            <Icon name="delete" />
-            Remove…
-          </button>
-        </RequirePermission>
-      </Menu>
-    </>
-  );
+  const changes = offered<ObjectAction>([
+    !enabled && {
+      label: "Enable",
+      icon: "start",
+      style: "primary",
+      isButton: true,
+      blocker: isEvacuating ? "The host is still being evacuated." : "",
+      run: () => callAndReport(`Enable ${name}`, "host.enable", ref),
+    },
+    evacuation("evacuate", "replica", true),
+    enabled && {
+      label: "Disable",
+      icon: "pause",
+      hint: "Prevent new VMs from starting on this host. Running VMs keep running.",
+      run: () => callAndReport(`Disable ${name}`, "host.disable", ref),
+    },
+    evacuation("reboot", "reboot"),
+    evacuation("shutdown", "power"),
+    ...recoveryActions(host),
+    { label: "Remove…", icon: "delete", style: "danger", run: showPlan("removal") },
+  ]);
+  const denial = permissionError("host.disable");
+  return [
+    {
+      label: "Preview failover",
+      icon: "protection",
+      hint: "Show where the VMs would restart if this host failed. Nothing is changed.",
+      run: showPlan("failure"),
+    },
+    ...changes.map((action) => ({ ...action, blocker: denial || action.blocker })),
+  ];
 }
+
+const recoveryActions = (host: HostView) =>
+  offered<ObjectAction>([
+    (!host.live || host.is_unresponsive) && {
+      label: "Declare dead…",
+      icon: "critical",
+      style: "danger",
+      isButton: true,
+      run: () => reportFailure(`Declare ${host.name_label} dead`, confirmDeclareDead(host)),
+    },
+    host.live && {
+      label: "Restart libvirtd…",
+      icon: "reboot",
+      hint: "End the operations that are stuck on this host. Its VMs keep running.",
+      run: () => confirmHypervisorRestart(host),
+    },
+    host.live && {
+      label: "Fence…",
+      icon: "power",
+      style: "danger",
+      hint: "The last resort for stuck operations. It stops VMs.",
+      run: () => confirmFence(host),
+    },
+  ]);
 
 /**
  * The console of the machine itself, for tasks that require a local login. A notice replaces it if

@@ -1,12 +1,13 @@
 // Computes where a host's VMs would go if the host failed, were evacuated, or were removed from the pool.
 
-import { signal } from "@preact/signals";
 import { errorMessageForCode } from "../api/errors";
 import type { Master, Pool, Ref, Vm } from "../api/records";
 import { reportError, runTask } from "../api/tasks";
 import { call, ApiError, sleep } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { pluralize, hosts, pool, type HostView } from "../model/view";
+import { lookUp } from "../untrusted";
+import { plan, type Plan, type RemovalImpact } from "./shown-plan";
 
 /** The actions that evacuate a host: the button label, the API method, its parameters after the host, and a description. */
 export const EVACUATION_ACTIONS = {
@@ -30,24 +31,6 @@ export const EVACUATION_ACTIONS = {
     description: "Migrates all VMs to other hosts, then shuts down the host.",
   },
 };
-
-export interface Plan {
-  kind: "failure" | "removal" | keyof typeof EVACUATION_ACTIONS;
-  host: Ref;
-  /** The VMs that would move, keyed by destination host. */
-  moves: Map<Ref, Vm[]>;
-  /** The reason for each VM's placement; empty if only the free capacity has decided. */
-  reasons: Map<Ref, string>;
-  /** The VMs that no host could run, each with the reason. */
-  unplaced: { vm: Vm; reason: string }[];
-  /** The further effects of a removal. Known only for hosts that joined with a token. */
-  impact?: RemovalImpact;
-  /** The disks that no host could access after a removal, counted per SR. */
-  stranded: string[];
-}
-
-/** The plan that the Hosts view previews. */
-export const plan = signal<Plan | null>(null);
 
 /**
  * Compute a plan for a host and store it in `plan`, which displays it. Errors are shown in a
@@ -77,14 +60,6 @@ export async function computePlan(kind: Plan["kind"], host: HostView): Promise<v
   }
 }
 
-/** The effects of removing a machine, apart from those on its VMs. */
-interface RemovalImpact {
-  /** The reason why the machine cannot be removed now, or "" if it can. */
-  needed: string;
-  /** The effect on the pool's redundancy if the machine is a master; otherwise "". */
-  warning: string;
-}
-
 /**
  * Return the effects of removing a machine, or undefined for a host that was set up manually. The
  * removal is blocked (`needed`) if the pool reports a reason, if high availability requires the
@@ -97,21 +72,22 @@ async function fetchRemovalImpact({
   live,
 }: HostView): Promise<RemovalImpact | undefined> {
   const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
-  const machine = machines[uuid];
+  const machine = lookUp(machines, uuid);
   if (!machine) return undefined;
   if (live && (await call<boolean>("pool.get_ha_enabled", pool.value!.ref)))
     machine.needed ||= await fetchHaBlocker(ref);
-  const { [machine.name]: master, ...others } =
-    await call<Record<string, Master>>("pool.get_masters");
+  const masters = await call<Record<string, Master>>("pool.get_masters");
   const isMaster = (entry?: Master) =>
     entry !== undefined && (entry.log_store_state !== "none" || entry.state !== "unreachable");
-  if (!isMaster(master)) return { needed: machine.needed, warning: "" };
-  const behind = Object.keys(others).filter((name) => others[name]!.log_store_state === "behind");
+  if (!isMaster(lookUp(masters, machine.name))) return { needed: machine.needed, warning: "" };
+  const behind = Object.keys(masters).filter(
+    (name) => name !== machine.name && lookUp(masters, name)!.log_store_state === "behind",
+  );
   const needed =
     machine.needed ||
     (behind.length > 0 ? `the log store on ${behind.join(", ")} is incomplete` : "");
   const hasSuccessor = Object.values(machines).some(
-    ({ name }) => name !== machine.name && !isMaster(others[name]),
+    ({ name }) => name !== machine.name && !isMaster(lookUp(masters, name)),
   );
   const warning = hasSuccessor
     ? "This machine is a master and stores the event log. Another machine will take over that " +
@@ -216,7 +192,7 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
   return new Map(
     Object.entries(result).map(([vm, { host, reason, error_code, awaits_confirmation }]) => {
       const problem =
-        RESTART_PROBLEMS[error_code ?? ""] ??
+        lookUp(RESTART_PROBLEMS, error_code ?? "") ??
         "No other host can run this VM. Select the VM and click Explain for details.";
       const delay = awaits_confirmation
         ? "only after you declare its current host dead, because the pool cannot fence " +

@@ -6,8 +6,9 @@ import type { Ref, Task } from "../api/records";
 import { reportFailure, isInProgress, methodOf, callAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { RequirePermission } from "../require-permission";
-import { confirmDeclareDead, retryUntilLeaseExpires, plan, type Plan } from "./plan";
+import { confirmDeclareDead, retryUntilLeaseExpires } from "./plan";
 import { navigate, type HostView } from "../model/view";
+import { plan, type Plan } from "./shown-plan";
 
 /**
  * The confirmation of a removal: its warnings and effects, the plan (`children`), and the button

@@ -5,6 +5,7 @@ import { pastRecords, currentRecords } from "../api/live";
 import type { Ref } from "../api/records";
 import { call } from "../api/xenapi";
 import { unavailabilityReason, type HostView } from "../model/view";
+import { lookUp } from "../untrusted";
 
 const POLL_INTERVAL_MS = 1_000;
 
@@ -49,7 +50,7 @@ export function statusOf(host: HostView): string {
   if (!host.live || (host.is_unresponsive && host.pending_power_action))
     return unavailabilityReason(host);
   return host.is_unresponsive
-    ? (!pastRecords.value && statuses.value[host.ref]?.text) || "unresponsive"
+    ? (!pastRecords.value && lookUp(statuses.value, host.ref)?.text) || "unresponsive"
     : "";
 }
 

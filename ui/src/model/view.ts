@@ -11,6 +11,7 @@ import {
   type Vm,
 } from "../api/records";
 import { NULL_REF } from "../api/xenapi";
+import { lookUp } from "../untrusted";
 
 export { byName, compareNames } from "../api/records";
 
@@ -146,11 +147,18 @@ export const hasFailed = (host: HostView): boolean =>
 
 /** Return "rebooting", "shut down", "joining" or "not available" for a host that is known to be unavailable. */
 export const unavailabilityReason = (host: HostView): string =>
-  ({ reboot: "rebooting", shutdown: "shut down" })[host.pending_power_action] ??
+  lookUp({ reboot: "rebooting", shutdown: "shut down" }, host.pending_power_action) ??
   (isJoining(host) ? "joining" : "not available");
 
 /** The VMs that are not resident on any host. */
 export const stoppedVms = computed(() => guests.value.filter((vm) => vm.resident_on === NULL_REF));
+
+/** The VMs that are known to be running. A VM on a host that does not respond is not among them. */
+export const runningVms = computed(() =>
+  hosts.value
+    .filter((host) => host.live && !host.is_unresponsive)
+    .flatMap((host) => host.vms.filter((vm) => vm.power_state === "Running")),
+);
 
 /** Whether the New VM dialog is open. */
 export const isCreating = signal(false);
@@ -325,7 +333,7 @@ export function hostProblemOf(vm: Vm): string {
 export function activityOf(vm: Vm): string {
   const operation = Object.values(vm.current_operations)[0];
   if (!operation) return "";
-  const label = OPERATION_LABELS[operation] ?? operation.replaceAll("_", " ");
+  const label = lookUp(OPERATION_LABELS, operation) ?? operation.replaceAll("_", " ");
   const destination = vm.scheduled_to_be_resident_on;
   return operation === "pool_migrate" && destination !== NULL_REF
     ? `${label} to ${nameOf(destination)}`

@@ -15,7 +15,7 @@ import { currentView, isPaletteOpen, NAVIGATION } from "./navigation";
 import { query } from "../model/search";
 import {
   formatCount,
-  stoppedVms,
+  runningVms,
   updateRoute,
   pluralize,
   formatBytes,
@@ -26,15 +26,20 @@ import {
   pool,
   degradedSuffix,
 } from "../model/view";
+import { Boundary } from "../boundary";
+import { DocsLink } from "./docs-link";
 
 const PALETTE_KEYS = /^(Mac|iP)/.test(navigator.platform) ? "⌘ K" : "Ctrl K";
+const LOST_EXPLANATION =
+  "The pool is not responding. The last known state is shown, and your input is kept.";
 
 export function Header() {
   // On a narrow screen, the sidebar is hidden until the user opens it.
   const isRailOpen = useSignal(false);
   const closeRail = () => (isRailOpen.value = false);
   const name = pool.value?.name_label || "vmpool";
-  const { label } = currentView.value;
+  const { label, docs } = currentView.value;
+  const isLost = connection.value === "lost";
 
   useEffect(() => {
     document.title = `${label} · ${name}`;
@@ -52,7 +57,17 @@ export function Header() {
           onClick={() => (isRailOpen.value = !isRailOpen.value)}
         />
         <h1>{label}</h1>
-        <AlertCount />
+        {/* The notice takes free space of the top bar. It covers no control and does not move the view. */}
+        {isLost && (
+          <p role="status" class="lost" title={LOST_EXPLANATION}>
+            <Icon name="spinner" />
+            <strong>Reconnecting…</strong>
+          </p>
+        )}
+        <Boundary>
+          <AlertCount />
+        </Boundary>
+        <DocsLink page={docs} label="Documentation" />
         <Search />
         <button
           type="button"
@@ -84,7 +99,6 @@ export function Header() {
           <span class="label">New VM</span>
         </button>
       </div>
-      {connection.value === "lost" && <ConnectionLost />}
       {isRailOpen.value && <div class="rail-backdrop" aria-hidden="true" onClick={closeRail} />}
       <div class={isRailOpen.value ? "rail open" : "rail"}>
         <div class="brand">
@@ -92,7 +106,17 @@ export function Header() {
           <span title={name}>{name}</span>
         </div>
         <Navigation onNavigate={closeRail} />
-        <Summary />
+        <Boundary>
+          {isLost ? (
+            <p class="summary attention">
+              <span>
+                {LOST_EXPLANATION} <OtherMasterLinks />
+              </span>
+            </p>
+          ) : (
+            <Summary />
+          )}
+        </Boundary>
         <div class="row">
           <span class="user-name" title={`Logged in as ${userName.value}`}>
             {userName}
@@ -180,16 +204,6 @@ function AlertCount() {
   );
 }
 
-function ConnectionLost() {
-  return (
-    <p role="status" class="lost">
-      <Icon name="spinner" />
-      <strong>Reconnecting…</strong> The pool is not responding. The last known state is shown, and
-      your input is kept. <OtherMasterLinks />
-    </p>
-  );
-}
-
 function Summary() {
   const live = hosts.value.filter((host) => host.live);
   const used = live.reduce((sum, host) => sum + host.memoryUsed, 0);
@@ -201,8 +215,7 @@ function Summary() {
         {pluralize(hosts.value.length, "host")} available{degradedSuffix.value}
       </span>
       <span>
-        {formatCount(guests.value.length - stoppedVms.value.length)} of{" "}
-        {pluralize(guests.value.length, "VM")} running
+        {formatCount(runningVms.value.length)} of {pluralize(guests.value.length, "VM")} running
       </span>
       <span>
         {formatBytes(used)} of {formatBytes(total)} memory

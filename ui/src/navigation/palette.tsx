@@ -1,32 +1,33 @@
 // The command palette (Ctrl+K): finds views, objects and actions by name.
 
-import { useSignal } from "@preact/signals";
+import { computed, useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
-import { pastRecords, records, watchDetails } from "../api/live";
-import type { Vm } from "../api/records";
+import { pastRecords, watchDetails } from "../api/live";
+import { hostActions, TABS as HOST_TABS } from "../host/panel";
+import { networkActions, networks } from "../network/networks";
+import type { ObjectAction } from "../object-actions";
+import { srActions, TABS as SR_TABS } from "../storage/panel";
+import { srs } from "../storage/sr-options";
+import { protectionActions } from "../vm/overview";
+import { TABS as VM_TABS, vmActions } from "../vm/panel";
 import { isPermitted } from "../api/role";
 import { useDialog } from "../dialog";
 import { isTimelineOpen } from "../history/moment";
 import { Icon, type IconName } from "../icon";
 import { toggleTheme } from "../theme";
-import {
-  appliesTo,
-  COMMON_ACTIONS,
-  performAction,
-  START_ACTIONS,
-  whyUnavailable,
-} from "../vm/actions";
-import { isPaletteOpen, NAVIGATION } from "./navigation";
+import { isPaletteOpen, NAVIGATION, pendingAction } from "./navigation";
 import { guests, hosts, isCreating, navigate, type Route } from "../model/view";
+import { lookUp } from "../untrusted";
 
-const RESULTS_MAX = 12;
+const RESULTS_MAX = 30;
 
 interface Command {
   label: string;
-  /** The kind of result, shown next to the label. */
+  /** The kind of result, or why an action is unavailable. It is shown next to the label. */
   kind: string;
   icon: IconName;
-  run: () => unknown;
+  /** Missing for an unavailable action. */
+  run?: () => unknown;
 }
 
 const link = (label: string, kind: string, icon: IconName, to: Route): Command => ({
@@ -49,48 +50,109 @@ function* globalActions(): Iterable<Command> {
   yield { label: "Switch between light and dark", kind: "Action", icon: "theme", run: toggleTheme };
 }
 
-function* actionsOf(vm: Vm): Iterable<Command> {
-  if (vm.power_state === "Running")
-    yield link(`Console of ${vm.name_label}`, "Action", "console", {
-      view: "vms",
-      vm: vm.uuid,
-      tab: "console",
-    });
-  for (const action of [...START_ACTIONS, ...COMMON_ACTIONS]) {
-    if (appliesTo(vm, action) && !whyUnavailable(vm, action.operation))
-      yield {
-        label: `${action.label} ${vm.name_label}`,
-        kind: "Action",
-        icon: action.icon,
-        run: () => performAction(vm, action),
-      };
+/** An object that the palette finds. */
+interface Subject {
+  name: string;
+  kind: string;
+  icon: IconName;
+  to: Route;
+  /** The UUID of an object that has a panel, and the tabs of that panel. */
+  uuid?: string;
+  tabs?: Record<string, { label: string }>;
+  actions: () => ObjectAction[];
+}
+
+const subjects = computed((): Subject[] => [
+  ...hosts.value.map(
+    (host): Subject => ({
+      name: host.name_label,
+      kind: "Host",
+      icon: "host",
+      to: { view: "hosts", host: host.uuid },
+      uuid: host.uuid,
+      tabs: HOST_TABS,
+      actions: () => hostActions(host),
+    }),
+  ),
+  ...guests.value.map(
+    (vm): Subject => ({
+      name: vm.name_label,
+      kind: "VM",
+      icon: "vm",
+      to: { view: "vms", vm: vm.uuid },
+      uuid: vm.uuid,
+      tabs: VM_TABS,
+      actions: () => [...vmActions(vm), ...protectionActions(vm)],
+    }),
+  ),
+  ...srs().map(
+    (sr): Subject => ({
+      name: sr.name_label,
+      kind: "Storage",
+      icon: "storage",
+      to: { view: "storage", sr: sr.uuid },
+      uuid: sr.uuid,
+      tabs: SR_TABS,
+      actions: () => srActions(sr),
+    }),
+  ),
+  ...networks().map(
+    (network): Subject => ({
+      name: network.name_label,
+      kind: "Network",
+      icon: "network",
+      to: { view: "networks", search: network.name_label },
+      actions: () => networkActions(network),
+    }),
+  ),
+]);
+
+/** Yield an object's actions and tabs. An action runs in the object's panel, which shows its dialogs and its result. */
+function* commandsOf({
+  name,
+  kind,
+  icon,
+  to,
+  uuid,
+  tabs = {},
+  actions,
+}: Subject): Iterable<Command> {
+  for (const action of pastRecords.value ? [] : actions()) {
+    const runInPanel = () => {
+      navigate({ search: "", ...to });
+      pendingAction.value = { uuid: uuid!, run: action.run };
+    };
+    yield {
+      // The name precedes a preposition, as in "Start web1 on host".
+      label: action.label.replace("…", "").replace(/(?= (to|on|as) )|$/, () => ` ${name}`),
+      kind: action.blocker || `${kind} action`,
+      icon: action.icon,
+      run: action.blocker ? undefined : uuid ? runInPanel : action.run,
+    };
   }
+  for (const [tab, { label }] of Object.entries(tabs))
+    if (tab) yield link(`${label} of ${name}`, kind, icon, { ...to, tab });
 }
 
 /** Yield all commands. Objects precede their actions, so that a name followed by Enter never changes anything. */
 function* allCommands(): Iterable<Command> {
   for (const { label, icon, view } of NAVIGATION) yield link(label, "View", icon, { view });
-  for (const { name_label, uuid } of hosts.value)
-    yield link(name_label, "Host", "host", { view: "hosts", host: uuid });
-  for (const { name_label, uuid } of guests.value)
-    yield link(name_label, "VM", "vm", { view: "vms", vm: uuid });
-  for (const { name_label, uuid } of records.sr.value.values())
-    yield link(name_label, "Storage", "storage", { view: "storage", sr: uuid });
-  for (const { name_label } of records.network.value.values())
-    yield link(name_label, "Network", "network", { view: "networks", search: name_label });
+  for (const { name, kind, icon, to } of subjects.value) yield link(name, kind, icon, to);
   yield* globalActions();
-  for (const vm of guests.value) yield* actionsOf(vm);
+  for (const subject of subjects.value) yield* commandsOf(subject);
 }
 
-/** Return the first RESULTS_MAX commands whose label contains every word of `text`. */
+/** Return the first RESULTS_MAX commands whose label contains every word of `text`. Unavailable actions are last. */
 function findCommands(text: string): Command[] {
   const words = text.toLowerCase().split(/\s+/);
-  const found = [];
+  const [found, unavailable]: [Command[], Command[]] = [[], []];
   for (const command of allCommands()) {
     const label = command.label.toLowerCase();
-    if (words.every((word) => label.includes(word)) && found.push(command) === RESULTS_MAX) break;
+    if (words.every((word) => label.includes(word)))
+      (command.run ? found : unavailable).push(command);
+    if (found.length === RESULTS_MAX) break;
   }
-  return found;
+  return [...found, ...unavailable].slice(0, RESULTS_MAX);
 }
 
 export function Palette() {
@@ -103,14 +165,18 @@ export function Palette() {
   const commands = findCommands(text.value);
   const active = Math.min(position.value, commands.length - 1);
   const run = (command?: Command) => {
-    if (!command) return;
+    if (!command?.run) return;
     close();
     command.run();
   };
   useEffect(watchDetails, []);
+  useEffect(
+    () => void document.getElementById(`command-${active}`)?.scrollIntoView({ block: "nearest" }),
+    [active],
+  );
 
   function handleKey(event: KeyboardEvent) {
-    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    const step = lookUp({ ArrowDown: 1, ArrowUp: -1 }, event.key);
     if (step) position.value = (active + step + commands.length) % (commands.length || 1);
     else if (event.key === "Enter") run(commands[active]);
     else return;
@@ -145,7 +211,7 @@ export function Palette() {
         <kbd aria-hidden="true">Esc</kbd>
       </div>
       {/* biome-ignore lint/a11y/noNoninteractiveElementToInteractiveRole: ARIA allows a list to be a listbox */}
-      <ul id="commands" role="listbox" aria-label="Results">
+      <ul id="commands" role="listbox" aria-label="Results" tabIndex={0}>
         {commands.map((command, index) => (
           // biome-ignore lint/a11y/useKeyWithClickEvents: the input keeps the focus and handles the keys
           // biome-ignore lint/a11y/useFocusableInteractive: the input keeps the focus and handles the keys
@@ -154,6 +220,7 @@ export function Palette() {
             id={`command-${index}`}
             // biome-ignore lint/a11y/noNoninteractiveElementToInteractiveRole: ARIA allows a list item to be an option
             role="option"
+            aria-disabled={!command.run}
             aria-selected={index === active}
             onPointerMove={() => (position.value = index)}
             onClick={() => run(command)}

@@ -16,6 +16,8 @@ import { EmptyState } from "../card";
 import { FormDialog, type FormControls } from "../form-dialog";
 import { IconButton } from "../icon";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
+import type { ObjectAction } from "../object-actions";
+import { useSnapshotRecords } from "../api/snapshot-records";
 
 const LISTED_NAMES_MAX = 3;
 
@@ -31,7 +33,8 @@ const isForVms = (network: Network): boolean => {
   return pifs.length === 0 || pifs.some((pif) => pif.bond_slave_of === NULL_REF);
 };
 
-const networks = (): Network[] => [...records.network.value.values()].filter(isForVms).sort(byName);
+export const networks = (): Network[] =>
+  [...records.network.value.values()].filter(isForVms).sort(byName);
 
 /**
  * Return the networks that can carry a VLAN, sorted by name: the VM networks on a physical NIC or a
@@ -101,6 +104,7 @@ const BULK_ACTIONS: BulkAction<Network>[] = [
 
 export function NetworksView() {
   useEffect(watchDetails, []);
+  useSnapshotRecords("vif");
   return (
     <>
       <div class="toolbar">
@@ -116,7 +120,7 @@ export function NetworksView() {
         columns={COLUMNS}
         keyOf={(network) => network.ref}
         nameOf={(network) => `Network ${network.name_label}`}
-        actions={(network) => <Actions network={network} />}
+        actions={renderActions}
         bulkActions={BULK_ACTIONS}
         empty={<EmptyState icon="network" title="No networks" />}
       />
@@ -147,27 +151,34 @@ function whyNotDeletable(network: Network): string {
   return usersOf(network).length > 0 ? "The network is used by VMs or snapshots." : "";
 }
 
-function Actions({ network }: { network: Network }) {
-  const blocker = permissionError("network.destroy") || whyNotDeletable(network);
-  return (
-    <>
-      <IconButton
-        icon="edit"
-        label={`Rename network ${network.name_label}`}
-        disabled={!!pastRecords.value || !isPermitted("network.set_name_label")}
-        onClick={() => void rename("network", network)}
-      />
-      <IconButton
-        icon="delete"
-        class="danger"
-        label={`Delete network ${network.name_label}`}
-        title={blocker}
-        disabled={!!pastRecords.value || blocker !== ""}
-        onClick={() => reportFailure(`Delete ${network.name_label}`, remove(network))}
-      />
-    </>
-  );
-}
+export const networkActions = (network: Network): ObjectAction[] => [
+  {
+    label: "Rename",
+    icon: "edit",
+    blocker: permissionError("network.set_name_label"),
+    run: () => rename("network", network),
+  },
+  {
+    label: "Delete",
+    icon: "delete",
+    style: "danger",
+    blocker: permissionError("network.destroy") || whyNotDeletable(network),
+    run: () => reportFailure(`Delete ${network.name_label}`, remove(network)),
+  },
+];
+
+const renderActions = (network: Network) =>
+  networkActions(network).map(({ label, icon, style, blocker, run }) => (
+    <IconButton
+      key={label}
+      icon={icon}
+      class={style}
+      label={`${label} network ${network.name_label}`}
+      title={blocker}
+      disabled={!!pastRecords.value || !!blocker}
+      onClick={() => void run()}
+    />
+  ));
 
 /** Return whether the pool created a PIF for a VLAN or bond, as opposed to a machine's own interface. */
 const isPoolCreated = (pif: Pif): boolean =>
@@ -221,6 +232,9 @@ async function remove(network: Network): Promise<void> {
  * their networks are deleted if no PIF remains.
  */
 async function destroy(network: Network): Promise<void> {
+  // The interfaces of snapshots may not have been loaded, and the VLAN or bond must not be deleted in vain.
+  const vifs = await call<Ref[]>("network.get_VIFs", network.ref);
+  if (vifs.length > 0) throw new ApiError("NETWORK_CONTAINS_VIF", vifs);
   const members: Ref[] = [];
   for (const pif of pifsOf(network)) {
     if (pif.VLAN_master_of !== NULL_REF) await runTask("VLAN.destroy", pif.VLAN_master_of);

@@ -11,6 +11,7 @@ import { withExplicitZone } from "../time";
 import declared from "./declared.json";
 import { pool } from "../model/view";
 import { Card } from "../card";
+import { lookUp } from "../untrusted";
 
 type Setting = (typeof declared)[number];
 
@@ -60,8 +61,10 @@ const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> =
   },
 };
 const sectionOf = ({ key }: Setting) =>
-  Object.keys(SECTIONS).find((section) => key in SECTIONS[section]!) ?? "Other";
-const titleOf = (setting: Setting) => SECTIONS[sectionOf(setting)]?.[setting.key] ?? [setting.key];
+  Object.keys(SECTIONS).find((section) => Object.hasOwn(lookUp(SECTIONS, section)!, key)) ??
+  "Other";
+const titleOf = (setting: Setting) =>
+  lookUp(lookUp(SECTIONS, sectionOf(setting)), setting.key) ?? [setting.key];
 
 /** The settings that the card shows even if they have their default values. */
 const MAIN_KEYS = ["balance", "return-after-s", "guests-at-host-stop"];
@@ -74,7 +77,7 @@ const CHOICE_LABELS: Record<string, string> = {
   offered: "STARTTLS if offered",
 };
 const labelOf = (choice: string) =>
-  CHOICE_LABELS[choice] ?? choice.charAt(0).toUpperCase() + choice.slice(1);
+  lookUp(CHOICE_LABELS, choice) ?? choice.charAt(0).toUpperCase() + choice.slice(1);
 
 /** Return the options of a setting that is chosen from a list, including its `value`. Empty for any other setting. */
 function optionsFor({ key, choices, default: defaultValue }: Setting, value: string): Option[] {
@@ -109,10 +112,10 @@ const scale = (text: string, factor: number) =>
  * set; a list has an option for it.
  */
 function shownValue({ key, choices, default: defaultValue }: Setting): string {
-  const value = pool.value?.other_config[key] || (choices.length > 0 ? "" : defaultValue);
+  const value = lookUp(pool.value?.other_config, key) || (choices.length > 0 ? "" : defaultValue);
   return key === SUMMARY_AT
     ? withExplicitZone(value)
-    : key in PERCENT_MINIMUMS
+    : Object.hasOwn(PERCENT_MINIMUMS, key)
       ? scale(value, 100)
       : value;
 }
@@ -127,7 +130,7 @@ export async function saveSettings(values: FormValues, settings: Setting[]): Pro
     const { key } = setting;
     const text = values.text(key).trim();
     if (!values.has(key) || text === shownValue(setting)) continue;
-    const value = key in PERCENT_MINIMUMS ? scale(text, 0.01) : text;
+    const value = Object.hasOwn(PERCENT_MINIMUMS, key) ? scale(text, 0.01) : text;
     if (key !== SUMMARY_AT || !value) await setOtherConfig("pool", ref, key, value);
     // Replaced in one call: a key that is removed and added again would lose its time zone.
     else
@@ -155,11 +158,11 @@ export function SettingField({ setting }: { setting: Setting }) {
         <select name={key}>
           <Options initial={value} of={options} />
         </select>
-      ) : key in PERCENT_MINIMUMS ? (
+      ) : Object.hasOwn(PERCENT_MINIMUMS, key) ? (
         <input
           name={key}
           type="number"
-          min={PERCENT_MINIMUMS[key]}
+          min={lookUp(PERCENT_MINIMUMS, key)}
           max="100"
           step="any"
           defaultValue={value}
@@ -177,7 +180,7 @@ export function GeneralSettings() {
   const isBusy = useSignal(false);
   const shown = GENERAL_SETTINGS.flatMap((setting) => {
     const value =
-      pool.value?.other_config[setting.key] ||
+      lookUp(pool.value?.other_config, setting.key) ||
       (MAIN_KEYS.includes(setting.key) ? setting.default : "");
     const [title, unit = ""] = titleOf(setting);
     return value

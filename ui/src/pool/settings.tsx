@@ -22,6 +22,8 @@ import { DataProtectionSummary } from "../vm/replicas";
 import { PropertyList } from "../panel";
 import { Badge } from "../severity";
 import { Card } from "../card";
+import { lookUp } from "../untrusted";
+import { Boundary } from "../boundary";
 
 const POLL_INTERVAL_MS = 10_000;
 const MASTER_STATE_LABELS: Record<string, string> = { leads: "leader", follows: "standby" };
@@ -33,15 +35,31 @@ export function PoolSettings() {
   return (
     <div class="card-grid">
       <div class="stack">
-        <General />
-        <HighAvailability />
-        <DataProtectionSummary />
+        <Boundary>
+          <General />
+        </Boundary>
+        <Boundary>
+          <HighAvailability />
+        </Boundary>
+        <Boundary>
+          <DataProtectionSummary />
+        </Boundary>
       </div>
       <div class="stack">
-        <Masters masters={masters} />
-        <Software masters={masters} />
-        {isPermitted("pool.set_alert_secrets") && <Notifications />}
-        <GeneralSettings />
+        <Boundary>
+          <Masters masters={masters} />
+        </Boundary>
+        <Boundary>
+          <Software masters={masters} />
+        </Boundary>
+        {isPermitted("pool.set_alert_secrets") && (
+          <Boundary>
+            <Notifications />
+          </Boundary>
+        )}
+        <Boundary>
+          <GeneralSettings />
+        </Boundary>
       </div>
     </div>
   );
@@ -160,7 +178,7 @@ function Masters({ masters }: { masters: Record<string, Master> }) {
               <Badge
                 tone={state === "leader" ? "info" : state === "unreachable" ? "warning" : undefined}
               >
-                {removed.includes(name) ? "removed" : (MASTER_STATE_LABELS[state] ?? state)}
+                {removed.includes(name) ? "removed" : (lookUp(MASTER_STATE_LABELS, state) ?? state)}
               </Badge>
             )}
             <RemoveMasterButton name={name} />

@@ -86,7 +86,8 @@ async function invite(own: string, other: string, hours: number): Promise<void> 
 async function accept(text: string): Promise<void> {
   let invitation: Invitation;
   try {
-    invitation = JSON.parse(atob(text.trim()));
+    const { name, account } = JSON.parse(atob(text.trim()));
+    invitation = { name, account };
   } catch {
     await showDialog({
       title: "Invalid invitation",

@@ -12,6 +12,7 @@ import { RequirePermission } from "../require-permission";
 import { Badge } from "../severity";
 import { forEachRow, Table, type Column } from "../table";
 import { attachedVms, deleteDisk, DiskActions } from "./disk";
+import { useSnapshotRecords } from "../api/snapshot-records";
 
 const diskName = (vdi: Vdi) => vdi.name_label || vdi.location;
 const vmsOf = (vdi: Vdi) => attachedVms(vdi).flatMap((ref) => records.vm.value.get(ref) ?? []);
@@ -126,6 +127,7 @@ async function deleteUnattached(
 
 /** The disks in `sr`, or in all SRs. Regular disks precede snapshots, of which there may be many. */
 export function DiskTable({ sr }: { sr?: Sr }) {
+  useSnapshotRecords("vdi");
   const disks = [...records.vdi.value.values()].filter(
     (vdi) => vdi.managed && (!sr || vdi.SR === sr.ref),
   );

@@ -11,6 +11,7 @@ import { hosts, pool, type HostView } from "../model/view";
 import type { FormControls } from "../form-dialog";
 import { Notice } from "../severity";
 import { LunFields, type ProbeResult } from "./lun-fields";
+import { lookUp } from "../untrusted";
 
 /** The location of an SR: its XenAPI type and device configuration. */
 interface Location {
@@ -217,7 +218,7 @@ export function NewSr({ close, cancel }: FormControls) {
   const content = useSignal("user");
   const selectedHost = useSignal("");
   const lun = useSignal<ProbeResult | undefined>(undefined);
-  const kind = KINDS[content.value]!;
+  const kind = lookUp(KINDS, content.value)!;
   const live = hosts.value.filter((host) => host.live);
   const isLocalOnly = kind.scope === "local";
   const localHost =

@@ -5,12 +5,9 @@ import type { Pbd, Ref, Sr, Vm } from "../api/records";
 import { permissionError } from "../api/role";
 import { reportFailure, reportError, runAndReport, callAndReport, runTask } from "../api/tasks";
 import { call, callAt } from "../api/xenapi";
-import { RequirePermission } from "../require-permission";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
 import { AuditLog } from "../history/audit-log";
-import { Icon } from "../icon";
-import { Menu } from "../menu";
 import { Panel, type Tab } from "../panel";
 import {
   byName,
@@ -21,19 +18,19 @@ import {
   formatNames,
   route,
   pool,
-  type HostView,
 } from "../model/view";
 import { rename } from "../rename";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
 import { DiskTable } from "./disk-table";
 import { Badge, Bar, Meter } from "../severity";
+import { ActionBar, offered, type ObjectAction } from "../object-actions";
 
 /** The maximum number of rows. */
 const SHOWN_MAX = 200;
 const LISTED_NAMES_MAX = 20;
 
-const TABS: Record<string, Tab<{ sr: Sr }>> = {
+export const TABS: Record<string, Tab<{ sr: Sr }>> = {
   "": { label: "Disks", Content: Disks },
   usage: { label: "Storage usage", Content: Usage },
   history: { label: "History", Content: ({ sr }) => <AuditLog filter={{ ref: sr.ref }} /> },
@@ -59,7 +56,7 @@ export function SrPanel({ sr }: { sr: Sr }) {
       icon="storage"
       state={badges}
       status=""
-      actions={<Actions sr={sr} />}
+      actions={<ActionBar actions={srActions(sr)} />}
       tabs={isOnLun ? LUN_TABS : TABS}
       of={{ sr }}
       at={{ sr: sr.uuid }}
@@ -67,67 +64,43 @@ export function SrPanel({ sr }: { sr: Sr }) {
   );
 }
 
-/** One button, which connects the first disconnected host or else rescans the SR, and a menu with all other actions. */
-function Actions({ sr }: { sr: Sr }) {
-  const [first, ...others] = disconnectedHosts(sr);
-  const connectButton = (host: HostView, style?: string) => (
-    <button
-      type="button"
-      key={host.ref}
-      class={style}
-      onClick={() => reportFailure(`Connect ${host.name_label}`, connect(sr, host.ref))}
-    >
-      <Icon name="host" />
-      Connect {host.name_label}
-    </button>
+/** Return the actions of an SR. The button connects the first disconnected host, or else rescans the SR. */
+export function srActions(sr: Sr): ObjectAction[] {
+  const name = sr.name_label;
+  const connections = disconnectedHosts(sr).map(
+    (host, index): ObjectAction => ({
+      label: `Connect ${host.name_label}`,
+      icon: "host",
+      style: index === 0 ? "primary" : undefined,
+      run: () => reportFailure(`Connect ${host.name_label}`, connect(sr, host.ref)),
+    }),
   );
-  const rescanButton = (
-    <button
-      type="button"
-      onClick={() => void runAndReport(`Rescan ${sr.name_label}`, "SR.scan", sr.ref)}
-    >
-      <Icon name="reboot" />
-      Rescan
-    </button>
-  );
-  return (
-    <RequirePermission method="SR.forget">
-      {first ? connectButton(first, "primary") : rescanButton}
-      <Menu label="More">
-        {others.map((host) => connectButton(host))}
-        {first && rescanButton}
-        {!isIsoLibrary(sr) && sr.ref !== pool.value?.default_SR && (
-          <button
-            type="button"
-            onClick={() =>
-              void callAndReport(
-                `Set ${sr.name_label} as default`,
-                "pool.set_default_SR",
-                pool.value?.ref,
-                sr.ref,
-              )
-            }
-          >
-            <Icon name="check" />
-            Set as default
-          </button>
-        )}
-        <button type="button" onClick={() => void rename("SR", sr)}>
-          <Icon name="edit" />
-          Rename
-        </button>
-        <hr />
-        <button
-          type="button"
-          class="danger"
-          onClick={() => reportFailure(`Disconnect ${sr.name_label}`, forget(sr))}
-        >
-          <Icon name="close" />
-          Disconnect
-        </button>
-      </Menu>
-    </RequirePermission>
-  );
+  return offered<ObjectAction>([
+    ...connections,
+    {
+      label: "Rescan",
+      icon: "reboot",
+      run: () => runAndReport(`Rescan ${name}`, "SR.scan", sr.ref),
+    },
+    !isIsoLibrary(sr) &&
+      sr.ref !== pool.value?.default_SR && {
+        label: "Set as default",
+        icon: "check",
+        run: () =>
+          callAndReport(`Set ${name} as default`, "pool.set_default_SR", pool.value?.ref, sr.ref),
+      },
+    { label: "Rename", icon: "edit", run: () => rename("SR", sr) },
+    {
+      label: "Disconnect",
+      icon: "close",
+      style: "danger",
+      run: () => reportFailure(`Disconnect ${name}`, forget(sr)),
+    },
+  ]).map((action, index) => ({
+    ...action,
+    isButton: index === 0,
+    blocker: permissionError("SR.forget"),
+  }));
 }
 
 /**

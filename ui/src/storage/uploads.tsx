@@ -44,7 +44,8 @@ async function importAll(sources: (File | string)[], sr: Ref): Promise<void> {
   }
 }
 
-const fileNameOf = (url: string) => new URL(url).pathname.split("/").pop() || url;
+const fileNameOf = (url: string) =>
+  (URL.canParse(url) && new URL(url).pathname.split("/").pop()) || url;
 
 export function ImportForm({ close, cancel }: FormControls) {
   const isDragOver = useSignal(false);

@@ -1,10 +1,15 @@
 // The list of running tasks.
 
+import { computed } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
 import type { Task } from "../api/records";
 import { isInProgress, labelOf, callAndReport } from "../api/tasks";
-import { activityOf, guests, nameOf, formatBytes } from "../model/view";
+import { activityOf, guests, nameOf, formatBytes, linkTo, formatCount } from "../model/view";
 import { Icon } from "../icon";
+import { lookUp } from "../untrusted";
+import { Boundary } from "../boundary";
+
+const ROWS_MAX = 20;
 
 /** Labels for backup tasks, keyed by the API method that starts them. */
 const BACKUP_TASK_LABELS: Record<string, string> = {
@@ -37,12 +42,9 @@ const CLASS_LABELS: Record<string, string> = {
  */
 function describeMethod(method: string): string {
   const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
-  return kind
-    ? `${CLASS_LABELS[kind] ?? kind[0]!.toUpperCase() + kind.slice(1)}: ${operation!.replace(/_on$/, "")}`.replaceAll(
-        "_",
-        " ",
-      )
-    : method;
+  if (!kind) return method;
+  const subject = lookUp(CLASS_LABELS, kind) ?? kind[0]!.toUpperCase() + kind.slice(1);
+  return `${subject}: ${operation!.replace(/_on$/, "")}`.replaceAll("_", " ");
 }
 
 export function RunningTasks() {
@@ -51,23 +53,35 @@ export function RunningTasks() {
   return (
     <section class="running-tasks" aria-label="Running tasks">
       <ul>
-        {running.map((task) => (
-          <TaskRow key={task.ref} task={task} />
+        {running.slice(0, ROWS_MAX).map((task) => (
+          <Boundary key={task.ref} as="li">
+            <TaskRow task={task} />
+          </Boundary>
         ))}
       </ul>
+      {running.length > ROWS_MAX && (
+        <a href={linkTo({ view: "tasks" })}>{formatCount(running.length - ROWS_MAX)} more…</a>
+      )}
     </section>
   );
 }
 
+const vmsByTask = computed(
+  () =>
+    new Map(
+      guests.value.flatMap((vm) => Object.keys(vm.current_operations).map((task) => [task, vm])),
+    ),
+);
+
 /** Return a task's name for users, with the name of its VM while it is running. */
 export function describeTask(task: Task): string {
-  const vm = isInProgress(task) && guests.value.find((vm) => task.ref in vm.current_operations);
+  const vm = isInProgress(task) && vmsByTask.value.get(task.ref);
   const method = labelOf(task);
   const removal =
     method.startsWith("pool.eject") && `Removing ${nameOf(task.resident_on) || "a machine"}`;
   return vm
     ? `${vm.name_label}: ${activityOf(vm)}`
-    : removal || (BACKUP_TASK_LABELS[method] ?? describeMethod(method));
+    : removal || (lookUp(BACKUP_TASK_LABELS, method) ?? describeMethod(method));
 }
 
 /** Describe the remaining data and the throttling of a running migration. Returns "" for any other task. */

@@ -9,7 +9,7 @@ import { callAndReport, isInProgress, reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { useAuditLog } from "../history/audit-log";
-import type { LogEvent } from "../history/log";
+import { detailOf, type LogEvent } from "../history/log";
 import { shownTime } from "../history/moment";
 import { actorName, capitalize } from "../history/sentences";
 import { Badge, Meter, type Tone } from "../severity";
@@ -115,7 +115,10 @@ function useTasks(): TaskRow[] {
   const tasks = [...records.task.value.values()]
     .reverse()
     .sort((a, b) => Number(isInProgress(b)) - Number(isInProgress(a)));
-  const since = Math.min(...tasks.map((task) => parseTime(task.created).getTime()));
+  const since = tasks.reduce(
+    (min, task) => Math.min(min, parseTime(task.created).getTime()),
+    Infinity,
+  );
   const until = shownTime.value && new Date(shownTime.value.getTime() + 1_000).toISOString();
   const { events = [] } = useAuditLog(
     { outcome: "requested", bookkeeping: "true", ...(until && { until }) },
@@ -127,7 +130,7 @@ function useTasks(): TaskRow[] {
         events
           .toReversed()
           .filter(({ type }) => type !== "CancelRequested")
-          .map((event) => [JSON.parse(event.detail).task as string, event]),
+          .map((event) => [detailOf<{ task: string }>(event).task, event]),
       ),
     [events.length],
   );

@@ -13,6 +13,7 @@ import { PropertyList } from "../panel";
 import { Badge } from "../severity";
 import { useQuery } from "../use-query";
 import { hosts, pool } from "../model/view";
+import { lookUp } from "../untrusted";
 
 /** The directory settings, which every host record has. They contain neither the password nor the CA certificate. */
 interface Settings {
@@ -71,7 +72,7 @@ export function Directory() {
       {type && (
         <PropertyList
           properties={{
-            Type: TYPES[type as keyof typeof TYPES],
+            Type: lookUp(TYPES, type),
             Domain: type === "AD" && domain,
             Servers: config.url,
             "Base DN": config.base,
@@ -199,7 +200,7 @@ function DirectoryForm({
               isWide
               label={label}
               name={key}
-              defaultValue={config[key]}
+              defaultValue={lookUp(config, key)}
               placeholder="default"
             />
           ))}

@@ -4,6 +4,7 @@ import { useSignal } from "@preact/signals";
 import { records } from "../api/live";
 import { Checkbox, Select, type Option } from "../form";
 import { Notice } from "../severity";
+import { lookUp } from "../untrusted";
 
 /** The roles that can be scoped. */
 export const SCOPED_ROLES = ["read-only", "vm-operator", "vm-admin", "vm-power-admin"];
@@ -22,13 +23,13 @@ const usedTags = () =>
   ].sort();
 
 function describeSelector(selector: string): string {
-  const kind = selector.slice(0, selector.indexOf(":")) as Kind;
+  const kind = selector.slice(0, selector.indexOf(":"));
   const name = selector.slice(kind.length + 1);
   const label =
     kind === "group"
       ? (groups().find(({ uuid }) => uuid === name)?.name_label ?? "(deleted)")
       : name;
-  return `${KINDS[kind]} ${label}`;
+  return `${lookUp(KINDS, kind)} ${label}`;
 }
 
 export const describeScope = (scope: string[]): string =>

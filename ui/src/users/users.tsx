@@ -21,6 +21,7 @@ import { Card, EmptyState } from "../card";
 import { IconButton } from "../icon";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import { Directory } from "./directory";
+import { lookUp } from "../untrusted";
 
 /** XenServer's roles, each of which includes the previous ones, followed by vmpool's own role. */
 const ROLES: Record<string, string> = {
@@ -177,7 +178,7 @@ const columnsFor = (roles: Roles): Column<Subject>[] => [
   {
     label: "Role",
     value: (subject) =>
-      Object.keys(roles).find((role) => subject.roles.includes(roles[role]!)) ?? "",
+      Object.keys(roles).find((role) => subject.roles.includes(lookUp(roles, role)!)) ?? "",
     cell: (subject) => <RoleSelect subject={subject} roles={roles} />,
   },
   {
@@ -302,7 +303,7 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
           onClick={() => reportFailure(`Reset second factor of ${name}`, resetTotp())}
         />
       )}
-      {SCOPED_ROLES.some((role) => subject.roles.includes(roles[role]!)) && (
+      {SCOPED_ROLES.some((role) => subject.roles.includes(lookUp(roles, role)!)) && (
         <FormDialog
           label={`Edit scope of ${name}`}
           icon="edit"
@@ -463,10 +464,10 @@ function NewUser({ roles, close, cancel }: { roles: Roles } & FormControls) {
         name="role"
         options={roleOptions(roles)}
         onPick={(ref) =>
-          (selectedRole.value = Object.keys(roles).find((role) => roles[role] === ref)!)
+          (selectedRole.value = Object.keys(roles).find((role) => lookUp(roles, role) === ref)!)
         }
       />
-      <p class="detail">{ROLES[selectedRole.value]}</p>
+      <p class="detail">{lookUp(ROLES, selectedRole.value)}</p>
       {SCOPED_ROLES.includes(selectedRole.value) && <ScopeFields scope={[]} />}
       <div class="buttons">
         {cancel}

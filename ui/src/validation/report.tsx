@@ -14,6 +14,7 @@ import { TextWithCode } from "../text-with-code";
 import { formatMoment } from "../time";
 import { useQuery } from "../use-query";
 import { hasPassed, OUTCOMES, type Outcome } from "./outcomes";
+import { lookUp } from "../untrusted";
 
 /** One row of the report. `reason` is why the check failed or was skipped, or what a passed check has observed. */
 interface Check {
@@ -58,7 +59,7 @@ const AREA_LABELS: Record<string, string> = {
   ha: "HA",
   cleanup: "Cleanup",
 };
-const areaOf = ({ area }: Check) => AREA_LABELS[area] ?? area;
+const areaOf = ({ area }: Check) => lookUp(AREA_LABELS, area) ?? area;
 
 /** Load the report, and load it again after each validation and after a lost connection. */
 export function LastReport() {

@@ -18,6 +18,7 @@ import {
 import { protectionOf } from "../vm/protection";
 import { Menu } from "../menu";
 import { lastBackupDate } from "../backups/restore-points";
+import { lookUp } from "../untrusted";
 
 interface Column {
   label: string;
@@ -84,7 +85,7 @@ export const COLUMNS: Record<string, Column> = {
  */
 const usedColumns = computed(() =>
   Object.keys(COLUMNS).filter((id) => {
-    const { text, isOptional } = COLUMNS[id]!;
+    const { text, isOptional } = lookUp(COLUMNS, id)!;
     if (id === "cpu") return hasVmLoads.value;
     return !isOptional || records.sr.value.size === 0 || guests.value.some((vm) => text(vm) !== "");
   }),
@@ -98,9 +99,11 @@ function requestedColumns(): string[] {
     : usedColumns.value;
 }
 
-const longestName = computed(() => Math.max(0, ...guests.value.map((vm) => vm.name_label.length)));
+const longestName = computed(() =>
+  guests.value.reduce((max, vm) => Math.max(max, vm.name_label.length), 0),
+);
 const longestTags = computed(() =>
-  Math.max(0, ...guests.value.map((vm) => vm.tags.join(", ").length)),
+  guests.value.reduce((max, vm) => Math.max(max, vm.tags.join(", ").length), 0),
 );
 
 interface Layout {
@@ -121,10 +124,10 @@ function layoutFor(width: number): Layout {
   let space = width - NAME_PX_MIN - (hasAction ? ACTION_PX : 0);
   const columns = requestedColumns()
     .filter((id) => {
-      space -= COLUMNS[id]!.px;
+      space -= lookUp(COLUMNS, id)!.px;
       return space >= 0;
     })
-    .map((id) => ({ id, px: COLUMNS[id]!.px }));
+    .map((id) => ({ id, px: lookUp(COLUMNS, id)!.px }));
   space =
     width -
     NAME_PX_MIN -
@@ -151,7 +154,7 @@ function layoutFor(width: number): Layout {
 
 export function ColumnPicker() {
   const requested = requestedColumns();
-  const hidden = requested.filter((id) => !layout.value.widths[id]);
+  const hidden = requested.filter((id) => !lookUp(layout.value.widths, id));
   const toggle = (id: string) =>
     updateRoute({
       columns: (requested.includes(id)
@@ -168,7 +171,7 @@ export function ColumnPicker() {
       ))}
       {hidden.length > 0 && (
         <p class="detail">
-          Not enough space for {hidden.map((id) => COLUMNS[id]!.label).join(", ")}
+          Not enough space for {hidden.map((id) => lookUp(COLUMNS, id)!.label).join(", ")}
         </p>
       )}
     </Menu>

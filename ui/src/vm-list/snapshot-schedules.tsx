@@ -20,6 +20,7 @@ import { IconButton } from "../icon";
 import { Table, type Column } from "../table";
 import { formatMoment } from "../time";
 import { nextSnapshot } from "../backups/next-run";
+import { lookUp } from "../untrusted";
 
 const DAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 const RETAINED_MAX = 10;
@@ -198,12 +199,10 @@ function ScheduleForm({
     const isTimeUnchanged =
       record.frequency === original.frequency &&
       Object.entries(record.schedule!).every(([key, value]) =>
-        matchesSavedValue(value, original.schedule[key as keyof Vmss["schedule"]]),
+        matchesSavedValue(value, lookUp(original.schedule, key)),
       );
     const changes = Object.entries(record).filter(([field, value]) =>
-      field === "schedule"
-        ? !isTimeUnchanged
-        : String(value) !== String(original[field as keyof Vmss]),
+      field === "schedule" ? !isTimeUnchanged : String(value) !== String(lookUp(original, field)),
     );
     const isRetentionChanged = changes.some(([field]) => field === "retained_snapshots");
     if (

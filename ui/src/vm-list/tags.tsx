@@ -3,6 +3,7 @@
 import { computed } from "@preact/signals";
 import type { Vm } from "../api/records";
 import { formatCount, compareNames, guests, linkTo, route } from "../model/view";
+import { clip } from "../untrusted";
 
 interface Branch {
   path: string;
@@ -13,6 +14,13 @@ interface Branch {
   branches: Map<string, Branch>;
 }
 
+/** Deeper levels of a tag are not listed. Its VMs are found under its ancestor at this depth. */
+const DEPTH_MAX = 8;
+/** The displayed length of a tag. */
+export const TAG_LENGTH_MAX = 100;
+/** The number of children that are listed for one node. The search finds the other tags. */
+const CHILDREN_MAX = 200;
+
 const tree = computed(() => {
   const root: Branch = { path: "", name: "", count: 0, branches: new Map() };
   for (const vm of guests.value) for (const tag of vm.tags) add(root, tag, vm);
@@ -21,7 +29,7 @@ const tree = computed(() => {
 
 function add(root: Branch, tag: string, vm: Vm): void {
   let branch = root;
-  for (const name of tag.split("/")) {
+  for (const name of tag.split("/", DEPTH_MAX)) {
     if (!name) continue;
     let next = branch.branches.get(name);
     if (!next) {
@@ -56,7 +64,7 @@ export function Tags() {
   const selected = route.value.tag ?? "";
   return (
     <details class="sidebar" open={matchMedia("(min-width: 70rem)").matches}>
-      <summary>Tags{selected && `: ${selected}`}</summary>
+      <summary>Tags{selected && `: ${clip(selected, TAG_LENGTH_MAX)}`}</summary>
       <nav aria-label="Tags">
         <a href={linkTo({ tag: "" })} aria-current={selected ? undefined : "true"}>
           All VMs <span>{formatCount(guests.value.length)}</span>
@@ -85,19 +93,23 @@ function Branches({
     <ul>
       {[...of.branches.values()]
         .sort((a, b) => compareNames(a.name, b.name))
+        .slice(0, CHILDREN_MAX)
         .map((branch) => (
           <li key={branch.path}>
             <a
               href={linkTo({ tag: branch.path })}
               aria-current={branch.path === selected ? "true" : undefined}
             >
-              {branch.name} <span>{formatCount(branch.count)}</span>
+              {clip(branch.name, TAG_LENGTH_MAX)} <span>{formatCount(branch.count)}</span>
             </a>
             {(isExpanded || `${selected}/`.startsWith(`${branch.path}/`)) && (
               <Branches of={branch} selected={selected} isExpanded={isExpanded} />
             )}
           </li>
         ))}
+      {of.branches.size > CHILDREN_MAX && (
+        <li class="detail">and {formatCount(of.branches.size - CHILDREN_MAX)} more</li>
+      )}
     </ul>
   );
 }

@@ -21,6 +21,7 @@ import { EmptyState, NoMatches } from "../card";
 import { SortSelect, Table, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
+import { lookUp } from "../untrusted";
 
 const SECTIONS = {
   "": "Inventory",
@@ -126,8 +127,8 @@ const columns = computed((): Column<Vm>[] => {
     ...Object.entries(COLUMNS).map(
       ([id, { label, text, amount }]): Column<Vm> => ({
         label,
-        px: widths[id],
-        isHidden: !widths[id],
+        px: lookUp(widths, id),
+        isHidden: !lookUp(widths, id),
         kind: amount && "numeric",
         value: amount ?? text,
         cell: text,

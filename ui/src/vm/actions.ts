@@ -7,6 +7,7 @@ import { runAndReport } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { activityOf, type HostView } from "../model/view";
 import type { IconName } from "../icon";
+import { lookUp } from "../untrusted";
 
 export interface Action {
   label: string;
@@ -189,11 +190,14 @@ export function shutdownActionFor(vm: Vm): Action | undefined {
 
 /** Return the API method of an operation. Most methods have the operation's name. */
 const methodFor = (operation: string) =>
-  ({
-    changing_static_range: "VM.set_memory",
-    changing_VCPUs_live: "VM.set_VCPUs_number_live",
-    make_into_template: "VM.set_is_a_template",
-  })[operation] ?? `VM.${operation}`;
+  lookUp(
+    {
+      changing_static_range: "VM.set_memory",
+      changing_VCPUs_live: "VM.set_VCPUs_number_live",
+      make_into_template: "VM.set_is_a_template",
+    },
+    operation,
+  ) ?? `VM.${operation}`;
 
 /**
  * Return why an operation is not possible now: the history is shown, the user's role forbids it, it
@@ -205,9 +209,14 @@ export function whyUnavailable(vm: Vm, operation: string): string {
   const denial = permissionError(methodFor(operation));
   if (denial) return denial;
   if (!isFullyLoaded(vm) || vm.allowed_operations.includes(operation)) return "";
-  if (vm.blocked_operations[operation]) return `Blocked: ${vm.blocked_operations[operation]}`;
+  if (lookUp(vm.blocked_operations, operation))
+    return `Blocked: ${lookUp(vm.blocked_operations, operation)}`;
   const activity = activityOf(vm);
   return activity
     ? `The VM is ${activity}.`
     : `Not possible while the VM is ${vm.power_state.toLowerCase()}.`;
 }
+
+/** Return why the forms that edit a VM cannot be opened, or "" if they can. */
+export const whyNotEditable = (vm: Vm): string =>
+  permissionError("VM.set_name_label") || (isFullyLoaded(vm) ? "" : "The VM is still loading.");

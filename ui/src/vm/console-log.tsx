@@ -26,7 +26,8 @@ export function ConsoleLog({ vm }: { vm: string }) {
       {text.value && (
         // biome-ignore lint/a11y/noNoninteractiveTabindex: the keyboard must be able to scroll the log
         <pre class="console-log" ref={frame} tabIndex={0} role="region" aria-label="Console log">
-          {text.value}
+          {/* Each text is clipped, so the lines are separate texts. */}
+          {text.value.split(/^/m)}
         </pre>
       )}
       {text.value === "" && <p class="detail">No host has stored serial output of this VM.</p>}

@@ -11,6 +11,7 @@ import { registerPreload } from "../lazy";
 import { ConsoleLog, fetchConsoleLog } from "./console-log";
 import { Drive } from "./drive";
 import type { OpenViewer, Viewer } from "./viewer";
+import { lookUp } from "../untrusted";
 
 /** "refused" means that the connection closed before it was established. */
 const STATES = {
@@ -85,7 +86,7 @@ export function Console({ vm }: { vm: Vm }) {
  * of the event's own key.
  */
 const isOtherModifierDown = ({ key, ctrlKey, altKey }: KeyboardEvent) =>
-  ({ Control: altKey, Alt: ctrlKey })[key];
+  lookUp({ Control: altKey, Alt: ctrlKey }, key);
 
 /**
  * Return key handlers that call `release` when Ctrl+Alt is pressed alone. The guest receives all other keys, including

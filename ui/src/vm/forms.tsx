@@ -1,7 +1,7 @@
 // The dialogs that edit the VM whose panel is open: its settings, schedule and replication.
 
 import { signal, useSignal } from "@preact/signals";
-import { useEffect, useRef } from "preact/hooks";
+import { useLayoutEffect, useRef } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { byName, type Ref, type Vm } from "../api/records";
 import { Checkbox, EditForm, Field, optionsOf, Select, type FormValues } from "../form";
@@ -29,7 +29,7 @@ const close = () => {
 };
 
 export function VmFormDialog({ vm }: { vm: Vm }) {
-  useEffect(() => close, []);
+  useLayoutEffect(() => close, []);
   if (!openForm.value || pastRecords.value) return null;
   const { title, Content, isWide } = FORMS[openForm.value];
   return (

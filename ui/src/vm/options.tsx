@@ -10,6 +10,7 @@ import { Field, Select, type FormValues } from "../form";
 import { route } from "../model/view";
 import { Badge } from "../severity";
 import { useQuery } from "../use-query";
+import { lookUp } from "../untrusted";
 
 export type VmRecord = Record<string, unknown>;
 
@@ -117,13 +118,15 @@ const OPTIONS = Object.values(SECTIONS).flat();
 /** Return an option's value in a record. An unset option with choices has the first choice. */
 function optionValue({ name, choices = {} }: VmOption, record: VmRecord): string {
   const [field, key] = name.split(":") as [string, string?];
-  const value = key ? (record[field] as Record<string, string>)[key] : record[field];
+  const value = key
+    ? lookUp(lookUp(record, field) as Record<string, string>, key)
+    : lookUp(record, field);
   return String(value ?? "") || (Object.keys(choices)[0] ?? "");
 }
 
 function textOf(option: VmOption, record: VmRecord): string {
   const value = optionValue(option, record);
-  return option.choices?.[value] ?? (value || (option.placeholder ?? ""));
+  return lookUp(option.choices, value) ?? (value || (option.placeholder ?? ""));
 }
 
 /** Return a VM's complete record and, unless it is halted, the record with which it booted. Undefined until loaded. */
@@ -199,7 +202,7 @@ export function OptionFields({ record }: { record: VmRecord }) {
         label={label}
         name={name}
         initial={value}
-        options={Object.entries({ ...choices, [value]: choices[value] ?? value })}
+        options={Object.entries({ ...choices, [value]: lookUp(choices, value) ?? value })}
       />
     );
   };
@@ -229,16 +232,20 @@ export async function saveOptions(vm: Ref, original: VmRecord, form: FormValues)
       await call(
         `VM.set_${field}`,
         vm,
-        typeof original[field] === "boolean" ? form.text(field) === "true" : form.text(field),
+        typeof lookUp(original, field) === "boolean"
+          ? form.text(field) === "true"
+          : form.text(field),
       );
       continue;
     }
-    const entries = await call<Record<string, string>>(`VM.get_${field}`, vm);
+    const entries = new Map(
+      Object.entries(await call<Record<string, string>>(`VM.get_${field}`, vm)),
+    );
     for (const name of names) {
       const key = name.slice(field.length + 1);
-      if (form.text(name)) entries[key] = form.text(name);
-      else delete entries[key];
+      if (form.text(name)) entries.set(key, form.text(name));
+      else entries.delete(key);
     }
-    await call(`VM.set_${field}`, vm, entries);
+    await call(`VM.set_${field}`, vm, Object.fromEntries(entries));
   }
 }

@@ -1,16 +1,15 @@
 // The VM panel: status, actions and tabs.
 
-import { useSignal } from "@preact/signals";
+import { signal, useSignal } from "@preact/signals";
+import { useLayoutEffect } from "preact/hooks";
 import { hasDetails, records } from "../api/live";
-import { isPermitted } from "../api/role";
-import { isFullyLoaded, type Ref, type Vm } from "../api/records";
+import type { Ref, Vm } from "../api/records";
 import { reportError, runAndReport, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { EditForm, Select, type FormValues, type Option } from "../form";
 import { Modal } from "../form-dialog";
 import { AuditLog } from "../history/audit-log";
-import { Menu } from "../menu";
 import { Panel, PropertyList, type Tab } from "../panel";
 import {
   activityOf,
@@ -36,6 +35,8 @@ import {
   START_ACTIONS,
   moveActionFor,
   type Action,
+  whyUnavailable,
+  whyNotEditable,
 } from "./actions";
 import { deleteVm } from "./changes";
 import { Console, ConsoleLogTab } from "./console";
@@ -44,10 +45,11 @@ import { openForm, VmFormDialog } from "./forms";
 import { OperationButton } from "./operation-button";
 import { Overview } from "./overview";
 import { Snapshots, takeSnapshot } from "./snapshots";
-import { Icon } from "../icon";
+import { Icon, type IconName } from "../icon";
 import { PowerState } from "./power-state";
+import { ActionBar, ActionButton, offered, type ObjectAction } from "../object-actions";
 
-const TABS: Record<string, Tab<{ vm: Vm }>> = {
+export const TABS: Record<string, Tab<{ vm: Vm }>> = {
   "": { label: "Overview", Content: Overview },
   console: { label: "Console", Content: Console },
   output: { label: "Serial log", Content: ConsoleLogTab },
@@ -59,7 +61,9 @@ const TABS: Record<string, Tab<{ vm: Vm }>> = {
 const POLL_INTERVAL_MS = 5_000;
 
 /** The operation that places a VM on a chosen host, by power state. */
-const MOVES: Record<string, { label: string; verb: string; operation: string }> = {
+const MOVES: Partial<
+  Record<Vm["power_state"], { label: string; verb: string; operation: string }>
+> = {
   Running: { label: "Migrate", verb: "Migrate", operation: "pool_migrate" },
   Halted: { label: "Start on host", verb: "Start", operation: "start_on" },
   Suspended: { label: "Resume on host", verb: "Resume", operation: "resume_on" },
@@ -88,74 +92,77 @@ function statusOf(vm: Vm): string {
   return `${vm.power_state}${host && ` on ${host}`}${activity && `, ${activity}`}`;
 }
 
-/** One button, which starts or shuts down the VM, and a menu with all other actions. */
-function Actions({ vm }: { vm: Vm }) {
-  const isChoosingHost = useSignal(false);
+/** Whether the dialog that chooses a host for the panel's VM is open. */
+const isChoosingHost = signal(false);
+const closeHostDialog = () => {
+  isChoosingHost.value = false;
+};
+
+type VmAction = ObjectAction & { vm: Vm; operation?: string };
+
+/** Return the actions of a VM's panel. Those that open a form require the panel to be open. */
+export function vmActions(vm: Vm): VmAction[] {
   const move = MOVES[vm.power_state];
-  const renderButtons = (actions: Action[], style?: string) =>
+  const action = (
+    operation: string,
+    label: string,
+    icon: IconName,
+    run: (vm: Vm) => unknown,
+  ): VmAction => ({
+    vm,
+    operation,
+    label,
+    icon,
+    run: () => run(vm),
+    blocker: whyUnavailable(vm, operation),
+  });
+  const power = (actions: Action[], look?: Partial<ObjectAction>) =>
     actions
-      .filter((action) => appliesTo(vm, action))
-      .map((action) => (
-        <OperationButton
-          key={action.label}
-          vm={vm}
-          operation={action.operation}
-          class={style}
-          onClick={() => void performAction(vm, action)}
-        >
-          <Icon name={action.icon} />
-          {action.label}
-        </OperationButton>
-      ));
+      .filter((each) => appliesTo(vm, each))
+      .map((each) => ({
+        ...action(each.operation, each.label, each.icon, () => performAction(vm, each)),
+        ...look,
+      }));
+  return offered<VmAction>([
+    ...power(START_ACTIONS, { style: "primary", isButton: true }),
+    ...power(COMMON_ACTIONS.slice(0, 1), { isButton: true }),
+    {
+      vm,
+      label: "Edit settings",
+      icon: "edit",
+      run: () => (openForm.value = "settings"),
+      blocker: whyNotEditable(vm),
+    },
+    move &&
+      hosts.value.length > 1 &&
+      action(move.operation, move.label, "host", () => (isChoosingHost.value = true)),
+    ...power([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS]),
+    action("snapshot", "Snapshot", "snapshot", takeSnapshot),
+    action("clone", "Clone", "clone", clone),
+    action("make_into_template", "Convert to template", "template", convertToTemplate),
+    ...power(FORCED_ACTIONS, { style: "danger" }),
+    { ...action("destroy", "Delete", "delete", remove), style: "danger" },
+  ]);
+}
+
+const VmButton = ({ vm, operation, ...action }: VmAction) =>
+  operation ? (
+    <OperationButton vm={vm} operation={operation} class={action.style} onClick={action.run}>
+      <Icon name={action.icon} />
+      {action.label}
+    </OperationButton>
+  ) : (
+    <ActionButton {...action} />
+  );
+
+function Actions({ vm }: { vm: Vm }) {
+  const move = MOVES[vm.power_state];
+  useLayoutEffect(() => closeHostDialog, []);
   return (
     <>
-      {renderButtons(START_ACTIONS, "primary")}
-      {renderButtons(COMMON_ACTIONS.slice(0, 1))}
-      <Menu label="More">
-        <button
-          type="button"
-          disabled={!isFullyLoaded(vm) || !isPermitted("VM.set_name_label")}
-          onClick={() => (openForm.value = "settings")}
-        >
-          <Icon name="edit" />
-          Edit settings
-        </button>
-        {move && hosts.value.length > 1 && (
-          <OperationButton
-            vm={vm}
-            operation={move.operation}
-            onClick={() => (isChoosingHost.value = true)}
-          >
-            <Icon name="host" />
-            {move.label}
-          </OperationButton>
-        )}
-        {renderButtons([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS])}
-        <OperationButton vm={vm} operation="snapshot" onClick={() => void takeSnapshot(vm)}>
-          <Icon name="snapshot" />
-          Snapshot
-        </OperationButton>
-        <OperationButton vm={vm} operation="clone" onClick={() => void clone(vm)}>
-          <Icon name="clone" />
-          Clone
-        </OperationButton>
-        <OperationButton
-          vm={vm}
-          operation="make_into_template"
-          onClick={() => void convertToTemplate(vm)}
-        >
-          <Icon name="template" />
-          Convert to template
-        </OperationButton>
-        <hr />
-        {renderButtons(FORCED_ACTIONS, "danger")}
-        <OperationButton vm={vm} operation="destroy" class="danger" onClick={() => void remove(vm)}>
-          <Icon name="delete" />
-          Delete
-        </OperationButton>
-      </Menu>
+      <ActionBar actions={vmActions(vm)} Button={VmButton} />
       {isChoosingHost.value && move && (
-        <HostDialog vm={vm} verb={move.verb} onClose={() => (isChoosingHost.value = false)} />
+        <HostDialog vm={vm} verb={move.verb} onClose={closeHostDialog} />
       )}
     </>
   );

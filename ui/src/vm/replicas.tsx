@@ -5,7 +5,7 @@ import { useEffect } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import type { Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
-import { callAt, ApiError } from "../api/xenapi";
+import { callAt, ApiError, call, NULL_REF } from "../api/xenapi";
 import { Card } from "../card";
 import { Notice } from "../severity";
 import { showDialog } from "../dialog";
@@ -99,9 +99,14 @@ export async function confirmFailover(vm: Vm): Promise<void> {
  * Return whether a snapshot is a replica on another host. Its disks are not snapshots, unless it
  * stayed on the former host when the VM moved to its replica. It then has its own UUID in `replicates`.
  */
-function isReplica({ uuid, replicates, VBDs }: Vm): boolean {
-  const disks = VBDs.map((ref) => records.vdi.value.get(records.vbd.value.get(ref)?.VDI ?? ""));
-  return !!replicates && (replicates === uuid || !disks.some((vdi) => vdi?.is_a_snapshot));
+async function isReplica({ uuid, replicates, VBDs }: Vm): Promise<boolean> {
+  if (!replicates || replicates === uuid) return !!replicates;
+  // The web UI does not load the disks of snapshots in advance.
+  for (const vbd of VBDs) {
+    const vdi = await call<string>("VBD.get_VDI", vbd);
+    if (vdi !== NULL_REF && (await call<boolean>("VDI.get_is_a_snapshot", vdi))) return false;
+  }
+  return true;
 }
 
 /**
@@ -111,8 +116,9 @@ function isReplica({ uuid, replicates, VBDs }: Vm): boolean {
  */
 async function failOver(vm: Vm): Promise<void> {
   const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []);
+  const areReplicas = await Promise.all(snapshots.map(isReplica));
   const replicas = snapshots
-    .filter(isReplica)
+    .filter((_, index) => areReplicas[index])
     .sort((a, b) => b.snapshot_time.localeCompare(a.snapshot_time));
   let lastError: unknown = new ApiError("NO_HOSTS_AVAILABLE", []);
   for (const { ref, name_label } of replicas) {

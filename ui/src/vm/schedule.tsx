@@ -11,6 +11,7 @@ import { describeSchedule } from "../vm-list/snapshot-schedules";
 import { poolZone } from "../pool/time-zone";
 import { guests, formatNames } from "../model/view";
 import { withExplicitZone, zoneOf } from "../time";
+import { lookUp } from "../untrusted";
 
 /** The text settings from shared/settings/definitions.py, as [key, label, placeholder]. */
 const TIME_FIELDS = [
@@ -57,7 +58,7 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
     if (canSetDependencies) entered.needs = form.getAll("needs").filter(Boolean).join();
     const changes = Object.fromEntries(
       Object.entries(entered).filter(
-        ([key, value]) => value !== (original.other_config[key] ?? ""),
+        ([key, value]) => value !== (lookUp(original.other_config, key) ?? ""),
       ),
     );
     // Use a single call, so that nothing changes if one value is rejected.
@@ -68,7 +69,7 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
     await call(
       "VM.set_other_config",
       vm.ref,
-      Object.fromEntries(all.filter(([key, value]) => value || !(key in changes))),
+      Object.fromEntries(all.filter(([key, value]) => value || !Object.hasOwn(changes, key))),
     );
     if (form.has("vmss") && text("vmss") !== original.snapshot_schedule)
       await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
@@ -76,7 +77,9 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
 
   // The zone of a time that is entered without one, as in shared/settings/schedule_settings.py.
   const zoneFor = (key: string) => {
-    const stored = [key, "start-at", "stop-at"].map((each) => vm.other_config[each]).find(Boolean);
+    const stored = [key, "start-at", "stop-at"]
+      .map((each) => lookUp(vm.other_config, each))
+      .find(Boolean);
     return stored ? zoneOf(stored) : poolZone();
   };
   const field = ([key, label, example]: readonly [string, string, string]) => (
@@ -84,7 +87,7 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
       key={key}
       label={label}
       name={key}
-      defaultValue={original.other_config[key]}
+      defaultValue={lookUp(original.other_config, key)}
       placeholder={example}
     />
   );
