@@ -12,7 +12,7 @@ from tests.support.nats import RESPONSE_TIMEOUT_S
 from tests.support.nats_consumers import can_read_events, connected_consumer, nats_settings
 from tests.support.pool import RunningPool, running_pool, until
 
-pytestmark = pytest.mark.nats
+pytestmark = [pytest.mark.nats, pytest.mark.nightly]
 
 LIFE = ["VmStarted", "VmHalted", "VmDestroyed"]
 
