@@ -69,6 +69,11 @@ def _subjects(client: PoolClient, _given: Mapping[str, Any], *, is_token: bool) 
     return [x["subject_identifier"] for x in records if x["is_token"] is is_token]
 
 
+def _consumers(client: PoolClient, _given: Mapping[str, Any]) -> Iterable[str]:
+    records = client.call("subject.get_all_records").values()
+    return [x["subject_identifier"] for x in records if x["is_consumer"]]
+
+
 def _pool_field(client: PoolClient, field: str) -> Any:
     return client.call(f"pool.get_{field}", *client.call("pool.get_all"))
 
@@ -95,6 +100,7 @@ SOURCES: Final[dict[str, Source]] = {
     "CD": partial(_disks, kind="CD"),
     "NIC": _nics,
     "USER": partial(_subjects, is_token=False),
+    "CONSUMER": _consumers,
     "MASTER": lambda client, _: client.call("pool.get_masters"),
     "SITE": lambda client, _: _pool_field(client, "other_config").get("site-accounts", "").split(),
     "HOST|VM": _union("HOST", "VM"),

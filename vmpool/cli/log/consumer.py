@@ -24,10 +24,6 @@ app = typer.Typer(
     no_args_is_help=True,
     help="Manage event consumers: programs that follow the pool's events, on NATS or the API.",
 )
-Name = Annotated[
-    str,
-    typer.Argument(metavar="NAME", help="Name of the consumer, which appears in the audit log."),
-]
 
 
 @app.command("list")
@@ -49,7 +45,9 @@ def list_consumers(context: typer.Context, *, as_json: JsonFlag = False) -> None
 @app.command()
 def create(
     context: typer.Context,
-    name: Name,
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Name of the consumer in the audit log.")
+    ],
     *,
     directory: Annotated[
         Path | None,
@@ -91,7 +89,12 @@ def create(
 
 
 @app.command()
-def revoke(context: typer.Context, name: Name, *, as_json: JsonFlag = False) -> None:
+def revoke(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="CONSUMER", help="Name of the consumer.")],
+    *,
+    as_json: JsonFlag = False,
+) -> None:
     """Revoke a consumer's credentials, and close its API sessions and NATS connections."""
     with pool_session(context) as client:
         _revoke(client, name)
