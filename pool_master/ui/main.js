@@ -1,1 +1,1 @@
-import"./chunk-R4IT6KWY.js";
+import"./chunk-5IITFJ4B.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-XCB5U3OJ.js";import"./chunk-CBKW2PCH.js";import"./chunk-B6UFZOCM.js";import"./chunk-JVL7KCY7.js";import"./chunk-ONW57IW6.js";import"./chunk-R4IT6KWY.js";export{o as CreateVm,m as images,r as isos};

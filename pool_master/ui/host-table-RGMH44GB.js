@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-N3OWOTYP.js";import"./chunk-AR3ORFVK.js";import"./chunk-JFIWC4CU.js";import"./chunk-U4NBWXDF.js";import"./chunk-FSQBOEGI.js";import"./chunk-R4IT6KWY.js";export{o as HostTable};

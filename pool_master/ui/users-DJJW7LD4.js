@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-G5K3HXGG.js";import"./chunk-YWXMQU4M.js";import"./chunk-CSZ4EPA7.js";import"./chunk-Y5KYWXG4.js";import"./chunk-5VZUYMIY.js";import"./chunk-FSQBOEGI.js";import"./chunk-R4IT6KWY.js";export{o as UsersView,r as issueToken};
