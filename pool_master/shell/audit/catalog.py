@@ -92,7 +92,8 @@ class Catalog:
 
     def find(self, ref: str, sequence: int) -> KnownObject | None:
         """Return the object as it was after the event `sequence`, even if it has been deleted."""
-        return self.get(ref, sequence, KnownObject)
+        # A client may have chosen `ref`. Another kind of entry would look like a corrupt index.
+        return self.get(ref, sequence, KnownObject) if ref.startswith(REF_PREFIX) else None
 
     def ref_of(self, uuid: str, sequence: int, object_class: str = "VM") -> str:
         """Return the reference of the object with this UUID, or the null reference."""

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from pool_master.shell.audit import queries
+from pool_master.shell.audit.index import AuditIndex
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.http.calls import Call
 from pool_master.shell.log.replica import AuditQuery
@@ -118,3 +119,19 @@ def test_an_event_that_changes_no_object_ends_the_long_poll(link: Link) -> None:
     assert next(follow(last.position)).type == "AccessDenied"
     assert link.pool.loop.time() - began < events.LONG_POLL_TIMEOUT_S / 2
     link.pool.run(asyncio.wait([denial]))
+
+
+@pytest.mark.parametrize("template", ["pool", "settings/{}", "setting/{}/name_label"])
+def test_no_client_can_make_the_leader_discard_its_audit_index(
+    link: Link, monkeypatch: pytest.MonkeyPatch, template: str
+) -> None:
+    # given: a key of the index that is not an object, where the API expects a reference
+    link.pool.call("VM.set_name_label", link.teams.web, "renamed")
+    key, discarded = template.format(link.teams.web), list[AuditIndex]()
+    monkeypatch.setattr(AuditIndex, "discard", lambda index: discarded.append(index))  # noqa: PLW0108 - must bind
+    for method in ("VM.destroy", "VM.get_console_log", "Async.VM.destroy"):
+        link.user.refusal(method, key)
+    link.pool.call("VM.set_name_description", link.teams.web, key)
+    assert list(follow(wait=False, retry_timeout_s=5))
+    assert link.user.call("event.get_log", {"vm": key}) == []
+    assert not discarded
