@@ -245,7 +245,8 @@ class Accounts:
             if subject_uuid_in(password) or is_signed_token(password)
             else _rate_limit_key(name, pool)
         )
-        if not (is_master_root and self.is_in_password_file(name)):
+        is_exempt = is_master_root and self.is_in_password_file(name)
+        if not (is_exempt or self._authenticate_token(password, pool)):
             self._check_rate_limit(limit_key, address, name=name)
         identity = self._authenticate_fast(name, password, pool)
         if identity is None and self.provider is not None and is_signed_token(password):
@@ -323,9 +324,8 @@ class Accounts:
         user = self._users.get(name)
         if user is not None and (identity := _file_identity(user, password, pool)):
             return identity
-        if uuid := subject_uuid_in(password):
-            token = pool.subjects.get(SubjectRef(pool.uuids.get(("subject", uuid), "")))
-            return self._authenticate_token(token, password)
+        if subject_uuid_in(password):
+            return self._authenticate_token(password, pool)
         subject = None if user is not None else find_subject(pool, name)
         if subject is None or subject.credential not in self._password_cache:
             return None
@@ -334,12 +334,10 @@ class Accounts:
                 return _password_identity(subject, code)
         return None
 
-    def _authenticate_token(self, token: Subject | None, password: str) -> Identity | None:
-        """Return the identity for an API token, or None if it is unknown, wrong or expired.
-
-        `password` is the token that the client sent, and `token` the subject that stores its hash,
-        if any.
-        """
+    def _authenticate_token(self, password: str, pool: Pool) -> Identity | None:
+        """Return the identity for an API token, or None if it is unknown, wrong or expired."""
+        ref = pool.uuids.get(("subject", subject_uuid_in(password)), "")
+        token = pool.subjects.get(SubjectRef(ref))
         if token is None or not token.is_token or not verify_token(password, token.credential):
             return None
         valid_until = datetime_from_us(token.valid_until_us)

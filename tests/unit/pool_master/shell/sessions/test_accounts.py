@@ -274,3 +274,12 @@ async def test_guesses_with_two_dots_count_against_the_user(accounts: Accounts) 
         if "too many failed attempts" in why:
             return
     pytest.fail("the guesses were not limited")
+
+
+async def test_a_revoked_token_cannot_lock_out_a_valid_one(accounts: Accounts) -> None:
+    """After a rotation, a forgotten program may keep trying the old token on the same machine."""
+    for _ in range(ADDRESS_LIMIT.burst):
+        await refused(accounts, "ci", new_token(UUID))
+    assert "too many failed attempts" in await refused(accounts, "ci", new_token(UUID))
+    assert (await accounts.authenticate("ci", TOKEN, HERE, pool().pool)).name == "ci"
+    assert "too many failed attempts" in await refused(accounts, "root", "secret")
