@@ -92,6 +92,10 @@ CONCURRENT_SEARCHES_MAX: Final = 4
 ENTRIES_PER_SLICE: Final = 20
 # Consecutive records are read together, because each read waits for two threads.
 RECORDS_PER_READ: Final = 20
+_SCOPE_HAS_GAPS: Final = (
+    "a scoped role cannot follow events without gaps, because it sees no events of deleted VMs: "
+    "use a token with the role read-only for the whole pool"
+)
 
 Entry = Mapping[str, str]
 # Groups of keys for `AuditIndex.search`.
@@ -165,12 +169,14 @@ class AuditLog:
             OperationNotAllowed: a filter needs the audit index, which is unavailable or incomplete.
             HostStillBooting: this master stopped leading during the wait, or its replica is behind.
             EventsLost: the log does not contain the event at `after_position`.
-            PermissionDenied: `after_position` is combined with a scope.
+            PermissionDenied: `after_position` and `complete` are combined with a scope.
         """
         query, wait_s = _parse_filters(filters)
-        if "after_position" in filters:
-            query = await self._resume(query, filters["after_position"], writer, scope)
         keys, is_complete = _parse_keys(filters), filters.get("complete") == "true"
+        if "after_position" in filters:
+            if is_complete and scope is not None:
+                raise PermissionDenied("event.get_log", _SCOPE_HAS_GAPS)
+            query = await self._resume(query, filters["after_position"], writer)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         while True:
@@ -195,16 +201,8 @@ class AuditLog:
             if writer.tail.position == position:
                 await changes.wait(ANY_EVENT, left_s)
 
-    async def _resume(
-        self, query: AuditQuery, position: str, writer: Writer, scope: AuditScope | None
-    ) -> AuditQuery:
+    async def _resume(self, query: AuditQuery, position: str, writer: Writer) -> AuditQuery:
         """Check a consumer's position, which may be empty, and return the query after it (ADR 124)."""
-        if scope is not None:
-            raise PermissionDenied(
-                "event.get_log",
-                "a scoped role cannot follow events without gaps, because it sees no events of "
-                "deleted VMs: use a token with the role read-only for the whole pool",
-            )
         if not position:
             return query
         sequence = sequence_in(position)

@@ -2,7 +2,8 @@
 
 import asyncio
 from itertools import islice
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
@@ -15,6 +16,7 @@ from shared.xenapi.enums import Role
 from tests.integration.events.link import Link
 from tests.support.scopes import PEER, WEB, two_teams
 from vmpool import events
+from vmpool.cli.log.events import EventFollower
 from vmpool.events import ApiError, ClientError, PositionNotFound, Unreachable, follow
 from vmpool.simulator.memory.replica import MemoryLogReplica
 
@@ -135,3 +137,28 @@ def test_no_client_can_make_the_leader_discard_its_audit_index(
     assert list(follow(wait=False, retry_timeout_s=5))
     assert link.user.call("event.get_log", {"vm": key}) == []
     assert not discarded
+
+
+@pytest.mark.parametrize("scope", [(), (WEB,)])
+def test_the_command_does_not_follow_into_another_history(
+    link: Link, scope: tuple[str, ...]
+) -> None:
+    # given: the pool is replaced by one with more events, after the first response
+    own = link.teams.user("anna", Role.READ_ONLY, *scope)
+    for number in range(20):
+        link.pool.call("VM.set_name_label", link.teams.web, str(number))
+    shown: list[Any] = []
+
+    def show(page: list[Any]) -> None:
+        assert not shown, "events of another history were shown"
+        shown.extend(page)
+        link.user = own
+
+    printer: Any = SimpleNamespace(show=show)
+    with two_teams() as fork:
+        link.user = fork.user("anna", Role.READ_ONLY, *scope)
+        fork.pool.wait(1)
+        fork.pool.call("VM.set_name_label", fork.web, "discarded")
+        with pytest.raises(ClientError, match="restored"):
+            EventFollower(cast("Any", link), printer, {"type": "FieldSet"}).run(0)
+    assert shown

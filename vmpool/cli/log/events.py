@@ -1,7 +1,8 @@
 """`vmpool events` and `vmpool audit`: show and follow the event log.
 
-No event is skipped while following. Each request continues after the sequence number of the last
-event shown, even after an outage of the server. A gap in an unfiltered stream is reported.
+No event is skipped while following. Each request continues after the position of the last event
+shown, even after an outage of the server. A gap in an unfiltered stream is reported. If a pool
+restore has discarded that event, the command fails (ADR 124).
 """
 
 import time
@@ -20,6 +21,7 @@ from shared.process.backoff import Backoff
 from shared.process.control_characters import sanitize_line
 from shared.protocol.machine_login import MACHINE_ORIGINATOR
 from shared.schedules.time_zones import format_log_time
+from shared.xenapi.positions import position_of
 from vmpool.cli.log.filters import CategoryFilter, OutcomeFilter, parse_choices
 from vmpool.cli.log.history import (
     PAGE_SIZE,
@@ -41,7 +43,7 @@ from vmpool.cli.log.trust import (
     TsaCertificateOption,
     trusted_keys,
 )
-from vmpool.client.errors import ApiError, Unreachable, UsageError
+from vmpool.client.errors import ApiError, OperationError, Unreachable, UsageError
 from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_span, parse_time
@@ -354,6 +356,7 @@ class EventFollower:
         self._printer = printer
         self._query = query
         self._unreachable_since = 0.0
+        self._position = ""
 
     def run(self, after: int) -> None:
         """Print the events after the sequence number `after`, until the user presses Ctrl-C.
@@ -362,10 +365,18 @@ class EventFollower:
         propagate. Outages, and gaps in an unfiltered stream, are reported.
         """
         backoff = Backoff(initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX)
+        # With a scoped role, this is the last visible event, if there is one.
+        for last in self._client.call("event.get_log", {"before": str(after + 1), "limit": "1"}):
+            self._position = position_of(last)
         while True:
             try:
                 found = self._poll(after)
             except (Unreachable, ApiError) as error:
+                if isinstance(error, ApiError) and error.code == "EVENTS_LOST":
+                    raise OperationError(
+                        f"cannot continue after event {after}, because the pool was restored from "
+                        "an earlier backup: run the command again"
+                    ) from None
                 if not is_leader_unavailable(error):
                     raise
                 self._report_outage(after, error)
@@ -376,12 +387,13 @@ class EventFollower:
             if found:
                 self._report_gaps(found, after)
                 self._printer.show(found)
-                after = int(found[-1]["sequence"])
+                after, self._position = int(found[-1]["sequence"]), position_of(found[-1])
 
     def _poll(self, after: int) -> list[LogEvent]:
         # After an outage, request an immediate response, so that the recovery is reported promptly.
         wait_s = 0 if self._unreachable_since else LONG_POLL_TIMEOUT_S
         more = {"after": str(after), "limit": str(PAGE_SIZE), "wait": str(wait_s)}
+        more["after_position"] = self._position
         found: list[LogEvent] = self._client.call("event.get_log", {**self._query, **more})
         return found
 

@@ -261,7 +261,8 @@ class EventGetLog:
 
     The key after_position resumes after an entry. Its value is that entry's sequence, id and time,
     joined by slashes, or is empty at the start. The call fails with EVENTS_LOST if the log does not
-    contain that entry, as after a pool restore. The key needs a role for the whole pool.
+    contain that entry, as after a pool restore. With complete=true, the key needs a role for the
+    whole pool.
 
     An entry's `text` contains references, and its `message` the names that the objects had at that
     time. The reference page "Audit log fields" describes all keys of an entry.
