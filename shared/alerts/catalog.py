@@ -276,6 +276,15 @@ LOG_STORE_UNSUPPORTED: Final = _MASTERS.condition(
     "[runbook](../how-to/runbook/store-damaged.md#unsupported-version-of-nats-server).",
     until="the machine finds its store intact, or has left the pool",
 )
+EVENT_STREAM_STALLED: Final = _MASTERS.condition(
+    "EVENT_STREAM_STALLED",
+    WARNING,
+    "The leader has not published its latest events for five minutes, for example because its "
+    "[audit index](audit-log-fields.md#the-audit-index) is being rebuilt. Event consumers receive "
+    "them later.",
+    remedy="Run `vmpool doctor` on the leader's machine, or make another master the leader.",
+    until="a leader has published all events",
+)
 LOG_FOREIGN_RECORD: Final = _MASTERS.notice(
     "LOG_FOREIGN_RECORD",
     CRITICAL,

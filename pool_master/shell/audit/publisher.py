@@ -59,9 +59,16 @@ _SUBJECT_TOKEN: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
 
 
 class EventPublisher:
-    """Publishes the events of the log to subscribers during one leader's term."""
+    """Publishes the events of the log to subscribers during one leader's term.
+
+    Attributes:
+        rounds: how often it has caught up with the log. Even without new events, this increases
+            every RESYNC_INTERVAL_S.
+        problem: the error of the last attempt, or "".
+    """
 
     def __init__(self, bus: Bus, topics: Topics, audit: AuditLog, writer: Writer) -> None:
+        self.rounds, self.problem = 0, ""
         self._bus = bus
         self._topics = topics
         self._audit = audit
@@ -83,7 +90,9 @@ class EventPublisher:
             try:
                 await self._resync()
                 await self._publish_new()
+                self.rounds, self.problem = self.rounds + 1, ""
             except (BusUnavailable, WrongLastSequence, OSError) as error:
+                self.problem = str(error)
                 log.warning(
                     "event_publisher.behind", published=self._published_sequence, why=str(error)
                 )

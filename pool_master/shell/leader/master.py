@@ -68,6 +68,7 @@ from pool_master.shell.leader.log_check import report_foreign_records, report_lo
 from pool_master.shell.leader.loop_lag import LoopLag
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.outgoing import OutgoingVms, SendRequest, send_to_masters
+from pool_master.shell.leader.publishing import PublisherMonitor
 from pool_master.shell.leader.readiness import probe_readiness
 from pool_master.shell.leader.reconcile_loop import ReconcileLoop, warm_cache
 from pool_master.shell.leader.replica_transfers import ReplicaTransfers
@@ -405,11 +406,13 @@ class Master:
                 master_readings=parts.master_registry.clock_readings,
             )
             notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us)
+            publisher = EventPublisher(parts.bus, parts.topics, parts.audit, writer)
             async with in_background(
                 link.run,
-                EventPublisher(parts.bus, parts.topics, parts.audit, writer).run,
+                publisher.run,
                 ReconcileLoop(writer).run,
                 self.jobs.runner(clocks.compare),
+                self.jobs.runner(PublisherMonitor(writer, publisher).report),
                 *self._periodic_jobs(writer, changes, notifier),
                 *parts.leader_tasks,
                 internal_errors=writer.internal_errors,

@@ -7,11 +7,14 @@ from typing import Any, cast
 
 import pytest
 
+from pool_master.core.rules.alerts import active_alerts
 from pool_master.shell.audit import queries
 from pool_master.shell.audit.index import AuditIndex
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.http.calls import Call
+from pool_master.shell.leader import publishing
 from pool_master.shell.log.replica import AuditQuery
+from shared.alerts import catalog
 from shared.xenapi.enums import Role
 from tests.integration.events.link import Link
 from tests.support.scopes import PEER, WEB, two_teams
@@ -162,3 +165,26 @@ def test_the_command_does_not_follow_into_another_history(
         with pytest.raises(ClientError, match="restored"):
             EventFollower(cast("Any", link), printer, {"type": "FieldSet"}).run(0)
     assert shown
+
+
+def test_an_alert_is_active_while_the_audit_index_stops_the_stream(
+    link: Link, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def alerts() -> list[str]:
+        pool = cast("Any", link.teams.api.leader.services).writer.pool
+        return [alert.body for alert in active_alerts(pool, catalog.EVENT_STREAM_STALLED)]
+
+    async def never_catch_up(_feed: IndexFeed) -> int:
+        return 1
+
+    monkeypatch.setattr(publishing, "FAILED_CHECKS_MIN", 1)
+    link.pool.wait(2 * publishing.CHECK_INTERVAL_S)
+    assert not alerts()
+    with monkeypatch.context() as patch:
+        patch.setattr(IndexFeed, "catch_up", never_catch_up)
+        link.pool.call("VM.set_name_label", link.teams.web, "unpublished")
+        link.pool.wait(2 * publishing.CHECK_INTERVAL_S)
+        (text,) = alerts()
+        assert "the audit index is being built" in text
+    link.pool.wait(2 * publishing.CHECK_INTERVAL_S)
+    assert not alerts()

@@ -62,6 +62,7 @@ from pool_master.shell.leader.backups import run_backup_schedules
 from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.leader.log_check import report_log_damage
 from pool_master.shell.leader.loop_lag import LoopLag
+from pool_master.shell.leader.publishing import FAILED_CHECKS_MIN, PublisherMonitor
 from pool_master.shell.leader.standbys import report_masters
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.metrics import Metrics
@@ -506,6 +507,19 @@ def the_leader_stops_stalling() -> Steps:
     yield run_job(example, partial(lead, stalls=0))  # A new leader has not proven itself yet.
     yield run_job(example, partial(lead, stalls=1, since_s=HOUR_S))
     run_job(example, partial(lead, stalls=0, since_s=HOUR_S))
+
+
+@scenario(catalog.EVENT_STREAM_STALLED)
+def the_publisher_catches_up() -> Steps:
+    async def lead(writer: Writer, rounds: int, checks: int) -> None:
+        monitor = PublisherMonitor(writer, cast("Any", SimpleNamespace(rounds=rounds, problem="")))
+        for _ in range(checks):
+            await monitor.report()
+
+    example = given(*a_pool(1))
+    yield run_job(example, partial(lead, rounds=0, checks=FAILED_CHECKS_MIN))
+    yield run_job(example, partial(lead, rounds=0, checks=1))  # A new leader has published nothing.
+    run_job(example, partial(lead, rounds=1, checks=1))
 
 
 class Store:
