@@ -1,7 +1,8 @@
 """Serves the documentation at /ui/docs/, so that the web UI's links work without the internet.
 
-The wheel contains the Markdown files and their images. A page is converted to HTML when it is first
-requested. Files are looked up by name, so a request's path never reaches the file system.
+The wheel contains the Markdown files, their images and the JSON Schema of events. A page is
+converted to HTML when it is first requested. Files are looked up by name, so a request's path never
+reaches the file system.
 """
 
 import asyncio
@@ -24,7 +25,11 @@ _DIRECTORIES: Final = (
     Path(sysconfig.get_path("data"), "share/doc/vmpool/docs"),
 )
 _INDEX: Final = "README.md"
-_CONTENT_TYPES: Final = {".md": "text/html; charset=utf-8", ".png": "image/png"}
+_CONTENT_TYPES: Final = {
+    ".md": "text/html; charset=utf-8",
+    ".png": "image/png",
+    ".json": "application/json",
+}
 _PAGE: Final = """<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -78,6 +83,7 @@ def _read(name: str, paths: dict[str, Path]) -> bytes:
     text = paths[name].read_text(encoding="utf-8")
     tokens = markdown.parse(text)
     _add_anchors(tokens)
+    _align_cells(tokens)
     _remove_dead_links(tokens, name, paths)
     heading = re.search(r"^# (.*)", text, re.MULTILINE)
     body = markdown.renderer.render(tokens, markdown.options, {})
@@ -93,6 +99,13 @@ def _add_anchors(tokens: list[Token]) -> None:
     for token, content in zip(tokens, tokens[2:], strict=False):
         if token.type == "list_item_open" and (name := re.match(r"`([A-Z_]+)`", content.content)):
             token.attrs["id"] = name[1]
+
+
+def _align_cells(tokens: list[Token]) -> None:
+    """Align table cells by an attribute, as the content security policy forbids inline styles."""
+    for token in tokens:
+        if style := token.attrs.pop("style", None):
+            token.attrs["align"] = str(style).removeprefix("text-align:")
 
 
 def _remove_dead_links(tokens: list[Token], page: str, names: Container[str]) -> None:

@@ -104,6 +104,16 @@ async def test_the_documentation_of_each_view_and_alert_is_served() -> None:
     assert 'href="../' not in pages[""].text, "files outside the documentation are not served"
 
 
+async def test_the_documentation_has_the_event_schema_and_no_inline_styles() -> None:
+    async with serving(FakeApi()) as server, httpx.AsyncClient(timeout=TIMEOUT_S) as client:
+        reference = f"http://{LOOPBACK}:{server.port}/ui/docs/reference"
+        schema = await client.get(f"{reference}/event.schema.json")
+        limits = await client.get(f"{reference}/limits.md")
+    assert "$defs" in schema.json()
+    assert '<td align="right">' in limits.text
+    assert "style=" not in limits.text, "the content security policy blocks inline styles"
+
+
 def test_the_wheel_contains_every_page_of_the_documentation() -> None:
     root = SOURCES.parent
     settings = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]
@@ -113,5 +123,6 @@ def test_the_wheel_contains_every_page_of_the_documentation() -> None:
         for pattern in patterns
         for path in root.glob(pattern)
     }
-    pages = {f"share/doc/vmpool/{path.relative_to(root)}" for path in root.glob("docs/**/*.md")}
+    paths = (path for path in root.glob("docs/**/*") if path.suffix in {".md", ".png", ".json"})
+    pages = {f"share/doc/vmpool/{path.relative_to(root)}" for path in paths}
     assert pages <= installed
