@@ -656,6 +656,10 @@ def test_a_schedule_asks_before_it_prunes_the_backups_in_a_new_target(
     page.get_by_role("link", name="Backups", exact=True).click()
     page.get_by_role("button", name="Add schedule").click()
     form = page.get_by_role("form", name="Backup schedule")
+    form.get_by_label("NFS share").fill("/dev/null/backups")
+    form.get_by_role("button", name="Save").click()
+    page.get_by_role("dialog").get_by_text("Save backup schedule failed").wait_for()
+    assert not xenapi.pool.get_backup_schedules(pool), "the target is unusable"
     form.get_by_label("NFS share").fill(str(tmp_path))
     form.get_by_label("Keep daily").fill("1")
     form.get_by_role("button", name="Save").click()

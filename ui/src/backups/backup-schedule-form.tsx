@@ -2,12 +2,13 @@
 
 import { useSignal } from "@preact/signals";
 import { records } from "../api/live";
-import { reportFailure, guardUnload } from "../api/tasks";
-import { call } from "../api/xenapi";
+import { reportFailure, guardUnload, waitForTask } from "../api/tasks";
+import { ApiError, call, sleep } from "../api/xenapi";
 import { confirmAdoption, confirmEdit, previewEdit } from "../confirm-edit";
 import { showDialog } from "../dialog";
 import { Checkbox } from "../form";
 import type { FormControls } from "../form-dialog";
+import { Icon } from "../icon";
 import { TimeField } from "../pickers";
 import { NumberField } from "../number-field";
 import type { BackupSchedule as Schedule } from "./next-run";
@@ -34,6 +35,35 @@ const INTERVALS = {
   24: "1 day",
 };
 
+/** The name of the backup secrets that VM_backup.check_target prefers to the schedule's. */
+const CHECK_SECRETS = "vmpool-target-check";
+const CHECK_TIMEOUT_S = 60;
+
+/**
+ * Have the leader's machine check that it can use the target of the schedule `name`, and reject with an ApiError if it
+ * cannot. A schedule without a time may have a read-only store. `secrets` are stored only during the check.
+ */
+async function checkTarget(
+  { target, time }: Schedule,
+  name: string,
+  secrets: object,
+): Promise<void> {
+  const hasSecrets = Object.keys(secrets).length > 0;
+  try {
+    if (hasSecrets) await call("pool.set_backup_secrets", CHECK_SECRETS, secrets);
+    const task = await call<string>("Async.VM_backup.check_target", target, name, !time);
+    const hasFinished = waitForTask(task).then(() => true);
+    if (await Promise.race([hasFinished, sleep(CHECK_TIMEOUT_S * 1000)])) return;
+    void call("task.cancel", task).catch(() => undefined);
+    throw new ApiError("BACKUP_FAILED", [
+      `The leader's machine has not finished checking ${target} within ${CHECK_TIMEOUT_S} s. ` +
+        "Check that the target responds",
+    ]);
+  } finally {
+    if (hasSecrets) await call("pool.set_backup_secrets", CHECK_SECRETS, {}).catch(() => undefined);
+  }
+}
+
 export function ScheduleForm({
   name,
   saved,
@@ -46,6 +76,7 @@ export function ScheduleForm({
   );
   const tags = [...new Set(guests.value.flatMap((vm) => vm.tags))].sort();
   const target = useSignal(saved.target ?? "");
+  const isChecking = useSignal(false);
   const interval = useSignal(saved.every_hours ?? "24");
   const targetSrs = [...records.sr.value.values()].filter((sr) => sr.shared && sr.has_files);
   const hasSecrets = (pool.value?.other_config["backup-secrets"] ?? "")
@@ -85,6 +116,13 @@ export function ScheduleForm({
     const update = { target: saved.target, ...changes };
     if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName)))
       return;
+    if (changes.target || Object.keys(secrets).length > 0) {
+      isChecking.value = true;
+      await guardUnload(checkTarget(formValues, scheduleName, secrets)).finally(
+        () => (isChecking.value = false),
+      );
+      if (!form.isConnected) return; // the user has cancelled the dialog meanwhile
+    }
     if (saved.target && changes.target) {
       const detail =
         `${await describeRemainingBackups()} The retention also applies to backups that ` +
@@ -130,7 +168,8 @@ export function ScheduleForm({
 
   function submit(event: SubmitEvent) {
     event.preventDefault();
-    reportFailure("Save backup schedule", save(event.target as HTMLFormElement));
+    if (!isChecking.value)
+      reportFailure("Save backup schedule", save(event.target as HTMLFormElement));
   }
 
   return (
@@ -269,6 +308,7 @@ export function ScheduleForm({
         )}
         {cancel}
         <button type="submit" class="primary">
+          {isChecking.value && <Icon name="spinner" />}
           Save
         </button>
       </div>
