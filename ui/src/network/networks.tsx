@@ -96,7 +96,7 @@ const BULK_ACTIONS: BulkAction<Network>[] = [
     label: "Delete",
     method: "network.destroy",
     isDestructive: true,
-    consequences: "No VM or snapshot has an interface on these networks.",
+    consequences: "A network on which a VM or snapshot has an interface is not deleted.",
     appliesTo: (network) => !whyNotDeletable(network),
     run: forEachRow(destroy),
   },
@@ -214,7 +214,14 @@ function RetryButtons({ network, pifs }: { network: Network; pifs: Pif[] }) {
   );
 }
 
+/** Reject if a network has interfaces. The pool is asked, because those of snapshots may not have been loaded. */
+async function assertUnused(network: Network): Promise<void> {
+  const vifs = await call<Ref[]>("network.get_VIFs", network.ref);
+  if (vifs.length > 0) throw new ApiError("NETWORK_CONTAINS_VIF", vifs);
+}
+
 async function remove(network: Network): Promise<void> {
+  await assertUnused(network);
   const detail = "No VM or snapshot has an interface on this network, so no VM is affected.";
   if (
     await showDialog({
@@ -232,9 +239,7 @@ async function remove(network: Network): Promise<void> {
  * their networks are deleted if no PIF remains.
  */
 async function destroy(network: Network): Promise<void> {
-  // The interfaces of snapshots may not have been loaded, and the VLAN or bond must not be deleted in vain.
-  const vifs = await call<Ref[]>("network.get_VIFs", network.ref);
-  if (vifs.length > 0) throw new ApiError("NETWORK_CONTAINS_VIF", vifs);
+  await assertUnused(network); // the VLAN or bond must not be deleted in vain
   const members: Ref[] = [];
   for (const pif of pifsOf(network)) {
     if (pif.VLAN_master_of !== NULL_REF) await runTask("VLAN.destroy", pif.VLAN_master_of);

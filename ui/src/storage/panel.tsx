@@ -1,6 +1,6 @@
 // The storage panel: the disks, usage and actions of one SR.
 
-import { records } from "../api/live";
+import { hasDetails, records } from "../api/live";
 import type { Pbd, Ref, Sr, Vm } from "../api/records";
 import { permissionError } from "../api/role";
 import { reportFailure, reportError, runAndReport, callAndReport, runTask } from "../api/tasks";
@@ -94,12 +94,14 @@ export function srActions(sr: Sr): ObjectAction[] {
       label: "Disconnect",
       icon: "close",
       style: "danger",
+      // The confirmation lists the VMs that would lose their disks.
+      blocker: hasDetails.value ? "" : "The disks are still being loaded.",
       run: () => reportFailure(`Disconnect ${name}`, forget(sr)),
     },
   ]).map((action, index) => ({
     ...action,
     isButton: index === 0,
-    blocker: permissionError("SR.forget"),
+    blocker: permissionError("SR.forget") || action.blocker,
   }));
 }
 
