@@ -157,6 +157,8 @@ def test_every_view_shows_hostile_strings(
     browser: Any, tmp_path: Path, texts: Sequence[str]
 ) -> None:
     with running_pool(tmp_path, hosts=1) as pool, pool.session() as xenapi:
+        # Without a schedule, the web UI lists no backups.
+        xenapi.pool.set_backup_schedule(xenapi.pool.get_all()[0], {"target": str(tmp_path / "b")})
         vms = [create_objects(xenapi, text) for text in texts]
         with logged_in(browser, pool.server, pool.user, pool.password) as page:
             # The lists show all texts together, but a panel shows only one.
