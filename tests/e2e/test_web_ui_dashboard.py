@@ -17,7 +17,8 @@ from tests.support.browser import (
     reload_with,
     table_row,
 )
-from tests.support.pool import running_pool, until
+from tests.support.jobs import jobs_of
+from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
 
 pytestmark = needs_browser
@@ -104,6 +105,62 @@ def test_the_command_palette_offers_every_action_of_a_panel(
     for command, title in (("edit settings stay", "Edit staying"), ("evacuate host2", "Evacuate")):
         find(command).click()
         page.get_by_role("dialog", name=title).get_by_role("button", name="Cancel").click()
+
+
+def run_command(page: Any, label: str) -> None:
+    """Run the available command of the palette that has this label."""
+    page.keyboard.press("Control+k")
+    page.get_by_label("Command", exact=True).fill(label)
+    page.get_by_role("option", disabled=False).get_by_text(label, exact=True).click()
+
+
+@pytest.mark.nightly
+def test_the_command_palette_offers_the_actions_of_disks_and_users(page: Any, xenapi: Any) -> None:
+    disk = new_disk(xenapi)
+    xenapi.VDI.set_name_label(disk, "scratch")
+    user = xenapi.subject.create({"subject_identifier": "leaver", "other_config": {}})
+    for command, button in (("Resize scratch", "Cancel"), ("Delete scratch", "Delete")):
+        run_command(page, command)
+        page.get_by_role("dialog", name=command).get_by_role("button", name=button).click()
+    until(lambda: disk not in xenapi.VDI.get_all(), what="the disk is deleted")
+    run_command(page, "Remove leaver")
+    page.get_by_role("dialog").get_by_role("button", name="Remove").click()
+    until(lambda: user not in xenapi.subject.get_all(), what="the user is removed")
+
+
+@pytest.mark.nightly
+def test_the_command_palette_offers_the_actions_of_backups(
+    browser: Any, pool: RunningPool, xenapi: Any, make_vm: MakeVm, tmp_path: Path
+) -> None:
+    (ref,) = xenapi.pool.get_all()
+    make_vm("saved")
+    xenapi.pool.set_backup_schedule(ref, {"target": str(tmp_path)})
+    # The VM has no disk, so the pool refuses to list its files.
+    with logged_in(browser, pool.server, pool.user, pool.password, tolerated="409") as page:
+        run_command(page, "Back up saved")
+        for command, title in (("Restore", "Restore saved"), ("Restore files", "saved, ")):
+            run_command(page, f"{command} saved")
+            page.get_by_role("dialog", name=title).wait_for()
+            page.keyboard.press("Escape")
+    until(lambda: not jobs_of(xenapi, "backups"), what="all backup jobs have finished")
+    xenapi.pool.set_backup_schedule(ref, {})
+
+
+@pytest.mark.nightly
+def test_the_command_palette_does_not_call_the_network_of_a_snapshot_unused(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    vm, network = make_vm("moved"), xenapi.network.create({"name_label": "former"})
+    record = {"VM": vm, "network": network, "device": "0", "MAC": "", "MTU": "1500"}
+    vif = xenapi.VIF.create(record)
+    snapshot = xenapi.VM.snapshot(vm, "before the move")
+    xenapi.VIF.destroy(vif)
+    page.reload()
+    page.get_by_role("link", name="moved").first.wait_for()
+    run_command(page, "Delete former")
+    page.get_by_text("failed: The network is used by VMs or snapshots").wait_for()
+    xenapi.VM.destroy(snapshot)
+    xenapi.network.destroy(network)
 
 
 def test_a_vm_on_a_dead_host_does_not_count_as_running(

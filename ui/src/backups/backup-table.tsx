@@ -1,6 +1,7 @@
 // The table of VMs with their restore points on a timeline, and the actions on the selected restore point.
 
-import { computed, signal, useSignal } from "@preact/signals";
+import { computed, signal } from "@preact/signals";
+import { useLayoutEffect } from "preact/hooks";
 import { pastRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
@@ -10,9 +11,8 @@ import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
 import { ExplainLink } from "../history/explanation";
 import { shownTime } from "../history/moment";
-import { Icon } from "../icon";
 import { Menu } from "../menu";
-import { RequirePermission } from "../require-permission";
+import { ActionButton, offered, type ObjectAction } from "../object-actions";
 import { Badge } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
 import { formatMoment, zoneOffset } from "../time";
@@ -26,7 +26,15 @@ import {
   restorePointsOf,
   type RestorePoint,
 } from "./restore-points";
-import { byName, formatBytes, linkTo, pool, protectableGuests } from "../model/view";
+import {
+  byName,
+  formatBytes,
+  linkTo,
+  navigate,
+  pool,
+  protectableGuests,
+  route,
+} from "../model/view";
 import { lookUp } from "../untrusted";
 
 const TIMELINE_DAYS = 30;
@@ -63,7 +71,7 @@ const schedules = (): [string, Schedule][] => Object.entries(pool.value?.backup_
  * All guests but test VMs, and deleted VMs that still have backups, ordered by the date of the last
  * intact backup: none first, then oldest first.
  */
-const rows = computed<Row[]>(() => {
+export const backupRows = computed<Row[]>(() => {
   const orphaned = new Map(backupsByVm.value);
   const result: Row[] = protectableGuests.value.map((vm) => ({
     uuid: vm.uuid,
@@ -317,158 +325,159 @@ export const TimelineLegend = () => (
   </ul>
 );
 
+/** The restore point whose files are shown. */
+const browsed = signal<{ point: RestorePoint; name: string } | null>(null);
+const closeFiles = () => {
+  browsed.value = null;
+};
+
 export function BackupTable() {
+  useLayoutEffect(() => closeFiles, []);
+  const files = browsed.value;
   return (
-    <Table
-      label="Backups"
-      rows={rows.value}
-      columns={columnsFor(nextRuns())}
-      keyOf={(row) => row.uuid}
-      nameOf={nameOf}
-      searchText={nameOf}
-      actions={(row) => <Actions uuid={row.uuid} name={nameOf(row)} vm={row.vm} />}
-      bulkActions={BULK_ACTIONS}
-      empty={<EmptyState icon="vm" title="No VMs yet" />}
-    />
+    <>
+      <Table
+        label="Backups"
+        rows={backupRows.value}
+        columns={columnsFor(nextRuns())}
+        keyOf={(row) => row.uuid}
+        nameOf={nameOf}
+        searchText={nameOf}
+        actions={(row) => <Actions row={row} />}
+        bulkActions={BULK_ACTIONS}
+        empty={<EmptyState icon="vm" title="No VMs yet" />}
+      />
+      {files && (
+        <BackupFiles
+          backup={files.point.record}
+          made={files.point.made}
+          title={`${files.name}, ${formatBackupTime(files.point.made)}`}
+          onClose={closeFiles}
+        />
+      )}
+    </>
   );
 }
 
-/**
- * The button that restores the selected restore point, and a menu with all other actions. A VM without a backup has only
- * the button that backs it up. `vm` is undefined for a deleted VM.
- */
-function Actions({ uuid, name, vm }: { uuid: string; name: string; vm?: Vm }) {
-  const point = selectedPoint(uuid);
-  const isLastOfItsSchedule =
-    point &&
-    point.made === restorePointsOf(uuid).find(({ record }) => record === point.record)?.made;
-  const isBrowsing = useSignal(false);
-  /** The input of a restore that has not succeeded, which the next attempt starts with. */
-  const lastInput = useSignal<{ text: string; choice: boolean }>();
-  const isPast = !!pastRecords.value;
-  const pin = point?.isPinned ? "Unpin" : "Pin";
+/** Return the actions of a VM and of its selected restore point. The main action is first. */
+export function backupActions(row: Row): ObjectAction[] {
+  const [name, point] = [nameOf(row), selectedPoint(row.uuid)];
+  const backUpAction: ObjectAction = {
+    label: "Back up",
+    icon: "backup",
+    blocker: permissionError("VM_backup.run") || (row.vm ? "" : "The VM has been deleted."),
+    run: () => reportFailure(`Back up ${name}`, backUp([row])),
+  };
+  if (!point) return [backUpAction];
+  const { record, made } = point;
+  const isLatest = made === restorePointsOf(row.uuid).find((each) => each.record === record)?.made;
+  const pin = point.isPinned ? "Unpin" : "Pin";
+  const blocker = permissionError("VM_backup.restore");
+  return offered<ObjectAction>([
+    { label: "Restore", icon: "backup", blocker, run: () => restore(row, point) },
+    backUpAction,
+    {
+      label: "Restore files…",
+      icon: "files",
+      blocker,
+      run: () => {
+        if (route.peek().view !== "backups" || route.peek().tab) navigate({ view: "backups" });
+        browsed.value = { point, name };
+      },
+    },
+    {
+      label: "Test boot",
+      icon: "start",
+      blocker: blocker || (isLatest ? "" : "Only the latest backup can be tested."),
+      run: () => runAndReport(`Test boot ${name}`, "VM_backup.verify", record.ref),
+    },
+    {
+      label: `${pin} backup`,
+      icon: "pin",
+      blocker,
+      hint: "A pinned backup is exempt from retention.",
+      run: () =>
+        runAndReport(
+          `${pin} backup of ${name}`,
+          `VM_backup.${pin.toLowerCase()}`,
+          record.ref,
+          made,
+        ),
+    },
+    !!point.damage && {
+      label: "Delete backup…",
+      icon: "delete",
+      style: "danger",
+      blocker,
+      run: () => remove(name, point),
+    },
+  ]);
+}
 
-  async function remove({ made, record }: RestorePoint) {
-    const detail = `The damaged backup of ${formatBackupTime(made)} will be deleted, including its readable data.`;
-    if (
-      await showDialog({
-        title: `Delete backup of ${name}`,
-        detail,
-        confirmLabel: "Delete",
-        isDestructive: true,
-      })
-    )
-      await runAndReport(`Delete backup of ${name}`, "VM_backup.delete", record.ref, [made]);
-  }
+async function remove(name: string, { made, record }: RestorePoint): Promise<void> {
+  const detail = `The damaged backup of ${formatBackupTime(made)} will be deleted, including its readable data.`;
+  const title = `Delete backup of ${name}`;
+  if (await showDialog({ title, detail, confirmLabel: "Delete", isDestructive: true }))
+    await runAndReport(title, "VM_backup.delete", record.ref, [made]);
+}
 
-  async function restore({ made, record }: RestorePoint) {
-    const text = {
+/** The input of each restore that has not succeeded, by VM UUID. The next attempt starts with it. */
+const lastInputs = new Map<string, { text: string; choice: boolean }>();
+
+async function restore(row: Row, { made, record }: RestorePoint): Promise<void> {
+  const [name, last] = [nameOf(row), lastInputs.get(row.uuid)];
+  const input = await showDialog({
+    title: `Restore ${name}`,
+    detail:
+      `The backup of ${formatBackupTime(made)} is restored as ` +
+      `${row.vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`,
+    confirmLabel: "Restore",
+    text: {
       label: "Name of the new VM",
-      value: lastInput.value?.text ?? (vm ? `${name} restored` : name),
-    };
-    const choice = {
-      label: "Disconnect the network interfaces",
-      value: lastInput.value?.choice ?? false,
-    };
-    const input = await showDialog({
-      title: `Restore ${name}`,
-      detail:
-        `The backup of ${formatBackupTime(made)} is restored as ` +
-        `${vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`,
-      confirmLabel: "Restore",
-      text,
-      choice,
-    });
-    if (!input) return;
-    lastInput.value = input;
-    await reportFailure(
-      `Restore ${name}`,
-      runTask(
-        "VM_backup.restore",
-        record.ref,
-        made,
-        input.text,
-        NULL_REF,
-        NULL_REF,
-        false,
-        input.choice,
-      ).then(() => (lastInput.value = undefined)),
-    );
-  }
-
-  const backUpButton = (
-    <button
-      type="button"
-      aria-label={`Back up ${name}`}
-      disabled={isPast || !vm || !isPermitted("VM_backup.run")}
-      title={permissionError("VM_backup.run")}
-      onClick={() => void runAndReport(`Back up ${name}`, "VM_backup.run", [vm?.ref])}
-    >
-      {point && <Icon name="backup" />}Back up
-    </button>
+      value: last?.text ?? (row.vm ? `${name} restored` : name),
+    },
+    choice: { label: "Disconnect the network interfaces", value: last?.choice ?? false },
+  });
+  if (!input) return;
+  lastInputs.set(row.uuid, input);
+  await reportFailure(
+    `Restore ${name}`,
+    runTask(
+      "VM_backup.restore",
+      record.ref,
+      made,
+      input.text,
+      NULL_REF,
+      NULL_REF,
+      false,
+      input.choice,
+    ).then(() => lastInputs.delete(row.uuid)),
   );
-  if (!point) return backUpButton;
+}
+
+/** A button for a row's first action, and a menu with the others. */
+function Actions({ row }: { row: Row }) {
+  const [first, ...others] = backupActions(row);
+  const { label, blocker, run } = first!;
+  const isPast = !!pastRecords.value;
+  const hasMenu =
+    others.length > 0 && (isPermitted("VM_backup.restore") || isPermitted("VM_backup.run"));
   return (
     <>
-      {isBrowsing.value && (
-        <BackupFiles
-          backup={point.record}
-          made={point.made}
-          title={`${name}, ${formatBackupTime(point.made)}`}
-          onClose={() => (isBrowsing.value = false)}
-        />
-      )}
-      <RequirePermission method="VM_backup.restore">
-        <button
-          type="button"
-          disabled={isPast}
-          aria-label={`Restore ${name}`}
-          onClick={() => void restore(point)}
-        >
-          Restore
-        </button>
-      </RequirePermission>
-      {!isPast && (isPermitted("VM_backup.restore") || isPermitted("VM_backup.run")) && (
-        <Menu label={`More actions for ${name}`} icon="more">
-          {backUpButton}
-          <RequirePermission method="VM_backup.restore">
-            <button type="button" onClick={() => (isBrowsing.value = true)}>
-              <Icon name="files" />
-              Restore files…
-            </button>
-            <button
-              type="button"
-              disabled={!isLastOfItsSchedule}
-              title={isLastOfItsSchedule ? "" : "Only the latest backup can be tested."}
-              onClick={() =>
-                void runAndReport(`Test boot ${name}`, "VM_backup.verify", point.record.ref)
-              }
-            >
-              <Icon name="start" />
-              Test boot
-            </button>
-            <button
-              type="button"
-              title="A pinned backup is exempt from retention."
-              onClick={() =>
-                void runAndReport(
-                  `${pin} backup of ${name}`,
-                  `VM_backup.${pin.toLowerCase()}`,
-                  point.record.ref,
-                  point.made,
-                )
-              }
-            >
-              <Icon name="pin" />
-              {pin} backup
-            </button>
-            {point.damage && (
-              <button type="button" class="danger" onClick={() => void remove(point)}>
-                <Icon name="delete" />
-                Delete backup…
-              </button>
-            )}
-          </RequirePermission>
+      <button
+        type="button"
+        aria-label={`${label} ${nameOf(row)}`}
+        disabled={isPast || !!blocker}
+        title={blocker}
+        onClick={() => void run()}
+      >
+        {label}
+      </button>
+      {!isPast && hasMenu && (
+        <Menu label={`More actions for ${nameOf(row)}`} icon="more">
+          {others.map((action) => (
+            <ActionButton key={action.label} {...action} />
+          ))}
         </Menu>
       )}
     </>

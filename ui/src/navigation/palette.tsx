@@ -1,13 +1,16 @@
 // The command palette (Ctrl+K): finds views, objects and actions by name.
 
-import { computed, useSignal } from "@preact/signals";
+import { computed, useComputed, useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
-import { pastRecords, watchDetails } from "../api/live";
+import { pastRecords, records, watchDetails } from "../api/live";
+import { backupActions, backupRows } from "../backups/backup-table";
 import { hostActions, TABS as HOST_TABS } from "../host/panel";
 import { networkActions, networks } from "../network/networks";
 import type { ObjectAction } from "../object-actions";
+import { diskActions, diskName } from "../storage/disk";
 import { srActions, TABS as SR_TABS } from "../storage/panel";
 import { srs } from "../storage/sr-options";
+import { userActions } from "../users/users";
 import { protectionActions } from "../vm/overview";
 import { TABS as VM_TABS, vmActions } from "../vm/panel";
 import { isPermitted } from "../api/role";
@@ -16,7 +19,7 @@ import { isTimelineOpen } from "../history/moment";
 import { Icon, type IconName } from "../icon";
 import { toggleTheme } from "../theme";
 import { isPaletteOpen, NAVIGATION, pendingAction } from "./navigation";
-import { guests, hosts, isCreating, navigate, type Route } from "../model/view";
+import { guests, hosts, isCreating, navigate, pool, type Route } from "../model/view";
 import { lookUp } from "../untrusted";
 
 const RESULTS_MAX = 30;
@@ -62,6 +65,10 @@ interface Subject {
   actions: () => ObjectAction[];
 }
 
+const disks = computed(() =>
+  [...records.vdi.value.values()].filter((vdi) => vdi.managed && !vdi.is_a_snapshot && vdi.uuid),
+);
+
 const subjects = computed((): Subject[] => [
   ...hosts.value.map(
     (host): Subject => ({
@@ -103,6 +110,33 @@ const subjects = computed((): Subject[] => [
       icon: "network",
       to: { view: "networks", search: network.name_label },
       actions: () => networkActions(network),
+    }),
+  ),
+  ...(Object.keys(pool.value?.backup_schedules ?? {}).length > 0 ? backupRows.value : []).map(
+    (row): Subject => ({
+      name: row.name_label || row.uuid,
+      kind: "Backup",
+      icon: "backup",
+      to: { view: "backups", search: row.name_label },
+      actions: () => backupActions(row),
+    }),
+  ),
+  ...disks.value.map(
+    (vdi): Subject => ({
+      name: diskName(vdi),
+      kind: "Disk",
+      icon: "storage",
+      to: { view: "storage", section: "disks", search: vdi.uuid },
+      actions: () => diskActions(vdi),
+    }),
+  ),
+  ...[...records.subject.value.values()].map(
+    (user): Subject => ({
+      name: user.subject_identifier,
+      kind: "User",
+      icon: "user",
+      to: { view: "users", search: user.subject_identifier },
+      actions: () => userActions(user),
     }),
   ),
 ]);
@@ -162,7 +196,7 @@ export function Palette() {
   const dialog = useDialog(close);
   const text = useSignal("");
   const position = useSignal(0);
-  const commands = findCommands(text.value);
+  const { value: commands } = useComputed(() => findCommands(text.value));
   const active = Math.min(position.value, commands.length - 1);
   const run = (command?: Command) => {
     if (!command?.run) return;

@@ -11,14 +11,10 @@ import { byName, formatBytes, formatNames, linkTo, nameOf, pluralize } from "../
 import { RequirePermission } from "../require-permission";
 import { Badge } from "../severity";
 import { forEachRow, Table, type Column } from "../table";
-import { attachedVms, deleteDisk, DiskActions } from "./disk";
+import { attachedVms, deleteDisk, DiskActions, diskName, isDeletable, isIso } from "./disk";
 import { useSnapshotRecords } from "../api/snapshot-records";
 
-const diskName = (vdi: Vdi) => vdi.name_label || vdi.location;
 const vmsOf = (vdi: Vdi) => attachedVms(vdi).flatMap((ref) => records.vm.value.get(ref) ?? []);
-const isIso = (vdi: Vdi) => records.sr.value.get(vdi.SR)?.content_type === "iso";
-const isDeletable = (vdi: Vdi) =>
-  vdi.VBDs.length === 0 && vdi.allowed_operations.includes("destroy");
 
 function Name({ vdi }: { vdi: Vdi }) {
   const fault = vdi.missing ? "missing" : vdi.read_only && !isIso(vdi) ? "read-only" : "";

@@ -1,11 +1,14 @@
 // Disk actions shared by all views: resize, move to other storage, and delete.
 
+import { computed } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
 import type { Ref, Vdi } from "../api/records";
+import { permissionError } from "../api/role";
 import { runAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
-import { ActionList } from "../form";
+import { ActionList, Select } from "../form";
 import { formatBytes, nameOf } from "../model/view";
+import { offered, type ObjectAction } from "../object-actions";
 import { diskSrs, srOptions } from "./sr-options";
 
 const GIB = 2 ** 30;
@@ -16,16 +19,67 @@ export const attachedVms = (vdi: Vdi): Ref[] =>
     (vm) => !records.vm.value.get(vm)?.is_a_snapshot,
   );
 
+export const diskName = (vdi: Vdi) => vdi.name_label || vdi.location;
+export const isIso = (vdi: Vdi) => records.sr.value.get(vdi.SR)?.content_type === "iso";
+export const isDeletable = (vdi: Vdi) =>
+  vdi.VBDs.length === 0 && vdi.allowed_operations.includes("destroy");
+const whyNotResizable = (vdi: Vdi) =>
+  !pastRecords.value && vdi.allowed_operations.includes("resize")
+    ? ""
+    : "The disk cannot be resized now.";
+
+const targetSrs = computed(diskSrs);
+const destinationsOf = (vdi: Vdi) => targetSrs.value.filter((sr) => sr.ref !== vdi.SR);
+
+/** Return the actions of a disk for the command palette. */
+export const diskActions = (vdi: Vdi): ObjectAction[] =>
+  offered<ObjectAction>([
+    !isIso(vdi) && {
+      label: "Resize",
+      icon: "edit",
+      blocker: permissionError("VDI.resize") || whyNotResizable(vdi),
+      run: () => resize(vdi, diskName(vdi)),
+    },
+    !isIso(vdi) &&
+      targetSrs.value.length > 1 && {
+        label: "Move to other storage",
+        icon: "storage",
+        blocker: permissionError("VDI.pool_migrate"),
+        run: () => chooseDestination(vdi),
+      },
+    {
+      label: "Delete",
+      icon: "delete",
+      blocker:
+        permissionError("VDI.destroy") ||
+        (isDeletable(vdi) ? "" : "The disk is attached or in use."),
+      run: () => deleteDisk(vdi),
+    },
+  ]);
+
+async function chooseDestination(vdi: Vdi): Promise<void> {
+  const options = srOptions(destinationsOf(vdi));
+  let sr = options[0]![0];
+  const detail = (
+    <Select label="Destination storage" options={options} onPick={(ref) => (sr = ref)} />
+  );
+  if (await showDialog({ title: `Move ${diskName(vdi)}`, detail, confirmLabel: "Move" }))
+    await move(vdi, diskName(vdi), sr);
+}
+
+const move = (vdi: Vdi, name: string, sr: Ref) =>
+  runAndReport(`Move ${name} to ${nameOf(sr)}`, "VDI.pool_migrate", vdi.ref, sr, {});
+
 export function DiskActions({ vdi }: { vdi: Vdi }) {
   const name = vdi.name_label || "disk";
-  const others = diskSrs().filter((sr) => sr.ref !== vdi.SR);
-  const canGrow = !pastRecords.value && vdi.allowed_operations.includes("resize");
+  const others = destinationsOf(vdi);
+  const blocker = whyNotResizable(vdi);
   return (
     <>
       <button
         type="button"
-        disabled={!canGrow}
-        title={canGrow ? "" : "The disk cannot be resized now."}
+        disabled={!!blocker}
+        title={blocker}
         aria-label={`Resize ${name}`}
         onClick={() => void resize(vdi, name)}
       >
@@ -37,9 +91,7 @@ export function DiskActions({ vdi }: { vdi: Vdi }) {
           aria-label={`Move ${name} to`}
           disabled={!!pastRecords.value}
           options={srOptions(others)}
-          onPick={(sr) =>
-            void runAndReport(`Move ${name} to ${nameOf(sr)}`, "VDI.pool_migrate", vdi.ref, sr, {})
-          }
+          onPick={(sr) => void move(vdi, name, sr)}
         />
       )}
     </>

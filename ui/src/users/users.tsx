@@ -4,7 +4,7 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { pastRecords, records, watchDetails } from "../api/live";
 import type { Ref, Subject } from "../api/records";
-import { isPermitted } from "../api/role";
+import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, runTask, completeOrUndo } from "../api/tasks";
 import { call, changePassword } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
@@ -21,6 +21,7 @@ import { Card, EmptyState } from "../card";
 import { IconButton } from "../icon";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import { Directory } from "./directory";
+import { offered, type ObjectAction } from "../object-actions";
 import { lookUp } from "../untrusted";
 
 /** XenServer's roles, each of which includes the previous ones, followed by vmpool's own role. */
@@ -239,9 +240,9 @@ function ScopeForm({ subject, close, cancel }: { subject: Subject } & FormContro
   );
 }
 
-function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
+/** Return the actions of a user, group or token. Each label is followed by the name. */
+export function userActions(subject: Subject): ObjectAction[] {
   const name = subject.subject_identifier;
-  const isPast = !!pastRecords.value;
 
   async function setPassword() {
     const text = { label: "Password", value: "", isSecret: true };
@@ -277,6 +278,21 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
       await runTask("subject.destroy", subject.ref);
   }
 
+  return offered<ObjectAction>([
+    subject.has_totp && { label: "Reset second factor of", icon: "reboot", run: resetTotp },
+    !subject.is_token &&
+      !subject.is_group && { label: "Set password for", icon: "key", run: setPassword },
+    { label: "Remove", icon: "delete", style: "danger", run: remove },
+  ]).map((action) => ({
+    ...action,
+    blocker: permissionError("subject.create"),
+    run: () => reportFailure(`${action.label} ${name}`, action.run() as Promise<void>),
+  }));
+}
+
+function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
+  const name = subject.subject_identifier;
+  const isPast = !!pastRecords.value;
   return (
     <RequirePermission method="subject.create">
       {subject.has_password && !subject.has_totp && (
@@ -295,14 +311,6 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
           <span class="detail">Service account</span>
         </Checkbox>
       )}
-      {subject.has_totp && (
-        <IconButton
-          icon="reboot"
-          label={`Reset second factor of ${name}`}
-          disabled={isPast}
-          onClick={() => reportFailure(`Reset second factor of ${name}`, resetTotp())}
-        />
-      )}
       {SCOPED_ROLES.some((role) => subject.roles.includes(lookUp(roles, role)!)) && (
         <FormDialog
           label={`Edit scope of ${name}`}
@@ -313,21 +321,16 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
           {(close, cancel) => <ScopeForm subject={subject} close={close} cancel={cancel} />}
         </FormDialog>
       )}
-      {!subject.is_token && !subject.is_group && (
+      {userActions(subject).map(({ label, icon, style, run }) => (
         <IconButton
-          icon="key"
-          label={`Set password for ${name}`}
+          key={label}
+          icon={icon}
+          class={style}
+          label={`${label} ${name}`}
           disabled={isPast}
-          onClick={() => reportFailure(`Set password for ${name}`, setPassword())}
+          onClick={() => void run()}
         />
-      )}
-      <IconButton
-        icon="delete"
-        class="danger"
-        label={`Remove ${name}`}
-        disabled={isPast}
-        onClick={() => reportFailure(`Remove ${name}`, remove())}
-      />
+      ))}
     </RequirePermission>
   );
 }
