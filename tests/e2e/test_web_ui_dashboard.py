@@ -98,6 +98,13 @@ def test_the_command_palette_offers_every_action_of_a_panel(
         for label in set(buttons.all_text_contents()) - {"More"}:
             find(f"{label.rstrip('…')} {name}").wait_for()
 
+    make_vm("wandering2")
+    find("start wandering2").wait_for()
+    until(
+        lambda: find("start wandering").get_attribute("aria-disabled") == "true",
+        what="Enter does not start the other VM",
+    )
+
     find("migrate wander").click()  # while the panel of another VM is open
     page.get_by_label("Destination host").select_option(hosts["host3"])
     page.get_by_role("dialog").get_by_role("button", name="Migrate").click()

@@ -168,25 +168,37 @@ function* commandsOf({
     if (tab) yield link(`${label} of ${name}`, kind, icon, { ...to, tab });
 }
 
-/** Yield all commands. Objects precede their actions, so that a name followed by Enter never changes anything. */
-function* allCommands(): Iterable<Command> {
-  for (const { label, icon, view } of NAVIGATION) yield link(label, "View", icon, { view });
-  for (const { name, kind, icon, to } of subjects.value) yield link(name, kind, icon, to);
-  yield* globalActions();
-  for (const subject of subjects.value) yield* commandsOf(subject);
+/** Yield all commands in groups. Objects precede their actions, so that a name followed by Enter never changes anything. */
+function* commandGroups(words: string[]): Iterable<Iterable<Command>> {
+  const links = subjects.value.map(({ name, kind, icon, to }) => link(name, kind, icon, to));
+  const views = NAVIGATION.map(({ label, icon, view }) => link(label, "View", icon, { view }));
+  yield [...views, ...links, ...globalActions()];
+  // If web1 cannot start, "start web1" followed by Enter must not start web10.
+  const text = ` ${words.join(" ")} `;
+  const isNamed = ({ name }: Subject) => text.includes(` ${name.toLowerCase()} `);
+  yield commandsOfAll(subjects.value.filter(isNamed));
+  yield commandsOfAll(subjects.value.filter((subject) => !isNamed(subject)));
 }
 
-/** Return the first RESULTS_MAX commands whose label contains every word of `text`. Unavailable actions are last. */
+function* commandsOfAll(subjects: Subject[]): Iterable<Command> {
+  for (const subject of subjects) yield* commandsOf(subject);
+}
+
+/** Return the first RESULTS_MAX commands whose label contains every word of `text`. Unavailable actions are last in their group. */
 function findCommands(text: string): Command[] {
   const words = text.toLowerCase().split(/\s+/);
-  const [found, unavailable]: [Command[], Command[]] = [[], []];
-  for (const command of allCommands()) {
-    const label = command.label.toLowerCase();
-    if (words.every((word) => label.includes(word)))
-      (command.run ? found : unavailable).push(command);
-    if (found.length === RESULTS_MAX) break;
+  const found: Command[] = [];
+  for (const group of commandGroups(words)) {
+    const unavailable: Command[] = [];
+    for (const command of group) {
+      if (found.length >= RESULTS_MAX) break;
+      const label = command.label.toLowerCase();
+      if (words.every((word) => label.includes(word)))
+        (command.run ? found : unavailable).push(command);
+    }
+    found.push(...unavailable.slice(0, RESULTS_MAX));
   }
-  return [...found, ...unavailable].slice(0, RESULTS_MAX);
+  return found.slice(0, RESULTS_MAX);
 }
 
 export function Palette() {
