@@ -7,7 +7,8 @@ The data directory is --data or VMPOOL_DATA. Otherwise it is the first of ./.vmp
 directory of `vmpool up` is used only if it is specified explicitly.
 
 No file is read before a command needs it. A vmpool.json that belongs to another user than root or
-the current one is rejected, because it names the file whose content is sent as the password.
+the current one is rejected, because it names the file whose content is sent as the password. So is
+a symbolic link, whose target another user may have chosen.
 
 On a master, vmpool.json also names the machine secret, which proves that the user is root there.
 """
@@ -111,20 +112,24 @@ def stored_config(data: Path) -> dict[str, Any]:
     """Return the content of a data directory's vmpool.json, or {} if the file does not exist.
 
     Raises:
-        OperationError: The file is unreadable or invalid, or belongs to neither root nor this user.
+        OperationError: The file is unreadable, invalid or a symbolic link, or belongs to neither
+            root nor this user.
     """
     path = data / CONFIG_FILE
     try:
-        owner = path.stat().st_uid
-        if owner not in {0, os.geteuid()}:
-            raise OperationError(
-                f"{path} belongs to another user (uid {owner}): specify the server with --server"
-            )
-        config = json.loads(path.read_text())
+        # Check the open file, because the directory's owner can replace it at any time.
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            owner = os.fstat(file.fileno()).st_uid
+            config = json.load(file) if owner in {0, os.geteuid()} else None
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        raise OperationError(f"{path} cannot be read: {error}") from error
+        reason = "it is a symbolic link: replace it by a copy" if os.path.islink(path) else error
+        raise OperationError(f"{path} cannot be read: {reason}") from error
+    if owner not in {0, os.geteuid()}:
+        raise OperationError(
+            f"{path} belongs to another user (uid {owner}): specify the server with --server"
+        )
     if not isinstance(config, dict):
         raise OperationError(f"{path} is not a JSON object")
     return config

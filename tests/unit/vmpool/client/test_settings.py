@@ -97,6 +97,14 @@ def test_a_config_of_another_user_is_rejected(data: Path, monkeypatch: pytest.Mo
         settings.resolve_target(settings.GlobalOptions())
 
 
+def test_a_link_does_not_lend_a_config_the_owner_of_its_target(data: Path) -> None:
+    """Any user can choose the content of some of root's files, such as /proc/PID/cmdline."""
+    target = (data / "vmpool.json").rename(data.with_name("chosen"))
+    (data / "vmpool.json").symlink_to(target)
+    with pytest.raises(OperationError, match="symbolic link"):
+        settings.resolve_target(settings.GlobalOptions())
+
+
 @pytest.mark.parametrize("server", ["somewhere:80", "ftp://x"])
 def test_a_server_that_is_no_url_is_a_usage_error(data: Path, server: str) -> None:
     with pytest.raises(UsageError, match="http://HOST:PORT"):
