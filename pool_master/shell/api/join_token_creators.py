@@ -17,7 +17,7 @@ import msgspec
 
 from pool_master.core.api.accounts.external_auth import directory_of
 from pool_master.core.api.accounts.session import LoginMethod, Session
-from pool_master.core.api.accounts.totp import is_totp_required
+from pool_master.core.api.accounts.totp import file_enrolment, is_totp_required
 from pool_master.core.rules.access.revocation import changed_subjects, subject_digests
 from pool_master.core.state.pool import Pool
 from shared.process.cache import evict_oldest
@@ -32,7 +32,8 @@ class _Creator(msgspec.Struct, frozen=True, kw_only=True):
     """The description of a join token's creator, as passed to `vmpool-machine`.
 
     `session` is the session's UUID. `directory` is a digest of the LDAP directory's settings, or ""
-    if the user did not log in through the directory.
+    if the user did not log in through the directory. `file_factor` is the name of a user of the
+    password file, and the ID of that user's second factor or "".
     """
 
     session: str
@@ -40,6 +41,7 @@ class _Creator(msgspec.Struct, frozen=True, kw_only=True):
     valid_until_us: int | None
     lacks_totp: bool
     directory: str
+    file_factor: tuple[str, str] | None = None
 
 
 class JoinTokenCreators:
@@ -52,10 +54,11 @@ class JoinTokenCreators:
     def register(self, pool: Pool, session: Session) -> str:
         """Record that a session creates a join token, and return the creator's description.
 
-        The description is JSON. It is "" for root and the other users of the `password_file`, whom
-        the pool cannot revoke.
+        The description is JSON. It is "" for root on a master's machine, whom the pool cannot
+        revoke.
         """
-        if not session.subjects:
+        enrolment = session.file_enrolment
+        if not session.subjects and enrolment is None:
             return ""
         self._sessions[session.uuid] = session
         self._revoked.difference_update(evict_oldest(self._sessions, SESSIONS_MAX))
@@ -66,6 +69,7 @@ class JoinTokenCreators:
             valid_until_us=datetime_to_us(session.valid_until) if session.valid_until else None,
             lacks_totp=session.login_method is LoginMethod.PASSWORD_ONLY,
             directory=_directory_digest(pool) if is_from_directory else "",
+            file_factor=None if enrolment is None else (session.auth_user_name, enrolment),
         )
         return msgspec.json.encode(creator).decode()
 
@@ -82,12 +86,14 @@ class JoinTokenCreators:
             creator = msgspec.json.decode(description, type=_Creator)
         except (msgspec.DecodeError, UnicodeError):
             return True
+        factor = creator.file_factor
         return (
             creator.session in self._revoked
             or bool(changed_subjects(pool, creator.subjects))
             or (
                 creator.valid_until_us is not None and datetime_to_us(now) >= creator.valid_until_us
             )
+            or (factor is not None and file_enrolment(pool, factor[0]) != factor[1])
             or (creator.lacks_totp and is_totp_required(pool))
             or creator.directory not in {"", _directory_digest(pool)}
         )

@@ -80,6 +80,20 @@ async def test_a_later_leader_also_revokes_a_join_token(pool: LoginPool, event: 
     assert await is_revoked(pool, token)
 
 
+@pytest.mark.parametrize(
+    "event",
+    [sev.PasswordFileTotpEnrolled(user="root", enrolment="1"), sev.TotpPolicySet(is_required=True)],
+)
+async def test_a_join_token_for_only_the_password_of_root_ends_with_a_second_factor(
+    pool: LoginPool, event: Any
+) -> None:
+    token = await pool.call("pool.create_join_token", await pool.log_in("root", "secret"))
+    await pool.start_leader()
+    assert not await is_revoked(pool, token)
+    record(pool, event)
+    assert await is_revoked(pool, token)
+
+
 async def test_a_join_token_expires_with_the_api_token_of_its_creator(pool: LoginPool) -> None:
     end = pool.now + timedelta(minutes=1)
     secret = {"credential": credentials.hash_token(TOKEN), "valid_until_us": datetime_to_us(end)}
