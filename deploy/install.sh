@@ -108,9 +108,11 @@ mkdir -p /etc/pki
     tar --extract --directory=/ --keep-directory-symlink --no-overwrite-dir --no-same-owner --no-same-permissions
 # Restrict the secrets to root and the group vmpool. The master and nats-server run as vmpool.
 chown -R root:vmpool /etc/vmpool/
-chmod -R u=rwX,g=rX,o= /etc/vmpool/
-# Only root's CLI, the machine service and the agent need these files, and all run as root.
-chmod -f 600 /etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/{host.seed,key.pem,machine-key.pem,keys.new.json,machine-secret} || true
+# Only root's CLI, the machine service and the agent need these files, and all run as root. The group
+# must not be able to read them even briefly.
+root_only=(/etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/{host.seed,key.pem,machine-key.pem,keys.new.json,machine-secret})
+chmod -f 600 "${root_only[@]}" || true
+find /etc/vmpool/ ! -type l | grep -vxF "$(printf '%s\n' "${root_only[@]}")" | xargs -d '\n' chmod u=rwX,g=rX,o=
 chmod 644 /etc/pki/CA/{cacert,cacrl}.pem /etc/pki/qemu/ca-crl.pem /etc/pki/libvirt/clientcert.pem /etc/systemd/system/vmpool-*.service 2>/dev/null || true
 
 # The directories of the default SRs, which are used unless all machines share another directory.
