@@ -157,6 +157,11 @@ def _show_status(client: PoolClient, terminal: Terminal) -> None:
         for name, is_enrolled in _password_file_users(client).items()
     ]
     users.sort(key=lambda user: user["name"])
+    if is_required and (names := [x["name"] for x in users if not (x["enrolled"] or x["program"])]):
+        terminal.print_note(
+            f"Not enrolled: {', '.join(names)}. Anyone who knows such an account's password can "
+            "enrol it. Its owner should run `vmpool totp enrol` now."
+        )
     if terminal.is_json:
         terminal.print_json({"required": is_required, "users": users})
         return
