@@ -94,10 +94,11 @@ class PlanBound:
             # Each count sees the other members only as occupied hosts, one member on each.
             if not tie.is_apart or max(capacity.members.get(tie.group, {}).values(), default=0) > 1:
                 return False
-        is_proven = not (
-            restricted._unproven_together(capacity, failures)
-            or others._unproven_together(restrictions.without_held_memory(capacity), failures)
-        )
+        # The second count still holds after other VMs have taken all but the held memory.
+        is_proven = any(
+            not restricted._unproven_together(each, failures)
+            for each in (capacity, restrictions.with_unlimited_memory(capacity))
+        ) and not others._unproven_together(restrictions.without_held_memory(capacity), failures)
         self.steps += restricted.steps + others.steps
         return is_proven
 

@@ -10,6 +10,7 @@ unrestricted VM. A restricted VM takes as much from a host as that host held for
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Final
 
@@ -25,6 +26,8 @@ from shared.xenapi.refs import NULL_HOST, HostRef
 
 # With more hosts than this, a VM has a plan up to a high memory usage without held memory.
 RESTRICTED_HOSTS_MAX: Final = 12
+# More than the memory of any pool, in bytes.
+_UNLIMITED: Final = 2**70
 
 GuestsByHost = Mapping[HostRef, tuple[Guest, ...]]
 
@@ -70,8 +73,19 @@ class Restrictions:
             remaining.charge(host, memory)
         return remaining
 
+    def with_unlimited_memory(self, capacity: HostCapacity) -> HostCapacity:
+        """Return a copy in which hosts that have all their held memory free cannot be filled.
+
+        That is true for the restricted VMs of `split`, however little else is free there.
+        """
+        unlimited = capacity.without()
+        for host, memory in self._held.items():
+            if capacity.memory[host] >= memory:
+                unlimited.charge(host, -_UNLIMITED)
+        return unlimited
+
     def split(self, failures: int) -> tuple[GuestsByHost, GuestsByHost] | None:
-        """Return the restricted VMs and the other VMs of each host.
+        """Return the restricted VMs, limited to their usable hosts, and the other VMs of each host.
 
         The result is None if no VM is restricted, or if this many host failures could change which
         VMs are.
@@ -79,7 +93,11 @@ class Restrictions:
         restricted = dict.fromkeys(self._guests, tuple[Guest, ...]())
         others: dict[HostRef, tuple[Guest, ...]] = dict(self._guests)
         for host, own in self._doubtful_hosts(failures):
-            restricted[host] = tuple(x for x in own if self._stays_restricted(x, failures))
+            restricted[host] = tuple(
+                replace(x, may_boot_on=frozenset(self._usable_hosts(x.may_boot_on, x.need)))
+                for x in own
+                if self._stays_restricted(x, failures)
+            )
             others[host] = tuple(
                 x for x in own if self._stays_unrestricted(x.may_boot_on, x.need, failures)
             )

@@ -130,6 +130,22 @@ def test_memory_that_is_held_for_a_restricted_vm_is_not_counted_for_others() -> 
     assert PlanBound(guests).unproven_hosts(capacity, 2)
 
 
+def test_a_plan_remains_after_restarts_have_taken_all_but_the_held_memory() -> None:
+    """Otherwise best-effort VMs would take that memory, because they protect only a proven plan."""
+    hosts = [HostRef(f"h{n}") for n in range(100)]
+    guests = dict.fromkeys(hosts, tuple[Guest, ...]())
+    guests[hosts[0]] = (Guest(VmRef("small"), 4, frozenset(hosts[:4])),)
+    guests[hosts[4]] = (Guest(VmRef("large"), 64, frozenset(hosts[4:8])),)
+    guests[hosts[8]] = tuple(
+        Guest(VmRef(f"rival{x}"), 96, frozenset(hosts), preferred=(x,)) for x in hosts[1:4]
+    )
+    layout = Layout(HostCapacity(dict.fromkeys(hosts, 400) | dict.fromkeys(hosts[:4], 100)), guests)
+    assert plan_exists(layout, 3)
+    after = layout.without_hosts([hosts[8]]).with_all_placed()
+    assert after is not None
+    assert plan_exists(after, 2)
+
+
 def test_restarts_leave_memory_for_a_restricted_vm_that_is_not_due_yet() -> None:
     hosts = [HostRef(f"h{n}") for n in range(4)]
     due = Guest(VmRef("due"), 4, frozenset(hosts), preferred=(hosts[0],))
