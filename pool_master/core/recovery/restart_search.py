@@ -35,10 +35,15 @@ def has_met_obstacle(restart: Restart) -> bool:
     return bool(restart.obstacle or restart.attempts or restart.is_locked)
 
 
+def _kind_of(restart: Restart) -> tuple[bool, bool]:
+    return has_met_obstacle(restart), restart.host != NULL_HOST and not restart.attempts
+
+
 class HostSearch:
     """The searches of one decision about `restarts`, of which `limit` may end without a start.
 
     Restarts that have met an obstacle have a limit of their own, so that they cannot delay others.
+    So do restarts with a reservation, which are likely to start once their storage has returned.
     """
 
     def __init__(self, draft: Draft, restarts: Sequence[Restart], limit: int) -> None:
@@ -47,16 +52,16 @@ class HostSearch:
         self._sampled = {x.vm for x in islice(cycle(restarts), first, first + limit)}
         self._startable = StartableHosts(draft.pool)
         self._hosts: dict[VmRef, frozenset[HostRef]] = {}
-        self._failed_searches = Counter[bool]()
+        self._failed_searches = Counter[tuple[bool, bool]]()
         self._found: dict[VmRef, list[HostRef]] = {}
         self._available: dict[HostRef, int] = {}
         self._most_memory: dict[frozenset[HostRef], int] = {}
         self._claims_left = limit
 
     def may_examine(self, restart: Restart) -> bool:
-        """Return whether this decision can afford a search for the restart."""
-        is_affordable = self._failed_searches[has_met_obstacle(restart)] < self._limit
-        return is_affordable or restart.vm in self._sampled
+        """Return whether this decision can afford the halted, idle VM's search, if it needs one."""
+        is_affordable = self._failed_searches[_kind_of(restart)] < self._limit
+        return is_affordable or restart.vm in self._sampled or not self.may_fit(restart)
 
     def may_fit(self, restart: Restart) -> bool:
         """Return False if the halted, idle VM certainly has no `possible_hosts`, without a search."""
@@ -77,12 +82,12 @@ class HostSearch:
                 return []
             pool = self._draft.pool
             self._found[restart.vm] = possible_hosts(pool, pool.vms[restart.vm])
-            self._failed_searches[has_met_obstacle(restart)] += 1
+            self._failed_searches[_kind_of(restart)] += 1
         return self._found[restart.vm]
 
     def record_start(self, restart: Restart, host: HostRef) -> None:
         """Take note that the decision has started the VM on this host."""
-        self._failed_searches[has_met_obstacle(restart)] -= restart.vm in self._found
+        self._failed_searches[_kind_of(restart)] -= restart.vm in self._found
         if restart.host not in {host, NULL_HOST}:
             # The start has released memory on the reserved host.
             self._available.pop(restart.host, None)
