@@ -18,6 +18,7 @@ Rules:
 - Suspended and paused VMs are left alone.
 """
 
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -65,6 +66,10 @@ from shared.xenapi.errors import (
 from shared.xenapi.refs import NULL_TASK
 
 LATENESS_MAX: Final = timedelta(hours=1)
+# These keep a decision short if many VMs are due together; the next decision continues. The check of
+# a start examines all hosts and the failover plan.
+START_CHECKS_MAX: Final = 12
+EVENTS_MAX: Final = 600
 NEVER: Final = Occurrence(EPOCH, EPOCH.replace(tzinfo=None))
 
 
@@ -82,10 +87,19 @@ def decide_power_schedules(pool: Pool, context: Context) -> list[ev.Event]:
     draft.add(
         *(PowerScheduleAdvanced(vm=ref) for ref in pool.power_schedules if ref not in pool.vms)
     )
+    # The starts that have to wait for the next decision must be the last in the start order. The
+    # restarts and stops meet the same error, and report it.
+    with suppress(Exception):
+        vms.sort(key=partial(start_order, pool))
+    checks_left = START_CHECKS_MAX
     for vm in vms:
+        if len(draft.recorded) >= EVENTS_MAX:
+            return draft.events  # The remaining VMs may have to stop first.
         vm_context = replace(context, command_id=f"{context.command_id}/{vm.uuid}")
-        step = partial(_advance_schedule, draft.pool, vm, vm_context)
-        draft.add(*contain_errors(draft.pool, step_of_vm("schedule", vm), step))
+        step = partial(_advance_schedule, draft.pool, vm, vm_context, may_start=checks_left > 0)
+        events = contain_errors(draft.pool, step_of_vm("schedule", vm), step)
+        checks_left -= bool(events) and vm.power_state is PowerState.HALTED
+        draft.add(*events)
     draft.add(*contain_errors(draft.pool, "scheduled stops", partial(_begin_stops, draft)))
     return draft.events
 
@@ -101,8 +115,11 @@ def _schedule_of(vm: Vm) -> tuple[str, str]:
     return times if any(times) and is_schedulable(vm) and not vm.job else ("", "")
 
 
-def _advance_schedule(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
-    """Return the events for a changed schedule, a newly due time, or an action's outcome."""
+def _advance_schedule(pool: Pool, vm: Vm, context: Context, *, may_start: bool) -> list[ev.Event]:
+    """Return the events for a changed schedule, a newly due time, or an action's outcome.
+
+    Without `may_start`, a newly due start of a halted VM is left to a later decision.
+    """
     order, (start_at, stop_at) = pool.power_schedules.get(vm.ref), _schedule_of(vm)
     if order is None or (order.start_at, order.stop_at) != (start_at, stop_at):
         new = PowerScheduleState(start_at=start_at, stop_at=stop_at, due=context.now)
@@ -115,6 +132,8 @@ def _advance_schedule(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
     )
     due, is_stop = max(last_start, last_stop).moment, last_stop >= last_start
     if due > order.due and not is_time_in_doubt(pool, context, due, is_stop=is_stop):
+        if not (may_start or is_stop) and vm.power_state is PowerState.HALTED:
+            return []
         order = with_changes(
             order, due=due, is_starting=not is_stop, is_stopping=is_stop, task=NULL_TASK
         )
@@ -245,6 +264,8 @@ def _begin_stops(draft: Draft) -> None:
             if not is_blocked or pool.power_schedules[vm.ref].due <= overdue_since
         ]
         for vm in due:
+            if len(draft.recorded) >= EVENTS_MAX:
+                return
             is_blocked |= isolate(
                 draft, step_of_vm("schedule", vm), partial(_stop, draft, vm), False
             )
