@@ -24,7 +24,11 @@ from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.impairments import conditions_affecting
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
-from pool_master.core.rules.capacity.placement import choose_among, fitting_hosts
+from pool_master.core.rules.capacity.placement import (
+    choose_among,
+    committed_resources,
+    fitting_hosts,
+)
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpm_sr_of
 from pool_master.core.rules.host_conditions import is_shared_by_all, sr_of
@@ -160,6 +164,8 @@ class StorageLosses:
         return self._place(vm, srs, max(pbds[sr].access_since for sr in srs), now)
 
     def _place(self, vm: Vm, srs: list[SrRef], lost_at: datetime, now: datetime) -> Assessment:
+        for host in self._pool.hosts:
+            committed_resources(self._pool, host)  # Results that the fork caches would be lost.
         pool = _after_halt(self._pool, vm)
         halted, working = pool.vms[vm.ref], self._working_since(srs)
         if error := restart_error(halted):

@@ -18,13 +18,21 @@ instead, the operation fails, and the rules for dead hosts apply. Writes that th
 left in the kernel keep its volumes mapped, so they are granted only after fencing (I38, I41).
 """
 
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.planner import is_protected
-from pool_master.core.ha.storage_loss import StorageLosses, disabled_reason, lost_srs, written_srs
+from pool_master.core.ha.storage_loss import (
+    Obstacle,
+    StorageLosses,
+    disabled_reason,
+    lost_srs,
+    written_srs,
+)
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import VmStopForStorageLossFailed, VmStoppedForStorageLoss
@@ -47,6 +55,10 @@ from shared.xenapi.enums import VmOperation
 from shared.xenapi.refs import VmRef
 
 LABEL: Final = "stop after storage loss"
+# A VM is checked against every host. One decision makes about this many checks for VMs that it stops,
+# and twice as many for VMs that find no host.
+HOST_CHECKS_MAX: Final = 800
+_AFTER_INTERNAL_ERROR: Final[Obstacle | None] = Obstacle.NO_HOST
 
 
 def decide_storage_losses(pool: Pool, context: Context) -> list[ev.Event]:
@@ -69,18 +81,35 @@ def decide_storage_losses(pool: Pool, context: Context) -> list[ev.Event]:
     due = [] if is_disabled else [x for x in hosts if losses.may_be_due(x, context.now)]
     residents = (pool.vms[ref] for host in due for ref in pool.residents_of(host))
     vms = [vm for vm in residents if is_protected(vm) and lost_srs(pool, vm)]
-    losses = StorageLosses(draft.pool)
-    for vm in sorted(vms, key=lambda vm: (start_order(pool, vm), -memory_needed(vm))):
-        stop_guest = partial(_stop_if_restartable, draft, losses, vm.ref)
-        isolate(draft, step_of_vm("response to the storage loss", vm), stop_guest, None)
+    ordered = iter(sorted(vms, key=lambda vm: (start_order(pool, vm), -memory_needed(vm))))
+    if _stop_guests(draft, ordered):
+        # Continue at a random position, so that VMs that fit nowhere do not starve the others.
+        rest = list(ordered)
+        first = int(len(rest) * context.chance_at_this_time)
+        _stop_guests(draft, rest[first:] + rest[:first])
     return draft.events
 
 
-def _stop_if_restartable(draft: Draft, losses: StorageLosses, ref: VmRef) -> None:
+def _stop_guests(draft: Draft, vms: Iterable[Vm]) -> bool:
+    """Add the possible stops, up to HOST_CHECKS_MAX; return whether too many VMs found no host."""
+    losses, results = StorageLosses(draft.pool), Counter[Obstacle | None]()
+    limit = 1 + HOST_CHECKS_MAX // len(draft.pool.hosts)
+    for vm in vms:
+        stop_guest = partial(_stop_if_restartable, draft, losses, vm.ref)
+        subject = step_of_vm("response to the storage loss", vm)
+        results[isolate(draft, subject, stop_guest, _AFTER_INTERNAL_ERROR)] += 1
+        if results[Obstacle.NO_HOST] + results[Obstacle.DELAY] >= limit:
+            return True
+        if results[None] >= limit:
+            break
+    return False
+
+
+def _stop_if_restartable(draft: Draft, losses: StorageLosses, ref: VmRef) -> Obstacle | None:
     pool, vm = draft.pool, draft.pool.vms[ref]
     assessment = losses.assess(vm, draft.context.now)
     if assessment.obstacle is not None:
-        return
+        return assessment.obstacle
     srs = tuple(dict.fromkeys((*lost_srs(pool, vm), *written_srs(pool, vm))))
     uuids = [pool.srs[sr].uuid for sr in srs]
     since_us = min(x.since_us for x in storage_losses(pool, vm.resident_on) if x.subject in uuids)
@@ -89,6 +118,7 @@ def _stop_if_restartable(draft: Draft, losses: StorageLosses, ref: VmRef) -> Non
     context = replace(draft.context, command_id=command_id, label=LABEL)
     kind = VmOperation.HARD_SHUTDOWN
     draft.add(accept(vm, kind, context, host=vm.resident_on, arguments=arguments))
+    return None
 
 
 def _arguments_of(operation: Operation) -> args.StorageLoss:
