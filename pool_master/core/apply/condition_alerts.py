@@ -40,10 +40,12 @@ class AlertKey(NamedTuple):
 
 def reported_in(pool: Pool, key: AlertKey) -> Iterator[tuple[Host, HostCondition]]:
     """Yield the current conditions that the alert with this key is about, with their hosts."""
-    own = pool.host_of_uuid(key.obj_uuid)
+    own, subjects = pool.host_of_uuid(key.obj_uuid), (key.obj_uuid, key.about)
     for host in pool.hosts.values() if own is None else (own,):
         for condition in host.reported_conditions:
-            if _alert_key(pool, host, condition) == key:
+            # After a switch has failed, each host has a condition for every network.
+            is_related = own is not None or condition.subject in subjects
+            if is_related and _alert_key(pool, host, condition) == key:
                 yield host, condition
 
 

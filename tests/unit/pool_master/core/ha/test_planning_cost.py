@@ -5,16 +5,26 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.ha import planner, queries
+from pool_master.core.apply import condition_alerts
+from pool_master.core.ha import planner, queries, restart_plan
+from pool_master.core.ha.storage_loss import StorageLosses
 from pool_master.core.log import events as ev
 from pool_master.core.log.host_events import HostConditionBegan
 from pool_master.core.maintenance import evacuation_plan
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_host_dead
-from pool_master.core.recovery import downtime_alerts, restart_queue, restart_search, restarts
+from pool_master.core.recovery import (
+    downtime_alerts,
+    power_schedules,
+    restart_queue,
+    restart_search,
+    restarts,
+    storage_loss,
+)
 from pool_master.core.recovery.restarts import STARTS_MAX, WAITING_CHECKS_MAX, prepare_restarts
 from pool_master.core.rules import host_conditions
 from pool_master.core.rules.capacity import placement
 from pool_master.core.rules.storage import disks
+from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.hardware.host_conditions import Dependency, Failure
@@ -25,6 +35,7 @@ from tests.support.controllers import alerts, context_of
 from tests.support.facts import GIB, HOST, MASTER, POOL, a_pool, host_ref, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import SR, VDI, an_sr, vbd_created, vdi_created
+from tests.unit.pool_master.core.ha.power_schedules import scheduled
 from tests.unit.pool_master.core.ha.restarts import (
     BEST_EFFORT,
     ENABLED,
@@ -39,6 +50,7 @@ from tests.unit.pool_master.core.ha.restarts import (
     vm_ref,
 )
 from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
+from tests.unit.pool_master.core.recovery.storage_losses import a_san_pool, disk, loses
 
 
 def a_prepared_pool(hosts: int, vms_per_host: int) -> Example:
@@ -51,7 +63,7 @@ def a_prepared_pool(hosts: int, vms_per_host: int) -> Example:
     return example
 
 
-def count_calls(patch: pytest.MonkeyPatch, module: ModuleType, name: str) -> list[object]:
+def count_calls(patch: pytest.MonkeyPatch, module: ModuleType | type, name: str) -> list[object]:
     calls, original = list[object](), getattr(module, name)
 
     def counted(*arguments: Any, **keywords: Any) -> Any:
@@ -273,6 +285,110 @@ def test_searches_that_find_no_host_are_limited_and_starve_no_other_vm(
         look(example.after(1))
         assert len(searched) <= 3 * 2
     assert example.vm(last).scheduled_to_be_resident_on == host_ref(2)
+
+
+def a_loss_with_obstacles(*facts: ev.Event) -> Example:
+    """All restarts have waited for a host. With `few_searches`, 20 of them still find none."""
+    stuck = (x for n in range(20) for x in guest(f"stuck{n}", order=0))
+    example = a_loss(*stuck, *facts, memory_total=512 * GIB)
+    cause, code = RestartCause.HOST_DEAD, NoHostsAvailable.code
+    for vm in (x.ref for x in example.guests.values() if x.resident_on == HOST):
+        scheduled_again = ev.VmRestartScheduled(vm=vm, cause=cause, obstacle=code)
+        example.record([ev.VmHalted(vm=vm, reason=""), scheduled_again])
+    return example
+
+
+@pytest.fixture
+def few_searches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """VMs whose name begins with "stuck" get no reservation and find no host."""
+    plan, find = restart_plan.plan_restarts, placement.possible_hosts
+    stuck = {vm_ref(f"stuck{n}") for n in range(20)}
+    monkeypatch.setattr(restarts, "HOST_CHECKS_MAX", 3)
+    monkeypatch.setattr(
+        restarts, "plan_restarts", lambda pool, vms: plan(pool, [x for x in vms if x not in stuck])
+    )
+    monkeypatch.setattr(
+        restart_search, "possible_hosts", lambda pool, vm: [] if vm.ref in stuck else find(pool, vm)
+    )
+
+
+@pytest.mark.usefixtures("few_searches")
+def test_vms_that_find_no_host_do_not_disturb_the_start_order_of_others() -> None:
+    example = a_loss_with_obstacles(*guest("first", order=1), *guest("second", order=2))
+    assert list(begun(look(example))) == [vm_ref("first")]
+
+
+@pytest.mark.usefixtures("few_searches")
+def test_a_vm_that_lacks_memory_claims_it_although_other_vms_find_no_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    others = (x for n in (2, 3) for x in guest(f"other{n}", host_ref(n), **memory(400)))
+    large = guest("large", order=1, **memory(400))
+    example = a_loss_with_obstacles(*others, *large, *guest("small", **BEST_EFFORT))
+    example.record([ev.VmRestartScheduled(vm=vm_ref("small"), cause=RestartCause.HOST_DEAD)])
+    claim = placement.hosts_if_memory_freed
+    monkeypatch.setattr(
+        restart_search.HostSearch,
+        "lacking_memory",
+        lambda _, vm, _known: claim(example.pool, vm) if vm.ref == vm_ref("large") else (),
+    )
+    assert not any(begun(look(example.after(1))) for _ in range(5))
+
+
+def test_a_decision_checks_few_scheduled_starts_and_takes_them_in_order() -> None:
+    orders = range(2 * power_schedules.START_CHECKS_MAX, 0, -1)
+    at_one = {"start-at": "13:00"}
+    example = scheduled(*(guest(f"vm{n}", order=n, other_config=at_one)[0] for n in orders))
+    example.after(3_600)
+    for count in (len(orders) // 2, len(orders)):
+        example.record(power_schedules.decide_power_schedules(example.pool, context_of(example)))
+        assert set(example.pool.restarts) == {vm_ref(f"vm{n + 1}") for n in range(count)}
+
+
+def test_scheduled_stops_are_spread_over_decisions_and_keep_their_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    at_one = {"stop-at": "13:00"}
+    vms = (x for n in range(12) for x in guest(f"vm{n}", order=n // 6, other_config=at_one))
+    example = scheduled(*vms).after(3_600)
+    monkeypatch.setattr(power_schedules, "EVENTS_MAX", 4)
+    for _ in range(10):
+        events = power_schedules.decide_power_schedules(example.pool, context_of(example))
+        example.record(events)
+        assert len(events) < 8
+    stopping = {vm.ref for vm in example.guests.values() if vm.current_operations}
+    assert stopping == {vm_ref(f"vm{n}") for n in range(6, 12)}
+
+
+def test_a_storage_loss_searches_hosts_for_few_vms_and_starves_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    large = (x for n in range(9) for x in (*guest(f"vm{n}", **memory(900)), *disk(f"vm{n}")))
+    example = a_san_pool(*large)
+    example.record(loses(1))
+    monkeypatch.setattr(storage_loss, "HOST_CHECKS_MAX", 2)
+    searches = count_calls(monkeypatch, StorageLosses, "_place")
+    for _ in range(30):
+        searches.clear()
+        context = context_of(example.after(400))
+        example.record(storage_loss.decide_storage_losses(example.pool, context))
+        assert len(searches) <= 3 * 2
+    assert example.vm(vm_ref("db")).current_operations
+
+
+def test_the_alert_for_one_network_ignores_the_conditions_of_other_networks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    *earlier, last = (
+        HostConditionBegan(
+            host=HOST, dependency=Dependency.NETWORK, failure=Failure.FAILS, subject=f"br{n}"
+        )
+        for n in range(20)
+    )
+    example = given(*a_pool(1), *earlier)
+    keys = count_calls(monkeypatch, condition_alerts, "_alert_key")
+    example.record([last])
+    assert 0 < len(keys) < 10
 
 
 def test_a_decision_explains_the_downtime_of_few_vms_and_all_get_their_turn(
