@@ -45,7 +45,7 @@ _READABLE: Final = (
 )
 # The packages that vmpool's parsers import. Their parent directory may contain anything, so it is
 # not readable.
-_PACKAGES: Final = ("shared", "host_agent", "pool_master")
+_PACKAGES: Final = ("shared", "host_agent", "pool_master", "vmpool")
 _PYTHON_PATHS: Final = (
     *(sys.prefix, sys.base_prefix),
     *(str(Path(__file__).parents[2] / package) for package in _PACKAGES),
