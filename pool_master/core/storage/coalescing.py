@@ -385,14 +385,25 @@ def decide_deep_chains(pool: Pool, _context: Context) -> list[ev.Event]:
 
 
 def prepare_deep_chains(pool: Pool) -> Iterator[object]:
-    """Compute the cached parts of `decide_deep_chains`, and yield after each."""
-    for group in _DISKS_WITH_CHAINS.keys(pool):
-        yield _depth_changes_in(pool, group)
+    """Return an iterator that computes one cached part of `decide_deep_chains` in each step."""
+    return (_depth_changes_in_section(pool, section) for section in _depth_check_sections(pool))
 
 
 @cached
 def _depth_changes(pool: Pool) -> tuple[ev.Event, ...]:
-    groups = _DISKS_WITH_CHAINS.keys(pool)
+    sections = _depth_check_sections(pool)
+    return tuple(event for x in sections for event in _depth_changes_in_section(pool, x))
+
+
+@cached
+def _depth_check_sections(pool: Pool) -> list[str]:
+    """Return the first characters of the groups. A section is short enough for one step."""
+    return sorted({group[0] for group in _DISKS_WITH_CHAINS.keys(pool)})
+
+
+@cached
+def _depth_changes_in_section(pool: Pool, section: str) -> tuple[ev.Event, ...]:
+    groups = (x for x in _DISKS_WITH_CHAINS.keys(pool) if x.startswith(section))
     return tuple(event for group in groups for event in _depth_changes_in(pool, group))
 
 
