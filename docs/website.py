@@ -135,7 +135,7 @@ def rewrite_links(root: Path, page: Path, staging: Path) -> str:
             raise SystemExit(f"docs-site: {page} links to {target}, which does not exist.")
         if (root / target).is_dir():
             return link["text"]
-        if target.suffix == ".md":
+        if target.suffix == ".md" and not target.is_relative_to("examples"):
             return link[0]
         if target.suffix in IMAGE_SUFFIXES:
             _write(staging / target, (root / target).read_bytes())

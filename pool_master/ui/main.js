@@ -1,1 +1,1 @@
-import"./chunk-5IITFJ4B.js";
+import"./chunk-SWT3EISG.js";

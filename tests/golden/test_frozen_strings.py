@@ -33,6 +33,11 @@ FROZEN: Final = {
         *("return", "return no host", "return failed", "return waits"),
         *("storage lost, busy", "storage lost, delay", "storage lost, restarts disabled"),
         *("storage lost everywhere", "storage lost, no host", "storage lost, not fenceable"),
+        # The assumptions of a stored failover forecast.
+        *("masters", "degraded-masters", "degraded-hosts", "unresponsive-hosts", "fence-devices"),
+        *("disk-locks", "storage-on-machine", "external-storage", "boot-time", "ready-port"),
+        *("stalled-replication", "data-loss", "switch-outage", "power-failure", "no-operator"),
+        "speed",
         # Keys in the agent's command journal.
         *("leased_boot_id", "no_watchdog"),
         # The mark in a LUN's multipath configuration.

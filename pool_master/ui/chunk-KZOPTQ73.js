@@ -1,1 +1,0 @@
-import{G as o,I as d,J as i,c as t,kb as s}from"./chunk-5IITFJ4B.js";var r=new Set;function n(e){t(()=>{!o.value||r.has(e)||(r.add(e),i(e,[...d.keys()]).catch(f=>s("Load the devices of snapshots",f)).finally(()=>r.delete(e)))},[o.value])}export{n as a};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-25VKMKF2.js";import"./chunk-NW32JDLZ.js";import"./chunk-2CJEKCE3.js";import"./chunk-QQ3MKXJB.js";import"./chunk-RCREV3Y3.js";import"./chunk-5IITFJ4B.js";export{o as CreateVm,m as images,r as isos};

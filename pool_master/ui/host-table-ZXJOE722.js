@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-32T6W7ZZ.js";import"./chunk-DDXRE7FE.js";import"./chunk-YRQ5IUSV.js";import"./chunk-K3ZEUEV3.js";import"./chunk-UHKV7MQN.js";import"./chunk-5IITFJ4B.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r}from"./chunk-PQG7K344.js";import"./chunk-X5WGE6VS.js";import"./chunk-2PQQTEYJ.js";import"./chunk-ZOYUUEME.js";import"./chunk-6I5IO4YI.js";import"./chunk-UHKV7MQN.js";import"./chunk-5IITFJ4B.js";export{o as UsersView,r as issueToken};
