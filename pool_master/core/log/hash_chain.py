@@ -281,6 +281,10 @@ def unseal(data: bytes) -> CommitRecord:
     Raises:
         RecordDamaged: the data is not a record, or does not match its hash.
     """
+    # MessagePack has other encodings of the same pair. Masters would apply such a record, but the
+    # audit index and exports would skip it.
+    if is_foreign(data):
+        raise RecordDamaged("not a record: it is a foreign message")
     try:
         body, stated_hash = _unpack(data)
         actual_hash = _sha256(body).digest()

@@ -207,6 +207,14 @@ def test_no_damaged_record_passes_for_a_foreign_one(
     assert not is_foreign(bytes(len(sealed)))
 
 
+def test_no_record_is_also_a_foreign_message() -> None:
+    record = unseal(history(1)[0])
+    disguised = b"\xdc\0\2" + msgpack.encode(record.body) + b"\xc5\0\x20" + record.hash
+    assert msgpack.decode(disguised) == [record.body, record.hash]
+    assert is_foreign(disguised)
+    assert verify_next(EMPTY_TAIL, 1, disguised) == (Tail(position=1, foreign=1), None)
+
+
 def test_a_record_of_another_history_breaks_the_chain() -> None:
     first, _ = history(2)
     stranger = seal(record(3, previous_hash=b"s" * 32))
