@@ -33,7 +33,8 @@ from pool_master.shell.audit.categories import Part, outcome_of, search_categori
 from pool_master.shell.audit.entries import Annotation, annotate
 from pool_master.shell.log.follower import decode_events
 
-# Raise this number whenever the same events would produce other rows.
+# Raise this number whenever the same events would produce other rows. Otherwise `vmpool log verify`
+# reports the old rows as damage. tests/golden/replay.py detects such changes.
 INDEX_VERSION: Final = 3
 SEQUENCE_MAX: Final = 2**62
 SEARCH_PAGE_EVENTS: Final = 2_000
@@ -242,7 +243,7 @@ class AuditIndex:
             with connection:
                 yield connection
         except (sqlite3.DatabaseError, msgspec.DecodeError) as error:
-            if _is_temporary(error):
+            if is_temporary(error):
                 self.close()
                 raise AuditIndexError(f"the audit index cannot be used: {error}") from error
             self.discard()
@@ -266,7 +267,7 @@ class AuditIndex:
         return connection
 
 
-def _is_temporary(error: Exception) -> bool:
+def is_temporary(error: Exception) -> bool:
     """Return whether an error has a cause outside the index, such as a full disk.
 
     SQLITE_ERROR means here that a table or a column is missing.

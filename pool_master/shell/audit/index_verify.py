@@ -19,14 +19,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from pool_master.core.log.hash_chain import hash_of
-from pool_master.shell.audit.index import INDEX_VERSION, AuditIndex, AuditIndexError
+from pool_master.shell.audit.index import (
+    INDEX_VERSION,
+    AuditIndex,
+    AuditIndexError,
+    is_temporary,
+)
 from pool_master.shell.audit.index_feed import BATCH_RECORDS
-from pool_master.shell.log.replica import BUSY_TIMEOUT_S, AuditQuery, LogReplica
+from pool_master.shell.audit.temporary_space import TemporarySpace
+from pool_master.shell.log.replica import BUSY_TIMEOUT_S, SCHEMA_QUERY, AuditQuery, LogReplica
 from pool_master.shell.log.verify import Finding, Progress
 
 AUDIT_INDEX: Final = "audit index"
 
-_SCHEMA: Final = "SELECT type, name, sql FROM sqlite_schema"
 # Each query returns the sequence number first, and is sorted by the next column and that number.
 _ROWS: Final = {
     "event_keys": "SELECT sequence, key FROM event_keys ORDER BY key, sequence",
@@ -37,12 +42,17 @@ _ROWS: Final = {
 async def extend_index(
     index: AuditIndex, replica: LogReplica, end: int, progress: Progress = lambda _: None
 ) -> None:
-    """Add the replica's records up to position `end` to an index. This blocks the event loop."""
-    position = index.position()
+    """Add the replica's records up to position `end` to an index. This blocks the event loop.
+
+    Raises:
+        AuditIndexError: the index, which is in the temporary directory, does not fit.
+    """
+    position, space = index.position(), TemporarySpace()
     while position < end and (
         records := await replica.records(after=position, limit=min(BATCH_RECORDS, end - position))
     ):
         index.add([(each.position, each.data) for each in records])
+        space.check()
         progress(position := records[-1].position)
 
 
@@ -55,7 +65,7 @@ async def verify_audit_index(
     it before the next query.
 
     Raises:
-        AuditIndexError: the temporary index cannot be written, or `path` cannot be opened.
+        AuditIndexError: the temporary index cannot be written, or `path` cannot be read now.
         LogReplicaError: the replica cannot be read.
     """
     if not (uri := _read_only_uri(path)):
@@ -74,8 +84,8 @@ async def verify_audit_index(
             await extend_index(expected, replica, end, progress)
             problem, sequence = _first_difference(stored, expected)
     except sqlite3.DatabaseError as error:
-        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CANTOPEN:
-            raise AuditIndexError(f"cannot open {path}: {error}") from error
+        if is_temporary(error):
+            raise AuditIndexError(f"cannot read {path}: {error}") from error
         problem, sequence = f"SQLite cannot read it: {error}", 0
     if not problem:
         return []
@@ -88,7 +98,7 @@ def _read_only_uri(path: Path) -> str:
 
 async def _end_of(stored: sqlite3.Connection, replica: LogReplica) -> int | None:
     """Return the position of the last indexed record; None if the index is of another log."""
-    has_table = any(name == "progress" for _, name, _ in stored.execute(_SCHEMA))
+    has_table = any(name == "progress" for _, name, _ in stored.execute(SCHEMA_QUERY))
     rows = stored.execute("SELECT * FROM progress LIMIT 2").fetchall() if has_table else []
     match rows:
         case []:
@@ -105,8 +115,8 @@ def _first_difference(stored: sqlite3.Connection, expected: AuditIndex) -> tuple
     ((version,),) = stored.execute("PRAGMA user_version")
     if version not in {0, INDEX_VERSION}:
         return f"it has version {version} instead of {INDEX_VERSION}, and cannot be verified", 0
-    schema = set(stored.execute(_SCHEMA))
-    if not schema <= set(expected.rows(_SCHEMA)):
+    schema = set(stored.execute(SCHEMA_QUERY))
+    if not schema <= set(expected.rows(SCHEMA_QUERY)):
         return "its tables were redefined", 0
     ((problem,),) = stored.execute("PRAGMA integrity_check(1)")
     if problem != "ok":

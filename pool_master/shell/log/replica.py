@@ -18,7 +18,7 @@ import json
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -46,6 +46,7 @@ SCAN_BATCH_ROWS: Final = 10_000
 POSITION_MAX: Final = 2**63 - 1
 # The name of the archive's directory, next to the database.
 ARCHIVE: Final = "archive"
+SCHEMA_QUERY: Final = "SELECT type, name, sql FROM sqlite_schema"
 
 T = TypeVar("T")
 
@@ -507,10 +508,15 @@ class LogReplica:
     async def index_problem(self, up_to: int) -> str:
         """Describe a fault of the index that no comparison with the events reveals; "" for none.
 
-        Such faults are entries after the last record, and SQLite indexes that differ from their
-        tables. The entries up to the sequence number `up_to` must have been compared already.
+        Such faults are renamed columns, entries after the last record, and SQLite indexes that
+        differ from their tables. The entries up to the sequence number `up_to` must have been
+        compared already.
         """
         with _translate_errors():
+            with closing(sqlite3.connect(":memory:")) as new:
+                expected = set(new.executescript(_TABLES).execute(SCHEMA_QUERY))
+            if not set(map(tuple, await self._reader.execute_fetchall(SCHEMA_QUERY))) <= expected:
+                return "the tables of the log replica were redefined"
             for table in ("events", "event_objects"):
                 checked = await _fetch_one(self._reader, f"PRAGMA integrity_check({table})")
                 if checked != ("ok",):

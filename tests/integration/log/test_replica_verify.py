@@ -1,15 +1,18 @@
 """Verification of a log replica's derived data: the audit index and the savepoints."""
 
+import shutil
 import sqlite3
 from contextlib import closing
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from pool_master.core.log.hash_chain import hash_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import seal_savepoint
-from pool_master.shell.audit.index import AuditIndex
+from pool_master.shell.audit.index import AuditIndex, AuditIndexError
 from pool_master.shell.audit.index_verify import verify_audit_index
 from pool_master.shell.log.replica_verify import verify_derived_data
 from tests.integration.log.followers import (
@@ -79,6 +82,16 @@ async def test_a_forged_savepoint_with_a_valid_digest_is_found(tmp_path: Path) -
     assert await found(tmp_path) == [("savepoint", len(records))]
 
 
+async def test_swapped_columns_of_the_index_are_found(tmp_path: Path) -> None:
+    """Every row is unchanged, but a search by user finds nothing."""
+    records = records_of(an_example())
+    await follow_and_save(tmp_path, records, len(records))
+    with closing(sqlite3.connect(tmp_path / "log.sqlite")) as database:
+        for old, new in (("actor_name", "other"), ("cause", "actor_name"), ("other", "cause")):
+            database.execute(f"ALTER TABLE events RENAME COLUMN {old} TO {new}")
+    assert await found(tmp_path) == [("index", len(records))]
+
+
 async def audit_findings(folder: Path, indexed: list[bytes], damage: str = "") -> list[str]:
     """Index some records, change the index with an SQL script, and verify it against the example."""
     records, path = records_of(an_example()), folder / "audit.sqlite"
@@ -120,3 +133,25 @@ async def test_an_audit_index_may_lag_behind_the_replica(tmp_path: Path, end: in
 async def test_a_changed_audit_index_is_found(tmp_path: Path, damage: str, problem: str) -> None:
     (finding,) = await audit_findings(tmp_path, records_of(an_example()), damage)
     assert problem in finding
+
+
+async def test_the_verification_stops_before_it_fills_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free = count(4 << 30, -(1 << 30))
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: SimpleNamespace(total=100 << 30, free=next(free))
+    )
+    with pytest.raises(AuditIndexError, match="nearly full"):
+        await audit_findings(tmp_path, records_of(an_example()))
+
+
+async def test_a_locked_audit_index_is_not_reported_as_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pool_master.shell.audit.index_verify.BUSY_TIMEOUT_S", 0)
+    with closing(sqlite3.connect(path := tmp_path / "audit.sqlite")) as database:
+        database.execute("BEGIN EXCLUSIVE")
+        async with copy_in(tmp_path) as replica:
+            with pytest.raises(AuditIndexError, match="locked"):
+                await verify_audit_index(replica, path)

@@ -9,7 +9,6 @@ The replica and the index are temporary files. Memory holds only the pool's stat
 """
 
 import asyncio
-import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -22,6 +21,7 @@ from pool_master.shell.archive.records import ReplicaRecord, replica_record
 from pool_master.shell.audit.index import INDEX_FILE
 from pool_master.shell.audit.index_verify import extend_index
 from pool_master.shell.audit.queries import AuditLog
+from pool_master.shell.audit.temporary_space import TemporarySpace
 from pool_master.shell.log.replica import BATCH_RECORDS_MAX, IndexRow, LogReplica
 from pool_master.shell.log.replica_verify import apply_and_index
 from shared.process.control_characters import sanitize_line
@@ -32,8 +32,6 @@ from vmpool.client.errors import ApiError, OperationError, wrap_os_error
 from vmpool.client.pool_client import PoolClient
 
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
-# On Debian 13, /tmp is in memory.
-TEMPORARY_DIRECTORY: Final = "/var/tmp"  # noqa: S108 - only the parent of a private directory
 
 
 @contextmanager
@@ -43,7 +41,7 @@ def open_export(path: Path, trust: Trust) -> Iterator[PoolClient]:
     Raises:
         OperationError: The export is invalid or unreadable, or the temporary files do not fit.
     """
-    given, parent = trust.select(), os.environ.get("TMPDIR") or TEMPORARY_DIRECTORY
+    given, parent = trust.select(), TemporarySpace().directory
     with ExitStack() as stack:
         with wrap_os_error(f"cannot load {path} into a temporary directory in {parent}"):
             directory = stack.enter_context(TemporaryDirectory(prefix="vmpool-audit-", dir=parent))
@@ -67,6 +65,7 @@ class ExportedLog:
         self._run = runner.run
         self._replica = self._run(LogReplica.open(directory / "log.sqlite"))
         self._audit = AuditLog(self._replica, index_path=directory / INDEX_FILE)
+        self._space = TemporarySpace()
         self._pool = Pool()
         self._records: list[ReplicaRecord] = []
         self._rows: list[IndexRow] = []
@@ -91,6 +90,7 @@ class ExportedLog:
 
     def _flush(self) -> None:
         self._run(self._replica.append(self._records, self._rows))
+        self._space.check()
         self._records, self._rows, self._batch_bytes = [], [], 0
 
     def call(self, method: str, *parameters: Any) -> Any:

@@ -203,9 +203,10 @@ async def _verify_derived(
         path = location.replica_path.with_name(INDEX_FILE)
         return (*findings, *await verify_audit_index(replica, path, progress))
     except AuditIndexError as error:
+        if findings:  # The error must not hide them.
+            return tuple(findings)
         raise OperationError(
-            f"cannot verify the audit index: {error}; if /var/tmp is full, set TMPDIR to another "
-            "directory"
+            f"the log is intact, but the audit index cannot be verified: {error}"
         ) from error
 
 
