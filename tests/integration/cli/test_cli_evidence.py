@@ -16,7 +16,7 @@ from tests.support.facts import OTHER_VM, OTHER_VM_UUID, VM, VM_UUID, a_pool, vm
 from tests.support.signed_logs import KEY, POOL_NAME, leaves
 from tests.support.spec import given
 from vmpool.cli.log.exported_log import open_export
-from vmpool.cli.log.trust import Trust
+from vmpool.cli.log.trust import CHECKPOINT_LINE_BYTES_MAX, Trust
 from vmpool.client.output.render import Terminal
 
 
@@ -71,6 +71,13 @@ def test_a_verified_export_is_shown_with_names(tmp_path: Path) -> None:
 def test_nothing_of_an_invalid_export_is_shown(tmp_path: Path, lines: list[bytes]) -> None:
     words = ["audit", "--from-log", write(tmp_path / "log", lines), *trust_options(tmp_path)]
     assert run_vmpool(tmp_path, *words, code=1).stdout == ""
+
+
+def test_padding_in_the_checkpoint_file_hides_no_checkpoint(tmp_path: Path) -> None:
+    first, last = (msgspec.json.encode(checkpoint(record, LOG)) for record in (1, len(LOG)))
+    padded = write(tmp_path / "padded", [first, b" " * (CHECKPOINT_LINE_BYTES_MAX - 50) + last])
+    words = ["log", "verify", write(tmp_path / "log", exported(FORGED)), "--key", KEY.public]
+    run_vmpool(tmp_path, *words, "--checkpoints", padded, code=1)
 
 
 def test_a_partial_export_is_shown_on_request(tmp_path: Path) -> None:

@@ -1,9 +1,9 @@
 """The keys and checkpoints against which `vmpool log verify` and `audit --from-log` verify."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, BinaryIO, Final
 
 import typer
 
@@ -109,14 +109,27 @@ def _read_given_checkpoints(file: Path, keys: set[str]) -> "ParsedCheckpoints":
     from pool_master.shell.log.integrity.checkpoints import parse_given_checkpoints
 
     with wrap_os_error(f"cannot read {file}"), file.open("rb") as opened:
-        lines = iter(partial(opened.readline, CHECKPOINT_LINE_BYTES_MAX), b"")
-        found = parse_given_checkpoints(lines, keys)
+        found = parse_given_checkpoints(_read_lines(opened), keys)
     if not found.checkpoints:
         raise OperationError(
             f"{file} has no checkpoint that a trusted key has signed: check the file, or specify "
             "the key with --key"
         )
     return found
+
+
+def _read_lines(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the lines of a checkpoint file; raise an `OperationError` if one is too long.
+
+    Splitting such a line could cut a checkpoint in two, which a forger would arrange by padding.
+    """
+    while line := file.readline(CHECKPOINT_LINE_BYTES_MAX):
+        if len(line) == CHECKPOINT_LINE_BYTES_MAX:
+            raise OperationError(
+                f"{file.name} has a line of {CHECKPOINT_LINE_BYTES_MAX} bytes or more, which could "
+                "hide a checkpoint: put each checkpoint on a line of its own"
+            )
+        yield line
 
 
 def _filter_time_stamped(checkpoints: "ParsedCheckpoints", authority: Path) -> "ParsedCheckpoints":
