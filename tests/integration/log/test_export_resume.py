@@ -136,6 +136,16 @@ def test_an_export_that_could_repeat_records_is_refused(tmp_path: Path, change: 
     assert target.read_bytes() == before
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="changes the owner of a file")
+def test_the_position_of_another_user_cannot_append_to_other_files(tmp_path: Path) -> None:
+    with pytest.raises(Killed):
+        export(victim := tmp_path / "victim", killed_at=0)
+    os.chown(tmp_path / "position", 65534, -1)
+    with pytest.raises(OperationError, match="another user"):
+        export(tmp_path / "export")
+    assert victim.read_bytes() == b""
+
+
 def test_two_exports_cannot_share_a_position(tmp_path: Path) -> None:
     with (
         lock_position(tmp_path / "position"),

@@ -108,6 +108,13 @@ def recover_position(file: Path, target: Path | None) -> ExportPosition:
         raise UsageError(f"{file} is not a valid --resume file: {error}") from error
     if (batch := position.pending) is None:
         return position
+    # Another user's position file must not choose a file to which root appends.
+    is_own = file.stat().st_uid in {0, os.geteuid()}
+    if not is_own and Path(batch.path) != target:
+        raise OperationError(
+            f"{file} belongs to another user, whose export to {batch.path} was interrupted: run "
+            "the export as that user"
+        )
     # After a full disk, the file may have been moved to the present target.
     if not any(_complete(path, batch) for path in (Path(batch.path), target) if path):
         raise OperationError(
