@@ -2,12 +2,13 @@
 
 The digest changes when the meaning of an event or record changes. SAVEPOINT_SCHEMA must then be
 raised, or masters that start from an old savepoint would diverge from masters that replay the event
-log.
+log. A second digest covers the rows of the audit index, whose change requires a new INDEX_VERSION.
 """
 
 import hashlib
 import json
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,13 +17,16 @@ import msgspec
 from pool_master.core.apply.record import apply_record
 from pool_master.core.log.codec import event_from_bytes
 from pool_master.core.log.events import EVENT_TYPES
+from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, seal
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, encode_pool
+from pool_master.shell.audit.index import INDEX_VERSION, AuditIndex
 from shared.protocol.codec import encode
 
 EVENTS: Final = Path(__file__).parent / "events"
 STATE: Final = Path(__file__).parent / "state.json"
 ORDERINGS: Final = 20
+INDEX_ORDERINGS: Final = 5
 EVENTS_PER_SAMPLE: Final = 20
 
 
@@ -32,11 +36,15 @@ class State(msgspec.Struct, kw_only=True):
     Attributes:
         savepoint_schema: The value of SAVEPOINT_SCHEMA when the digest was computed.
         digest: The digest of the pool states that the events produced.
+        index_version: The value of INDEX_VERSION when `index_digest` was computed.
+        index_digest: The digest of the audit index that the events produced.
         events: The names of the golden event files that were applied.
     """
 
     savepoint_schema: int
     digest: str
+    index_version: int = 0
+    index_digest: str = ""
     events: list[str]
 
 
@@ -57,7 +65,33 @@ def compute_state(events: Sequence[str]) -> State:
     for pool in sample_pool_states(events):
         digest.update(encode_pool(pool))
     return State(
-        savepoint_schema=SAVEPOINT_SCHEMA, digest=digest.hexdigest()[:16], events=list(events)
+        savepoint_schema=SAVEPOINT_SCHEMA,
+        digest=digest.hexdigest()[:16],
+        index_version=INDEX_VERSION,
+        index_digest=_index_digest(events),
+        events=list(events),
+    )
+
+
+def _index_digest(events: Sequence[str]) -> str:
+    """Return the digest of the audit index's tables and rows after the named golden events."""
+    digest = hashlib.sha256()
+    queries = (
+        "SELECT sql FROM sqlite_schema ORDER BY name",
+        "SELECT * FROM event_keys ORDER BY key, sequence",
+        "SELECT * FROM versions ORDER BY key, sequence",
+    )
+    for log in _sample_logs(events, INDEX_ORDERINGS):
+        with closing(AuditIndex(None)) as index:
+            index.add([(number, _sealed(number, event)) for number, event in enumerate(log, 1)])
+            digest.update(repr([list(index.rows(query)) for query in queries]).encode())
+    return digest.hexdigest()[:16]
+
+
+def _sealed(sequence: int, event: bytes) -> bytes:
+    plain = [msgspec.msgpack.decode(event)]
+    return seal(
+        UnsealedRecord(term=1, first_sequence=sequence, previous_hash=GENESIS_HASH, events=plain)
     )
 
 
@@ -67,16 +101,22 @@ def sample_pool_states(events: Sequence[str]) -> Iterator[Pool]:
     Yields:
         The pool after every EVENTS_PER_SAMPLE events, and at the end of each order.
     """
-    encoded = [event for name in events for event in _full_and_minimal_forms(name)]
-    (first,) = _full_and_minimal_forms("PoolCreated.v1")[:1]
-    for ordering in range(ORDERINGS):
+    for log in _sample_logs(events, ORDERINGS):
         pool = Pool()
-        order = sorted(encoded, key=lambda event: hashlib.sha256(b"%d" % ordering + event).digest())
-        for sequence, event in enumerate((first, *order), 1):
+        for sequence, event in enumerate(log, 1):
             apply_record(pool, [event_from_bytes(event, sequence=sequence, term=1)])
             if sequence % EVENTS_PER_SAMPLE == 0:
                 yield pool
         yield pool
+
+
+def _sample_logs(events: Sequence[str], count: int) -> Iterator[list[bytes]]:
+    """Yield the named golden events, encoded, in `count` fixed orders."""
+    encoded = [event for name in events for event in _full_and_minimal_forms(name)]
+    (first,) = _full_and_minimal_forms("PoolCreated.v1")[:1]
+    for ordering in range(count):
+        order = sorted(encoded, key=lambda event: hashlib.sha256(b"%d" % ordering + event).digest())
+        yield [first, *order]
 
 
 def _full_and_minimal_forms(name: str) -> tuple[bytes, bytes]:

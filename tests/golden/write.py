@@ -1,7 +1,8 @@
 """Writes missing golden files and entries: `python -m tests.golden.write`.
 
 Existing event files are never rewritten, and recorded formats and names are only extended. A
-changed state digest in state.json is accepted only after SAVEPOINT_SCHEMA has been raised.
+changed state digest in state.json is accepted only after SAVEPOINT_SCHEMA has been raised, and a
+changed index digest only after INDEX_VERSION has.
 
 Formats may still change before the first release (ADR 101). Until then, `--reset` discards all
 recorded formats and names, and records the current ones. It still refuses an incompatible change to
@@ -21,7 +22,6 @@ from host_agent.core.control.lease import PeerRequest, PeerResponse
 from pool_master.core.leases.authority import WitnessAnswer, WitnessQuestion
 from pool_master.core.log.codec import EVENT_VERSION_DEFAULT, event_to_plain
 from pool_master.core.log.upcast import EVENT_VERSIONS
-from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA
 from pool_master.shell.election.leadership import LeaderKey
 from shared.protocol.messages import CommandBatch, LeaseReply, LeaseRequest, ReportBatch
 from shared.protocol.requests.console import ConsoleMessage, ConsoleResponse
@@ -115,20 +115,35 @@ def _write_protocol() -> None:
 
 def state_mismatch_advice(known: State) -> str:
     """Return advice if the golden events no longer produce the recorded state, else ""."""
-    if compute_state(known.events).digest == known.digest:
+    current = compute_state(known.events)
+    if current == known:
         return ""
-    if known.savepoint_schema == SAVEPOINT_SCHEMA:
+    return (
+        _missing_version(known, current)
+        or "a version was raised: run: python -m tests.golden.write"
+    )
+
+
+def _missing_version(known: State, current: State) -> str:
+    """Return advice if a digest has changed although its version has not, else ""."""
+    if current.digest != known.digest and current.savepoint_schema == known.savepoint_schema:
         return (
             "existing event logs now produce a different state, but masters would still start "
             "from savepoints with the old state: raise SAVEPOINT_SCHEMA in "
             "pool_master/core/state/savepoint.py, then run: python -m tests.golden.write"
         )
-    return "SAVEPOINT_SCHEMA was raised: run: python -m tests.golden.write"
+    if current.index_digest != known.index_digest and current.index_version == known.index_version:
+        return (
+            "existing event logs now produce a different audit index, so `vmpool log verify` would "
+            "report damage: raise INDEX_VERSION in pool_master/shell/audit/index.py, then run: "
+            "python -m tests.golden.write"
+        )
+    return ""
 
 
 def _assert_state_is_compatible() -> None:
     known = recorded_state()
-    if known.savepoint_schema == SAVEPOINT_SCHEMA and (advice := state_mismatch_advice(known)):
+    if advice := _missing_version(known, compute_state(known.events)):
         sys.exit(advice)
 
 
