@@ -39,7 +39,6 @@ from vmpool.simulator.forecast.outcomes import play_failures
 from vmpool.simulator.forecast.run import check_pool, failure_assumptions
 from vmpool.simulator.runs.incident import IncidentError, load_incident
 from vmpool.simulator.runs.simulation import reduce_garbage_collection, suppress_logging
-from vmpool.simulator.runs.topology import unresponsive_hosts
 from vmpool.simulator.scenarios.downtimes import downtimes_of
 from vmpool.simulator.scenarios.expectations import describe_excess
 from vmpool.simulator.scenarios.real_names import RealNames
@@ -149,7 +148,7 @@ class SimulatedPool:
         state = self._incident.pool
         self._protected = [vm for vm in state.vms.values() if is_protected(vm)]
         down = [vm.config.name_label for vm in self._protected if vm.power_state not in ALIVE]
-        if down := down + unresponsive_hosts(state):
+        if down:
             raise InvalidTest(
                 f"cannot test the pool, because these are already down: {_join(down)}; save its "
                 "state again when they have recovered"

@@ -42,7 +42,7 @@ _TEXTS: Final = {
     Topic.DEGRADED_HOSTS: "The current conditions of {names} are assumed to last.",
     Topic.UNRESPONSIVE_HOSTS: (
         "These hosts are simulated as live, although they miss heartbeats or are being fenced: "
-        "{names}. Repeat the forecast when they have recovered."
+        "{names}. Save the pool's state again when they have recovered."
     ),
     Topic.FENCE_DEVICES: (
         "The fence device of a failed machine is assumed not to respond, like a BMC without power. "

@@ -7,7 +7,12 @@ from typing import Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import FenceDeviceVerified, HaPaused, HostWatchdogChanged
+from pool_master.core.log.ha_events import (
+    FenceDeviceVerified,
+    HaPaused,
+    HostUnresponsive,
+    HostWatchdogChanged,
+)
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.with_changes import with_changes
 from shared.alerts import catalog
@@ -19,7 +24,7 @@ from shared.xenapi.enums import MessageClass
 from tests.sim.installed_pool import installed
 from tests.support.forecast_pools import VmPlan, incident_of, pool_events
 from vmpool.simulator.forecast.run import make_forecast
-from vmpool.simulator.runs.incident import Incident
+from vmpool.simulator.runs.incident import Incident, IncidentError
 from vmpool.simulator.runs.incident_world import WARM_UP_S
 from vmpool.simulator.scenarios.downtimes import NO_QUORUM, NO_STORAGE
 
@@ -58,6 +63,12 @@ def with_dependency(needed: VmPlan) -> Incident:
 
 def test_the_how_to_lists_every_assumption() -> None:
     assert [topic for topic in Topic if f"`{topic}`" not in HOW_TO.read_text()] == []
+
+
+@pytest.mark.parametrize("fact", [HostUnresponsive(host=HOST), ev.HostFencingRequested(host=HOST)])
+def test_a_failing_host_is_not_simulated_as_live(fact: ev.Event) -> None:
+    with pytest.raises(IncidentError, match="being fenced: 'c'"):
+        forecast(incident_of([*events_of(), fact]), "a")
 
 
 def test_the_fence_device_of_a_failed_machine_does_not_respond() -> None:

@@ -142,6 +142,10 @@ def _postponement(pool: Pool) -> str:
         return "the pool is being updated"
     if down := [x.name_label for x in pool.hosts.values() if not pool.is_reachable(x.ref)]:
         return f"these hosts are not live: {join_truncated(down, LISTED_VMS_MAX)}"
+    hosts = pool.hosts.values()
+    if failing := [x.name_label for x in hosts if x.is_unresponsive or x.is_fencing_requested]:
+        names = join_truncated(failing, LISTED_VMS_MAX)
+        return f"these hosts miss heartbeats or are being fenced: {names}"
     if not pool.record.is_ha_active:
         return "high availability is paused"
     return "" if len(pool.hosts) > 1 else "the pool has only one host"
@@ -171,8 +175,8 @@ def ha_request_forecast(pool: Pool) -> list[Event]:
     """vmpool extension: queue the daily failover forecast now.
 
     The call returns immediately. `ha_get_forecast` returns the result. The call fails if high
-    availability is off or paused, a host is not live, the pool has only one host, or the machines
-    have different versions.
+    availability is off or paused, a host is unresponsive or not live, the pool has only one host,
+    or the machines have different versions.
     """
     reason = _postponement(pool) if pool.record.ha_enabled else "high availability is off"
     if reason:

@@ -5,7 +5,6 @@ from typing import Final
 
 from rich.text import Text
 
-from shared.forecast.assumptions import Topic
 from shared.forecast.results import PAIR, CaseForecast, CaseKind, Forecast, VmForecast
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import format_time
@@ -132,8 +131,6 @@ def _verdict(forecast: Forecast) -> Text:
         )
     if forecast.vms_down:
         return Text("Incomplete: no running VM is at risk.", style="bold yellow")
-    if any(each.topic is Topic.UNRESPONSIVE_HOSTS for each in forecast.assumed):
-        return Text("Incomplete: no VM is at risk if all hosts recover.", style="bold yellow")
     return Text(
         "OK: within the tolerated failures and the assumptions below, every protected VM restarts "
         "and meets its objective.",

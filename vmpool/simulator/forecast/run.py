@@ -38,7 +38,12 @@ from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.runs.incident import Incident, IncidentError
 from vmpool.simulator.runs.incident_world import REAL_TIMINGS
 from vmpool.simulator.runs.simulation import reduce_garbage_collection
-from vmpool.simulator.runs.topology import assumptions_of, degraded_masters, srs_on_machines
+from vmpool.simulator.runs.topology import (
+    assumptions_of,
+    degraded_masters,
+    srs_on_machines,
+    unresponsive_hosts,
+)
 from vmpool.simulator.scenarios.player import OutOfTime
 
 KIB: Final = 1 << 10
@@ -61,8 +66,8 @@ def make_forecast(
 
     Raises:
         NoFailover: the pool has one host, no high availability, or no protected VM.
-        IncidentError: a host is unreachable, a name is unknown, no case has finished in time, or
-            the simulated pool does not match the real one.
+        IncidentError: a host is unresponsive or unreachable, a name is unknown, no case has
+            finished in time, or the simulated pool does not match the real one.
     """
     deadline = time.monotonic() + request.time_limit_s
     check_pool(incident)
@@ -137,6 +142,11 @@ def check_pool(incident: Incident) -> None:
         raise IncidentError(
             f"cannot make a forecast while hosts are unreachable or declared dead: {names}; bring "
             "them back or remove them with `vmpool host remove`, or use `vmpool ha plan`"
+        )
+    if unresponsive := unresponsive_hosts(pool):
+        raise IncidentError(
+            "cannot make a forecast while hosts miss heartbeats or are being fenced: "
+            f"{', '.join(map(repr, unresponsive))}; try again when they have recovered"
         )
 
 

@@ -8,6 +8,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.log.ha_events import (
     HostBecameUnreachable,
+    HostUnresponsive,
 )
 from pool_master.core.schema.sizes import VALUE_BYTES_MAX
 from shared.forecast.assumptions import Topic, assume_about
@@ -183,6 +184,8 @@ def test_a_forecast_that_was_due_long_before_it_could_run_is_not_overdue() -> No
     [
         ([], "vmpool-machine"),
         ([HostBecameUnreachable(host=HOST_2, evidence="")], "not live: host-2"),
+        ([HostUnresponsive(host=HOST_2)], "being fenced: host-2"),
+        ([ev.HostFencingRequested(host=HOST_2)], "being fenced: host-2"),
     ],
 )
 def test_a_forecast_that_never_runs_is_reported_as_failed(
