@@ -76,8 +76,9 @@ _TEXTS: Final = {
     ),
     Topic.NO_OPERATOR: "No operator acts during a failover.",
     Topic.SPEED: (
-        "Load is not simulated: a host starts a guest in {seconds} s, and guests that boot "
-        "together do not slow each other down. Leave a margin for this in each RTO."
+        "A host is assumed to start a guest in {seconds} s. Guests that boot together use all "
+        "their VCPUs, and share the host's CPUs. Other load, such as that of the storage, is not "
+        "simulated. Leave a margin for it in each RTO."
     ),
 }
 

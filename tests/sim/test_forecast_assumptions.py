@@ -150,6 +150,17 @@ def test_an_unmeasured_boot_takes_as_long_as_the_slowest_measured_one() -> None:
     assert any("boot in 95 s" in text for text in incident.assumptions)
 
 
+def test_guests_that_boot_together_share_the_cpus_of_their_host() -> None:
+    cpus = POOL.pool.host_metrics[POOL.hosts[0].metrics].cpu_count
+    wide = {"VCPUs_max": cpus, "VCPUs_at_startup": cpus}
+    vms, _ = forecast(incident_of(events_of([(name, "c", wide) for name in "xyz"])))
+    hosts = [vm.restarted_on for vm in vms.values()]
+    assert len(hosts) == 3
+    for vm in vms.values():
+        boot_s = (vm.downtime_s or 0) - (vm.restart_s or 0)
+        assert boot_s == pytest.approx(30 * hosts.count(vm.restarted_on))
+
+
 @pytest.mark.nightly
 def test_all_vms_of_an_sr_fail_with_the_machine_that_serves_it() -> None:
     incident = installed()

@@ -6,7 +6,7 @@ they agree on every time.
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from vmpool.simulator.scenarios.failover import Interval, Outages
 FROZEN: Final = "self-fencing"
 EARLIER_OUTAGE: Final = "earlier outage"
 STORAGE_OFF: Final = "storage server"
+BOOT_STORM: Final = "boot storm"
 NO_QUORUM: Final = "The remaining masters have no quorum, so the pool cannot restart it."
 YIELDS: Final = (
     f"For up to {TOTAL_WAIT_MAX.total_seconds() / 60:.0f} minutes, the pool keeps the free memory "
@@ -56,6 +57,12 @@ class _Downtime(NamedTuple):
     def ended_s(self) -> float:
         return self.began_s + self.seconds
 
+    @property
+    def boot(self) -> Interval:
+        """The time during which the guest boots. The VM must have been restarted."""
+        assert self.vm.restart_s is not None
+        return Interval(self.began_s + self.vm.restart_s, self.ended_s)
+
 
 def downtimes_of(incident: Incident, outages: Outages) -> tuple[VmForecast, ...]:
     """Return the longest outage of each VM, except test VMs, ordered by priority and name.
@@ -63,8 +70,9 @@ def downtimes_of(incident: Incident, outages: Outages) -> tuple[VmForecast, ...]
     Outages that overlap count as one, as when a VM's new host fails while the guest is booting.
     """
     vms, found = incident.pool.vms, defaultdict[str, list[_Downtime]](list)
+    restarts = (_restart(incident, x, outages) for x in outages.timeline.outages if x.vm in vms)
     for each in (
-        *(_restart(incident, x, outages) for x in outages.timeline.outages if x.vm in vms),
+        *_with_boot_storms(incident, restarts),
         *_freezes(incident, outages),
         *_storage_outages(incident, outages),
     ):
@@ -129,6 +137,31 @@ def _with_boot(incident: Incident, started: VmForecast) -> VmForecast:
         is_boot_assumed=boot.is_assumed,
         waits=(*started.waits, Wait(BOOT, round(boot.seconds, 1))),
     )
+
+
+def _with_boot_storms(incident: Incident, restarts: Iterable[_Downtime]) -> Iterator[_Downtime]:
+    """Yield the outages, with longer boots where the booting guests outnumber a host's CPUs.
+
+    Each booting guest is assumed to use all its VCPUs. Guests that boot together share the host.
+    """
+    pool, by_host = incident.pool, defaultdict[str, list[_Downtime]](list)
+    for each in restarts:
+        by_host[each.vm.restarted_on].append(each)
+    yield from by_host.pop("", ())
+    metrics = {host.name_label: pool.host_metrics[host.metrics] for host in incident.hosts}
+    for name, own in by_host.items():
+        cpus = max(1, metrics[name].cpu_count)
+        boots = [(x.boot, min(cpus, pool.vms[VmRef(x.vm.vm)].config.VCPUs_at_startup)) for x in own]
+        for each in own:
+            began_s, ended_s = each.boot
+            vcpus = sum(n for x, n in boots if x.began_s < ended_s and began_s < x.ended_s)
+            extra_s = round((ended_s - began_s) * (vcpus / cpus - 1), 1)
+            yield _prolong(each, Wait(BOOT_STORM, extra_s)) if extra_s > 0 else each
+
+
+def _prolong(outage: _Downtime, wait: Wait) -> _Downtime:
+    downtime_s, waits = round(outage.seconds + wait.seconds, 1), (*outage.vm.waits, wait)
+    return _Downtime(outage.began_s, replace(outage.vm, downtime_s=downtime_s, waits=waits))
 
 
 def _restart(incident: Incident, outage: VmOutage, outages: Outages) -> _Downtime:
