@@ -42,7 +42,7 @@ _TEXTS: Final = {
     Topic.DEGRADED_HOSTS: "The current conditions of {names} are assumed to last.",
     Topic.UNRESPONSIVE_HOSTS: (
         "These hosts are simulated as live, although they miss heartbeats or are being fenced: "
-        "{names}. Repeat the forecast when they have recovered."
+        "{names}. Save the pool's state again when they have recovered."
     ),
     Topic.FENCE_DEVICES: (
         "The fence device of a failed machine is assumed not to respond, like a BMC without power. "
@@ -76,8 +76,9 @@ _TEXTS: Final = {
     ),
     Topic.NO_OPERATOR: "No operator acts during a failover.",
     Topic.SPEED: (
-        "Load is not simulated: a host starts a guest in {seconds} s, and guests that boot "
-        "together do not slow each other down. Leave a margin for this in each RTO."
+        "A host is assumed to start a guest in {seconds} s. Guests that boot together use all "
+        "their VCPUs, and share the host's CPUs. Other load, such as that of the storage, is not "
+        "simulated. Leave a margin for it in each RTO."
     ),
 }
 
