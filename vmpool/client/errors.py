@@ -7,6 +7,17 @@ code from `exit_codes.py`.
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from typing import Final
+
+# The XenAPI errors whose last parameter can be a sentence, with their number of parameters.
+_PARAMETER_COUNTS: Final = {
+    "BACKUP_FAILED": 1,
+    "IMPORT_ERROR": 1,
+    "INTERNAL_ERROR": 1,
+    "OPERATION_NOT_ALLOWED": 1,
+    "INVALID_VALUE": 2,
+    "VALUE_NOT_SUPPORTED": 3,
+}
 
 
 class ClientError(Exception):
@@ -26,6 +37,12 @@ class ApiError(ClientError):
         super().__init__(" ".join(description))
         self.description = description
         self.names: dict[str, str] = {}
+
+    @classmethod
+    def from_http_body(cls, body: bytes) -> "ApiError":
+        """Return the error in an HTTP response, whose code and parameters are joined by spaces."""
+        text = body.decode(errors="replace").strip()
+        return cls(text.split(maxsplit=_PARAMETER_COUNTS.get(text.partition(" ")[0], -1)))
 
     @property
     def code(self) -> str:

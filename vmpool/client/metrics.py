@@ -35,6 +35,6 @@ def read_metrics(client: PoolClient, *, last_s: int, **query: str) -> dict[str, 
     finally:
         connection.close()
     if response.status != _OK:
-        raise ApiError(content.decode(errors="replace").split())
+        raise ApiError.from_http_body(content)
     metrics: dict[str, Any] = json.loads(content)
     return metrics

@@ -208,7 +208,7 @@ def _negotiate_upload(connection: http.client.HTTPConnection, target: str, size:
         return str(headers["Location"])
     with connection.sock.makefile("rb") as rest:
         text = rest.read(int(headers.get("Content-Length", "0")))
-    raise ApiError(text.decode(errors="replace").split())
+    raise ApiError.from_http_body(text)
 
 
 def _follow_redirect(client: PoolClient, url: str) -> tuple[http.client.HTTPConnection, str]:
@@ -476,4 +476,4 @@ def _has_response(connection: http.client.HTTPConnection) -> bool:
 def _check_status(response: http.client.HTTPResponse) -> None:
     """Raise the XenAPI error in a response's body, unless the status is 200."""
     if response.status != _OK:
-        raise ApiError(response.read().decode(errors="replace").split())
+        raise ApiError.from_http_body(response.read())
