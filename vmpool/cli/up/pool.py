@@ -46,7 +46,7 @@ from vmpool.cli.up.options import (
     validate_options,
 )
 from vmpool.client.retry import NO_LEADER_CODES
-from vmpool.client.settings import options_from_directory, resolve_target
+from vmpool.client.settings import data_directory, options_from_directory, resolve_target
 from vmpool.machine.config.machine_files import (
     AGENT_DATA,
     MACHINE_SECRET,
@@ -556,6 +556,10 @@ def _announce(options: UpOptions, urls: dict[str, str], password_file: Path, iso
     console.print(f"address  {known['server']}")
     console.print(f"web UI   {address.rstrip('/')}/ui/")
     console.print(f"user     {options.user}")
+    if data_directory("").resolve() != data.resolve():
+        console.print(
+            f"CLI      export VMPOOL_DATA={shlex.quote(str(data))}", markup=False, soft_wrap=True
+        )
     if "ca_file" in known:
         console.print(f"trust    {known['ca_file']}")
     if options.password_file is None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import XenAPI
@@ -41,3 +42,16 @@ async def test_a_permanent_api_error_is_raised(
     monkeypatch.setattr(pool, "_add_hosts", refuse)
     with pytest.raises(XenAPI.Failure, match="LICENCE_RESTRICTION"):
         await pool._wait_until_ready(asyncio.Event(), ready, (), [], masters=1)
+
+
+@pytest.mark.parametrize("is_default", [True, False])
+def test_a_pool_that_the_cli_would_not_find_says_how_to_select_it(
+    is_default: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("VMPOOL_DATA", str(tmp_path if is_default else tmp_path / "other"))
+    options = Mock(data=tmp_path, user="root", ready_file=None)
+    pool._announce(options, {"master": "http://127.0.0.1:1"}, tmp_path / "password", tmp_path)
+    assert (f"export VMPOOL_DATA={tmp_path}" in capsys.readouterr().err) is not is_default
