@@ -413,6 +413,7 @@ def test_tags_select_vms(pool: RunningPool) -> None:
         assert json_output(pool, "vm", "add-tag", "tagged", "a", "b")["tags"] == ["a", "b"]
     listed = json_output(pool, "vm", "list", "--tag", "b", "--tag", "c")
     assert [(row["name"], row["tags"]) for row in listed] == [("tagged", ["a", "b"])]
+    assert "No VMs match" in vmpool(pool, "vm", "list", "--tag", "c").stdout
     assert "no tag 'B'" in refusal(pool, "vm", "remove-tag", "tagged", "a", "B")
     assert json_output(pool, "vm", "remove-tag", "tagged", "b")["tags"] == ["a"]
 

@@ -120,6 +120,8 @@ def list_vms(
         terminal.print_json(rows)
     elif rows:
         terminal.out.print(_vm_table(rows, terminal))
+    elif state or host or tag:
+        terminal.print_text("No VMs match these options.", "dim")
     elif templates or snapshots:
         terminal.print_text(f"No {'templates' if templates else 'snapshots'} found.", "dim")
     else:
