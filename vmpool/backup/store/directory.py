@@ -217,8 +217,10 @@ class Store:
         """Check that the store appears to be mounted, which means that `home` exists.
 
         Raises:
-            BackupError: That directory does not exist.
+            BackupError: That directory does not exist, or is a file.
         """
+        if self._home.is_file():
+            raise BackupError(f"{self._home} is a file. Specify a directory for the backups")
         if not self._home.is_dir():
             raise BackupError(f"{self._home} does not exist. Create or mount it on every master")
 
