@@ -138,6 +138,8 @@ TASKS: Final = {
     "events tail": "events --follow",
     "version": "--version",
     "help": "--help",
+    "login": "--help",
+    "connect": "--help",
 }
 # Other products' options, each with the options of vmpool that they may mean, best first.
 _OPTION_SYNONYMS: Final = {
@@ -238,8 +240,9 @@ def synopsis(path: str, command: Any) -> str:
         elif parameter.hidden:
             continue
         else:
-            value = "" if parameter.is_flag else f" {parameter.metavar or parameter.name.upper()}"
-            text = parameter.opts[0] + value
+            choices = getattr(parameter.type, "choices", ()) if parameter.required else ()
+            value = "|".join(choices) or parameter.metavar or parameter.name.upper()
+            text = parameter.opts[0] + ("" if parameter.is_flag else f" {value}")
         parts.append(text if parameter.required else f"[{text}]")
     return " ".join(["vmpool", path, *parts])
 

@@ -293,7 +293,7 @@ def scrub(
     if source is None:
         with pool_session(context) as client:
             scrub_in_pool(client, terminal, vms or [], schedule_name)
-        terminal.print_json({"intact": True})
+        terminal.print_json({"intact": True, "problems": []})
         return
     listing = source.listing()
     groups, uuids = listing.by_vm(), list[str]()
@@ -310,8 +310,8 @@ def scrub(
             problems += [Problem(text=f"{name}: {text}") for text in found]
             if not found:
                 terminal.print_text(f"{name}: no damage found", "green")
+    terminal.print_json({"intact": not problems, "problems": [each.text for each in problems]})
     _fail_on_problems(terminal, problems)
-    terminal.print_json({"intact": True})
 
 
 def _assert_no_retention_hold(context: typer.Context, backups: Iterable[Item]) -> None:

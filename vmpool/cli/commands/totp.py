@@ -32,7 +32,8 @@ def enrol(context: typer.Context, *, as_json: JsonFlag = False) -> None:
 
             segno.make(secret["uri"]).terminal(out=sys.stderr, compact=True)
         print("Add this account to your authenticator app.")
-        print(f"Secret: {secret['secret']}\nURI: {secret['uri']}", flush=True)
+        if not as_json:  # With --json, text goes to standard error, which scripts often log.
+            print(f"Secret: {secret['secret']}\nURI: {secret['uri']}", flush=True)
         terminal.print_json_line({"secret": secret["secret"], "uri": secret["uri"]})
         codes = _confirm_enrolment(client)
     if as_json:

@@ -100,7 +100,7 @@ def revoke(
         _revoke(client, name)
     terminal = Terminal(is_json=as_json)
     if terminal.is_json:
-        terminal.print_json({"name": name})
+        terminal.print_json({"name": name, "revoked": True})
         return
     terminal.print_text(f"{name} is revoked.")
     terminal.print_note(DELAY_NOTE)

@@ -5,15 +5,19 @@ import inspect
 import json
 import os
 import re
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 import typer
 
 from tests.support.named_commands import unknown_word
+from vmpool.backup.store.directory import Store
 from vmpool.cli import app as cli
 from vmpool.cli import suggestions
+from vmpool.cli.commands import totp
 from vmpool.client.errors import ApiError, Interrupted
 from vmpool.client.output.render import Terminal
 
@@ -154,6 +158,7 @@ GUESSES: Final = {
     "group add-vm": ("group add web web1",),
     "token revoke": ("token delete ci",),
     "events": ("get events", "event list"),
+    "--help": ("login https://pool", "connect https://pool"),
 }
 
 
@@ -187,6 +192,7 @@ def test_a_verb_that_is_taken_for_a_name_gets_a_suggestion() -> None:
         ("vm destroy web --force", "use --yes"),
         ("vm list --server x", "global option"),
         ("--json vm list", "put --json after the command"),
+        ("user add anna --role admin", "|pool-admin "),
         ("task frobnicate", "list, queue, cancel"),
     ],
 )
@@ -247,3 +253,25 @@ def test_with_json_standard_output_is_one_document(
     document = json.loads(printed)
     assert (document["results"] if failure else document) == [{"name": "web"}, {"name": "db"}]
     assert (document["error"]["kind"] if code else "") == kind
+
+
+def test_with_json_a_totp_secret_stays_out_of_standard_error(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Scripts capture standard output, and send standard error to a log."""
+    client = Mock(call_with_password=lambda _: {"secret": "ABCD", "uri": "otpauth:ABCD"})
+    monkeypatch.setattr(totp, "pool_session", lambda _: nullcontext(client))
+    monkeypatch.setattr(totp, "_confirm_enrolment", lambda _: ["EFGH"])
+    code, printed, logged = run(capsys, "totp", "enrol", "--json")
+    assert (code, json.loads(printed.splitlines()[0])["secret"]) == (0, "ABCD")
+    assert not re.search("ABCD|EFGH", logged)
+
+
+def test_with_json_a_scrub_lists_its_problems(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    Store(tmp_path).initialize()
+    code, printed, _ = run(capsys, "backup", "scrub", "web", "--from", str(tmp_path), "--json")
+    (report,) = json.loads(printed)["results"]
+    assert (code, report["intact"]) == (1, False)
+    assert "web" in report["problems"][0]
