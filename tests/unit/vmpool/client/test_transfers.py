@@ -20,7 +20,7 @@ from vmpool.client.errors import ApiError
     ],
 )
 def test_a_sentence_remains_one_parameter(description: list[str]) -> None:
-    response = Mock(status=500, read=lambda: f"{' '.join(description)}\n".encode())
+    response = Mock(status=500, read=f"{' '.join(description)}\n".encode)
     with pytest.raises(ApiError) as raised:
         transfers._check_status(response)
     assert raised.value.description == description
