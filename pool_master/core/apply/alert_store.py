@@ -8,7 +8,7 @@ stops cannot displace the alert about a failed host.
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import islice
 from typing import Final, NamedTuple
 
 from pool_master.core.apply.applies import applies
@@ -145,25 +145,27 @@ def _resolve(pool: Pool, alerts: Iterable[Alert], now: datetime) -> Touched:
 
 
 def _alerts_to_evict(pool: Pool) -> list[MessageRef]:
-    """Return the oldest routine alerts, or else the oldest one of the least important alerts.
+    """Return the oldest routine alerts, or else the oldest of the least important alerts.
 
     Routine alerts are evicted in batches of up to a tenth of ALERTS_MAX. Finding the first entry of
     a dict becomes slower and slower if the first entry is removed every time.
 
     The other alerts are evicted in this order: inactive alerts, alerts that a newer active one
     repeats, notices, and conditions. The newest tenth is exempt, because it may not have been sent.
+    A batch has up to a hundredth of ALERTS_MAX, so that not every further alert causes a scan.
     """
-    tenth = max(1, ALERTS_MAX // 10)
+    tenth, hundredth = max(1, ALERTS_MAX // 10), max(1, ALERTS_MAX // 100)
     routine = (alert.ref for alert in pool.alerts.values() if alert.priority >= ROUTINE)
     if batch := list(islice(routine, tenth)):
         return batch
-    older = [*pool.alerts.values()][:-tenth]
-    if inactive := next((x for x in older if not x.is_active), None):
-        return [inactive.ref]
-    newest = {(x.name, x.obj_uuid, x.about): x for x in pool.alerts.values() if x.is_active}
-    repeated = (x for x in older if newest[x.name, x.obj_uuid, x.about] is not x)
-    notices = (x for x in older if x.name not in _CONDITIONS)
-    return [next(chain(repeated, notices, older)).ref]
+    alerts = [*pool.alerts.values()]
+    older = alerts[:-tenth]
+    if inactive := [x.ref for x in older if not x.is_active]:
+        return inactive[:hundredth]
+    newest = {(x.name, x.obj_uuid, x.about): x for x in alerts if x.is_active}
+    repeated = [x for x in older if newest[x.name, x.obj_uuid, x.about] is not x]
+    evicted = repeated or [x for x in older if x.name not in _CONDITIONS] or older
+    return [x.ref for x in evicted[:hundredth]]
 
 
 @applies
