@@ -119,7 +119,7 @@ def plan_evacuation(
     guests: list[Guest] = []
     checks = _DestinationChecks(pool, others, network)
     for vm in guests_to_evacuate(pool, host):
-        refusals = checks.errors_of(vm)
+        refusals = checks.errors_of(vm) if others else {}
         eligible = [
             other
             for other, refusal in refusals.items()

@@ -27,8 +27,9 @@ new leader therefore continues exactly where its predecessor stopped.
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
@@ -60,8 +61,9 @@ from pool_master.core.rules.scheduling.wait_limits import (
     shutdown_delay,
 )
 from pool_master.core.rules.storage.disks import attach_error
+from pool_master.core.state.derived import Index
 from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
-from pool_master.core.state.pool import Pool
+from pool_master.core.state.pool import Pool, StaleDomain
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -91,6 +93,10 @@ VMS_LISTED_MAX: Final = 5
 # A plan checks each guest against each host. One decision plans a further evacuation only within
 # this number of checks, which take about 50 microseconds each.
 CHECKS_PER_DECISION_MAX: Final = 4_000
+# A decision with this many events leaves the remaining evacuations to the next one.
+EVENTS_MAX: Final = 600
+
+_STALE_DOMAINS_BY_VM: Final = Index[StaleDomain]("stale_domains", lambda x: x.vm_uuid)
 
 
 class _Plans:
@@ -119,6 +125,11 @@ class _Plans:
             self._errors[evacuation.task] = self._plans[evacuation.task].errors
         return self._plans[evacuation.task]
 
+    @cached_property
+    def blocking_order(self) -> StartOrder | None:
+        """The result of `_blocking_order`. The stops that a decision begins do not change it."""
+        return _blocking_order(self._draft, self)
+
     def latest_errors(self, evacuation: Evacuation) -> dict[VmRef, XenApiError]:
         """Return the errors of the evacuation's last plan, even if migrations have begun since."""
         known = self._errors.get(evacuation.task)
@@ -136,6 +147,8 @@ def decide_evacuations(pool: Pool, context: Context) -> list[ev.Event]:
     draft = Draft(pool, context)
     plans = _Plans(draft)
     for task, evacuation in _within_budget(pool, evacuations, context).items():
+        if len(draft.recorded) >= EVENTS_MAX:
+            break
         host = pool.hosts.get(evacuation.host)
         subject = f"evacuation of {host.name_label if host else evacuation.host}"
         failed = partial(fail_with_internal_error, task, subject)
@@ -232,24 +245,48 @@ def _begin_stops(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
     pool, context = draft.pool, draft.context
     if all(_is_busy(pool, vm) for vm in _guests_to_stop(pool, evacuation, plans)):
         return
-    evacuations = pool.in_flight(Evacuation).values()
-    guests = [(vm, each) for each in evacuations for vm in _guests_to_stop(pool, each, plans)]
-    last_first = sorted(guests, key=lambda guest: start_order(pool, guest[0]), reverse=True)
     wait_max = FORCED_WAIT_MAX if evacuation.is_forced else TOTAL_WAIT_MAX
     is_overdue = context.now >= pool.tasks[evacuation.task].created + wait_max
-    delaying = None if is_overdue else _last_delaying_order(pool, context)
-    for order, group in groupby(last_first, key=lambda guest: start_order(pool, guest[0])):
-        is_blocked = delaying is not None and delaying > order
-        for vm, owner in () if is_blocked else group:
-            if _is_busy(pool, vm):
-                is_blocked |= has_recent_operation(pool, vm, context.now)
-            elif not _is_backing_off(owner, vm.ref, context):
-                stop = partial(_stop_if_possible, pool, owner, vm, context)
-                events = isolate(draft, step_of_vm("shutdown", vm), stop, list[ev.Event]())
-                is_blocked |= bool(events)
-                draft.add(*(events if owner.task == evacuation.task else ()))
-        if is_blocked and not is_overdue:
+    blocking = None if is_overdue else plans.blocking_order
+    order_of = partial(start_order, pool)
+    last_first = sorted(_guests_to_stop(pool, evacuation, plans), key=order_of, reverse=True)
+    for order, group in groupby(last_first, key=order_of):
+        if blocking is not None and blocking > order:
             return
+        for vm in group:
+            events = _stop_if_due(draft, evacuation, vm)
+            draft.add(*events)
+            if events and not is_overdue:
+                blocking = order
+
+
+def _blocking_order(draft: Draft, plans: _Plans) -> StartOrder | None:
+    """Return the start order for which the guests with an earlier one must wait, or None.
+
+    It is the latest order of a guest of any evacuation that is stopping or can stop now, or whose
+    `shutdown_delay` has not passed.
+    """
+    pool, now = draft.pool, draft.context.now
+    guests = [
+        (start_order(pool, vm), vm, each)
+        for each in pool.in_flight(Evacuation).values()
+        for vm in _guests_to_stop(pool, each, plans)
+    ]
+    delaying = _last_delaying_order(pool, draft.context)
+    for order, vm, evacuation in sorted(guests, key=itemgetter(0), reverse=True):
+        if delaying is not None and delaying >= order:
+            break
+        if has_recent_operation(pool, vm, now) or _stop_if_due(draft, evacuation, vm):
+            return order
+    return delaying
+
+
+def _stop_if_due(draft: Draft, evacuation: Evacuation, vm: Vm) -> list[ev.Event]:
+    """Return the events that stop a guest, or none if it is busy, in backoff or cannot stop."""
+    if _is_busy(draft.pool, vm) or _is_backing_off(evacuation, vm.ref, draft.context):
+        return []
+    stop = partial(_stop_if_possible, draft.pool, evacuation, vm, draft.context)
+    return isolate(draft, step_of_vm("shutdown", vm), stop, list[ev.Event]())
 
 
 def _stop_if_possible(
@@ -347,7 +384,7 @@ def _is_busy(pool: Pool, vm: Vm) -> bool:
 
     Stale domains on hosts that were declared dead do not count.
     """
-    stale = [each for each in pool.stale_domains.values() if each.vm_uuid == vm.uuid]
+    stale = _STALE_DOMAINS_BY_VM.find(pool, vm.uuid)
     return bool(vm.current_operations) or any(not pool.is_lost(each.host) for each in stale)
 
 
