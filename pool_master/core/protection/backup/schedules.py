@@ -265,9 +265,13 @@ def overdue_backups(pool: Pool, name: str, now: datetime) -> list[str]:
         return []
     first, last = (f"{x:{RESTORE_POINT_FORMAT}}"[:_MINUTE_CHARACTERS] for x in (due, now))
     keys = (x for x in _BACKUPS_BY_MINUTE.keys(pool) if x[0] == name and not first <= x[1] < last)
-    vms = (pool.vm_of_uuid(x.VM_uuid) for key in keys for x in _BACKUPS_BY_MINUTE.find(pool, key))
     return sorted(
-        vm.config.name_label for vm in vms if vm and is_backup_overdue(pool, name, vm, now)
+        vm.config.name_label
+        for key in keys
+        for record in _BACKUPS_BY_MINUTE.find(pool, key)
+        if (vm := pool.vm_of_uuid(record.VM_uuid)) and is_in_backup_schedule(scheduled.settings, vm)
+        # Parsing the restore points is slow, and necessary only if the newest may be in the future.
+        if key[1] < first or is_backup_overdue(pool, name, vm, now)
     )
 
 
