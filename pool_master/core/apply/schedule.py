@@ -9,6 +9,7 @@ from pool_master.core.state.schedule import SnapshotRun, Vmss
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
+from shared.xenapi.errors import OtherOperationInProgress
 
 
 @applies
@@ -47,12 +48,14 @@ def _(pool: Pool, event: cev.SnapshotRunVmAdvanced, _recorded: RecordedEvent) ->
 @applies
 def _(pool: Pool, event: cev.SnapshotRunVmFinished, recorded: RecordedEvent) -> Touched:
     if isinstance(run := pool.operations.get(event.task), SnapshotRun):
+        # Giving up on some busy VMs must not restart the wait for the others.
+        was_busy = not run.current_vm and event.error_info[:1] == (OtherOperationInProgress.code,)
         pool.operations[event.task] = with_changes(
             run,
             current_vm=None,
             done=(*run.done, event.vm),
             error_info=run.error_info or event.error_info,
-            advanced_at=datetime_from_us(recorded.time_us),
+            advanced_at=run.advanced_at if was_busy else datetime_from_us(recorded.time_us),
         )
     return []
 

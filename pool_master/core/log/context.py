@@ -1,9 +1,10 @@
 """The context of a command: its sender, time and ID."""
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final
+from typing import Final, TypeVar
 
 from pool_master.core.log.events import Actor
 from shared.xenapi.refs import TaskRef, derive, derive_ref
@@ -11,6 +12,8 @@ from shared.xenapi.refs import TaskRef, derive, derive_ref
 # The rate of the pool's time while it is slightly ahead of the leader's clock. It never runs
 # slower.
 SLOWED_CLOCK_RATE: Final = 0.95
+
+Item = TypeVar("Item")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,3 +56,8 @@ class Context:
     def chance_at_this_time(self) -> float:
         """Like `chance`, but for controllers, whose command ID repeats while the log is unchanged."""
         return replace(self, command_id=self.now.isoformat()).chance
+
+    def sample(self, items: Sequence[Item], count: int) -> list[Item]:
+        """Return at most `count` of the items, in their order. Each has the same chance over time."""
+        first = int(len(items) * self.chance_at_this_time) if len(items) > count else 0
+        return [*items[: max(0, min(first, first + count - len(items)))], *items[first:][:count]]

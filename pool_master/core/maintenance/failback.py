@@ -27,6 +27,7 @@ from typing import Final
 from pool_master.core.apply.host import RETURN_WINDOW_US
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.overcommit import guard_pending_restarts
+from pool_master.core.ha.planner import layout_of
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.acceptance import accept_migration, check_destination
@@ -48,14 +49,35 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import accept_start_on
 from pool_master.core.vm.suspend import accept_resume_on
 from shared.xenapi.enums import PowerState, VmOperation
-from shared.xenapi.errors import XenApiError
+from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, XenApiError
 from shared.xenapi.refs import NULL_HOST
 
 # The limit applies to each host.
 CONCURRENT_RETURNS_MAX: Final = 10
+# These keep a decision short if many hosts return together. The next decision continues.
+EVENTS_MAX: Final = 100
+MIGRATION_CHECKS_MAX: Final = 500
+# The check of each start or resume places all protected VMs that are down.
+PLACEMENTS_MAX: Final = 1_000
 RETRY_DELAY_S: Final = 30.0
 # In this last part of the return window, no VM waits for other VMs or an unresponsive host.
 FINAL_PERIOD: Final = timedelta(minutes=10)
+
+
+class _Decision(Draft):
+    """A draft that limits its events, and its checks against the protected VMs that are down."""
+
+    placements = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the remaining VMs are left to the next decision."""
+        return len(self.recorded) >= EVENTS_MAX or self.placements >= PLACEMENTS_MAX
+
+    def count_check(self, vm: Vm) -> None:
+        """Count the work of a return that was accepted, or refused because of those VMs."""
+        if vm.resident_on == NULL_HOST and self.pool.record.ha_enabled:
+            self.placements += len(layout_of(self.pool).unplaced)
 
 
 def has_pending_returns(pool: Pool) -> bool:
@@ -79,7 +101,7 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
     """
     if not has_pending_returns(pool):
         return []
-    draft = Draft(pool, context)
+    draft = _Decision(pool, context)
     pending: list[tuple[Vm, Host]] = []
     for host in [host for host in pool.hosts.values() if accepts_returns(pool, host)]:
         if host.is_unresponsive and not _is_in_final_period(host, context):
@@ -90,11 +112,14 @@ def decide_returns(pool: Pool, context: Context) -> list[ev.Event]:
         if ended:
             draft.add(ev.FailbackEnded(host=host.ref, vms=ended))
         pending += [(pool.vms[vm], host) for vm in host.evacuated if vm not in ended]
-    _begin_returns(draft, [each for each in pending if not _was_stopped(*each)])
+    migrated = [each for each in pending if not _was_stopped(*each)]
+    _begin_returns(draft, migrated, context.sample(migrated, MIGRATION_CHECKS_MAX))
     order_key = partial(_order, pool)
     stopped = sorted(filter(lambda each: _was_stopped(*each), pending), key=order_key)
     is_blocked, delaying = False, _first_delaying_order(pool, context)
     for order, group in groupby(stopped, key=order_key):
+        if draft.is_full:
+            break
         is_blocked = is_blocked or (delaying is not None and delaying < order)
         due = [
             (vm, host) for vm, host in group if not is_blocked or _is_in_final_period(host, context)
@@ -128,7 +153,7 @@ def _step_name(vm: Vm) -> VmStep:
     return step_of_vm("return", vm)
 
 
-def _begin_starts(draft: Draft, group: list[tuple[Vm, Host]]) -> bool:
+def _begin_starts(draft: _Decision, group: list[tuple[Vm, Host]]) -> bool:
     """Add to the draft the starts and resumes of evacuated VMs whose dependencies are ready.
 
     `group` holds (VM, host to return to) for one group of the start order.
@@ -149,7 +174,7 @@ def _begin_starts(draft: Draft, group: list[tuple[Vm, Host]]) -> bool:
     ready = [
         each for each, wait in zip(group, waits, strict=True) if wait is DependencyWait.NOTHING
     ]
-    return _begin_returns(draft, ready) or DependencyWait.READINESS in waits
+    return _begin_returns(draft, ready, ready) or DependencyWait.READINESS in waits
 
 
 def _pending_dependency(draft: Draft, vm: Vm, host: Host) -> DependencyWait:
@@ -166,18 +191,22 @@ def _pending_dependency(draft: Draft, vm: Vm, host: Host) -> DependencyWait:
     return dependency_wait(draft.pool, vm, since=enabled_at(host), now=draft.context.now)
 
 
-def _begin_returns(draft: Draft, pending: list[tuple[Vm, Host]]) -> bool:
+def _begin_returns(
+    draft: _Decision, pending: list[tuple[Vm, Host]], tried: list[tuple[Vm, Host]]
+) -> bool:
     """Add to the draft the operations that return evacuated VMs to their hosts now.
 
-    `pending` holds (VM, host to return to). Each host gets at most CONCURRENT_RETURNS_MAX
-    concurrent returns. VMs that have an operation, are waiting for a retry or cannot return now are
-    skipped.
+    `pending` holds (VM, host to return to), and `tried` those of them that may begin now. Each host
+    gets at most CONCURRENT_RETURNS_MAX concurrent returns. VMs that have an operation, are waiting
+    for a retry or cannot return now are skipped.
 
     Returns:
         Whether any of these returns is in progress, including the new ones.
     """
     busy = Counter(host.ref for vm, host in pending if _is_returning(draft, vm, host))
-    for each, host in pending:
+    for each, host in tried:
+        if draft.is_full:
+            break
         vm = draft.pool.vms[each.ref]  # This draft may already have returned it to another host.
         if (
             not _is_due(vm, host.evacuated[vm.ref], draft.context)
@@ -249,7 +278,7 @@ def _is_due(vm: Vm, away: EvacuatedGuest, context: Context) -> bool:
     return not (vm.current_operations or is_waiting_to_retry)
 
 
-def _begin_return(draft: Draft, vm: Vm, host: Host) -> list[ev.Event]:
+def _begin_return(draft: _Decision, vm: Vm, host: Host) -> list[ev.Event]:
     """Return the events that start the VM's return, or none if it is not possible now."""
     if vm.resident_on != NULL_HOST and is_stalled(
         draft.pool, vm.resident_on, usage_of(draft.pool, vm)
@@ -263,9 +292,13 @@ def _begin_return(draft: Draft, vm: Vm, host: Host) -> list[ev.Event]:
         label=_step_name(vm).name,
     )
     try:
-        return method(draft.pool, return_context, vm, host)
+        events = method(draft.pool, return_context, vm, host)
+    except HaOperationWouldBreakFailoverPlan:
+        events = []
     except XenApiError:
         return []
+    draft.count_check(vm)
+    return events
 
 
 def _migrate(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]:

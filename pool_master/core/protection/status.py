@@ -7,6 +7,7 @@ module decides that a replica is overdue, and the decision is recorded in the ev
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple
 
 from pool_master.core.apply.backup import vm_backup_ref
@@ -42,6 +43,8 @@ from shared.xenapi.refs import VmRef
 from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
 
 _VMS_PER_PART: Final = 100
+# The next decision marks the remaining VMs.
+OVERDUE_VMS_PER_DECISION_MAX: Final = 200
 
 
 class CopyStatus(NamedTuple):
@@ -182,15 +185,14 @@ def decide_overdue_replicas(pool: Pool, context: Context) -> list[ev.Event]:
     A replication is skipped if it is already marked, or if its VM is halted and unchanged since the
     last replica. An internal error is contained to the affected VM.
     """
-    return [
-        event
-        for vm in vms_where(pool, active_replications)
-        for event in contain_errors(
-            pool,
-            step_of_vm("replica age check", vm),
-            partial(_mark_overdue, pool, vm, context),
+    marks = (
+        contain_errors(
+            pool, step_of_vm("replica age check", vm), partial(_mark_overdue, pool, vm, context)
         )
-    ]
+        for vm in vms_where(pool, active_replications)
+    )
+    batch = islice(filter(None, marks), OVERDUE_VMS_PER_DECISION_MAX)
+    return [event for events in batch for event in events]
 
 
 def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:

@@ -71,7 +71,7 @@ class SnapshotRun(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     """A run of a snapshot schedule, with the state that a new leader needs to continue it.
 
     Attributes:
-        advanced_at: when the run last finished with a VM.
+        advanced_at: when the run last finished with a VM, other than one that stayed busy.
         current_vm: the VM that is being processed, if any.
         done: the VMs that have been processed.
         error_info: the error of the first VM that failed.

@@ -7,7 +7,8 @@ In each round, the controller plans a merge for every unnecessary image (rules/s
 regardless of which operation left it behind. If one running guest depends on the image, its QEMU
 performs a live merge. If no guest does, any host of the SR performs an offline merge. The
 controller also garbage-collects temporary snapshots and images whose deletion has failed. It
-depends only on the pool state, so a new leader continues the work.
+depends only on the pool state, so a new leader continues the work. If there are many unnecessary
+images, each round examines a sample of them.
 
 Safety: a merge locks every disk that depends on its images, and starts only if none of them is
 locked. An operation that needs such a disk cancels the merge, and waits until the merge's host has
@@ -54,7 +55,6 @@ from pool_master.core.rules.storage.merges import (
 )
 from pool_master.core.state import arguments as args
 from pool_master.core.state.derived import Index, cached
-from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vbd, Vdi
 from pool_master.core.state.vm import Vm
@@ -70,6 +70,9 @@ from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef
 
 LABEL: Final = "VDI.merge"
 OFFLINE_MERGES_PER_HOST_MAX: Final = 2
+# These keep a decision short. It examines a sample of the images, and all merges in flight.
+IMAGES_PER_DECISION_MAX: Final = 150
+CONCURRENT_MERGES_MAX: Final = 400
 # Clients often use a disk right after deleting its snapshot, which would only cancel the merge.
 OFFLINE_DELAY_S: Final = 2.0
 # A chain with this many unnecessary images is merged immediately, regardless of the limit per host.
@@ -81,9 +84,10 @@ ALERT_DEPTH: Final = 20
 REPLICA_ALERT_DEPTH: Final = 100
 
 
-def has_merge_retries(pool: Pool) -> bool:
-    """Return whether a merge or deletion of an image has failed, and will be retried."""
-    return any(image.merge_retry for image in _UNNECESSARY_IMAGES.find(pool))
+def has_pending_merges(pool: Pool) -> bool:
+    """Return whether a retry or another sample may start a merge or deletion in an unchanged pool."""
+    is_sampled = _UNNECESSARY_IMAGES.total(pool) > IMAGES_PER_DECISION_MAX
+    return is_sampled or any(image.merge_retry for image in _UNNECESSARY_IMAGES.find(pool))
 
 
 def _may_be_unnecessary(image: Vdi, children: tuple[str, ...]) -> bool:
@@ -131,7 +135,7 @@ class _MergeCandidate:
 
 
 def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -> list[ev.Event]:
-    """Return the events that cancel obstructing merges and start all possible ones.
+    """Return the events that cancel obstructing merges and start possible ones.
 
     If leftover images can be deleted, their deletion is started instead of new merges. Nothing is
     started shortly after a merge was interrupted for another operation.
@@ -146,7 +150,9 @@ def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -
     if any(is_yielding(image, context.now) for image in images):
         return events
     if follows in pool.vdis:
-        images = images_above(pool, layers_of(pool, pool.vdis[follows])[-1])
+        tree = images_above(pool, layers_of(pool, pool.vdis[follows])[-1])
+        images = [x for x in tree if _may_be_unnecessary(x, children_of(pool, x.ref))]
+    images = context.sample(images, IMAGES_PER_DECISION_MAX)
     garbage = [image.ref for image in images if _is_garbage(pool, image, context)]
     if deletions := delete_images(pool, garbage, context.command_id):
         return events + deletions  # The next round plans with these images locked.
@@ -160,6 +166,8 @@ def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -
     draft = Draft(pool, context)
     draft.add(*events)
     for merge in sorted(merges, key=lambda merge: merge.rank):
+        if len(running) + len(draft.recorded) - len(events) >= CONCURRENT_MERGES_MAX:
+            break
         begin = partial(_start_merge, draft.pool, merge, context, is_delayed=follows == NULL_VDI)
         draft.add(*contain_errors(draft.pool, f"merge of {merge.plan.removed_image.uuid}", begin))
     return draft.events
@@ -251,7 +259,7 @@ def _is_start_or_move_pending(pool: Pool, vm: Vm) -> bool:
 
 
 def _is_being_evacuated(pool: Pool, host: HostRef) -> bool:
-    return any(each.host == host for each in pool.in_flight(Evacuation).values())
+    return pool.evacuation_of(host) is not None
 
 
 def _must_cancel(pool: Pool, merge: StorageOperationRecord) -> bool:

@@ -82,6 +82,8 @@ from shared.xenapi.start_blocks import (
 )
 
 BLOCKED_OPERATIONS: Final = (VmOperation.START, VmOperation.START_ON)
+RETENTION_VMS_MAX: Final = 250
+RETENTION_EVENTS_MAX: Final = 1_000
 ALERT_INTERVAL: Final = timedelta(days=1)
 
 
@@ -387,14 +389,12 @@ def decide_replica_retention(pool: Pool, context: Context) -> list[ev.Event]:
 
     A replica's age is counted from its completion by this pool's clock, so another pool cannot make
     it appear older. Nothing is pruned while that clock is unreliable (`may_expire`). Each full SR
-    gets at most one alert a day.
+    gets at most one alert a day. If there are many VMs, each call examines a sample of them.
     """
     events: list[ev.Event] = []
     full_srs: dict[SrRef, OperationNotAllowed] = {}
-    for vm in vms_where(pool, source_of):
-        if vm.is_a_snapshot:
-            continue
-        if may_expire(pool, context):
+    for vm in context.sample(vms_where(pool, _holds_replicas), RETENTION_VMS_MAX):
+        if len(events) < RETENTION_EVENTS_MAX and may_expire(pool, context):
             prune = partial(_prune, pool, vm, context.now)
             events += contain_errors(pool, step_of_vm("replica retention", vm), prune)
         for vbd in disks_of(pool, vm):
@@ -404,6 +404,10 @@ def decide_replica_retention(pool: Pool, context: Context) -> list[ev.Event]:
     return events + [
         alert for sr, why in full_srs.items() for alert in _refusal_alert(pool, sr, why, context)
     ]
+
+
+def _holds_replicas(vm: Vm) -> bool:
+    return bool(source_of(vm)) and not vm.is_a_snapshot
 
 
 def _prune(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:

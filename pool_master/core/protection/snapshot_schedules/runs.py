@@ -67,6 +67,9 @@ NOT_DELETED_TEXT: Final = "an old snapshot of {} was not deleted"
 # The maximum length of the schedule's name within the names of its snapshots.
 NAME_CHARACTERS_MAX: Final = 100
 BUSY_TIMEOUT: Final = timedelta(minutes=15)
+# These keep a decision short if many schedules are due or many VMs are busy. The next one continues.
+EVENTS_MAX: Final = 150
+VMS_TRIED_MAX: Final = 100
 
 
 def decide_snapshots(pool: Pool, context: Context) -> list[ev.Event]:
@@ -75,9 +78,13 @@ def decide_snapshots(pool: Pool, context: Context) -> list[ev.Event]:
         return []
     draft = Draft(pool, context)
     for vmss in pool.snapshot_schedules.values():
+        if len(draft.recorded) >= EVENTS_MAX:
+            break
         begin = partial(_start_run_if_due, draft.pool, vmss, context)
         draft.add(*contain_errors(draft.pool, f"schedule {vmss.config.name_label}", begin))
     for task, run in draft.pool.in_flight(SnapshotRun).items():
+        if len(draft.recorded) >= EVENTS_MAX:
+            break
         run_context = replace(context, command_id=f"{context.command_id}/{task}")
         step, failed = (
             partial(_advance_run, draft.pool, run, run_context),
@@ -157,13 +164,16 @@ def _start_next_vm(
 ) -> list[ev.Event]:
     """Return the events that start the snapshot of the first remaining VM that is not busy.
 
-    If all remaining VMs have been busy for BUSY_TIMEOUT, the events record a failure for each.
+    At most VMS_TRIED_MAX are tried: the first ones, and a sample of the others. If all of them are
+    busy after BUSY_TIMEOUT, the events record a failure for each.
 
     Until then, they cancel any merges that block these VMs. If a snapshot is refused for another
     reason, they record a failure for that VM.
     """
+    half = VMS_TRIED_MAX // 2
+    tried = [*remaining[:half], *context.sample(remaining[half:], half)]
     busy: list[XenApiError] = []
-    for vm in remaining:
+    for vm in tried:
         try:
             snapshot_events = _take_snapshot(pool, vmss, vm, context)
         except OtherOperationInProgress as error:
@@ -176,7 +186,7 @@ def _start_next_vm(
     if context.now < run.advanced_at + BUSY_TIMEOUT:
         return list(dict.fromkeys(x for error in busy for x in cancel_blocking_merges(pool, error)))
     vm_contexts = (
-        (vm, replace(context, command_id=f"{context.command_id}/{vm.uuid}")) for vm in remaining
+        (vm, replace(context, command_id=f"{context.command_id}/{vm.uuid}")) for vm in tried
     )
     return [
         event

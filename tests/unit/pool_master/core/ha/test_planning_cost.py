@@ -1,8 +1,5 @@
 """The work of planning follows the change, and not the number of VMs."""
 
-from types import ModuleType
-from typing import Any
-
 import pytest
 
 from pool_master.core.apply import condition_alerts
@@ -31,6 +28,7 @@ from shared.hardware.host_conditions import Dependency, Failure
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.errors import NoHostsAvailable
 from shared.xenapi.refs import NULL_HOST, HostRef, VbdRef, derive_ref
+from tests.support.call_counts import count_calls
 from tests.support.controllers import alerts, context_of
 from tests.support.facts import GIB, HOST, MASTER, POOL, a_pool, host_ref, vm_created
 from tests.support.spec import Example, given
@@ -61,17 +59,6 @@ def a_prepared_pool(hosts: int, vms_per_host: int) -> Example:
     example = given(*a_pool(hosts, memory_total=512 * GIB), ENABLED, tolerates, *vms).after(1_000)
     list(prepare_restarts(example.pool))
     return example
-
-
-def count_calls(patch: pytest.MonkeyPatch, module: ModuleType | type, name: str) -> list[object]:
-    calls, original = list[object](), getattr(module, name)
-
-    def counted(*arguments: Any, **keywords: Any) -> Any:
-        calls.append(None)
-        return original(*arguments, **keywords)
-
-    patch.setattr(module, name, counted)
-    return calls
 
 
 def test_a_start_plans_only_for_the_vms_of_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
