@@ -171,6 +171,13 @@ class OtherOperationInProgress(XenApiError):
         return self.parameters[1]
 
 
+class SrHasManyImages(OtherOperationInProgress):
+    """OTHER_OPERATION_IN_PROGRESS: the leader forgets the SR's images in batches, and retries."""
+
+    def __init__(self, sr: str) -> None:
+        super().__init__("SR", sr, {})
+
+
 def _one_or_braced(values: Iterable[str]) -> str:
     items = list(values)
     return items[0] if len(items) == 1 else "{" + ",".join(items) + "}"

@@ -1,5 +1,6 @@
 """API methods of the class `SR`, and the sagas that destroy and scan an SR."""
 
+from itertools import islice
 from typing import Annotated, Final
 
 from pool_master.core.log import events as ev
@@ -50,6 +51,7 @@ from shared.xenapi.enums import MessageClass, Role, StorageOperation
 from shared.xenapi.errors import (
     HostOffline,
     SrBusy,
+    SrHasManyImages,
 )
 from shared.xenapi.refs import (
     PbdRef,
@@ -58,6 +60,9 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
+
+# The most images that one decision removes from the pool's state.
+FORGOTTEN_IMAGES_MAX: Final = 1_000
 
 
 def guard_sr(pool: Pool, sr: Sr, kind: StorageOperation) -> None:
@@ -145,10 +150,23 @@ def create(
 def forget(pool: Pool, sr: Sr) -> list[ev.Event]:
     """Remove the records of the SR and its disks, but leave their data on the storage.
 
-    All PBDs must be unplugged. XenAPI reference 5.2.
+    All PBDs must be unplugged. XenAPI reference 5.2. Thousands of disks are removed in batches. If
+    the call fails meanwhile, repeat it, or scan the SR to restore the records of the disks.
     """
     guard_sr(pool, sr, StorageOperation.FORGET)
+    if len(pool.linked_refs("SR.VDIs", sr.ref)) > FORGOTTEN_IMAGES_MAX:
+        raise SrHasManyImages(sr.ref)
     return [sev.SrForgotten(sr=sr.ref)]
+
+
+def forget_some_images(pool: Pool, ref: SrRef) -> list[ev.Event]:
+    """Return the next batch of events for an SR that is too large to forget in one step, if any."""
+    sr, images = pool.srs.get(ref), pool.linked_refs("SR.VDIs", ref)
+    if sr is None or len(images) <= FORGOTTEN_IMAGES_MAX:
+        return []
+    guard_sr(pool, sr, StorageOperation.FORGET)
+    leaves = (x for x in reversed(images) if not pool.linked_refs("VDI.children", x))
+    return [sev.VdiForgotten(vdi=VdiRef(x)) for x in islice(leaves, FORGOTTEN_IMAGES_MAX)]
 
 
 @call(operation, role=Role.POOL_OPERATOR, errors=("SR_BACKEND_FAILURE",))

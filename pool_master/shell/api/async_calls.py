@@ -14,7 +14,7 @@ from pool_master.core.state.task import Task
 from pool_master.shell.api.access_audit import AccessAudit
 from pool_master.shell.api.caller import LeaderServices, ShellCallHandler, caller_of_task
 from pool_master.shell.api.leader import LEADER_POLL_INTERVAL_S, LeaderTracker
-from pool_master.shell.api.merge_cancellation import cancel_merges_for
+from pool_master.shell.api.obstacles import remove_obstacle
 from pool_master.shell.api.outcomes import outcome_decision, outcome_of, task_failed_event
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.api.task_decisions import task_decision
@@ -128,7 +128,7 @@ class AsyncCalls:
                 # For example, the result is too large for the event log.
                 decide = outcome_decision(Failure(error.description))
             except XenApiError as error:
-                await cancel_merges_for(error, services.writer)
+                await remove_obstacle(error, services.writer, caller.actor)
                 await wait_before_retry(error, services.changes, backoff, started_at)
             else:
                 self._audit.record_failed_task(caller, services.writer, recorded)

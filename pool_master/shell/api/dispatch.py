@@ -40,7 +40,7 @@ from pool_master.shell.api.caller import (
 from pool_master.shell.api.event_calls import long_poll_timeout_s
 from pool_master.shell.api.large_reads import LargeReads, Read
 from pool_master.shell.api.leader import LEADER_POLL_INTERVAL_S, LeaderTracker
-from pool_master.shell.api.merge_cancellation import cancel_merges_for
+from pool_master.shell.api.obstacles import remove_obstacle
 from pool_master.shell.api.outcomes import has_succeeded, outcome_decision, outcome_of, result_of
 from pool_master.shell.api.redaction import redact_result
 from pool_master.shell.api.repeated_calls import (
@@ -553,7 +553,7 @@ class Api:
                 if not caller.api_method.waits:
                     raise
                 services = self.leader.services or services
-                await cancel_merges_for(error, services.writer)
+                await remove_obstacle(error, services.writer, caller.actor)
                 await wait_before_retry(error, services.changes, backoff, started_at)
                 self.sessions.use(caller.session.ref)
 

@@ -32,7 +32,7 @@ from pool_master.core.vm.interrupted_transfers import (
 from pool_master.shell.api.async_calls import RETRY_DELAY_MIN_S
 from pool_master.shell.api.caller import LeaderServices, rights_of
 from pool_master.shell.api.dispatch import TASK_RECHECK_INTERVAL_S, Api
-from pool_master.shell.api.merge_cancellation import cancel_merges_for
+from pool_master.shell.api.obstacles import cancel_merges_for
 from pool_master.shell.api.outcomes import has_succeeded, task_failed_event
 from pool_master.shell.api.requester import Requester, authorize_request
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken
