@@ -184,7 +184,10 @@ function* commandsOfAll(subjects: Subject[]): Iterable<Command> {
   for (const subject of subjects) yield* commandsOf(subject);
 }
 
-/** Return the first RESULTS_MAX commands whose label contains every word of `text`. Unavailable actions are last in their group. */
+/**
+ * Return the first RESULTS_MAX commands whose label contains every word of `text`.
+ * Unavailable actions are last in their group.
+ */
 function findCommands(text: string): Command[] {
   const words = text.toLowerCase().split(/\s+/);
   const found: Command[] = [];
