@@ -46,6 +46,7 @@ async def test_a_large_sr_is_forgotten_in_batches(monkeypatch: pytest.MonkeyPatc
     await (pool := PoolWithChains()).start_leader()
     first = len(pool.log)
     await pool.call("SR.forget", pool.root, SR)
-    assert not (pool.pool.vdis or pool.pool.srs)
+    assert not pool.pool.vdis
+    assert not pool.pool.srs
     assert max(pool.batches) == 3
     assert {x.actor.name for x in pool.log[first:]} == {"root"}
