@@ -36,7 +36,7 @@ from vmpool.machine.config.machine_files import CA_FILE, MACHINE_SECRET
 # The first test boots four machines, and updates them.
 pytestmark = [*BOOTED, pytest.mark.timeout(3600)]
 # The options of a client that has root's password, but no configuration of a master.
-STRANGER: Final = ("--data", "/srv", "--password-file", "/srv/root", "--ca-file", "/srv/ca.pem")
+STRANGER: Final = ("--data", "/srv", "--password-file", "/srv/password", "--ca-file", "/srv/ca.pem")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +65,9 @@ def site(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Si
         until(lambda: is_replicated(first), what="the log is replicated", timeout_s=START_S_MAX)
         host.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
         wait_for_hosts([first, second, third], 4)
-        shutil.copyfile(first.directory / "etc/vmpool/password", first.shared / "root")
+        shutil.copyfile(first.directory / "etc/vmpool/password", first.shared / "password")
         shutil.copyfile(first.directory / CA_FILE, first.shared / "ca.pem")
-        for name in ("root", "ca.pem"):
+        for name in ("password", "ca.pem"):
             (first.shared / name).chmod(0o644)
         yield Site([first, second, third], host, recovery_codes)
 
