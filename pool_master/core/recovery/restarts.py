@@ -138,7 +138,7 @@ EVENTS_WITH_STARTS_MAX: Final = 300
 RESET_EVENTS_MAX: Final = 200
 # A VM is checked against every host to record an obstacle or a deadline, or to start it without a
 # reservation. A decision makes about this many checks for each of these purposes.
-HOST_CHECKS_MAX: Final = 1_200
+HOST_CHECKS_MAX: Final = 700
 
 
 class RestartStatus(Enum):
