@@ -1,6 +1,7 @@
 """`vmpool consumer`: manages the read-only credentials of programs that follow the pool's events."""
 
 import json
+import shlex
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from shared.process.files import write_atomically
-from vmpool.client.errors import NotFound, wrap_os_error
+from vmpool.client.errors import NotFound, UsageError, wrap_os_error
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, details_table, table
 from vmpool.client.pool_client import PoolClient
@@ -60,6 +61,8 @@ def create(
     The directory has the addresses (vmpool.json), the CA certificate (ca.pem) and the secret
     (token), for both NATS and the API. It can be copied to another machine.
     """
+    if directory is None and name != Path(name).name:
+        raise UsageError(f"{name[:100]!r} cannot be the name of a directory: use --directory")
     terminal, directory = Terminal(is_json=as_json), directory or Path(name)
     with pool_session(context) as client, ExitStack() as undo:
         with wrap_os_error(f"cannot create {directory} (choose another --directory)"):
@@ -85,7 +88,8 @@ def create(
         "settings": str(directory / CONFIG_FILE),
     }
     terminal.out.print(details_table(details.items()))
-    terminal.print_note(f"{DELAY_NOTE} Try: vmpool --data {directory} events --follow")
+    command = shlex.join(("vmpool", "--data", str(directory), "events", "--follow"))
+    terminal.print_note(f"{DELAY_NOTE} Try: {command}")
 
 
 @app.command()

@@ -209,6 +209,7 @@ def test_a_wrong_option_names_the_right_one(
     [
         ("vm delete web", "usage", 2),
         ("vm start", "usage", 2),
+        ("consumer create ../billing", "usage", 2),
         ("vm list --colour", "usage", 2),
         ("vm list --templates --snapshots", "usage", 2),
         ("vm protect web --priority x", "usage", 2),
