@@ -32,7 +32,7 @@ from pool_master.shell.election.leadership import (
 )
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.replica import LogReplica
-from pool_master.shell.log.stream import EventLog, LogConflict
+from pool_master.shell.log.stream import EventLog, LogConflict, LogUnavailable
 from pool_master.shell.log.verify import BATCH_RECORDS_MAX, STREAM, Progress, Runbook, verify
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.messaging.bus import KeyValue, StoredMessage
@@ -43,6 +43,8 @@ LEADER_DETECTION_DELAY_S: Final = 2.5 * RENEW_INTERVAL_S
 # Hosts ignore a leader whose term is older than the newest that they have seen. This exceeds the
 # number of terms that can have passed since a backup.
 TERMS_SKIPPED: Final = 1 << 32
+LOAD_RETRIES_MAX: Final = 20
+LOAD_RETRY_DELAY_S: Final = 0.5
 
 
 class RestoreRefused(Exception):
@@ -228,7 +230,14 @@ async def mark_restored_from_backup(
         LogUnavailable: the stream does not respond.
     """
     follower = Follower(log, replica)
-    await follower.load()
+    # Any nats-server may respond to a read, and it may not have the restored records yet.
+    for _ in range(LOAD_RETRIES_MAX):
+        with contextlib.suppress(LogUnavailable):
+            await follower.load()
+            break
+        await asyncio.sleep(LOAD_RETRY_DELAY_S)
+    else:
+        await follower.load()
     term = follower.tail.term + TERMS_SKIPPED
     writer = Writer(
         log,

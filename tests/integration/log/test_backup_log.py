@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 
 from pool_master.core.log.events import Actor, Event, HostConfirmedAfterRestore, RecordedEvent
+from pool_master.shell.log import restore
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.restore import mark_restored_from_backup
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.messaging.bus import StoredMessage
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import HostStillBooting
 from tests.integration.log.followers import an_example, copy_in, records_of
@@ -45,3 +47,20 @@ async def test_nothing_begins_on_a_backups_log_before_every_host_has_reported(
     )
     assert await write(ALICE, operation_accepted(VmOperation.PAUSE))
     writing.cancel()
+
+
+async def test_the_mark_waits_for_a_server_that_lacks_the_restored_records(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore, "LOAD_RETRY_DELAY_S", 0)
+    log = MemoryLog(MemoryRecords(records_of(an_example())))
+    async with copy_in(tmp_path) as copy:
+        await (follower := Follower(log, copy)).load()
+        await follower.flush_batch()
+        read, lags = log.read, [True, True]
+
+        async def read_from_any_server(*, after: int, limit: int) -> list[StoredMessage]:
+            return [] if lags and lags.pop() else await read(after=after, limit=limit)
+
+        monkeypatch.setattr(log, "read", read_from_any_server)
+        assert await mark_restored_from_backup(log, copy, lambda: BEGINNING_US) == 2
