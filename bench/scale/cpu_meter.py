@@ -23,6 +23,8 @@ from vmpool.simulator.world.virtual_time import Event
 # A master is paused once it owes this much time. Smaller pauses would slow the simulation down.
 PAUSE_S_MIN: Final = 0.002
 LEASE_REQUESTS: Final = "lease requests"
+# A real master does the work of these steps in a thread.
+IN_THREADS: Final = ("IndexFeed._index_batch",)
 NAME_FRAMES_MAX: Final = 3
 
 
@@ -90,6 +92,8 @@ class CpuMeter:
             took_s, self._began = self._clock() - self._collections_s - began, None
             if profile:
                 profile.disable()
+        if self._name.endswith(IN_THREADS):
+            return
         if was_leader or node.leads:
             self.steps.total_s[self._name] += took_s
             self.steps.longest_s[self._name] = max(took_s, self.steps.longest_s[self._name])
