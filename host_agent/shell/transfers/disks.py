@@ -14,7 +14,7 @@ import asyncio
 import errno
 import math
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -626,7 +626,11 @@ class DiskTransfers:
                 transfer.length = stream.transferred_bytes
                 transfer.ended.set()
 
-        stream.on_end = lambda *outcome: loop.call_soon_threadsafe(end, *outcome)
+        def end_from_thread(problem: TransferError, is_complete: bool) -> None:
+            with suppress(RuntimeError):  # The event loop has been closed.
+                loop.call_soon_threadsafe(end, problem, is_complete)
+
+        stream.on_end = end_from_thread
         for name, transfer in zip(names, transfers, strict=True):
             transfer.stream, transfer.last_active_at = stream, anyio.current_time()
             self._waiting[name] = stream
