@@ -1,1 +1,1 @@
-import"./chunk-SWT3EISG.js";
+import"./chunk-HSV5ZTIP.js";

@@ -176,8 +176,8 @@ function* commandGroups(words: string[]): Iterable<Iterable<Command>> {
   // If web1 cannot start, "start web1" followed by Enter must not start web10.
   const text = ` ${words.join(" ")} `;
   const isNamed = ({ name }: Subject) => text.includes(` ${name.toLowerCase()} `);
-  yield commandsOfAll(subjects.value.filter(isNamed));
-  yield commandsOfAll(subjects.value.filter((subject) => !isNamed(subject)));
+  const named = subjects.value.filter(isNamed);
+  yield commandsOfAll(named.length > 0 ? named : subjects.value);
 }
 
 function* commandsOfAll(subjects: Subject[]): Iterable<Command> {

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-M4LZNTMD.js";import"./chunk-6CKMDG5W.js";import"./chunk-TILKIBNC.js";import"./chunk-4LBCEU43.js";import"./chunk-A2VMVZQS.js";import"./chunk-SWT3EISG.js";export{o as CreateVm,m as images,r as isos};

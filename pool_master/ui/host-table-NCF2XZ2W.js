@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-7VP7ZLNF.js";import"./chunk-553EXR2D.js";import"./chunk-FSGI3HYT.js";import"./chunk-L3OTQOOM.js";import"./chunk-M3IKBBEL.js";import"./chunk-SWT3EISG.js";export{o as HostTable};

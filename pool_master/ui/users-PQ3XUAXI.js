@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-QNFA2MPP.js";import"./chunk-5NINDURK.js";import"./chunk-VGCRWM5W.js";import"./chunk-WZ5R43QJ.js";import"./chunk-WDQQK5SI.js";import"./chunk-LSL7SEPL.js";import"./chunk-3N25UGS5.js";import"./chunk-M3IKBBEL.js";import"./chunk-SWT3EISG.js";export{o as UsersView,m as issueToken,r as userActions};
