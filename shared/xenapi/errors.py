@@ -172,7 +172,7 @@ class OtherOperationInProgress(XenApiError):
 
 
 class SrHasManyImages(OtherOperationInProgress):
-    """OTHER_OPERATION_IN_PROGRESS: the leader forgets the SR's images in batches, and retries."""
+    """OTHER_OPERATION_IN_PROGRESS [class, ref, operation, task]: an SR is forgotten in batches."""
 
     def __init__(self, sr: str) -> None:
         super().__init__("SR", sr, {})

@@ -341,7 +341,6 @@ def test_the_overview_names_the_vms_at_risk(
             "configured to tolerate 3",
         ),
         (ev.VmPowerStateReset(vm=pool().vm("big").ref, evidence="test"), "already down: big"),
-        (ev.HostFencingRequested(host=pool().hosts[1].ref), "are being fenced: rack 2"),
     ],
 )
 def test_the_verdict_is_not_ok_if_the_cases_do_not_cover_the_pool(

@@ -188,17 +188,16 @@ async def test_a_consumer_neither_hears_nor_reaches_other_clients(tmp_path: Path
 async def test_a_consumer_has_limits_that_do_not_affect_another(tmp_path: Path) -> None:
     async with deployed(tmp_path) as (url, plan, _), AsyncExitStack() as stack:
         who = consumer_login(plan, CONSUMER)
-        batch = b'{"seq":1,"batch":10}'
+        for _ in range(CONSUMER_CONNECTIONS_MAX):
+            assert await response_to(stack, url, who) == "pong"
+        assert "maximum account active connections" in await response_to(stack, url, who)
+        # The server closes a connection some time after these errors, so they come last.
+        other, batch = consumer_login(plan, OTHER_CONSUMER), b'{"seq":1,"batch":10}'
+        assert await response_to(stack, url, other) == "pong"
         too_long = f"PUB {DIRECT_GET} _INBOX.a {len(batch)}\r\n{batch.decode()}\r\n"
-        assert "maximum payload" in await response_to(stack, url, who, too_long)
+        assert "maximum payload" in await response_to(stack, url, other, too_long)
         too_many = "".join(f"SUB a {n}\r\n" for n in range(CONSUMER_SUBSCRIPTIONS_MAX + 1))
-        assert "maximum subscriptions" in await response_to(stack, url, who, too_many)
-        responses = [
-            await response_to(stack, url, who) for _ in range(CONSUMER_CONNECTIONS_MAX + 1)
-        ]
-        assert responses[0] == "pong"
-        assert "maximum account active connections" in responses[-1]
-        assert await response_to(stack, url, consumer_login(plan, OTHER_CONSUMER)) == "pong"
+        assert "maximum subscriptions" in await response_to(stack, url, other, too_many)
 
 
 async def response_to(stack: AsyncExitStack, url: str, who: Credentials, text: str = "") -> str:
