@@ -191,7 +191,6 @@ async def test_a_consumer_has_limits_that_do_not_affect_another(tmp_path: Path) 
         for _ in range(CONSUMER_CONNECTIONS_MAX):
             assert await response_to(stack, url, who) == "pong"
         assert "maximum account active connections" in await response_to(stack, url, who)
-        # The server closes a connection some time after these errors, so they come last.
         other, batch = consumer_login(plan, OTHER_CONSUMER), b'{"seq":1,"batch":10}'
         assert await response_to(stack, url, other) == "pong"
         too_long = f"PUB {DIRECT_GET} _INBOX.a {len(batch)}\r\n{batch.decode()}\r\n"
@@ -203,7 +202,7 @@ async def test_a_consumer_has_limits_that_do_not_affect_another(tmp_path: Path) 
 async def response_to(stack: AsyncExitStack, url: str, who: Credentials, text: str = "") -> str:
     """Log in, and send protocol lines and a PING; return the error or the PONG, in lower case."""
     reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
-    stack.callback(writer.transport.abort)
+    stack.callback(writer.close)  # Python 3.13 closes the connection of an unreferenced writer.
     login = json.dumps({"user": who.user, "pass": who.password, "verbose": False})
     writer.write(f"CONNECT {login}\r\n{text}PING\r\n".encode())
     async with asyncio.timeout(RESPONSE_TIMEOUT_S):
