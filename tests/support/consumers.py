@@ -47,7 +47,7 @@ def stored_inventory(database: Path) -> dict[str, tuple[Any, ...]]:
 
 
 def actual_inventory(records: Callable[[str], Any]) -> dict[str, tuple[Any, ...]]:
-    """Return what `stored_inventory` should. `records` returns all records of a class."""
+    """Return the expected `stored_inventory`. `records` returns all records of a class."""
     hosts = {ref: host["name_label"] for ref, host in records("host").items()}
     return {
         x["uuid"]: (

@@ -61,7 +61,7 @@ async def logged_in(url: str, who: Credentials) -> AsyncIterator[NatsBus]:
 
 
 def login(folder: Path, plan: Plan, who: str, machine: str = "n1") -> Credentials:
-    """What a machine has as a master or a host, or what a consumer was given."""
+    """Return the NATS credentials of a machine's master or host, or of a consumer."""
     if who == "consumer":
         return consumer_login(plan, CONSUMER)
     return Credentials(nkey_seed_file=str(folder / f"plan/{machine}/etc/vmpool/{who}.seed"))
