@@ -9,7 +9,6 @@ VMs is examined, so that each gets its turn in some decision.
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
-from itertools import cycle, islice
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
@@ -48,8 +47,7 @@ class HostSearch:
 
     def __init__(self, draft: Draft, restarts: Sequence[Restart], limit: int) -> None:
         self._draft, self._limit = draft, limit
-        first = int(draft.context.chance_at_this_time * len(restarts))
-        self._sampled = {x.vm for x in islice(cycle(restarts), first, first + limit)}
+        self._sampled = {x.vm for x in draft.context.sample(restarts, limit)}
         self._startable = StartableHosts(draft.pool)
         self._hosts: dict[VmRef, frozenset[HostRef]] = {}
         self._failed_searches = Counter[tuple[bool, bool]]()
