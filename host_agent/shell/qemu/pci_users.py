@@ -162,7 +162,7 @@ class HostUsage:
         found: dict[str, list[int]] = defaultdict(list)
         for pid in filter(str.isdigit, os.listdir(self._root / "proc")):
             directory = f"{self._root}/proc/{pid}/fd"
-            with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            with suppress(FileNotFoundError, ProcessLookupError):
                 for descriptor in os.listdir(directory):
                     with suppress(FileNotFoundError, ProcessLookupError):
                         found[os.readlink(f"{directory}/{descriptor}")].append(int(pid))

@@ -239,6 +239,21 @@ def test_an_interface_counts_as_used_if_the_addresses_are_unknown(
     assert devices(machine)["03:00.0"].obstacle is PciObstacle.UNKNOWN_USE
 
 
+def test_a_function_counts_as_used_if_a_process_hides_its_open_files(
+    machine: FakeMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.nvme_disk(machine.function("03:00.0", sysfs.NVME))
+    pid, list_directory = machine.process("ceph-osd", "/dev/nvme0n1"), os.listdir
+
+    def deny(path: str) -> list[str]:
+        if str(path).endswith(f"/{pid}/fd"):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return list_directory(path)
+
+    monkeypatch.setattr(os, "listdir", deny)
+    assert devices(machine)["03:00.0"].obstacle is PciObstacle.UNKNOWN_USE
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for network namespaces")
 @pytest.mark.parametrize("holder", ["proc/7/ns/net", "run/netns/container"])
 def test_an_interface_is_used_by_its_macvlan_in_another_namespace(
