@@ -279,6 +279,7 @@ class Watchdog:
         """Freeze a guest. Kill it if that fails, or if it runs when it must have stopped.
 
         A guest with a PCI device is always killed, because the device would continue to do DMA.
+        So is a guest whose threads and devices could never be listed.
         """
         if guest.has_devices:
             self.kill(guest)
@@ -287,8 +288,8 @@ class Watchdog:
             return
         (observed_at, was_frozen), now = guest.observation, time.monotonic()
         has_run_too_long = not was_frozen and now - observed_at <= overdue_s
-        lacks_threads = not guest.threads and now - guest.found_at > THREAD_LIST_TIMEOUT_S
-        if has_run_too_long or (lacks_threads and overdue_s >= 0) or not guest.freeze():
+        is_unknown = not guest.threads and now - guest.found_at > THREAD_LIST_TIMEOUT_S
+        if has_run_too_long or (is_unknown and overdue_s >= 0) or not guest.freeze():
             self.kill(guest)
         else:
             self.log_action(guest, "froze")

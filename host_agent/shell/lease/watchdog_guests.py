@@ -60,7 +60,8 @@ class Guest(Process):
     """A guest's process.
 
     Attributes:
-        threads: the thread IDs at the latest observation; empty before the first one.
+        threads: the thread IDs at the latest observation; empty until one has succeeded, which
+            includes the check for devices.
         observation: when the latest observation began, and whether the guest was frozen.
         has_devices: whether an observation has found a PCI device, which no freeze stops.
         last_action: the action that was logged last, and the deadline that caused it.
@@ -250,15 +251,13 @@ class GuestTracker:
         for guest in self.targets():
             started_at = time.monotonic()
             with contextlib.suppress(OSError):
-                guest.threads = _list_threads(guest.pid)
-                if not self._is_urgent:
-                    guest.observation = UNOBSERVED
-                    continue
-                was_frozen, is_frozen_now = guest.observation[1], is_frozen(guest.pid)
+                is_urgent = self._is_urgent
+                is_frozen_now = is_urgent and is_frozen(guest.pid)
                 # A frozen guest opens no files, so one check after the freeze is enough.
-                if not (was_frozen and is_frozen_now):
+                if not (guest.observation[1] and is_frozen_now):
                     guest.has_devices |= has_pci_devices(guest.pid)
-                guest.observation = (started_at, is_frozen_now)
+                guest.threads = _list_threads(guest.pid)
+                guest.observation = (started_at, is_frozen_now) if is_urgent else UNOBSERVED
 
 
 def _list_sources(selection: Selection) -> list[Source]:
@@ -319,12 +318,15 @@ def freeze_process(pid: int) -> bool:
 
 
 def has_pci_devices(pid: int) -> bool:
-    """Return whether a process has a VFIO device open. Unlike its command line, this never blocks."""
-    with contextlib.suppress(OSError):
-        for descriptor in os.listdir(f"/proc/{pid}/fd"):
-            with contextlib.suppress(OSError):
-                if os.readlink(f"/proc/{pid}/fd/{descriptor}").startswith("/dev/vfio/"):
-                    return True
+    """Return whether a process has a VFIO device open. Unlike its command line, this never blocks.
+
+    Raises:
+        OSError: the process's open files cannot be listed, so it may have a device.
+    """
+    for descriptor in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            if os.readlink(f"/proc/{pid}/fd/{descriptor}").startswith("/dev/vfio/"):
+                return True
     return False
 
 

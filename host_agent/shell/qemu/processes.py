@@ -178,16 +178,24 @@ def kill_guests(uri: str, unbound: UnboundGuests) -> tuple[str, ...]:
 def freeze_guests(uri: str, unbound: UnboundGuests) -> tuple[str, ...]:
     """Freeze all guests except `unbound`, and return the VM UUIDs of those now frozen.
 
-    A guest with a PCI device is killed. It is frozen first, so that it cannot open one later.
+    A guest that may have a PCI device is killed. It is frozen first, so that it cannot open one
+    later.
     """
     guests = ((vm, process) for vm, process in find_guests(uri).items() if vm not in unbound)
     frozen = {
         vm: process for vm, process in guests if is_frozen(process) or freeze_process(process)
     }
-    for vm_uuid in [vm for vm, process in frozen.items() if has_pci_devices(process)]:
+    for vm_uuid in [vm for vm, process in frozen.items() if _may_have_devices(process)]:
         with contextlib.suppress(OSError):
             os.kill(frozen.pop(vm_uuid), signal.SIGKILL)
     return tuple(sorted(frozen))
+
+
+def _may_have_devices(process: int) -> bool:
+    try:
+        return has_pci_devices(process)
+    except OSError:
+        return True
 
 
 def signal_frozen_guests(

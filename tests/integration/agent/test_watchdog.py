@@ -1,5 +1,6 @@
 """The watchdog process kills guests if, and only if, the agent is frozen or dead."""
 
+import errno
 import math
 import os
 import signal
@@ -461,6 +462,26 @@ def test_the_agent_kills_a_guest_with_a_pci_device_unless_it_is_spared(tmp_path:
         assert freeze_guests(uri, UnboundGuests(vms=(vm_uuid,))) == ()
         assert is_alive(guest)
         assert not is_frozen(guest.pid)
+
+        assert freeze_guests(uri, NONE_UNBOUND) == ()
+
+        assert guest.wait(WAIT_S) == -signal.SIGKILL
+
+
+def test_the_agent_kills_a_guest_whose_open_files_it_cannot_list(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vm_uuid, uri = str(uuid.uuid4()), f"qemu:///embed?root={tmp_path}"
+    arguments = ("-name", f"guest=vmpool-{vm_uuid}", "-uuid", vm_uuid, str(tmp_path))
+    list_directory = os.listdir
+
+    def fail_for_descriptors(path: str) -> list[str]:
+        if str(path).endswith("/fd"):
+            raise OSError(errno.EMFILE, "Too many open files")
+        return list_directory(path)
+
+    with device_holder(*arguments) as guest, monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", fail_for_descriptors)
 
         assert freeze_guests(uri, NONE_UNBOUND) == ()
 

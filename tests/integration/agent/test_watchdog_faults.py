@@ -40,6 +40,7 @@ from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from tests.integration.agent.watchdogs import (
     SLEEPER,
     WAIT_S,
+    device_holder,
     eventually,
     freezing,
     is_alive,
@@ -315,13 +316,33 @@ async def test_a_stale_pid_file_that_names_a_thread_is_ignored(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_a_guest_whose_threads_are_unknown_is_killed(fault: str, tmp_path: Path) -> None:
-    """Its CPUs would keep running if its main thread were waiting for storage."""
+@pytest.mark.parametrize("directory", ["task", "fd"])
+async def test_a_guest_whose_threads_or_devices_are_unknown_is_killed(
+    fault: str, directory: str, tmp_path: Path
+) -> None:
+    """Its CPUs would keep running if its main thread were waiting for storage, as would a device."""
     async with a_host(tmp_path) as host:
-        host.inject(fault, "open /proc/N/task")
+        host.inject(fault, f"open /proc/N/{directory}")
         agent, _ = await host.running_agent()
         await agent.set_deadline(time.monotonic(), freezing(2 * WAIT_S, last_s=0.0))
         await host.wait_until_killed()
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+async def test_a_guest_with_a_pci_device_is_killed_without_any_io(
+    fault: str, tmp_path: Path
+) -> None:
+    with device_holder() as guest:
+        async with a_host(tmp_path) as host:
+            host.guest, host.targets = guest, replace(host.targets, process_name="")
+            (tmp_path / "run/guest.pid").unlink()
+            agent, _ = await host.running_agent()
+            await anyio.sleep(SETTLE_S)  # The first scans are urgent.
+            (tmp_path / "run/guest.pid").write_text(str(guest.pid))
+            await eventually(lambda: "open /proc/N/task" in host.traced("ok"))
+            host.inject(fault, "!(read stdin)")
+            await agent.set_deadline(time.monotonic(), freezing(2 * WAIT_S, last_s=2 * WAIT_S))
+            await host.wait_until_killed()
 
 
 @pytest.mark.parametrize("options", [KILL_ALL, FencingOptions(last_s=1.0, kill_at=1e12)])
