@@ -36,8 +36,9 @@ CHUNK_BYTES_MAX: Final = 512 * 1024
 CBT_BLOCK_BYTES: Final = 64 * 1024
 IDLE_TIMEOUT_S: Final = 60.0
 CONNECT_TIMEOUT_S: Final = 15.0
-# How long a host waits for the command of a transfer that it does not know yet.
-OPEN_WAIT_S: Final = 5.0
+# How long a host waits for the command of a transfer that it does not know yet. Even a slow host
+# must answer before the master's request times out, or the master abandons the transfer.
+OPEN_WAIT_S: Final = 1.0
 # XenServer clients announce 1 PiB if they do not know how much they will send. They wait for a
 # response before sending, and close the connection afterwards.
 UNKNOWN_BYTES: Final = 1 << 50
