@@ -369,8 +369,8 @@ substitute_newer_python() {
 
 prepare_venv_directory() {
     # The scripts in a virtual environment contain its path, so recreate it if it was moved or
-    # copied.
-    if [[ -d $VENV ]] && ! { "$VENV/bin/python" -c "$WHICH_PYTHON" && grep -F "$PWD/" "$VENV/bin/pip"; } &>/dev/null; then
+    # copied. After an upgrade of the system's Python, it no longer finds its packages, such as pip.
+    if [[ -d $VENV ]] && ! { "$VENV/bin/python" -c "import pip; $WHICH_PYTHON" && grep -F "$PWD/" "$VENV/bin/pip"; } &>/dev/null; then
         rm -rf "$VENV"
     fi
     mkdir -p "$VENV"
