@@ -1,5 +1,5 @@
 # Start with `make run` or `make test`. Each target first sets up .venv, which is quick if it is up to date.
-.PHONY: run quick test test-system test-servers check bench faults mutants nightly audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
+.PHONY: run quick test test-system test-servers check bench faults mutants nightly audit lab-up lab-down docs docs-site page package install release release-site check-tag lock pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -79,6 +79,10 @@ page: setup
 package:
 	@deploy/setup.sh --to-run
 	@deploy/package/build.sh
+
+# Builds the package, and installs it on this machine. Requires root.
+install:
+	@deploy/package/build-and-install.sh
 
 # Builds a release: a signed apt repository with packages for several Debian releases. Requires root.
 RELEASES ?= bookworm trixie

@@ -90,7 +90,7 @@ else
     is_host=$([[ -f $1/etc/vmpool/agent.toml ]] && echo host || true)
 fi
 if [[ -d /run/systemd/system ]]; then
-    [[ -x $INSTALL_DIRECTORY/.venv/bin/vmpool-agent ]] || die "the systemd units require vmpool in $INSTALL_DIRECTORY: install the vmpool package, or clone the project there"
+    [[ -x $INSTALL_DIRECTORY/.venv/bin/vmpool-agent ]] || die "the systemd units require vmpool in $INSTALL_DIRECTORY: install the vmpool package, for example with \`sudo make install\`"
     error=$(cd / && setpriv --reuid=65534 --regid=65534 --clear-groups "$INSTALL_DIRECTORY/.venv/bin/python" -c 'import pool_master.__main__' 2>&1) ||
         die "only root can use $INSTALL_DIRECTORY, but the master runs as another user (${error##*$'\n'}): run \`umask 022\`, and create the directory again"
 fi
