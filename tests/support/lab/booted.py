@@ -68,6 +68,10 @@ class BootedMachine(InstalledMachine):
         (self.directory / "etc/machine-id").write_text("")
         (self.directory / "etc/hostname").write_text(f"{self.name}\n")
         (self.directory / "etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {self.name}\n")
+        self.configure_libvirt()
+
+    def configure_libvirt(self) -> None:
+        """Adapt libvirt's settings to the lab."""
         # A container may not modify version 1 cgroups.
         with (self.directory / "etc/libvirt/qemu.conf").open("a") as settings:
             settings.write("cgroup_controllers = []\n")
@@ -115,9 +119,12 @@ class BootedMachine(InstalledMachine):
 
     def install_packages(self, *packages: str, by: str = "install") -> None:
         """Install packages with the apt-get subcommand `by`, using the test machine's network."""
+        install_packages(*packages, inside=self.online_argv(), by=by)
+
+    def online_argv(self, *command: str) -> list[str]:
+        """The command line that runs a command on this machine, in the test machine's network."""
         namespaces = ("--mount", "--uts", "--ipc", "--pid")
-        inside = ["nsenter", f"--target={self._init_pid()}", *namespaces]
-        install_packages(*packages, inside=inside, by=by)
+        return ["nsenter", f"--target={self._init_pid()}", *namespaces, *command]
 
     def purge(self) -> None:
         """Remove vmpool and its configuration.
