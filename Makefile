@@ -90,6 +90,14 @@ REPOSITORY ?= dist/repository
 release: setup
 	@SIGNING_KEY='$(SIGNING_KEY)' $(PYTHON) -m deploy.package.release $(REPOSITORY) $(RELEASES)
 
+# Builds the website of the release TAG in build/docs-site: the documentation, with the repository in apt/.
+release-site: check-tag docs-site release
+	@cp --recursive '$(REPOSITORY)' build/docs-site/apt
+
+VERSION = $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
+check-tag:
+	@[ "$$TAG" = v$(VERSION) ] || { echo "release: the tag '$$TAG' does not match the version in pyproject.toml: use TAG=v$(VERSION)" >&2; exit 1; }
+
 # Writes requirements/*.txt from pyproject.toml. UPGRADE lists the packages to upgrade, or is "all".
 lock:
 	@deploy/setup.sh --to-run

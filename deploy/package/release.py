@@ -44,7 +44,8 @@ def main(repository: Path, releases: Sequence[str]) -> None:
 
     Args:
         repository: the directory of the apt repository to create or extend.
-        releases: the code names of the Debian releases to build for, such as "trixie".
+        releases: the code names of the Debian releases to build for, such as "trixie". Without
+            any, only the signatures of the indexes are renewed.
     """
     name = os.environ.get(SIGNING_KEY, "")
     if not name:
@@ -61,7 +62,8 @@ def main(repository: Path, releases: Sequence[str]) -> None:
         )
     try:
         require_root()
-        fetch_package()  # Fill this machine's cache, which outlives the build systems.
+        if releases:  # Renewing the signatures must work after Debian has replaced nats-server.
+            fetch_package()  # Fill this machine's cache, which outlives the build systems.
         with signing_key(name) as key:
             build(repository, releases, key)
     except (LabUnavailable, LabFailed, FetchError) as error:

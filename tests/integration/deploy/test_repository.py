@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,7 +25,9 @@ from deploy.package.release import (
 from deploy.package.signing import SIGNING_KEY, SigningKey, signing_key
 from pool_master.core.hosts.update_order import Machine
 from shared.limits.names import SystemName
+from shared.process.programs import run_program
 from shared.untrusted.package_signature import SignatureError, assert_signed
+from tests.source_files import ROOT
 from tests.support.http import short_directory
 from tests.support.small_package import new_key, small_package
 from tests.support.tampered_repository import TAMPERINGS
@@ -228,6 +231,15 @@ def test_a_release_without_a_key_says_how_to_make_one(
     monkeypatch.delenv(SIGNING_KEY, raising=False)
     with pytest.raises(SystemExit, match="gpg --quick-generate-key"):
         main(tmp_path, ["trixie"])
+
+
+def test_a_site_is_built_only_for_the_tag_of_this_version() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    refused = run_program(["make", "release-site", "TAG=v0.0.1"], timeout_s=60.0, cwd=ROOT)
+    assert refused.returncode
+    assert f"use TAG=v{version}" in refused.stderr
+    accepted = run_program(["make", "check-tag", f"TAG=v{version}"], timeout_s=60.0, cwd=ROOT)
+    assert accepted.returncode == 0, accepted.stderr
 
 
 def test_the_checksums_name_every_package(published: Path) -> None:

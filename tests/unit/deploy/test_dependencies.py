@@ -72,10 +72,10 @@ def test_ci_runs_both_suites(path: str) -> None:
     assert " make --keep-going test test-system\n" in (ROOT / path).read_text()
 
 
-def test_the_actions_of_the_workflow_are_pinned_by_commit() -> None:
-    (workflow,) = (path.read_text() for path in (ROOT / ".github/workflows").iterdir())
-    for action in re.findall(r"uses: (\S+)", workflow):
-        assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40}", action)
+def test_the_actions_of_the_workflows_are_pinned_by_commit() -> None:
+    for workflow in (ROOT / ".github/workflows").iterdir():
+        for action in re.findall(r"uses: (\S+)", workflow.read_text()):
+            assert re.fullmatch(r"[\w/-]+@[0-9a-f]{40}", action), workflow.name
 
 
 def test_a_supported_nats_server_is_pinned_for_each_architecture() -> None:
