@@ -2,7 +2,7 @@
 
 Many of these names are derived from Python names, so an ordinary rename would change them. Names
 may be added freely; `python -m tests.golden.write` records them. To retire a name deliberately,
-delete it from the file.
+delete it from the file. If a release has the name, also list it in RETIRED (releases.py).
 """
 
 import ast

@@ -9,7 +9,7 @@ Classes are matched to entries by shape. Moving a class, or renaming it or an at
 
 `python -m tests.golden.write` records new types and compatible additions, and refuses all other
 changes. If a format may change, for example because only savepoints contain it, delete its entry
-first.
+first. If a release has the entry, also list it in RETIRED (releases.py).
 """
 
 import ast

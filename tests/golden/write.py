@@ -4,9 +4,9 @@ Existing event files are never rewritten, and recorded formats and names are onl
 changed state digest in state.json is accepted only after SAVEPOINT_SCHEMA has been raised, and a
 changed index digest only after INDEX_VERSION has.
 
-Formats may still change before the first release (ADR 101). Until then, `--reset` discards all
-recorded formats and names, and records the current ones. It still refuses an incompatible change to
-the files of VM backups.
+Formats that no release contains may still change (ADR 101). `--reset` returns to the golden files of
+the last release, if there is one, and records the current formats and names as additions to them. It
+still refuses an incompatible change to the files of VM backups.
 """
 
 import argparse
@@ -29,6 +29,7 @@ from shared.protocol.requests.found_domains import DomainsFound, FindDomains
 from shared.protocol.requests.metrics import MetricRows, ReadMetrics
 from shared.protocol.requests.transfer import TransferRequest, TransferResponse
 from tests.golden.names import NAMES, current_names, recorded_names
+from tests.golden.releases import GOLDEN, frozen_versions, released_files
 from tests.golden.replay import EVENTS, STATE, State, compute_state, recorded_state
 from tests.golden.samples import samples
 from tests.golden.shapes import (
@@ -152,7 +153,7 @@ def _write_state() -> None:
     STATE.write_bytes(msgspec.json.format(msgspec.json.encode(state), indent=1) + b"\n")
 
 
-def _discard_recorded_formats() -> None:
+def _discard_unreleased_formats() -> None:
     broken = compare_shapes(recorded_shapes(), wire_types()).broken
     if in_backups := [each for each in broken if each.startswith("vmpool.backup.store.")]:
         sys.exit("\n".join(["VM backups of every build must restore:", *in_backups]))
@@ -160,15 +161,18 @@ def _discard_recorded_formats() -> None:
         path.unlink()
     for path in (SHAPES, NAMES, PROTOCOL):
         path.write_text("{}", encoding="utf-8")
+    if versions := frozen_versions():
+        for name, text in released_files(versions[-1]).items():
+            (GOLDEN / name).write_text(text, encoding="utf-8")
 
 
 def main() -> None:
     """Write everything that is missing, and print the names of new event files."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--reset", action="store_true", help="discard the recorded formats first")
+    parser.add_argument("--reset", action="store_true", help="discard unreleased formats first")
     is_reset = parser.parse_args().reset
     if is_reset:
-        _discard_recorded_formats()
+        _discard_unreleased_formats()
     _write_shapes()
     _write_names()
     _write_protocol()
@@ -178,7 +182,7 @@ def main() -> None:
         if not path.exists():
             path.write_text(text_of(event_to_plain(recorded)), encoding="utf-8")
             sys.stdout.write(f"{path.name}\n")
-    if not is_reset:
+    if not is_reset or frozen_versions():
         _assert_state_is_compatible()
     _write_state()
 

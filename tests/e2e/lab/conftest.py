@@ -12,10 +12,12 @@ from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
 from deploy.package.fresh import build_for_release
 from deploy.package.signing import signing_key
+from tests.e2e.lab.updates import build_commit, has_commit
+from tests.golden.releases import recorded_releases
 from tests.support.http import short_directory
 from tests.support.lab.guests import LabPool
 from tests.support.lab.networks import own_network
-from tests.support.lab.next_version import NEXT_VERSION, next_version
+from tests.support.lab.next_version import BASE_VERSION, NEXT_VERSION, next_version
 from tests.support.lab.roots import chosen_release
 from tests.support.pool import RunningPool
 
@@ -60,6 +62,22 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
         return Path(prebuilt)
     with signing_key("") as key:
         return build_for_release(chosen_release(), tmp_path_factory.mktemp("package"), key)
+
+
+@pytest.fixture(scope="session")
+def base_package(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The package of BASE_VERSION, from which the tests of updates start (ADR 139).
+
+    It is built from the commit of the last release. While none is recorded, it is `package`.
+    """
+    release = recorded_releases().get(BASE_VERSION)
+    if release is None:
+        return Path(request.getfixturevalue("package"))
+    if not has_commit(release.commit):
+        pytest.fail(
+            f"this clone lacks the release {BASE_VERSION}: run `git fetch origin {release.commit}`"
+        )
+    return build_commit(release.commit, tmp_path_factory.mktemp("base"))
 
 
 @pytest.fixture(scope="session")

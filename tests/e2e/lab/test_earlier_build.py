@@ -13,11 +13,9 @@ from typing import Final
 
 import pytest
 
-from deploy.package.fresh import build_in_clone, fresh_clone
-from deploy.package.signing import signing_key
+from tests.e2e.lab.updates import build_commit, has_commit
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
-from tests.support.lab.roots import chosen_release
 from tests.support.lab.sites import add_site
 from tests.support.pool import until
 
@@ -37,15 +35,9 @@ def earlier_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The package of EARLIER_COMMIT: the file that VMPOOL_EARLIER_PACKAGE names, or a new build."""
     if prebuilt := os.environ.get("VMPOOL_EARLIER_PACKAGE"):
         return Path(prebuilt)
-    exists = ["git", "cat-file", "-e", f"{EARLIER_COMMIT}^{{commit}}"]
-    if subprocess.run(exists, capture_output=True, check=False).returncode:
+    if not has_commit(EARLIER_COMMIT):
         pytest.skip(f"needs the Git history up to commit {EARLIER_COMMIT}")
-    directory = tmp_path_factory.mktemp("earlier-package")
-    with (
-        signing_key("") as key,
-        fresh_clone(directory / "fresh", chosen_release(), commit=EARLIER_COMMIT) as clone,
-    ):
-        return build_in_clone(clone, directory, key)
+    return build_commit(EARLIER_COMMIT, tmp_path_factory.mktemp("earlier-package"))
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from tests.e2e.lab.updates import (
 )
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
-from tests.support.lab.next_version import CURRENT_VERSION, NEXT_VERSION
+from tests.support.lab.next_version import BASE_VERSION, NEXT_VERSION
 from tests.support.pool import until
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import NULL
@@ -28,11 +28,11 @@ pytestmark = BOOTED
 
 
 def test_guests_and_consoles_survive_the_update(
-    package: Path, next_package: Path, tmp_path: Path
+    base_package: Path, next_package: Path, tmp_path: Path
 ) -> None:
     with clean_machines(tmp_path, "keys", 2, UnprivilegedQemu) as machines:
         first, second = machines
-        create_pool(first, second, package)
+        create_pool(first, second, base_package)
         shutil.copy(next_package, first.shared)
 
         # `apt-get upgrade` can take minutes between unpacking and configuring. The old services
@@ -40,7 +40,7 @@ def test_guests_and_consoles_survive_the_update(
         first.command("dpkg", "--unpack", f"/srv/{next_package.name}")
         first.vmpool("backup", "run", "--vm", "web")
         first.command("dpkg", "--configure", "vmpool")
-        wait_for_versions(first, CURRENT_VERSION, NEXT_VERSION)
+        wait_for_versions(first, BASE_VERSION, NEXT_VERSION)
         assert_console(first, first)
         for host in (second, first):
             migrate(first, "web")
@@ -63,11 +63,11 @@ def test_guests_and_consoles_survive_the_update(
 
 
 def test_a_running_guest_migrates_to_and_from_a_pool_of_the_next_version(
-    package: Path, next_package: Path, tmp_path: Path
+    base_package: Path, next_package: Path, tmp_path: Path
 ) -> None:
     with clean_machines(tmp_path, "older", 2, UnprivilegedQemu) as machines:
         old, new = machines
-        boot_and_install(old, package)
+        boot_and_install(old, base_package)
         boot_and_install(new, next_package)
         for machine in machines:
             machine.vmpool("pool", "init", "--masters", "1")

@@ -41,13 +41,13 @@ REPLICATION_FIELDS: Final = {"web": "replication", "db": "site_replication"}
 
 @pytest.fixture(scope="module")
 def machines(
-    package: Path, next_package: Path, tmp_path_factory: pytest.TempPathFactory
+    base_package: Path, next_package: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Machines]:
-    """The master, the second host and the recovery site, all with this version."""
+    """The master, the second host and the recovery site, all with the last release."""
     with clean_machines(tmp_path_factory.mktemp("update"), "update", 3, BootedMachine) as created:
         for machine in created:
             machine.boot()
-            machine.install(package)
+            machine.install(base_package)
             # The update does not take the lock of the package cache that all labs share.
             machine.command("umount", f"/{ARCHIVES}")
         shutil.copy(next_package, created[0].shared)

@@ -50,14 +50,14 @@ PASSWORD: Final = "tangerine lantern orbit"
 
 @pytest.fixture(scope="module")
 def machines(
-    package: Path, next_package: Path, tmp_path_factory: pytest.TempPathFactory
+    base_package: Path, next_package: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Machines]:
-    """Three masters that were just updated, as docs/how-to/runbook/upgrade.md describes it."""
+    """Three masters that were just updated from the last release to the current code."""
     with clean_machines(
         tmp_path_factory.mktemp("updated"), "three", 3, UnprivilegedQemu
     ) as created:
         for machine in created:
-            boot_and_install(machine, package)
+            boot_and_install(machine, base_package)
         create_pool(created)
         first = created[0]
         shutil.copy(next_package, first.shared)

@@ -5,9 +5,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from deploy.package.fresh import build_in_clone, fresh_clone
+from deploy.package.signing import signing_key
 from tests.e2e.lab.pools import client_of
 from tests.support.lab.booted import BootedMachine
-from tests.support.lab.roots import ARCHIVES
+from tests.support.lab.roots import ARCHIVES, chosen_release
 from tests.support.nfs import fake_nfs_mount_on
 from vmpool.client.errors import ClientError
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of
@@ -34,6 +36,21 @@ class UnprivilegedQemu(BootedMachine):
         super().prepare()
         settings = self.directory / "etc/libvirt/qemu.conf"
         settings.write_text(settings.read_text().replace('\nuser = "root"\ngroup = "root"\n', "\n"))
+
+
+def has_commit(commit: str) -> bool:
+    """Return whether this clone's history contains a commit."""
+    argv = ["git", "cat-file", "-e", f"{commit}^{{commit}}"]
+    return subprocess.run(argv, capture_output=True, check=False).returncode == 0
+
+
+def build_commit(commit: str, directory: Path) -> Path:
+    """Build the package of a commit in `directory`, sign it with the default key, and return it."""
+    with (
+        signing_key("") as key,
+        fresh_clone(directory / "fresh", chosen_release(), commit=commit) as clone,
+    ):
+        return build_in_clone(clone, directory, key)
 
 
 def boot_and_install(machine: BootedMachine, package: Path) -> None:

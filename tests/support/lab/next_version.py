@@ -8,6 +8,7 @@ from typing import Final
 from deploy.package.signing import SigningKey, signing_key
 from shared.process.version import installed_version
 from shared.protocol.package_versions import to_debian_version, version_key
+from tests.golden.releases import recorded_releases
 
 
 def _later_release(steps: int) -> str:
@@ -16,6 +17,8 @@ def _later_release(steps: int) -> str:
 
 
 CURRENT_VERSION: Final = installed_version()
+# The version from which the tests of updates start: the last release, or else the current version.
+BASE_VERSION: Final = max(recorded_releases(), key=version_key, default=CURRENT_VERSION)
 # The versions of two updates in a row. Neither is a part of CURRENT_VERSION, so tests can search a
 # text for them.
 NEXT_VERSION: Final = _later_release(1)
