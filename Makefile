@@ -1,5 +1,5 @@
 # Start with `make run` or `make test`. Each target first sets up .venv, which is quick if it is up to date.
-.PHONY: run quick test test-system test-servers check bench faults mutants nightly audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
+.PHONY: run quick test test-system test-servers check bench faults mutants nightly audit lab-up lab-down docs docs-site page package install release release-site check-tag lock pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -80,11 +80,23 @@ package:
 	@deploy/setup.sh --to-run
 	@deploy/package/build.sh
 
+# Builds the package, and installs it on this machine. Requires root.
+install:
+	@deploy/package/build-and-install.sh
+
 # Builds a release: a signed apt repository with packages for several Debian releases. Requires root.
 RELEASES ?= bookworm trixie
 REPOSITORY ?= dist/repository
 release: setup
 	@SIGNING_KEY='$(SIGNING_KEY)' $(PYTHON) -m deploy.package.release $(REPOSITORY) $(RELEASES)
+
+# Builds the website of the release TAG in build/docs-site: the documentation, with the repository in apt/.
+release-site: check-tag docs-site release
+	@cp --recursive '$(REPOSITORY)' build/docs-site/apt
+
+VERSION = $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' pyproject.toml)
+check-tag:
+	@[ "$$TAG" = v$(VERSION) ] || { echo "release: the tag '$$TAG' does not match the version in pyproject.toml: use TAG=v$(VERSION)" >&2; exit 1; }
 
 # Writes requirements/*.txt from pyproject.toml. UPGRADE lists the packages to upgrade, or is "all".
 lock:
