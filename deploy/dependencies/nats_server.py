@@ -9,7 +9,8 @@ changes neither the machine's sources nor its package lists. The package is unpa
 
 A download is checked twice: by apt against Debian's signed index, and here against the SHA-256 hash
 in nats-server.json, which is also part of the wheel. Debian testing removes superseded versions, so
-each download is cached. A cached copy is checked against the same hash whenever it is used.
+the last source is Debian's snapshot of the time of the pin. Each download is cached, and a cached
+copy is checked against the same hash whenever it is used.
 """
 
 import hashlib
@@ -18,6 +19,7 @@ import platform
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from email.parser import HeaderParser
@@ -40,6 +42,8 @@ PIN_FILE: Final = Path(__file__).with_name("nats-server.json")
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 SUITE: Final = "testing"
 DEBIAN_ARCHIVE: Final = "http://deb.debian.org/debian"
+# Followed by a time, this is the archive as it was at that time.
+SNAPSHOTS: Final = "http://snapshot.debian.org/archive/debian"
 # From the package debian-archive-keyring. Debian signs testing with the keys of its last two
 # releases.
 KEYRINGS: Final = tuple(
@@ -60,11 +64,17 @@ APT::Update::Error-Mode "any";
 
 
 class Pin(msgspec.Struct, frozen=True):
-    """Debian's package for one architecture. `built_using` lists the Go modules linked into it."""
+    """Debian's package for one architecture.
+
+    Attributes:
+        built_using: the Go modules that are linked into it.
+        pinned_at: a time at which Debian testing had it, such as "20260131T120000Z".
+    """
 
     version: str
     sha256: str
     built_using: str
+    pinned_at: str
 
 
 class FetchError(OSError):
@@ -103,7 +113,7 @@ def fetch_package() -> Path:
     if has_hash(cached, pin.sha256):
         return cached
     failures = []
-    for archive in _list_archives():
+    for archive in (*_list_archives(), f"{SNAPSHOTS}/{pin.pinned_at}"):
         try:
             with _private_apt(archive, [architecture]) as apt:
                 apt.download(architecture, pin)
@@ -114,8 +124,8 @@ def fetch_package() -> Path:
     raise FetchError(
         f"nats-server {pin.version} ({architecture}) could not be downloaded from Debian {SUITE},"
         f" and there is no intact copy at {cached}.{''.join(failures)}\n"
-        "Copy the file from another machine's cache or from snapshot.debian.org to the path above,"
-        f" or {MANUAL_INSTALLATION}. In a clone, if Debian has replaced this version, run"
+        f"Copy the file from another machine's cache to the path above, or {MANUAL_INSTALLATION}."
+        " In a clone, if Debian has replaced this version, run"
         f" `make pin-nats-server` and the tests, and commit {PIN_FILE.name}."
     )
 
@@ -212,7 +222,8 @@ class _Apt:
         """Return a pin for the newest nats-server package in the signed index."""
         shown = self.run("apt-cache", "show", "--no-all-versions", f"nats-server:{architecture}")
         fields = HeaderParser().parsestr(shown)
-        return Pin(fields["Version"], fields["SHA256"], fields.get("Static-Built-Using", ""))
+        now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        return Pin(fields["Version"], fields["SHA256"], fields.get("Static-Built-Using", ""), now)
 
     def download(self, architecture: str, pin: Pin) -> None:
         """Download the pinned nats-server package into the cache.

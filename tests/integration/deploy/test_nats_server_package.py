@@ -39,6 +39,7 @@ def archive(key: SigningKey, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         monkeypatch.setattr(nats_server, "KEYRINGS", [directory / "keyring.gpg"])
         monkeypatch.setattr(nats_server, "PIN_FILE", directory / "pin.json")
         monkeypatch.setattr(nats_server, "_list_archives", lambda: [f"copy:{directory}"])
+        monkeypatch.setattr(nats_server, "SNAPSHOTS", f"copy:{directory}/snapshots")
         monkeypatch.setenv("XDG_CACHE_HOME", str(directory / "cache"))
         publish(directory, FIRST, key)
         nats_server.update_pin()
@@ -101,6 +102,15 @@ def test_a_dropped_version_comes_from_the_cache_or_the_error_explains_how_to_upd
         with pytest.raises(FetchError, match=reason):
             nats_server.update_pin()
         assert nats_server.local_pin()[1].version == f"{SECOND}-1"
+
+
+def test_a_dropped_version_comes_from_the_snapshot_of_the_time_of_the_pin(
+    archive: Path, key: SigningKey, tmp_path: Path
+) -> None:
+    publish(archive / "snapshots" / nats_server.local_pin()[1].pinned_at, FIRST, key)
+    publish(archive, SECOND, key)
+    install(tmp_path)
+    assert binary_version(tmp_path / "bin/nats-server") == (MAJOR, MINOR, 1)
 
 
 def test_a_package_needs_both_the_signature_and_the_pinned_hash(
