@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # Source this file in scripts that run tests. It sets TMPDIR to a new directory for all test files.
 # When the script exits, the labs, processes and files that the tests left behind are identified by
-# that directory, and removed.
-TMPDIR=$(mktemp --directory "${TMPDIR:-/tmp}/vmtest-XXXX")
+# that directory, and removed. The script may set TEST_DIRECTORY to use an existing directory.
+TMPDIR=${TEST_DIRECTORY:-$(mktemp --directory "${TMPDIR:-/tmp}/vmtest-XXXX")}
 export TMPDIR
 
 clean_up() {
@@ -12,7 +12,10 @@ clean_up() {
         [[ $data != "$TMPDIR"/* ]] || .venv/bin/vmpool lab down --data "$data" || true
     done
     pkill -KILL --full -- "$TMPDIR/" || true
-    rm -rf "$TMPDIR"
+    # A killed test leaves its machines mounted, and with them this machine's /dev.
+    findmnt --list --noheadings --output TARGET | grep "^$TMPDIR/" | sort --reverse |
+        xargs --no-run-if-empty --delimiter='\n' umount --lazy || true
+    rm -rf --one-file-system "$TMPDIR"
 }
 
 trap clean_up EXIT
