@@ -3,8 +3,11 @@
 Each file system is created once, and stored in the lab's cache. Its users write to an overlay.
 """
 
+import fcntl
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 from urllib.error import HTTPError, URLError
@@ -37,12 +40,25 @@ def minimal_root(release: str) -> Path:
         LabUnavailable: no reachable archive has the release.
     """
     root = default_cache() / "roots" / f"{release}-bare"
-    if root.exists():
-        return root
+    with building(root):
+        if not root.exists():
+            _bootstrap(release, root)
+    return root
+
+
+@contextmanager
+def building(cached: Path) -> Iterator[None]:
+    """Keep other processes from building this directory of the cache during the block."""
+    cached.parent.mkdir(parents=True, exist_ok=True)
+    with cached.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # The holder's commands have timeouts.
+        yield
+
+
+def _bootstrap(release: str, root: Path) -> None:
     archive = _find_archive(release)
     staging = root.with_suffix(".draft")
     shutil.rmtree(staging, ignore_errors=True)
-    staging.parent.mkdir(parents=True, exist_ok=True)
     # Use the script for sid if the release is newer than this machine's debootstrap.
     script = [] if (SCRIPTS / release).exists() else [str(SCRIPTS / "sid")]
     options = [f"--include={','.join(BASE_PACKAGES)}", f"--components={ARCHIVES[archive]}"]
@@ -57,7 +73,7 @@ def minimal_root(release: str) -> Path:
     # The indexes of a release that is still updated expire after a week, and a mirror may be older.
     valid = 'Acquire::Check-Valid-Until "false";\n'
     (staging / "etc/apt/apt.conf.d/old-mirrors").write_text(valid)
-    return staging.rename(root)
+    staging.rename(root)
 
 
 def mount_overlay(root: Path, layers: list[Path], changes: Path, work: Path) -> None:

@@ -16,7 +16,7 @@ import pytest
 from deploy.lab.hosts import default_cache
 from deploy.lab.network import LabNetwork
 from deploy.lab.preflight import lab_unavailable_reason
-from deploy.package.rootfs import minimal_root, mount_overlay, run
+from deploy.package.rootfs import building, minimal_root, mount_overlay, run
 from tests.support.lab.machines import CleanMachine
 
 # The packages that a machine has before vmpool is installed.
@@ -29,7 +29,7 @@ ARCHIVES: Final = "var/cache/apt/archives"
 # The tests' temporary directory does not exist inside a machine.
 WITHOUT_TMPDIR: Final = ("env", "--unset=TMPDIR")
 
-# The pytest marks for tests with such machines. INSTALLED is for those that run only nightly.
+# The pytest marks for tests with such machines. INSTALLED is for those that CI does not run.
 ROOTS: Final = [
     pytest.mark.lab,
     pytest.mark.timeout(3600),  # the first run downloads the distribution's packages
@@ -108,13 +108,18 @@ def package_layer(release: str, packages: Sequence[str], *, over: Sequence[Path]
     recipe = " ".join([*packages, *(layer.name for layer in over)])
     choice = hashlib.sha256(recipe.encode()).hexdigest()[:12]
     cached = bare.with_name(f"{release}-{choice}")
-    if cached.exists():
-        return cached
+    with building(cached):
+        if not cached.exists():
+            _build_layer(cached, packages, [*over, bare])
+    return cached
+
+
+def _build_layer(cached: Path, packages: Sequence[str], below: list[Path]) -> None:
     draft, work, root = (cached.with_suffix(f".{part}") for part in ("draft", "work", "root"))
     for directory in (draft, work, root):
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
-    mount_overlay(root, [*over, bare], draft, work)
+    mount_overlay(root, below, draft, work)
     _mount_system(root)
     try:
         run("chroot", str(root), "apt-get", "update", "--quiet")
@@ -123,7 +128,7 @@ def package_layer(release: str, packages: Sequence[str], *, over: Sequence[Path]
         run("umount", "--recursive", "--lazy", str(root))
         shutil.rmtree(work)
         root.rmdir()
-    return draft.rename(cached)
+    draft.rename(cached)
 
 
 def _mount_system(root: Path) -> None:
