@@ -8,7 +8,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -16,12 +16,15 @@ import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
+from deploy.lab.minio import use_installed_minio
 from tests.support.parallel import free_port
 from tests.support.pool import until
 from vmpool.backup.targets.target import resolve_target
 
 PASSWORD: Final = "secret"
-_USER: Final = "administrator"
+KEY: Final = "administrator"
+
+use_installed_minio()
 
 
 def create_repository(directory: Path) -> None:
@@ -61,29 +64,38 @@ def has_s3_server() -> bool:
 
 
 @contextmanager
+def s3_server(directory: Path, address: str = "127.0.0.1") -> Iterator[str]:
+    """Run MinIO, or else Moto, and yield its URL. Its access key and its secret key are KEY."""
+    port = free_port()
+    words = ["moto_server", "-H", address, "-p", str(port)]
+    if shutil.which("minio"):
+        addresses = ("--address", f"{address}:{port}", "--console-address", "127.0.0.1:0")
+        words = ["minio", "server", *addresses, str(directory / "objects")]
+    settings = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": KEY, "MINIO_UPDATE": "off"}
+    url = f"http://{address}:{port}"
+    with (
+        (directory / "s3.log").open("w") as log,
+        subprocess.Popen(words, env=os.environ | settings, stdout=log, stderr=log) as server,
+    ):
+        try:
+            until(lambda: not _curl(url).returncode, what="the S3 server lists its buckets")
+            yield url
+        finally:
+            server.kill()
+
+
+@contextmanager
 def s3_repository(directory: Path) -> Iterator[str]:
-    """Run MinIO, or else Moto, and yield the name of an empty repository on it.
+    """Run an S3 server, and yield the name of an empty repository on it.
 
     The credentials are in this process's environment during the block.
     """
-    port = free_port()
-    url = f"http://127.0.0.1:{port}/vms-{port}"
-    words = ["moto_server", "-H", "127.0.0.1", "-p", str(port)]
-    if shutil.which("minio"):
-        addresses = ("--address", f"127.0.0.1:{port}", "--console-address", "127.0.0.1:0")
-        words = ["minio", "server", *addresses, str(directory / "objects")]
-    with ExitStack() as stack:
-        patch = stack.enter_context(pytest.MonkeyPatch.context())
-        for name in ("ROOT_USER", "ROOT_PASSWORD"):
-            patch.setenv(f"MINIO_{name}", _USER)
+    with s3_server(directory) as server, pytest.MonkeyPatch.context() as patch:
+        url = f"{server}/vms-{server.rpartition(':')[2]}"
         for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY"):
-            patch.setenv(f"AWS_{name}", _USER)
-        patch.setenv("MINIO_UPDATE", "off")
+            patch.setenv(f"AWS_{name}", KEY)
         patch.setenv("RESTIC_PASSWORD", PASSWORD)
         patch.setenv("RESTIC_CACHE_DIR", str(directory / "cache"))
-        log = stack.enter_context((directory / "s3.log").open("w"))
-        server = stack.enter_context(subprocess.Popen(words, stdout=log, stderr=log))
-        stack.callback(server.kill)
         until(lambda: not _curl("-X", "PUT", url).returncode, what="the S3 server has a bucket")
         create_repository(empty := directory / "empty")
         for file in (empty / "config", *(empty / "keys").iterdir()):
@@ -99,7 +111,7 @@ def stored_bytes(repository: str) -> int:
 
 
 def _curl(*words: str) -> subprocess.CompletedProcess[str]:
-    signature = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{_USER}:{_USER}")
+    signature = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{KEY}")
     options = ("-fsS", "--noproxy", "*", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD")
     command = ("curl", *options, *signature, *words)
     return subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)

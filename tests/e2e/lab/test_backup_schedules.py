@@ -2,9 +2,7 @@
 
 import json
 import shutil
-import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -13,7 +11,6 @@ import pytest
 
 from shared.storage.drivers.directory import mount_point_of
 from tests.e2e.lab.pools import START_S_MAX, client_of, leader_of, live
-from tests.integration.backup.s3_backups import answers
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.recorder import (
@@ -25,35 +22,18 @@ from tests.support.lab.recorder import (
     polling,
 )
 from tests.support.nfs import fake_nfs_mount_on
-from tests.support.parallel import free_port
 from tests.support.pool import until
+from tests.support.s3 import KEY, has_s3_server, s3_server
 from vmpool.client.errors import ClientError
 
 pytestmark = [
     *BOOTED,
-    pytest.mark.skipif(shutil.which("restic") is None, reason="there is no restic"),
-    pytest.mark.skipif(
-        shutil.which("moto_server") is None,
-        reason="there is no S3 server: pip install 'moto[server]'",
-    ),
+    pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl, and minio or moto_server"),
 ]
-KEYS: Final = ("AWS_ACCESS_KEY_ID=key", "AWS_SECRET_ACCESS_KEY=secret", "RESTIC_PASSWORD=secret")
+KEYS: Final = (f"AWS_ACCESS_KEY_ID={KEY}", f"AWS_SECRET_ACCESS_KEY={KEY}", "RESTIC_PASSWORD=secret")
 VMS: Final = "nas:/vms"
 BACKUPS_S_MAX: Final = 900.0
 SCHEDULES: Final = ("beside", "databases", "offsite")
-
-
-@contextmanager
-def s3_server(address: str) -> Iterator[str]:
-    """Serve S3 to all machines, and yield where."""
-    port = free_port()
-    server = subprocess.Popen(["moto_server", "-H", "0.0.0.0", "-p", str(port)])
-    try:
-        until(lambda: answers(port), what="the S3 server responds")
-        yield f"http://{address}:{port}"
-    finally:
-        server.kill()
-        server.wait()
 
 
 @pytest.fixture
@@ -78,13 +58,13 @@ def machines(package: Path, tmp_path: Path) -> Iterator[list[BootedMachine]]:
 
 
 def test_schedules_continue_under_the_next_leader_and_each_restores_the_guests_data(
-    machines: list[BootedMachine],
+    machines: list[BootedMachine], tmp_path: Path
 ) -> None:
     leader = leader_of(machines)
     left = [machine for machine in machines if machine is not leader]
     there = left[0]
     guest = new_recorder(there, "web", kernels=f"{mount_point_of(VMS)}/kernel")
-    with polling(guest), s3_server(there.network.gateway) as server:
+    with polling(guest), s3_server(tmp_path, there.network.gateway) as server:
         with client_of(machines) as client:
             (vm,) = client.call("VM.get_by_name_label", "web")
             client.call("VM.add_to_other_config", vm, "backup-expect", "tick 3 ")

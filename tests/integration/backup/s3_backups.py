@@ -1,6 +1,5 @@
 """Adds backups to a store on S3, and reads them back."""
 
-import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,11 +20,6 @@ EMPTY_IMAGE: Final = export_qcow2({}, BLOCK_BYTES)
 VM: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
 DISK: Final = Disk(vdi="disk", name="disk", size=7, snapshot="")
 DAYS: Final = ("2026-12-19T02-00-00Z", "2026-12-20T02-00-00Z")
-
-
-def answers(port: int) -> bool:
-    with socket.socket() as connection:
-        return connection.connect_ex(("127.0.0.1", port)) == 0
 
 
 def made(store: Store, day: str) -> Backup:

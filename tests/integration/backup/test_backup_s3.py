@@ -14,11 +14,10 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.core.images.blocks import BLOCK_BYTES
-from tests.integration.backup.s3_backups import DAYS, VM, add, answers, content, made
+from tests.integration.backup.s3_backups import DAYS, VM, add, content, made
 from tests.support.backup_store import BackedUpVm, blocks_of
-from tests.support.parallel import free_port
 from tests.support.pool import until
-from tests.support.s3 import create_repository
+from tests.support.s3 import KEY, create_repository, has_s3_server, s3_server
 from vmpool.backup.store.description import Backup, PassedBootTest
 from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets import bucket as bucket_module
@@ -41,8 +40,8 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (
         ("RESTIC_PASSWORD", "secret"),
         ("RESTIC_CACHE_DIR", str(tmp_path / "cache")),
-        ("AWS_ACCESS_KEY_ID", "key"),
-        ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ("AWS_ACCESS_KEY_ID", KEY),
+        ("AWS_SECRET_ACCESS_KEY", KEY),
     ):
         monkeypatch.setenv(name, value)
 
@@ -56,17 +55,11 @@ def repository(
         create_repository(tmp_path / "repository")
         yield str(tmp_path / "repository")
         return
-    if shutil.which("moto_server") is None:
-        pytest.skip("there is no S3 server: pip install 'moto[server]'")
-    port = free_port()
-    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
-    server = subprocess.Popen(["moto_server", "-H", "127.0.0.1", "-p", str(port)])
-    try:
-        until(lambda: answers(port), what="the S3 server answers")
+    if not has_s3_server():
+        pytest.skip("needs restic, curl, and minio or moto_server")
+    with s3_server(tmp_path) as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", server)
         yield resolve_target(BUCKET).name
-    finally:
-        server.kill()
-        server.wait()
 
 
 def boots(store: Store, backup: Backup) -> None:

@@ -1,11 +1,8 @@
 """With S3 object lock, pruning still works, and the pool's keys cannot destroy backups."""
 
 import json
-import os
 import shutil
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,9 +10,9 @@ from typing import Final
 
 import pytest
 
-from tests.integration.backup.s3_backups import VmOnS3, answers
-from tests.support.parallel import free_port
+from tests.integration.backup.s3_backups import VmOnS3
 from tests.support.pool import until
+from tests.support.s3 import KEY, s3_server
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import run_restic
 from vmpool.client.errors import OperationError
@@ -55,24 +52,6 @@ MAY: Final = {
 }
 
 
-@contextmanager
-def minio(folder: Path) -> Iterator[str]:
-    """Run an S3 server for the block, and give its address."""
-    address = f"127.0.0.1:{free_port()}"
-    login = {"MINIO_ROOT_USER": "administrator", "MINIO_ROOT_PASSWORD": "administrator"}
-    words = ("minio", "server", "--address", address, "--console-address", "127.0.0.1:0")
-    with (folder / "minio.log").open("w") as log:
-        server = subprocess.Popen(
-            (*words, str(folder / "objects")), env={**os.environ, **login}, stdout=log, stderr=log
-        )
-        try:
-            until(lambda: answers(int(address.rpartition(":")[2])), what="the S3 server answers")
-            yield address
-        finally:
-            server.kill()
-            server.wait()
-
-
 def mc(*words: str) -> int:
     """Run MinIO's client, and return its exit code."""
     return subprocess.run(("mc", "--quiet", *words), check=False, timeout=60).returncode
@@ -82,7 +61,7 @@ def a_locked_bucket(url: str, policy: Path) -> None:
     """Make a bucket as the guide says, with a key for the pool, which a thief has, too."""
     policy.write_text(json.dumps(MAY))
     for words in (
-        ("alias", "set", "owner", url, "administrator", "administrator"),
+        ("alias", "set", "owner", url, KEY, KEY),
         ("mb", "--with-lock", "owner/backups"),
         ("retention", "set", "--default", "COMPLIANCE", "14d", "owner/backups"),
         ("admin", "user", "add", "owner", "the-pool", "the-pool"),
@@ -104,8 +83,7 @@ def test_the_pools_keys_cannot_destroy_a_backup_in_a_locked_bucket(
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", user)
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", user)
 
-    with minio(tmp_path) as server:
-        url = f"http://{server}"
+    with s3_server(tmp_path) as url:
         a_locked_bucket(url, tmp_path / "pool.json")
         be("the-pool")
         bucket = Bucket(f"s3:{url}/backups/vms", tmp_path / "here")
@@ -125,7 +103,7 @@ def test_the_pools_keys_cannot_destroy_a_backup_in_a_locked_bucket(
         with pytest.raises(OperationError):
             run_restic(bucket.name, "snapshots")
 
-        be("administrator")
+        be(KEY)
         assert mc("mb", "owner/rescued") == 0
         as_of = f"{moment:%Y-%m-%dT%H:%M:%SZ}"
         assert mc("cp", "--recursive", "--rewind", as_of, "owner/backups/", "owner/rescued/") == 0
