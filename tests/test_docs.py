@@ -15,12 +15,14 @@ import pytest
 
 import host_agent.config
 import pool_master.config
+from deploy.lab.hosts import default_cache
 from docs import generate
 from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
 from pool_master.shell.process.nats_server import find_binary
 from shared.protocol.package_versions import is_prerelease
 from tests.source_files import text_files
+from tests.support.linux.packages import library_environment, unpacked_package
 from tests.support.pool import running_pool
 
 ROOT = Path(__file__).parents[1]
@@ -196,19 +198,33 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     assert subprocess.run(argv, capture_output=True, text=True, check=True).stderr == ""
 
 
-@pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed")
+def run_unpacked(package: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run a package's daemon without installing the package, which would start a service."""
+    root = unpacked_package(package, default_cache())
+    return subprocess.run(
+        [root / "usr/sbin" / package, *options],
+        cwd=ROOT,
+        env=library_environment(root),
+        check=False,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        start_new_session=True,
+    )
+
+
+@pytest.mark.nightly
 def test_haproxy_accepts_its_example() -> None:
-    argv = ["haproxy", "-c", "-f", "deploy/balancer/haproxy.cfg"]
-    done = subprocess.run(argv, cwd=ROOT, check=False, capture_output=True, text=True, timeout=300)
+    done = run_unpacked("haproxy", "-c", "-f", "deploy/balancer/haproxy.cfg")
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.skipif(shutil.which("keepalived") is None, reason="keepalived is not installed")
+@pytest.mark.nightly
 def test_keepalived_accepts_its_example(tmp_path: Path) -> None:
     """Errors are read from a file, because keepalived always ends this check with a signal."""
     complaints = tmp_path / "complaints"
-    argv = ["keepalived", f"--config-test={complaints}", "-f", "deploy/balancer/keepalived.conf"]
-    subprocess.run(argv, cwd=ROOT, check=False, timeout=300, start_new_session=True)
+    options = (f"--config-test={complaints}", "-f", "deploy/balancer/keepalived.conf")
+    run_unpacked("keepalived", *options)
     assert complaints.read_text() == ""
 
 

@@ -23,7 +23,7 @@ class Outlet:
     break_device: Callable[[], object]
 
 
-@pytest.fixture(params=["fence_dummy", "script", "memory"])
+@pytest.fixture(params=[pytest.param("fence_dummy", marks=pytest.mark.nightly), "script", "memory"])
 def outlet(request: pytest.FixtureRequest, tmp_path: Path) -> Outlet:
     state = tmp_path / "state"
     state.write_text("on")
