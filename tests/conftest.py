@@ -99,7 +99,7 @@ def precompile_worker_share(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Run the tests with a real Ceph only nightly, even on a machine that has Ceph."""
+    """Run the tests with a real Ceph only in the release check, even if the machine has Ceph."""
     if item.get_closest_marker("ceph"):
         item.add_marker(pytest.mark.nightly)
 
@@ -222,6 +222,10 @@ settings.register_profile(
     suppress_health_check=_SLOW,
 )
 settings.register_profile(
-    "nightly", max_examples=10_000, deadline=None, print_blob=True, suppress_health_check=_SLOW
+    "nightly",
+    max_examples=int(os.environ.get("VMPOOL_EXAMPLES", "10000")),
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=_SLOW,
 )
 settings.load_profile(PROFILE)

@@ -5,7 +5,7 @@ fault occurs. Every restore point must restore byte for byte or be reported as d
 resources that the pool uses must stay bounded.
 
 VMPOOL_AGEING_SEED repeats the random choices of a failed run; its timing is not reproducible.
-VMPOOL_AGEING_DAYS shortens the runs with compression and with S3.
+VMPOOL_LENGTH_PERCENT shortens the random runs to that share of their days.
 """
 
 import os
@@ -26,6 +26,7 @@ from tests.support.ageing.faults import full_storage, jump_clock, kill_process
 from tests.support.ageing.s3_checks import S3Checks
 from tests.support.ageing.workload import VMS, Workload, running_workload
 from tests.support.cli import vmpool
+from tests.support.repetitions import shortened
 from tests.support.s3 import has_s3_server, s3_repository
 
 pytestmark = pytest.mark.skipif(
@@ -64,7 +65,7 @@ def test_400_days_with_random_faults() -> None:
 @pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl, and minio or moto_server")
 def test_100_days_with_backups_on_s3(tmp_path: Path) -> None:
     seed = int(os.environ.get("VMPOOL_AGEING_SEED") or secrets.randbelow(10**6))
-    nights = _random_nights(Random(seed), int(os.environ.get("VMPOOL_AGEING_DAYS", "100")))
+    nights = _random_nights(Random(seed), 100)
     with s3_repository(tmp_path) as repository:
         age_pool(nights, seed=seed, repository=repository)
 
@@ -73,12 +74,12 @@ def test_100_days_with_backups_on_s3(tmp_path: Path) -> None:
 @pytest.mark.timeout(3 * 3_600)
 def test_100_days_with_compressed_backups() -> None:
     seed = int(os.environ.get("VMPOOL_AGEING_SEED") or secrets.randbelow(10**6))
-    nights = _random_nights(Random(seed), int(os.environ.get("VMPOOL_AGEING_DAYS", "100")))
+    nights = _random_nights(Random(seed), 100)
     age_pool(nights, seed=seed, compression=BackupCompression.ZSTD)
 
 
 def _random_nights(random: Random, count: int) -> Iterator[Fault | None]:
-    for night in range(count):
+    for night in range(shortened(count)):
         has_fault = night > 0 and random.random() < FAULT_PROBABILITY
         yield random.choice([*Fault]) if has_fault else None
 

@@ -28,6 +28,7 @@ from tests.fuzz.hosts import (
 from tests.fuzz.pools import begin_operation, call_anything, fuzzed_pool, report_anything
 from tests.fuzz.ports import asked_host
 from tests.fuzz.wires import asked_server, decode_anything
+from tests.support.repetitions import shortened
 
 SEED = int(os.environ.get("VMPOOL_FUZZ_SEED", "1"))
 # Of one pool: it grows with what it is told, like any other.
@@ -120,6 +121,7 @@ def test_a_thousand_inputs_from_outside_do_no_harm(
 def test_a_hundred_thousand_inputs_from_outside_do_no_harm(
     target: Callable[[int], None], inputs: int
 ) -> None:
+    inputs = shortened(inputs)
     target(inputs // 5)  # caches fill up first
     before = memory_bytes()
     target(inputs - inputs // 5)

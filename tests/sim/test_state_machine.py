@@ -142,6 +142,7 @@ def settings_of(
 # Of the tasks of a killed process that had not begun.
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.timeout(7_200 if IS_NIGHT else 600)
+@pytest.mark.hypothesis
 def test_pool_recovers_from_any_sequence_of_calls_and_faults() -> None:
     run_machine(PoolMachine, settings=settings_of(EXAMPLES, is_fresh=IS_NIGHT))
 

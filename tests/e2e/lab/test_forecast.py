@@ -1,12 +1,10 @@
 """The failover forecast of an installed pool matches the times that real power cuts have.
 
 Before each cut, the test makes a forecast. Afterwards, `vmpool ha report` reads the measured times
-from the event log. With `-s`, the test prints both as a table. VMPOOL_FORECAST_CUTS sets the number
-of cuts.
+from the event log. With `-s`, the test prints both as a table.
 """
 
 import json
-import os
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -27,10 +25,11 @@ from tests.e2e.lab.pools import START_S_MAX, client_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.protected import wait_for_leader
 from tests.support.pool import until
+from tests.support.repetitions import shortened
 from vmpool.simulator.runs.incident_world import WARM_UP_S
 
 pytestmark = BOOTED
-CUTS: Final = int(os.environ.get("VMPOOL_FORECAST_CUTS", "10"))
+CUTS: Final = shortened(10, minimum=4)
 TOLERANCE: Final = 0.1
 TOLERANCE_S: Final = 3.0
 # If the leader's machine also leads the log store, nats-server needs an election of up to 9 s, which

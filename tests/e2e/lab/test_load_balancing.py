@@ -13,6 +13,7 @@ from deploy.lab.guest import real_guests_unavailable_reason
 from tests.support.cli import vmpool
 from tests.support.lab.guests import LabPool
 from tests.support.pool import until
+from tests.support.repetitions import shortened
 
 REASON: Final = real_guests_unavailable_reason()
 pytestmark = [
@@ -24,7 +25,8 @@ pytestmark = [
 ]
 
 MOVE_TIMEOUT_S: Final = 30 * 60.0
-QUIET_TICKS: Final = 3_600
+# The minimum is longer than the balancer needs to notice an overload.
+QUIET_TICKS: Final = shortened(3_600, minimum=1_200)
 # With more CPUs, the noise of the measurements is as large as the load of one guest.
 CPUS_MAX: Final = 16
 

@@ -24,6 +24,7 @@ from tests.support.linux.machine import LinuxMachine
 from tests.support.linux.network import STORAGE_NETWORKS, Network
 from tests.support.linux.san import scsi_id
 from tests.support.linux.san_pool import CheckingGuest, SanPool, running_san_pool, wait_until
+from tests.support.repetitions import shortened
 from vmpool.machine.config.one_machine import AGENT_SERVICE, MASTER_SERVICE, NATS_SERVER
 
 pytestmark = [
@@ -32,7 +33,7 @@ pytestmark = [
     pytest.mark.timeout(3600),
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
 ]
-ROUNDS: Final = 30
+ROUNDS: Final = shortened(30, minimum=16)  # each pair of fault and activity
 HA_TIMEOUT_S: Final = 30
 PATH_OUTAGE_S: Final = (20.0, 180.0)
 _ATTEMPTS_MAX: Final = 8

@@ -4,7 +4,6 @@ restore point that was intact.
 The repository is a directory, because restic stores the same objects in every back end.
 """
 
-import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
@@ -19,6 +18,7 @@ from hypothesis import strategies as st
 from shared.settings.definitions import SCRUB_RATE
 from tests.integration.backup.file_faults import Fault, faults, inflict
 from tests.integration.backup.s3_backups import VmOnS3
+from tests.support.repetitions import shortened
 from tests.support.s3 import PASSWORD, create_repository
 from vmpool.backup.jobs.operations import select_backup
 from vmpool.backup.jobs.scrub import scrub_each
@@ -83,7 +83,7 @@ def is_reported(vm: VmOnS3, lost: list[Backup]) -> bool:
 
 
 @pytest.mark.timeout(3 * 3_600)
-@settings(max_examples=int(os.environ.get("VMPOOL_DAMAGE_EXAMPLES", "40")))
+@settings(max_examples=shortened(40))
 @given(
     # An object cannot be a link.
     inflicted=st.lists(faults.filter(lambda x: x.kind != "link"), min_size=1, max_size=2),

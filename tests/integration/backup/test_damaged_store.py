@@ -2,7 +2,6 @@
 unaffected.
 """
 
-import os
 import shutil
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +17,7 @@ from host_agent.core.images.blocks import BLOCK_BYTES
 from shared.xenapi.enums import BackupCompression
 from tests.integration.backup.file_faults import Fault, faults, inflict
 from tests.support.backup_store import NOISE, SIZE, BackedUpVm, blocks_of
+from tests.support.repetitions import shortened
 from vmpool.backup.jobs.operations import select_backup
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
@@ -120,7 +120,7 @@ def test_no_restore_succeeds_with_wrong_data(
 
 @pytest.mark.nightly
 @pytest.mark.timeout(3_600)
-@settings(max_examples=int(os.environ.get("VMPOOL_DAMAGE_EXAMPLES", "1000")))
+@settings(max_examples=shortened(1_000))
 @damage
 def test_no_restore_succeeds_with_wrong_data_in_many_examples(
     vms: tuple[BackedUpVm, BackedUpVm], inflicted: list[Fault], pruned: set[int]
