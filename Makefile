@@ -1,5 +1,5 @@
 # Start with `make run` or `make test`. Each target first sets up .venv, which is quick if it is up to date.
-.PHONY: run quick test test-system test-servers check bench faults mutants nightly audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
+.PHONY: run quick test test-system test-servers check bench faults mutants release-check seeds ageing audit lab-up lab-down docs docs-site page package release lock pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -46,13 +46,25 @@ faults: setup
 mutants: setup
 	@$(PYTHON) -m tests.mutants
 
-# Runs the tests that are too slow for CI. An interrupted run resumes at the step where it stopped.
-# SEEDS is the number of random pools that are simulated, once with all fault types and once with half of them.
-# Two cores simulate 3,500 to 7,500 pools per hour.
+# Runs every test that CI does not. Requires root, and takes hours. An interrupted run resumes at the
+# test file where it stopped. CHECK has steps and options, as in CHECK="servers --minutes 120".
+release-check:
+	@deploy/setup.sh --for-release-check
+	@$(PYTHON) -m deploy.release_check $(CHECK)
+
+# An open-ended campaign: simulates SEEDS random pools, once with all fault types and once with half of them.
+# Two cores simulate 3,500 to 7,500 pools per hour. A run with the same FIRST_SEED resumes the campaign.
 SEEDS ?= 50000
-nightly:
-	@deploy/setup.sh --for-nightly
-	@SEEDS=$(SEEDS) deploy/run-nightly.sh
+FIRST_SEED ?= $(shell date +%Y%m)000000
+seeds: setup
+	@mkdir -p .vmpool; failed=0; for faults in '' swarm; do \
+		nice .venv/bin/vmpool sim --seed $(FIRST_SEED) --seeds $(SEEDS) --faults "$$faults" --resume .vmpool/seeds.jsonl || failed=1; \
+	done; exit $$failed
+
+# Runs the ageing tests for all their simulated days. The release check runs a quarter of them.
+ageing:
+	@deploy/setup.sh --for-release-check
+	@$(PYTHON) -m pytest -m nightly tests/e2e/test_ageing.py
 
 # Fails if an installed dependency has a known vulnerability. `make test` only warns about them.
 audit: setup

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Creates .venv with vmpool in it, and installs the required system packages. Most make targets
-# call this script. `make test` passes --for-tests, `make nightly` --for-nightly, and
-# `make test-servers` --for-servers. `make run` and `make package` pass --to-run, which omits the
-# development tools. --for-ceph provides only the part of --for-nightly that the tests of Ceph need.
+# call this script. `make test` passes --for-tests, `make test-servers` --for-servers, and
+# `make release-check` --for-release-check. `make run` and `make package` pass --to-run, which omits
+# the development tools. --for-ceph provides only what the tests of Ceph need.
 #
 # Every Python package is installed from the lock files in requirements/, with its hash checked.
 #
@@ -76,9 +76,13 @@ readonly TEST_PACKAGES=(
     "systemd-container command -v systemd-nspawn"
     "xz-utils command -v xz"
     "util-linux-extra command -v pivot_root"
+    "groff-base command -v groff"
+    "libvirt-daemon-lock command -v virtlockd"
 )
-# Only `make nightly` uses these packages, which are large.
-readonly NIGHTLY_PACKAGES=(
+# Only `make release-check` uses these packages.
+readonly RELEASE_CHECK_PACKAGES=(
+    "curl command -v curl"
+    "fence-agents command -v fence_dummy"
     "golang-go command -v go"
     "golang-golang-x-mod-dev test -d /usr/share/gocode/src/golang.org/x/mod/sumdb"
 )
@@ -96,6 +100,8 @@ readonly RSYSLOG=$VENV/rsyslog RSYSLOG_PACKAGES=(rsyslog libestr0 libfastjson4)
 # Installing Ceph would start its own services, and those of LVM and smartmontools. Its programs are
 # therefore only unpacked, and only the libraries that they need are installed.
 readonly CEPH=$VENV/ceph CEPH_PACKAGES=(ceph-common ceph-base ceph-mon ceph-mgr ceph-osd)
+# Debian has no S3 server with object lock, so MinIO comes from conda-forge.
+readonly MINIO=$VENV/minio MINIO_PACKAGES=(minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41)
 readonly OPTION=${1:-}
 # The names of the lock files to install, separated by commas.
 LOCK_FILES=runtime,dev
@@ -279,7 +285,8 @@ apt_get() {
 install_for_tests() {
     [[ $OPTION == --for-* ]] || return 0
     local known needs=("${TEST_PACKAGES[@]}")
-    [[ $OPTION != --for-nightly ]] || needs+=("${NIGHTLY_PACKAGES[@]}" "$QEMU_RBD_PACKAGE")
+    [[ $OPTION != --for-release-check ]] ||
+        needs+=("${RELEASE_CHECK_PACKAGES[@]}" "${SERVER_PACKAGES[@]}" "$QEMU_RBD_PACKAGE")
     [[ $OPTION != --for-ceph ]] || needs=("$QEMU_RBD_PACKAGE")
     [[ $OPTION != --for-servers ]] || needs=("${SERVER_PACKAGES[@]}")
     # shellcheck disable=SC2046 # split the list into packages
@@ -287,11 +294,22 @@ install_for_tests() {
     if [[ -n $known ]] && can_be_root; then
         apt_install "$known"
     fi
+    [[ $OPTION != --for-release-check ]] || has_minio || install_minio ||
+        report "the tests of S3 are skipped without minio and mc: install them or micromamba, or see $LOG"
     command -v apt-get >/dev/null || return 0
     [[ -d $RSYSLOG ]] || unpack_rsyslog ||
         report "rsyslog could not be downloaded, so its test is skipped: see $LOG"
     [[ $OPTION == --for-tests ]] || has_ceph || ! can_be_root || unpack_ceph ||
         report "Ceph could not be unpacked, so its tests will fail: see $LOG"
+}
+
+has_minio() {
+    PATH=$MINIO/bin:$PATH type minio mc &>/dev/null
+}
+
+install_minio() {
+    run_logged timeout "$UV_TIMEOUT_S" micromamba create --yes --prefix "$PWD/$MINIO" \
+        --override-channels --channel conda-forge "${MINIO_PACKAGES[@]}"
 }
 
 unpack_rsyslog() {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the tests of CI in a temporary clone, with the newest versions that pyproject.toml allows and
-# the current nats-server of Debian testing. This is part of `make nightly`. The lock files and
-# the .venv of this directory are not changed.
+# the current nats-server of Debian testing. This is part of `make release-check`. The lock files
+# and the .venv of this directory are not changed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

@@ -20,6 +20,9 @@ from prometheus_client import CollectorRegistry
 
 import host_agent.config
 import pool_master.config
+from deploy.release_check.page import render
+from deploy.release_check.record import PAGE, Record
+from deploy.release_check.steps import STEPS
 from docs.errors import COMMON_ERRORS, errors_of, format_errors_file
 from docs.event_schemas import Schema, describe_type, event_schema
 from host_agent.config import AgentConfig
@@ -112,6 +115,7 @@ def pages() -> dict[Path, str]:
     files[Path("docs/reference/settings.md")] = _settings_page()
     files[Path("ui/src/pool/declared.json")] = _declared_settings()
     files[Path("docs/reference/metrics.md")] = _metrics_page()
+    files[PAGE] = render(Record.read(ROOT), STEPS)
     schema = event_schema()
     files[Path("docs/reference/event.schema.json")] = f"{json.dumps(schema, indent=1)}\n"
     files[Path("docs/reference/event-types.md")] = _event_types_page(schema["$defs"])

@@ -7,7 +7,7 @@ network, so that it can reach the package registries.
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -46,7 +46,7 @@ class FreshClone:
 
     def __init__(self, root: Path) -> None:
         self.directory = root / CLONE
-        self._root = root
+        self.root = root
 
     def make(self, target: str, *, timeout_s: float = MAKE_TIMEOUT_S, **settings: str) -> str:
         """Run `make target` inside the minimal system, and return its standard output.
@@ -57,26 +57,18 @@ class FreshClone:
         Raises:
             LabFailed: make failed.
         """
-        names = ("SSL_CERT_FILE", "PIP_CERT", "NODE_EXTRA_CA_CERTS")
-        trusted = dict.fromkeys(names, f"/{CERTIFICATES}")
-        variables = [f"{name}={value}" for name, value in (trusted | settings).items()]
-        enter = [
-            "unshare",
-            "--mount",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "sh",
-            "-ec",
-            ENTER_SCRIPT,
-            "sh",
-        ]
-        done = run_program(
-            [*enter, self._root, CLONE, *variables, "make", target], timeout_s=timeout_s
-        )
+        done = run_program(self.command_line(["make", target], **settings), timeout_s=timeout_s)
         if done.returncode:
             raise LabFailed(f"make {target}: {done.stdout[-4_000:]}{done.stderr[-2_000:]}")
         return done.stdout
+
+    def command_line(self, argv: Sequence[str], **settings: str) -> list[str]:
+        """Return the command line that runs `argv` in the clone, with these environment variables."""
+        names = ("SSL_CERT_FILE", "PIP_CERT", "NODE_EXTRA_CA_CERTS")
+        trusted = dict.fromkeys(names, f"/{CERTIFICATES}")
+        variables = [f"{name}={value}" for name, value in (trusted | settings).items()]
+        enter = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", ENTER_SCRIPT]
+        return [*enter, "sh", str(self.root), CLONE, *variables, *argv]
 
 
 @contextmanager

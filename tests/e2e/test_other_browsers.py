@@ -1,7 +1,7 @@
 """A smoke test of the web UI in Firefox and WebKit, with native key presses and clicks.
 
-All other web UI tests run in these browsers with VMPOOL_BROWSER=firefox or webkit, as in
-`make nightly`.
+The release check runs further web UI tests in these browsers, with VMPOOL_BROWSER=firefox or
+webkit.
 """
 
 from collections.abc import Iterator

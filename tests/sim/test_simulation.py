@@ -1,6 +1,6 @@
 """Many seeds: no split brain, no lost write, every operation ends, and the pool recovers.
 
-VMPOOL_SIM_SEEDS=N runs N seeds instead of 6 (`make nightly`: 200). VMPOOL_SIM_SEED=S runs only seed
+VMPOOL_SIM_SEEDS=N runs N seeds instead of 6 (release check: 200). VMPOOL_SIM_SEED=S runs only seed
 S, and VMPOOL_SIM_FIRST=S starts at seed S. VMPOOL_SIM_LOG=1 shows the service logs.
 """
 

@@ -46,15 +46,13 @@ from vmpool.client.errors import ClientError
 
 pytestmark = [*ROOTS, HAS_SYSTEMD]
 # The current release is tested in every run. The previous release, on which most people develop,
-# and the next one are tested nightly.
+# and the next one are tested in the release check.
 RELEASES = [
     pytest.param("trixie", id="Debian 13"),
     pytest.param("bookworm", id="Debian 12", marks=pytest.mark.nightly),
     pytest.param("testing", id="Debian testing", marks=pytest.mark.nightly),
 ]
 AGAIN_S_MAX = 120.0
-# Allows for other tests that run concurrently.
-TESTS_S_MAX = 5_400.0
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -113,14 +111,6 @@ async def test_a_multi_core_guest_migrates_and_resumes_on_another_qemu(
             update_cookie(image, lambda cookie: cookie.replace("</cpu>", f"{feature}</cpu>"))
             with pytest.raises(XenApiError, match="specification: missing features: avx512f"):
                 await second.resume(vm, 4, image)
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(2 * TESTS_S_MAX)
-@pytest.mark.parametrize("release", RELEASES)
-def test_all_tests_pass_on_a_release(release: str, tmp_path: Path) -> None:
-    with fresh_clone(tmp_path / "fresh", release) as clone:
-        assert " passed" in clone.make("test", timeout_s=TESTS_S_MAX)
 
 
 @pytest.mark.nightly

@@ -1,0 +1,98 @@
+"""The results of the release check, in a file that is committed so that a new clone can resume.
+
+The file's first line has the seed. Each further line is the entry of one test file in one step, or
+of a step that runs a command.
+"""
+
+import json
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Final
+
+from shared.process.files import write_atomically
+
+# Both paths are relative to the project's root.
+RECORD: Final = Path("deploy/release_check/results.jsonl")
+PAGE: Final = Path("docs/reference/release-check.md")
+# The `file` of the only entry of a step that runs a command.
+COMMAND: Final = "command"
+
+
+@dataclass(kw_only=True)
+class Entry:
+    """The result of one test file in one step. A pending entry has no commit.
+
+    Attributes:
+        seconds: the duration of the last run, which a pending entry retains as an estimate.
+        skipped: the number of skipped tests, by reason.
+        failed: the IDs of the failed tests, or the reason why the file did not finish.
+    """
+
+    step: str
+    file: str
+    commit: str = ""
+    date: str = ""
+    seconds: int = 0
+    passed: int = 0
+    skipped: dict[str, int] = field(default_factory=dict)
+    failed: list[str] = field(default_factory=list)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the file has yet to run."""
+        return not self.commit
+
+
+@dataclass
+class Record:
+    """All entries by step and file, and the seed of the random steps. The seed is 0 until a run."""
+
+    seed: int = 0
+    entries: dict[tuple[str, str], Entry] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, root: Path) -> "Record":
+        """Return the record of the project in `root`, or an empty one."""
+        if not (root / RECORD).exists():
+            return cls()
+        header, *lines = map(json.loads, (root / RECORD).read_text(encoding="utf-8").splitlines())
+        return cls(header["seed"], {(x["step"], x["file"]): Entry(**x) for x in lines})
+
+    def write(self, root: Path) -> None:
+        """Replace the file atomically. Fields with their default value are omitted."""
+        lines = [{"seed": self.seed}]
+        for _, entry in sorted(self.entries.items()):
+            lines.append({name: value for name, value in asdict(entry).items() if value})
+        write_atomically(root / RECORD, "".join(f"{json.dumps(x)}\n" for x in lines).encode())
+
+    def of_step(self, step: str) -> list[Entry]:
+        """Return the entries of a step, sorted by file."""
+        return [entry for key, entry in sorted(self.entries.items()) if key[0] == step]
+
+    def add(self, entry: Entry) -> None:
+        """Add an entry, or replace the one with its step and file."""
+        self.entries[entry.step, entry.file] = entry
+
+    def discard(self, entry: Entry) -> None:
+        """Make an entry pending again."""
+        self.add(Entry(step=entry.step, file=entry.file, seconds=entry.seconds))
+
+    def set_files(self, step: str, files: Iterable[str]) -> None:
+        """Add pending entries for a step's new files, and remove those of its former files."""
+        old = {entry.file: self.entries.pop((step, entry.file)) for entry in self.of_step(step)}
+        for file in files:
+            self.add(old.get(file) or Entry(step=step, file=file))
+
+
+def status_of(entries: list[Entry]) -> str:
+    """Return the result of a step with these entries. A step that passed no test was skipped."""
+    pending = sum(entry.is_pending for entry in entries)
+    progress = f"{len(entries) - pending} of {len(entries)} files"
+    if any(entry.failed for entry in entries):
+        return f"failed after {progress}" if pending else "failed"
+    if pending == len(entries):
+        return "not run"
+    if pending:
+        return f"unfinished: {progress}"
+    return "passed" if any(entry.passed for entry in entries) else "skipped"

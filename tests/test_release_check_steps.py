@@ -1,0 +1,90 @@
+"""A house rule: every test belongs to CI or to a step of the release check (ADR 136).
+
+The rule collects no tests. CI and the steps select by path and marker, so it checks each test file
+with every combination of the markers that they use.
+"""
+
+import itertools
+import shutil
+import subprocess
+import tomllib
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from deploy.release_check.steps import LONG_FILES, STEPS, TEST_FILES, Step, is_below
+from tests.source_files import ROOT, name_of, python_files
+
+# The patterns of the files that pytest collects.
+FILES: Final = [
+    name_of(x) for x in python_files("tests") if x.match(TEST_FILES) or x.match("*_test.py")
+]
+# tests/conftest.py adds `nightly` to each test with `ceph`.
+MARKER_SETS: Final = [
+    {*markers}
+    for count in range(5)
+    for markers in itertools.combinations(("nightly", "ceph", "installed", "lab"), count)
+    if "nightly" in markers or "ceph" not in markers
+]
+# Files that CI's script does not find: the first has no __init__.py, and the second another name.
+PLANTED: Final = ("tests/new/deep/test_orphan.py", "tests/orphan_test.py")
+
+
+@pytest.fixture(scope="module")
+def files_of_ci(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
+    """The files that CI's script passes to pytest, in a tree of empty files that includes PLANTED."""
+    root = tmp_path_factory.mktemp("tree")
+    for name in (*map(name_of, python_files("tests")), *PLANTED):
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).touch()
+    (root / "deploy").mkdir()
+    (root / "deploy/test-directory.sh").write_text("TMPDIR=unused")
+    script = shutil.copy(ROOT / "deploy/run-tests.sh", root / "deploy")
+    (python := root / ".venv/bin/python").parent.mkdir(parents=True)
+    python.write_text('#!/bin/sh\nshift 2\nprintf "%s\\n" "$@"\n')
+    python.chmod(0o755)
+    found = set()
+    for suite in ("test", "system"):
+        words = subprocess.check_output([script, suite], text=True, timeout=60).splitlines()
+        assert not [x for x in words if x.startswith(("-m", "-k", "--deselect", "--ignore-glob"))]
+        ignored = [x.removeprefix("--ignore=") for x in words if x.startswith("--ignore=")]
+        below = {x for x in (*FILES, *PLANTED) if is_below(x, words) and not is_below(x, ignored)}
+        found |= {x for x in below if not is_below(x, ["tests/servers"])} | {*words}
+    return found
+
+
+def find_orphans(files: Sequence[str], files_of_ci: set[str], steps: Sequence[Step]) -> set[str]:
+    """Return the files in which a test with some markers would run neither in CI nor in a step."""
+    orphans = set()
+    for file in files:
+        owners = [step for step in steps if step.has_file(file) and Path(file).match(TEST_FILES)]
+        for markers in MARKER_SETS:
+            is_in_ci = file in files_of_ci and "nightly" not in markers
+            if not is_in_ci and not any(step.has_markers(markers) for step in owners):
+                orphans.add(file)
+    return orphans
+
+
+def test_every_test_belongs_to_ci_or_to_a_step(files_of_ci: set[str]) -> None:
+    options = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
+    assert options["addopts"][-2:] == ["-m", "not nightly"]
+    # A step that excludes a marker that MARKER_SETS lacks could hide a test from this rule.
+    assert {marker for step in STEPS for marker in step.without} <= set().union(*MARKER_SETS)
+    assert find_orphans(FILES, files_of_ci, STEPS) == set()
+
+
+def test_a_test_that_belongs_to_nothing_is_found(files_of_ci: set[str]) -> None:
+    assert find_orphans(PLANTED, files_of_ci, STEPS) == {*PLANTED}
+    for area, directory in (("servers", "servers"), ("ceph", "contract"), ("others", "fuzz")):
+        files = [file for file in FILES if is_below(file, [f"tests/{directory}"])]
+        remaining = [replace(step, paths=()) if step.area == area else step for step in STEPS]
+        assert find_orphans(files, files_of_ci, remaining) >= {files[0]}
+
+
+def test_the_steps_have_distinct_names_and_existing_paths() -> None:
+    assert len({step.name for step in STEPS}) == len(STEPS)
+    paths = {path for step in STEPS for path in (*step.paths, *step.ignored)}
+    assert [path for path in sorted({*paths, *LONG_FILES}) if not (ROOT / path).exists()] == []
