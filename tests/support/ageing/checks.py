@@ -221,7 +221,9 @@ class Checks:
         for name in VMS:
             # Retention keeps the backups on which a damaged one may depend, until it is deleted.
             days = SCRUB_PERIOD.days + 7 if name in self.damaged_since else 0
-            self._check_backup_space(name, BACKUPS_MAX + days)
+            # A jump of the clock causes an additional run, which deletes nothing.
+            ahead = sum(x.moment > self.workload.pool.now for x in self.backups_of(name))
+            self._check_backup_space(name, BACKUPS_MAX + days + min(ahead, BACKUPS_MAX))
         open_files = self.workload.pool.open_files()
         assert max(open_files.values()) <= OPEN_FILES_MAX, open_files
 

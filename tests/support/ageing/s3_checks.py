@@ -68,7 +68,7 @@ class S3Checks(Checks):
     def _check_backup_space(self, name: str, backups_max: int) -> None:
         items = self._bucket.listing(self.backup_directory(name).name).items
         chains = [self._chain(name, item.made) for item in items]
-        assert len(items) <= backups_max, f"{name} has too many backups"
+        assert len(items) <= backups_max, f"{name} has too many: {[x.made for x in items]}"
         assert max(map(len, chains)) <= CHAIN_IMAGES_MAX, f"a chain of {name} is too long"
         unused = self._images_of(name) - {layer.id for chain in chains for layer in chain}
         # A prune retains all earlier images while a backup's chain is broken.
