@@ -14,9 +14,14 @@ from tests.fuzz.pools import fuzzed_pool
 from tests.fuzz.texts import HOSTILE, HostileTexts, messages
 
 
-def test_no_method_lets_a_string_inject_anything_into_hosts(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "texts_per_map", [3, pytest.param(len(HOSTILE), marks=pytest.mark.nightly)]
+)
+def test_no_method_lets_a_string_inject_anything_into_hosts(
+    tmp_path: Path, texts_per_map: int
+) -> None:
     with fuzzed_pool(1) as pool:
-        texts = HostileTexts(pool)
+        texts = HostileTexts(pool, texts_per_map)
         texts.listen()
         for name in messages():
             texts.try_message(name)

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -210,11 +211,20 @@ def _start_with(found: Mapping[str, str], vm: str) -> Iterator[tuple[Any, ...]]:
 
 @dataclass
 class HostileTexts:
-    """Gives texts to messages; `given` says by their numbers which, `told` has what hosts were told with some of them."""
+    """Sends hostile strings to API methods, and records the resulting commands to hosts.
+
+    Attributes:
+        texts_per_map: how many strings of HOSTILE are tried under every known key of a map. The
+            next map gets the next strings. All other inputs always get all strings.
+        given: the input and the string that each number stands for.
+        told: the actions for hosts that contain one of the strings.
+    """
 
     fuzzed: FuzzedPool
+    texts_per_map: int = len(HOSTILE)
     given: list[str] = field(default_factory=list)
     told: list[HostAction] = field(default_factory=list)
+    _map_texts: Iterator[str] = field(default_factory=lambda: cycle(HOSTILE))
 
     def listen(self) -> None:
         """Hear what hosts are told."""
@@ -259,7 +269,7 @@ class HostileTexts:
         has_any_key = place.endswith(f"{ANY_KEY})")
         if has_any_key and not self._is_taken(opening, "x", UNKNOWN):
             return  # It has only keys of its own.
-        for text in HOSTILE:
+        for text in islice(self._map_texts, self.texts_per_map) if has_any_key else HOSTILE:
             self.given.append(f"{place} = {text!r}")
             marked = text.replace(MARK, f"{MARK}{len(self.given) - 1}x")
             if has_any_key:
