@@ -40,6 +40,7 @@ def store_of(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> StoreFactory:
     monkeypatch.setattr(memory, "STALE_SHARE", 0.0)
+    monkeypatch.setattr(memory, "LATENCIES_S", (0.002,))  # These tests run in real time.
     if request.param == "memory":
         return partial(
             MemoryHeartbeatStore,
