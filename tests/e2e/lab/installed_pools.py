@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -132,13 +133,14 @@ def are_complete(machines: Sequence[BootedMachine]) -> bool:
 
 @contextmanager
 def installed_pool(
-    package: Path, folder: Path, name: str, *options: str
+    package: Path, folder: Path, name: str, *options: str, release: str = ""
 ) -> Iterator[list[BootedMachine]]:
     """Two machines with an NFS share. `options` are for both `pool init` and `pool join`.
 
-    The first has the only master, so the leader never changes.
+    The first has the only master, so the leader never changes. The default `release` is that of
+    `chosen_release`.
     """
-    with clean_machines(folder, name, 2, BootedMachine) as machines:
+    with clean_machines(folder, name, 2, partial(BootedMachine, release=release)) as machines:
         first, second = machines
         for machine in machines:
             machine.boot()

@@ -16,9 +16,16 @@ from shared.protocol.messages import MigrateDomain
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from shared.xenapi.errors import XenApiError
 from tests.contract.hypervisors import config, on_lab_host, opened
-from tests.e2e.lab.installed_pools import INSTALL, are_complete, starts, versions
+from tests.e2e.lab.installed_pools import (
+    INSTALL,
+    are_complete,
+    installed_pool,
+    migrate,
+    starts,
+    versions,
+)
 from tests.e2e.lab.leader_changes import UPDATE_S_MAX, Pool, has_ended
-from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, live
+from tests.e2e.lab.pools import START_S_MAX, client_of, hosts_with_storage, is_replicated, live
 from tests.support.browser import (
     CONNECTION_ERRORS,
     logged_in,
@@ -57,6 +64,19 @@ AGAIN_S_MAX = 120.0
 TESTS_S_MAX = 5_400.0
 
 
+def test_a_guest_migrates_between_installed_machines_of_the_current_release(tmp_path: Path) -> None:
+    """This is the short form of the next test, without the demonstration and the failover."""
+    with signing_key("") as key:
+        package = build_for_release("trixie", tmp_path, key)
+    with installed_pool(package, tmp_path, "current", release="trixie") as (first, _):
+        until(lambda: hosts_with_storage(first) == 2, what="both hosts use the share")
+        (first.shared / "vms/iso/tiny.iso").write_bytes(installer_iso())
+        first.vmpool(*INSTALL, "--name", "db")
+        migrate(first, "db")
+        assert starts([first]) == {"db": 1}
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_release_runs_the_demonstration_and_a_pool_of_installed_machines(
     release: str, tmp_path: Path
@@ -124,8 +144,9 @@ def test_all_tests_pass_on_a_release(release: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_guests_move_between_releases_as_while_a_pool_is_upgraded(tmp_path: Path) -> None:
-    packages = packages_of("bookworm", "trixie", folder=tmp_path)
+def test_guests_move_between_releases_as_while_a_pool_is_upgraded(
+    packages: dict[str, Path], tmp_path: Path
+) -> None:
     with mixed_pool(tmp_path, packages, *packages) as machines:
         older, newer = machines
         for name, firmware in (("db", []), ("web", ["--firmware", "uefi"])):
@@ -145,9 +166,8 @@ def test_guests_move_between_releases_as_while_a_pool_is_upgraded(tmp_path: Path
 
 @pytest.mark.nightly
 def test_a_machine_is_upgraded_to_the_next_release_by_apt_while_its_guest_runs(
-    tmp_path: Path,
+    packages: dict[str, Path], tmp_path: Path
 ) -> None:
-    packages = packages_of("bookworm", "trixie", folder=tmp_path)
     with mixed_pool(tmp_path, packages, *["bookworm"] * 3) as machines:
         first, second, _ = machines
         until(
@@ -189,9 +209,8 @@ def test_a_machine_is_upgraded_to_the_next_release_by_apt_while_its_guest_runs(
 @needs_browser
 @pytest.mark.nightly
 def test_each_machine_of_a_mixed_pool_gets_the_package_for_its_release_while_a_guest_runs(
-    tmp_path: Path,
+    packages: dict[str, Path], tmp_path: Path
 ) -> None:
-    packages = packages_of("bookworm", "trixie", folder=tmp_path)
     with mixed_pool(tmp_path, packages, "bookworm", "trixie", "bookworm") as machines:
         first = machines[0]
         until(
@@ -251,10 +270,12 @@ def update_from_the_page(pool: Pool, packages: list[Path]) -> None:
         until(lambda: pool.calling(has_ended), what="the update has ended", timeout_s=UPDATE_S_MAX)
 
 
-def packages_of(*releases: str, folder: Path) -> dict[str, Path]:
-    """Build the packages for some releases."""
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """The packages for Debian 12 and 13, by code name."""
+    directory = tmp_path_factory.mktemp("packages")
     with signing_key("") as key:
-        return {release: build_for_release(release, folder, key) for release in releases}
+        return {x: build_for_release(x, directory, key) for x in ("bookworm", "trixie")}
 
 
 @contextmanager
