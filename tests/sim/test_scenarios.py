@@ -32,10 +32,18 @@ def test_there_are_enough_scenarios() -> None:
 
 
 def marks_of(name: str) -> list[pytest.MarkDecorator]:
-    """Scenarios about load, a storage loss or Ceph take long, so only a few always run."""
+    """Scenarios about load, a storage loss or Ceph take long, so only a few always run.
+
+    Of the outages of ten minutes, `cut-off-with-protection` always runs.
+    """
+    ten_minutes = (
+        "cut-off-without-protection",
+        "switch-restarts",
+        "switch-restarts-under-protection",
+    )
     always = ("load-leader-changes", "storage-loss-fences-pending-writes", "ceph-frozen-host")
     is_slow = name.startswith(("load-", "storage-loss-", "ceph-")) and name not in always
-    return [pytest.mark.nightly] if is_slow else []
+    return [pytest.mark.nightly] if is_slow or name in ten_minutes else []
 
 
 @pytest.mark.parametrize("name", [pytest.param(x, marks=marks_of(x)) for x in scenario_names()])
