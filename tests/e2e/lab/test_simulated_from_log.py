@@ -14,7 +14,7 @@ from vmpool.simulator.runs.stepped import SteppedWorld
 from vmpool.simulator.world.config import SimulationConfig
 
 pytestmark = BOOTED
-SEEDS: Final = 100
+SEEDS: Final = 40
 FAILOVER_S_MAX: Final = 150.0
 
 

@@ -73,9 +73,12 @@ def is_tidy(xenapi: Any) -> bool:
     return not vms
 
 
-@pytest.mark.parametrize("hand_of", [Mouse, Keyboard])
-# These guests have no operating system that could shut down.
-@pytest.mark.parametrize("task", [task for task in TASKS if task is not shut_down_vm])
+# The input devices alternate, because tests/e2e/cluster/test_web_ui_tasks.py tries each task with
+# both. These guests have no operating system that could shut down.
+@pytest.mark.parametrize(
+    ("task", "hand_of"),
+    [(task, (Mouse, Keyboard)[n % 2]) for n, task in enumerate(TASKS) if task is not shut_down_vm],
+)
 def test_a_task_completes_although_the_leader_dies_during_it(
     pool: Pool, vm: str, task: Callable[[UiSession], Steps], hand_of: Callable[[Any], InputDevice]
 ) -> None:
