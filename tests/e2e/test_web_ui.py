@@ -124,6 +124,9 @@ FURTHER_VIEWS: Final = (
     ("link", "Storage usage", "aside [aria-current] >> text=Storage usage"),
     ("button", "Commands", "dialog.palette li"),
 )
+# The rule and the element of each violation that axe finds, whatever its impact.
+VIOLATIONS: Final = """axe.run({ resultTypes: ["violations"] }).then(({ violations }) =>
+  violations.flatMap((rule) => rule.nodes.map((node) => [rule.id, node.html])))"""
 
 
 def test_a_vm_is_migrated_and_shut_down_by_dragging_it(
@@ -979,18 +982,14 @@ def test_the_web_ui_has_no_accessibility_barriers(
     alert = xenapi.message.create("VM_CRASHED", 2, "VM", xenapi.VM.get_uuid(vm), "It crashed.")
     page.emulate_media(color_scheme="light", reduced_motion="reduce")
     page.get_by_role("link", name="read aloud").click()
-
-    def violations() -> list[tuple[str, str]]:
-        """Return the rule and the element of each violation, whatever its impact."""
-        found = axe.run(page).response["violations"]
-        return [(rule["id"], node["html"]) for rule in found for node in rule["nodes"]]
+    page.evaluate(axe.axe_script)  # `axe.run` would send and compile it again for each view.
 
     for role, name, shown in views:
         page.get_by_role(role, name=name, exact=True).click()
         page.locator(shown).first.wait_for()
-        assert not violations(), name
+        assert page.evaluate(VIOLATIONS) == [], name
     page.emulate_media(color_scheme="dark")
-    assert not violations(), "in the dark"
+    assert page.evaluate(VIOLATIONS) == [], "in the dark"
     xenapi.message.destroy(alert)
 
 

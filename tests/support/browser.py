@@ -70,6 +70,8 @@ def logged_in(
         device: Playwright's context options, such as `viewport`.
     """
     errors: list[str] = []
+    # Without a GPU, a spinner costs a quarter of a CPU for as long as a test waits for its task.
+    device.setdefault("reduced_motion", "reduce")
     with closing(new_context(browser, **device)) as context:
         page = context.new_page()
         page.on("pageerror", lambda error: errors.append(str(error)))
