@@ -9,7 +9,7 @@ import ast
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final
@@ -314,9 +314,16 @@ class HostileTexts:
         self._note(command for _, command in plan_all_commands(draft.pool))
         return True
 
+    @cached_property
+    def _vm(self) -> str:
+        """The VM that methods change. A template would never start, and so reach no host."""
+        return str(self.fuzzed.pool.call("VM.create", NEW_VM))
+
     def _valid(self, kind: WireType) -> Any:  # noqa: PLR0911 - one return a case
         """Return a value that most messages take."""
         match kind.kind:
+            case Kind.REF if kind.name == "VM":
+                return self._vm
             case Kind.REF:
                 return (self.fuzzed.refs.get(kind.name) or [NULL])[0]
             case Kind.RECORD:
