@@ -36,8 +36,31 @@ back_up_previous_certificates() {
         cp --archive --parents "${own[@]}" "$PKI_BACKUP.draft"
         notice "this machine's previous libvirt certificates were moved to $PKI_BACKUP, and are restored when the package is purged: ${own[*]}"
     fi
+    flush "$PKI_BACKUP.draft"
     mv "$PKI_BACKUP.draft" "$PKI_BACKUP"
+    sync /etc/pki/
     rm -f "${own[@]}"
+}
+
+# Flushes these directories and their contents, except files that a running service may delete.
+flush() {
+    find "$@" -ignore_readdir_race \( -type d -o -type f ! -name '.*' ! -name '*.new.json' \) -exec sync {} +
+}
+
+# Copies the files below $1/etc to /etc, so that a power failure leaves each either old or complete.
+# The plan shows that the machine is in a pool, and master.toml that it is a master. They are last.
+install_files() {
+    local file files last=(etc/vmpool/{master.toml,plan.new.json})
+    cd "$1"
+    mapfile -t files < <(find etc -type f | grep -vxF "$(printf '%s\n' "${last[@]}")")
+    for file in "${files[@]}" "${last[@]}"; do
+        [[ -f $file ]] || continue
+        mkdir -p "/${file%/*}"
+        cp --remove-destination "$file" "/${file%/*}/.draft"
+        sync "/${file%/*}/.draft"
+        mv --force --no-target-directory "/${file%/*}/.draft" "/$file"
+        sync "/${file%/*}"
+    done
 }
 
 # Incoming migrations go through the agent's proxy. libvirt's own TLS socket would give every
@@ -100,17 +123,14 @@ fi
 
 id -u vmpool &>/dev/null || useradd --system --home-dir /var/lib/vmpool --no-create-home --shell /usr/sbin/nologin vmpool
 id -u vmpool-restore &>/dev/null || useradd --system --home-dir /nonexistent --no-create-home --shell /usr/sbin/nologin vmpool-restore
-# In a container, /etc/vmpool and other directories are links into a volume. cp would refuse to
-# follow them, so use tar.
 mkdir -p /etc/pki
 [[ $1 -ef / ]] || (back_up_previous_certificates)
-[[ $1 -ef / ]] || tar --create --mode=a+X --directory="$1" etc |
-    tar --extract --directory=/ --keep-directory-symlink --no-overwrite-dir --no-same-owner --no-same-permissions
+[[ $1 -ef / ]] || (install_files "$1")
 # Restrict the secrets to root and the group vmpool. The master and nats-server run as vmpool.
 chown -R root:vmpool /etc/vmpool/
 # Only root's CLI, the machine service and the agent need these files, and all run as root. The group
 # must not be able to read them even briefly.
-root_only=(/etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/{host.seed,key.pem,machine-key.pem,keys.new.json,machine-secret})
+root_only=(/etc/vmpool/{plan,plan.new,tokens}.json /etc/vmpool/{host.seed,key.pem,machine-key.pem,keys.new.json,machine-secret,.draft})
 chmod -f 600 "${root_only[@]}" || true
 find /etc/vmpool/ ! -type l | grep -vxF "$(printf '%s\n' "${root_only[@]}")" | xargs -d '\n' chmod u=rwX,g=rX,o=
 chmod 644 /etc/pki/CA/{cacert,cacrl}.pem /etc/pki/qemu/ca-crl.pem /etc/pki/libvirt/clientcert.pem /etc/systemd/system/vmpool-*.service 2>/dev/null || true
@@ -127,6 +147,9 @@ for group in libvirt-qemu qemu kvm; do
     break
 done
 
+# Flush the owners and modes. In a container, these directories are links into a volume.
+flush /etc/vmpool/ /etc/pki/ /etc/systemd/system/
+
 [[ -d /run/systemd/system ]] || exit 0 # `vmpool pool run` starts the services itself
 
 systemctl daemon-reload
@@ -138,4 +161,5 @@ for unit in vmpool-nats vmpool-arbiter vmpool-master vmpool-agent; do
 done
 # Do not restart the machine service, because it may be the caller of this script.
 systemctl enable --quiet --now vmpool-machine.service
+flush /etc/systemd/system/
 echo "install: $(hostname) runs $(cd "$1/etc/systemd/system" && shopt -s nullglob && echo vmpool-*.service)"
