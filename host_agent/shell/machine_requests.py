@@ -10,6 +10,7 @@ import structlog
 
 from host_agent.shell.power import SYSTEMCTL, run_command
 from shared.limits.names import is_server
+from shared.process.files import remove_durably, write_atomically
 from shared.protocol.requests.diagnostics import ForwardLog, RequestOutcome, RestartAgent
 
 # Long enough for the response to be sent first.
@@ -58,11 +59,10 @@ class MachineRequests:
         if shutil.which(RSYSLOG) is None:
             return RequestOutcome(error="rsyslog is not installed on the host")
         if request.server:
-            self._rules.write_text(
-                f"# Written by vmpool: host.logging.\n*.* @{_netloc(request.server)}\n"
-            )
+            rules = f"# Written by vmpool: host.logging.\n*.* @{_netloc(request.server)}\n"
+            await asyncio.to_thread(write_atomically, self._rules, rules.encode())
         else:
-            self._rules.unlink(missing_ok=True)
+            await asyncio.to_thread(remove_durably, self._rules)
         status, output = await run_command([SYSTEMCTL, "restart", "rsyslog"])
         return RequestOutcome(error=output if status else "")
 

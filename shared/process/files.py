@@ -1,36 +1,79 @@
-"""Atomic file writes, fsync, and direct I/O on shared block devices."""
+"""Durable file writes, and direct I/O on shared block devices.
 
+A change survives a power failure once both the file's content and its directory are flushed.
+docs/reference/durability.md lists the files that must survive.
+"""
+
+import errno
 import mmap
 import os
 from pathlib import Path
 
 
-def write_atomically(path: Path, content: bytes, *, mode: int | None = None) -> None:
-    """Replace a file atomically, by writing a temporary file next to it and renaming that.
+def write_atomically(
+    path: Path, content: bytes, *, mode: int | None = None, owner: tuple[int, int] | None = None
+) -> None:
+    """Replace a file atomically and durably, by writing a temporary file and renaming that.
 
-    The content is flushed before the rename, so a power failure leaves either the old or the new
-    content. A symbolic link at the temporary path is not followed. Concurrent writes to one path
-    are not supported.
+    A power failure during the call leaves either the old or the new file. A symbolic link at the
+    temporary path is not followed. Concurrent writes to one path are not supported.
 
     Args:
         path: The file to create or replace.
         content: The new content.
         mode: The permissions, which apply from creation. By default the umask decides.
+        owner: The user ID and the group ID, as for `os.chown`.
 
     Raises:
-        OSError: The write failed, and the file is unchanged.
+        OSError: The write failed. The file has its old content, unless only the last flush failed.
     """
-    temporary = path.with_name(f".{path.name}.new")
+    temporary = temporary_path(path)
     temporary.unlink(missing_ok=True)
     with open(
         os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode or 0o666), "wb"
     ) as file:
+        if owner is not None:
+            os.fchown(file.fileno(), *owner)
         if mode is not None:
             os.fchmod(file.fileno(), mode)
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
+    fsync_directory(path.parent)
+
+
+def temporary_path(path: Path) -> Path:
+    """Return the file that an interrupted `write_atomically` to `path` leaves behind."""
+    return path.with_name(f".{path.name}.new")
+
+
+def rename_durably(source: Path, target: Path) -> None:
+    """Flush `source`, rename it to `target`, and flush the rename. An existing file is replaced.
+
+    If `source` is a directory, the caller must have flushed the files in it.
+    """
+    fsync_path(source)
+    source.replace(target)
+    for directory in dict.fromkeys((target.parent, source.parent)):
+        fsync_directory(directory)
+
+
+def remove_durably(path: Path) -> None:
+    """Delete a file if it exists, so that it does not return after a power failure."""
+    # On a read-only file system, even the deletion of a missing file fails.
+    if os.path.lexists(path):
+        path.unlink(missing_ok=True)
+        fsync_directory(path.parent)
+
+
+def fsync_directory(path: Path) -> None:
+    """Flush a directory's entries, unless it is unreadable or its file system cannot do that."""
+    try:
+        fsync_path(path)
+    except OSError as error:
+        if error.errno not in {errno.EACCES, errno.EINVAL}:
+            raise
 
 
 def fsync_path(path: Path) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
+from shared.process.files import rename_durably
 from shared.protocol.requests.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.xenapi.compression import Compressor, create_compressor
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable, wrap_os_error
@@ -265,7 +266,8 @@ def download(
 def atomic_output(destination: Path) -> Iterator[BinaryIO]:
     """Yield a temporary ".part" file, and rename it to `destination` if the block succeeds.
 
-    An existing `destination` is replaced. If the block fails, the temporary file is deleted.
+    An existing `destination` is replaced, and the new file is flushed to disk. If the block fails,
+    the temporary file is deleted.
 
     Raises:
         OperationError: The file cannot be written.
@@ -274,7 +276,8 @@ def atomic_output(destination: Path) -> Iterator[BinaryIO]:
     try:
         with _open_for_writing(temporary) as file:
             yield file
-        temporary.replace(destination)
+        with wrap_os_error(f"{destination} cannot be written"):
+            rename_durably(temporary, destination)
     finally:
         temporary.unlink(missing_ok=True)
 

@@ -35,6 +35,7 @@ from host_agent.shell.libvirt.connection import LibvirtConnection
 from host_agent.shell.libvirt.process import ignoring
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.qemu.firmware import link_nvram
+from shared.process.files import fsync_directory
 from shared.protocol.codec import encode
 from shared.protocol.messages import DomainConfig
 from shared.protocol.requests.found_domains import (
@@ -153,6 +154,7 @@ def _rename_disk(path: Path, new_path: Path) -> None:
     temporary.unlink(missing_ok=True)
     temporary.symlink_to(new_path.name)
     temporary.replace(path)
+    fsync_directory(new_path.parent)
 
 
 def _write_metadata(domain: Any, config: DomainConfig) -> None:

@@ -315,7 +315,6 @@ class LocalVtpms:
         path = self._marker_path(vm_uuid)
         path.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
         write_private_file(path, msgspec.json.encode(marker))
-        fsync_path(path.parent)
 
     def _read_marker(self, vm_uuid: str) -> _Marker | None:
         try:

@@ -35,7 +35,7 @@ from host_agent.shell.networks.config_files import (
 )
 from host_agent.shell.networks.ip_state import await_state, read_state
 from shared.limits.names import InterfaceName, is_interface_name, validate
-from shared.process.files import write_atomically
+from shared.process.files import remove_durably, write_atomically
 from shared.process.programs import program_output, run_program
 from shared.protocol.messages import ConnectNetwork, HostNetwork
 from shared.xenapi.errors import PifConfigurationError
@@ -433,9 +433,7 @@ def _write_files(files: dict[Path, str]) -> None:
 
 def _delete_files(paths: Iterable[Path]) -> None:
     for path in paths:
-        # On a read-only file system, even the deletion of a missing file fails.
-        if path.exists():
-            path.unlink()
+        remove_durably(path)
 
 
 def _try_commands(commands: Iterable[Command]) -> None:

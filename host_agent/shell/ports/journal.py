@@ -28,7 +28,7 @@ from host_agent.core.control.journal_state import (
     JournalChange,
     JournalState,
 )
-from shared.process.files import fsync_path
+from shared.process.files import fsync_path, rename_durably
 from shared.process.sqlite import open_database
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.version import earlier_build_error
@@ -118,7 +118,7 @@ def set_journal_aside(path: Path) -> None:
     closed.
     """
     for file in path.parent.glob(f"{path.name}*"):
-        file.rename(file.with_name(f"old-{file.name}"))
+        rename_durably(file, file.with_name(f"old-{file.name}"))
 
 
 async def _load_state(

@@ -30,7 +30,7 @@ import structlog
 from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.qemu.pid_files import embedded_root
 from shared.limits.names import is_directory_path
-from shared.process.files import fsync_path, write_atomically
+from shared.process.files import fsync_path, remove_durably, write_atomically
 from shared.process.threads import in_sr_thread
 from shared.protocol.storage import CopyVtpm, StorageConfig
 from shared.protocol.vtpm import ReadVtpm, VtpmRequest, VtpmResponse
@@ -112,7 +112,7 @@ class DirectoryVtpms:
     def remove(self, storage: StorageConfig, vm_uuid: str) -> None:
         """Delete the VM's files."""
         for copy in self._copies(storage, vm_uuid).values():
-            copy.unlink(missing_ok=True)
+            remove_durably(copy)
 
     def _copies(self, storage: StorageConfig, vm_uuid: str) -> dict[int, Path]:
         """Return the VM's files by generation. An SR that is not mounted raises OSError."""
@@ -224,7 +224,7 @@ class VtpmStore:
         """Delete the VM's copies in one location. Those in an SR that is not plugged remain."""
         if storage is None:
             for copy in self._copies(vm_uuid).values():
-                copy.unlink(missing_ok=True)
+                remove_durably(copy)
         elif storage.type:
             self._volumes(storage).remove(storage, vm_uuid)
         else:
@@ -379,7 +379,6 @@ def _write_copy(
     """Durably write a generation and its state, and then delete the older files in `existing`."""
     generation, contents = copy
     write_private_file(directory / f"{UUID(vm_uuid)}.{generation}", contents)
-    fsync_path(directory)
     for other, path in existing.items():
         if other < generation:
             path.unlink(missing_ok=True)

@@ -70,7 +70,7 @@ from shared.limits.names import (
     is_image_name,
     validate,
 )
-from shared.process.files import fsync_path
+from shared.process.files import fsync_path, rename_durably, write_atomically
 from shared.process.threads import directories_of, in_sr_thread, on_sr_file
 from shared.protocol.storage import (
     SKIPPED_MAX,
@@ -124,7 +124,7 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
                 directory.mkdir(parents=True, exist_ok=True)
             marker = directory / SR_MARKER
             if is_new and directory.is_dir() and not marker.exists():
-                _write_atomically(marker, storage.sr_uuid)
+                write_atomically(marker, storage.sr_uuid.encode())
             _verified_directory(storage)
 
         await in_sr_thread(directory, initialize_and_verify)
@@ -388,7 +388,7 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
     async def commit_staged(self, spec: DiskSpec) -> None:
         """Flush the draft from `stage`, and rename it to the disk's name."""
         path = _image_path(spec.storage, spec.name)
-        await on_sr_file(_commit_draft, _draft_path(path), path)
+        await on_sr_file(rename_durably, _draft_path(path), path)
 
     async def roll_back_disks(self, specs: tuple[DiskSpec, ...]) -> None:
         """Remove the specified images and their drafts, and restore unused sources of clones.
@@ -498,7 +498,7 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
         def commit() -> Path:
             path = _verified_directory(storage) / validate_image_name(location)
             if not path.exists():
-                _commit_draft(_draft_path(path), path)
+                rename_durably(_draft_path(path), path)
             return path
 
         path = await in_sr_thread(storage.location, commit)
@@ -638,7 +638,7 @@ def _roll_back_disk(spec: DiskSpec, *, restores_source: bool) -> None:
             if source.exists() and source.samefile(base):
                 base.unlink()
             else:
-                base.replace(source)
+                rename_durably(base, source)
     fsync_path(directory)
 
 
@@ -682,13 +682,7 @@ async def _write_image(
     await in_sr_thread(draft.parent, lambda: draft.unlink(missing_ok=True))
     arguments = [draft if argument == "{}" else argument for argument in command]
     await run(tuple(arguments), size=spec.size, directory=path.parent, control=control, key=key)
-    await on_sr_file(_commit_draft, draft, path)
-
-
-def _commit_draft(draft: Path, path: Path) -> None:
-    fsync_path(draft)
-    draft.replace(path)
-    fsync_path(path.parent)
+    await on_sr_file(rename_durably, draft, path)
 
 
 async def _observe_in_thread(path: Path) -> DiskObservation:
@@ -713,11 +707,3 @@ def _observe_image(path: Path) -> DiskObservation:
         format=image_format,
         backing=safe_backing_name(header),
     )
-
-
-def _write_atomically(path: Path, text: str) -> None:
-    draft = _draft_path(path)
-    draft.unlink(missing_ok=True)
-    with draft.open("x") as file:  # Exclusive creation does not follow a planted symlink.
-        file.write(text)
-    _commit_draft(draft, path)

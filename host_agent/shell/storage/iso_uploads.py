@@ -17,7 +17,7 @@ from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.storage.isos import ensure_library_directory, observe_directory, observe_iso
 from shared.limits.names import is_iso_name, validate
-from shared.process.files import fsync_path
+from shared.process.files import fsync_path, rename_durably
 from shared.process.threads import in_sr_thread
 from shared.protocol.storage import DiskSpec, StorageConfig, StorageObservation
 from shared.storage.disk_images import RAW
@@ -142,11 +142,10 @@ def _commit(spec: DiskSpec) -> StorageObservation:
     except FileExistsError:
         raise LocationNotUnique(spec.storage.sr_uuid, spec.name) from None
     try:
-        draft.replace(path)
+        rename_durably(draft, path)
     except OSError:
         path.unlink()
         raise
-    fsync_path(path.parent)
     return observe_directory(path.parent, observe_iso(path))
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from host_agent.shell.storage.shares import mount
 from shared.limits.names import is_directory_path, is_iso_name, is_share, validate
+from shared.process.files import fsync_directory
 from shared.protocol.storage import (
     DiskObservation,
     StorageConfig,
@@ -50,6 +51,7 @@ def ensure_library_directory(storage: StorageConfig, *, is_new: bool = False) ->
         mount(location, directory, _MOUNT_OPTIONS)
     elif is_new:
         directory.mkdir(parents=True, exist_ok=True)
+        fsync_directory(directory.parent)
     if not directory.is_dir():
         raise SrBackendFailure("", "", f"{directory} does not exist")
     return directory

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from shared.process.files import rename_durably
 from shared.protocol.codec import DecodeError, decode, encode
 
 # Blocks are small, because an audit query must read a whole block to get one event.
@@ -141,8 +142,7 @@ class Archive:
             ]
         if read_back != records:
             raise ArchiveDamaged(f"{temporary} differs from the data that was written to it")
-        temporary.replace(path)
-        _sync_and_evict(self.directory)
+        rename_durably(temporary, path)
         return Segment(first, last, path)
 
 
@@ -168,12 +168,11 @@ def _split_into_blocks(first: int, records: Iterable[bytes]) -> Iterator[tuple[i
 
 
 def _sync_and_evict(path: Path) -> None:
-    """Sync a file or directory to disk, and evict a file's data from the page cache."""
+    """Sync a file to disk, and evict its data from the page cache."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
-        if path.is_file():
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
     finally:
         os.close(descriptor)
 

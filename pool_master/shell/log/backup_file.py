@@ -22,6 +22,7 @@ from pool_master.shell.log.backup_format import (
     Manifest,
 )
 from pool_master.shell.log.replica import LogReplica
+from shared.process.files import rename_durably
 
 
 async def write_backup(
@@ -55,7 +56,7 @@ async def write_backup(
         await asyncio.to_thread(
             _write_tar, Path(work_dir) / "backup", manifest, [log, *segments], files
         )
-        (Path(work_dir) / "backup").replace(target)
+        await asyncio.to_thread(rename_durably, Path(work_dir) / "backup", target)
     return manifest
 
 
@@ -75,19 +76,19 @@ async def _copy_replica(replica_path: Path, target: Path) -> tuple[int, int]:
 
 
 def _write_tar(target: Path, manifest: Manifest, log: list[Path], files: Iterable[Path]) -> None:
-    """Write and sync the backup. `log` is the replica's database followed by the archive segments."""
+    """Write the backup. `log` is the replica's database followed by the archive segments."""
     descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "wb") as output:
-        with tarfile.open(fileobj=output, mode="w:gz", compresslevel=1) as archive:
-            text = json.dumps(asdict(manifest), indent=1).encode()
-            entry = tarfile.TarInfo(MANIFEST)
-            entry.size, entry.mode = len(text), 0o600
-            archive.addfile(entry, BytesIO(text))
-            for path in files:
-                archive.add(path, f"{FILES}{path}", recursive=False)
-            database, *segments = log
-            archive.add(database, LOG)
-            for path in segments:
-                archive.add(path, f"{ARCHIVE}/{path.name}")
-        output.flush()
-        os.fsync(output.fileno())
+    with (
+        os.fdopen(descriptor, "wb") as output,
+        tarfile.open(fileobj=output, mode="w:gz", compresslevel=1) as archive,
+    ):
+        text = json.dumps(asdict(manifest), indent=1).encode()
+        entry = tarfile.TarInfo(MANIFEST)
+        entry.size, entry.mode = len(text), 0o600
+        archive.addfile(entry, BytesIO(text))
+        for path in files:
+            archive.add(path, f"{FILES}{path}", recursive=False)
+        database, *segments = log
+        archive.add(database, LOG)
+        for path in segments:
+            archive.add(path, f"{ARCHIVE}/{path.name}")

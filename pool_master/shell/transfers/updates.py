@@ -26,6 +26,7 @@ from pool_master.shell.transfers.http import UploadEndpoint, rechunk
 from pool_master.shell.transfers.relay import content_length, stream_body
 from pool_master.shell.transfers.scratch import scratch_directory
 from pool_master.shell.transfers.streamed_file import StreamedFile
+from shared.process.files import rename_durably
 from shared.protocol.package_versions import from_debian_version
 from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.errors import ImportFailed
@@ -113,7 +114,7 @@ async def _receive_packages(
         temporary = directory / "draft"
         digest = await _write_and_hash(temporary, body.read_chunks(size))
         digests[await asyncio.to_thread(_inspect_package, temporary, name, keys)] = digest
-        temporary.rename(directory / digest)
+        await asyncio.to_thread(rename_durably, temporary, directory / digest)
     versions = sorted({version for version, _ in digests})
     if len(versions) > 1:
         raise ImportFailed(
@@ -168,4 +169,4 @@ def _replace_files(directory: Path, staging: Path) -> None:
         if old.is_file():
             old.unlink()
     for file in staging.iterdir():
-        file.rename(directory / file.name)
+        rename_durably(file, directory / file.name)

@@ -193,7 +193,7 @@ def test_a_scrub_on_full_storage_reports_the_damage(
         return os_open(path, flags, *mode, **how)
 
     monkeypatch.setattr(os, "open", open_existing)
-    monkeypatch.setattr(Path, "write_bytes", Mock(side_effect=full))
+    monkeypatch.setattr("vmpool.backup.store.damage.write_atomically", Mock(side_effect=full))
     monkeypatch.setattr(RateLimit, "wait", Mock())
     alerts: list[dict[str, str]] = []
     worker = BackupWorker(Mock(), fake_pool(alerts), db.store)

@@ -16,6 +16,7 @@ from typing import IO, TypeVar
 import msgspec
 from msgspec import Struct
 
+from shared.process.files import fsync_directory
 from shared.schedules.time_zones import format_time
 from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.jobs import BackupTargetJob
@@ -92,7 +93,7 @@ def extract(target: BackupTarget, backup: Backup, *, path: str, directory: Path)
 
 
 def write_new_file(directory: Path, write: Callable[[IO[bytes]], str]) -> Path:
-    """Create a file in `directory` atomically, and return its path.
+    """Create a file in `directory` atomically and durably, and return its path.
 
     `write` fills a temporary file, and returns the final file name.
 
@@ -103,12 +104,14 @@ def write_new_file(directory: Path, write: Callable[[IO[bytes]], str]) -> Path:
         try:
             target = directory / Path(write(draft)).name
             draft.flush()
+            os.fsync(draft.fileno())
             # Unlike a rename, this fails if the destination exists. It follows no symbolic link.
             os.link(draft.name, target)
         except FileExistsError as error:
             raise BackupError(f"{error.filename2} already exists") from None
         finally:
             os.unlink(draft.name)
+        fsync_directory(directory)
         return target
 
 

@@ -26,6 +26,7 @@ import zstandard
 
 from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
 from host_agent.core.images.qcow2 import Qcow2Layout
+from shared.process.files import fsync_path, rename_durably
 from vmpool.backup.store.checksums import (
     SEGMENT_BLOCKS,
     DamagedFile,
@@ -35,7 +36,6 @@ from vmpool.backup.store.checksums import (
     union,
 )
 from vmpool.backup.store.compression import BATCH_CLUSTERS, LEVEL, compressed_output, pack
-from vmpool.backup.store.file_io import sync
 from vmpool.backup.store.image_content import find_bad_blocks
 from vmpool.backup.store.images import (
     assert_consistent,
@@ -91,10 +91,9 @@ def merge_by_rewriting(above: Path, below: Path, entry: DiskChecksums) -> bool:
         _, *bases = chain_of(below)
         if bases:
             set_backing_image(draft, bases[0])
-        sync(draft)
+        fsync_path(draft)
         _verify([draft, *bases], above, entry, (upper, lower))
-        draft.replace(below)
-    sync(below.parent)
+        rename_durably(draft, below)
     return True
 
 

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from shared.alerts import catalog
+from shared.process.files import write_atomically
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import (
     METADATA_BYTES_MAX,
@@ -32,7 +33,7 @@ from vmpool.backup.store.checksums import (
     verify_description,
 )
 from vmpool.backup.store.description import DESCRIPTION, Backup, is_backup_name
-from vmpool.backup.store.file_io import read_file, write_atomically
+from vmpool.backup.store.file_io import read_file
 from vmpool.backup.store.layout import DESCRIPTION_BYTES_MAX, is_deleted
 from vmpool.backup.store.qcow2_tables import open_tables
 from vmpool.client.alerts import create_alert

@@ -57,6 +57,7 @@ from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.restore_points import SEQUENCE_MAX, restore_points_of
 from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
 from shared.limits.names import is_uuid
+from shared.process.files import fsync_path, rename_durably, temporary_path, write_atomically
 from shared.schedules.time_zones import UTC_NAME, utc_offset_s
 from shared.settings.definitions import BACKUP_RATE
 from shared.storage.disk_images import QCOW2
@@ -79,7 +80,7 @@ from vmpool.backup.store.description import (
     describe_backup,
     select_untested,
 )
-from vmpool.backup.store.file_io import read_file, sync, write_atomically
+from vmpool.backup.store.file_io import read_file
 from vmpool.backup.store.images import set_backing_image
 from vmpool.backup.store.layout import (
     DELETED,
@@ -117,7 +118,10 @@ SCRUB_LOCK_PREFIX: Final = ".scrubbing"
 README_FILE: Final = "README.txt"
 # Entries that a directory may contain before it becomes a store: the file system's own directory,
 # and the leftovers of an interrupted initialization.
-ALLOWED_IN_NEW_STORE: Final = ("lost+found", README_FILE, f".{IDENTITY_FILE}")
+ALLOWED_IN_NEW_STORE: Final = (
+    *("lost+found", README_FILE),
+    *(temporary_path(Path(name)).name for name in (README_FILE, IDENTITY_FILE)),
+)
 NAME_RETRY_DELAY_S: Final = 0.1
 HELPER_VM_STOP_TIMEOUT_S: Final = 30.0
 LOCK_POLL_INTERVAL_S: Final = 0.1
@@ -234,7 +238,7 @@ class Store:
             if self.exists:
                 return
             self._assert_no_other_files()
-            (self.directory / README_FILE).write_text(README)
+            write_atomically(self.directory / README_FILE, README.encode())
             content = _Identity(id=identity or str(uuid.uuid4()))
             write_atomically(self.directory / IDENTITY_FILE, msgspec.json.encode(content))
         except OSError as error:
@@ -555,10 +559,8 @@ class Store:
         if backup.sequence:
             (draft / SEQUENCE.format(backup.sequence)).touch()
         for file in draft.iterdir():
-            sync(file)
-        sync(draft)
-        draft.rename(self.path(backup))
-        sync(draft.parent)
+            fsync_path(file)
+        rename_durably(draft, self.path(backup))
 
     def write_description(self, backup: Backup) -> None:
         """Atomically replace the description (backup.json) of an existing backup."""
@@ -579,7 +581,7 @@ class Store:
                 marker.unlink(missing_ok=True)
             elif not os.path.lexists(marker):
                 marker.touch(exist_ok=False)
-            sync(marker.parent)
+            fsync_path(marker.parent)
 
     def remove(self, backups: Sequence[Backup | Item]) -> None:
         """Delete backups, and merge the data that later backups need into those backups.

@@ -1,4 +1,4 @@
-"""File I/O for backup stores: reads of untrusted files, and crash-safe writes."""
+"""File I/O for backup stores: reads of untrusted files, and temporary files."""
 
 import os
 import stat
@@ -35,15 +35,6 @@ def read_file(path: Path, bytes_max: int) -> bytes:
         return file.read(size)
 
 
-def write_atomically(path: Path, data: bytes) -> None:
-    """Replace a file, so that readers and a crash see either the old or the new content."""
-    draft = path.with_name(f".{path.name}")
-    draft.unlink(missing_ok=True)
-    draft.write_bytes(data)
-    sync(draft)
-    draft.replace(path)
-
-
 @contextmanager
 def spool_file(directory: Path) -> Iterator[IO[bytes]]:
     """Yield an unnamed temporary file in a directory, and ignore errors when closing it."""
@@ -54,12 +45,3 @@ def spool_file(directory: Path) -> Iterator[IO[bytes]]:
         # On full storage, flushing the buffer fails again, which would hide the first error.
         with suppress(OSError):
             file.close()
-
-
-def sync(path: Path) -> None:
-    """Flush a file or a directory to the storage."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

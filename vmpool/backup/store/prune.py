@@ -30,6 +30,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from shared.process.files import fsync_path, rename_durably
 from vmpool.backup.store.compaction import merge_by_rewriting
 from vmpool.backup.store.damage import (
     Damage,
@@ -41,7 +42,6 @@ from vmpool.backup.store.damage import (
     take_inventory,
 )
 from vmpool.backup.store.description import DESCRIPTION, is_backup_name
-from vmpool.backup.store.file_io import sync
 from vmpool.backup.store.images import commit_to_backing, free_leaked_clusters
 from vmpool.backup.store.layout import DELETED, DRAFT_SUFFIX, is_deleted
 from vmpool.backup.store.scrub import Verifier, store_results
@@ -121,9 +121,7 @@ class Pruning:
             is_merged, failure = False, f"{above} was merged without compression: {error}"
         if not is_merged:
             _commit(above, below)
-        below.replace(above)
-        sync(above.parent)
-        sync(below.parent)
+        rename_durably(below, above)
         if failure:
             self.skipped.append(f"{failure}. A later merge compresses it again")
 
@@ -278,7 +276,7 @@ class Pruning:
                 shutil.rmtree(
                     directory.rename(directory.with_name(f"{uuid.uuid4()}{DRAFT_SUFFIX}"))
                 )
-                sync(directory.parent)
+                fsync_path(directory.parent)
 
 
 def _affected_points(damage: Iterable[Damage]) -> set[str]:
@@ -302,7 +300,7 @@ def _possible_dependencies(inventory: Inventory, image: Path) -> set[Path]:
 
 
 def _commit(above: Path, below: Path) -> None:
-    """Commit `above` into its backing image `below`, and flush that image."""
+    """Commit `above` into its backing image `below`."""
     # In an image without checksums, leaked clusters count as damage. They are therefore freed if an
     # interrupted merge explains them, and only then.
     marker = below.with_suffix(MERGE_MARKER_SUFFIX)
@@ -311,11 +309,10 @@ def _commit(above: Path, below: Path) -> None:
         # Full storage must not prevent a merge that needs no space.
         with suppress(OSError):
             marker.touch(exist_ok=False)
-            sync(below.parent)
+            fsync_path(below.parent)
     commit_to_backing(above)
     if was_interrupted:
         free_leaked_clusters(below)
-    sync(below)
 
 
 def _mark_deleted(directory: Path) -> None:
@@ -332,4 +329,4 @@ def _mark_deleted(directory: Path) -> None:
         description.replace(marker)
     else:
         marker.touch(exist_ok=False)
-    sync(directory)
+    fsync_path(directory)

@@ -61,7 +61,6 @@ def lock_position(file: Path) -> Iterator[None]:
 def save_position(file: Path, position: ExportPosition) -> None:
     """Durably replace the position file. Only its owner can read it, as a batch may have secrets."""
     write_atomically(file, json.encode(position), mode=0o600)
-    fsync_path(file.parent)
 
 
 @contextmanager

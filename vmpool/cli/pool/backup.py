@@ -27,6 +27,7 @@ from pool_master.shell.log.backup_format import (
     MANIFEST,
     Manifest,
 )
+from shared.process.files import fsync_path, rename_durably
 from shared.protocol.version import earlier_build_error
 from shared.untrusted.archives import open_untrusted_tar
 from vmpool.client.confirmation import confirm
@@ -227,8 +228,9 @@ def _install_replica(log: Path, destination: Path) -> None:
     owner, archive = destination.parent.stat(), log.with_name(ARCHIVE)
     for path in (log, archive, *archive.iterdir()):
         os.chown(path, owner.st_uid, owner.st_gid)
-    archive.replace(destination.with_name(ARCHIVE))
-    log.replace(destination)
+        fsync_path(path)
+    rename_durably(archive, destination.with_name(ARCHIVE))
+    rename_durably(log, destination)
 
 
 @contextmanager

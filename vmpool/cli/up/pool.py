@@ -436,9 +436,7 @@ def _generated_password_file(data: Path) -> Path:
 def _ensure_secret(path: Path) -> str:
     """Return the secret in a file. A missing file is created, mode 0600, with a random one."""
     if not path.exists():
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(descriptor, "w") as file:
-            file.write(secrets.token_urlsafe(16) + "\n")
+        write_atomically(path, f"{secrets.token_urlsafe(16)}\n".encode(), mode=0o600)
     return path.read_text().strip()
 
 

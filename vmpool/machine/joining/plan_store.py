@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from shared.process.files import remove_durably
 from vmpool.machine.config.certificate_authority import longer_crl
 from vmpool.machine.config.machine_files import ETC, NEW_PLAN, write_private
 from vmpool.machine.config.plan import DeployError, Plan, merge, parse_plan
@@ -151,7 +152,7 @@ class PlanStore:
         changed = change(current)
         if changed != stored:
             self._write(PLAN, changed)
-        (self._root / NEW_PLAN).unlink(missing_ok=True)
+        remove_durably(self._root / NEW_PLAN)
         return changed
 
     def _read_plan(self, file: Path) -> Plan | None:

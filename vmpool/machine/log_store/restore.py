@@ -30,6 +30,7 @@ from pool_master.shell.log.replica import LogReplica, LogReplicaError
 from pool_master.shell.log.restore import RestoreRefused, check_replica_intact
 from shared.messaging.nats_bus import NatsKeyValue
 from shared.messaging.topics import Topics
+from shared.process.files import rename_durably
 from shared.protocol.codec import encode
 from shared.settings.definitions import RESTARTS_UNTIL
 from shared.settings.ha_timeout import PLANNED_RESTART_S
@@ -102,7 +103,7 @@ class ReplicaRestore:
                 for service in self._stop_order:
                     await self._services.stop(service)
                 await self._verify_log_replica()
-                self._store.rename(self._quarantine / self._store.name)
+                rename_durably(self._store, self._quarantine / self._store.name)
             except (RepairError, OSError):
                 await self.finish()
                 raise

@@ -27,6 +27,7 @@ from shared.messaging.bus import Bus, BusUnavailable, KeyValue, WrongLastSequenc
 from shared.messaging.stores import StoreState, fetch_store_state
 from shared.messaging.stream_replicas import fetch_last_sequences, fetch_replica_status
 from shared.messaging.topics import Topics
+from shared.process.files import rename_durably
 from vmpool.machine.system.services import NATS, ServiceControl
 
 RESPONSE_TIMEOUT_S: Final = 5.0
@@ -112,7 +113,7 @@ class PeerResync:
         try:
             await self._services.stop(NATS)
             await self._await_peers_in_sync()
-            self._store.rename(self._quarantine)
+            rename_durably(self._store, self._quarantine)
         except (RepairError, OSError):
             await self.finish()
             raise

@@ -22,6 +22,7 @@ import structlog
 from host_agent.shell import machine
 from host_agent.shell.networks.bridges import INTERFACES
 from host_agent.shell.networks.interfaces import find_interface_by_address
+from shared.process.files import write_atomically
 from vmpool.machine.config.machine_files import LOCAL, ROOT
 from vmpool.machine.config.plan import NO_ADDRESS_SUFFIX, DeployError
 
@@ -97,7 +98,7 @@ class AddressTracker:
     def _record(self, address: str) -> None:
         if address not in self._history:
             self._history.add(address)
-            self._file.write_text("\n".join(sorted(self._history)))
+            write_atomically(self._file, "\n".join(sorted(self._history)).encode())
 
 
 def is_local_address(address: str) -> bool:

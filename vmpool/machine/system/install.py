@@ -1,6 +1,5 @@
 """Installs this machine's configuration when it joins, and updates changed files later."""
 
-import os
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 import deploy
+from shared.process.files import fsync_directory, write_atomically
 from shared.process.programs import run_program
 from vmpool.machine.config.machine_files import (
     ETC,
@@ -59,6 +59,9 @@ def archive_previous_state(root: Path = ROOT) -> None:
         )
         for each in entries:
             each.rename(old / each.name)
+        if entries:
+            fsync_directory(old)
+            fsync_directory(old.parent)
 
 
 def install(plan: Plan, machine: Machine, identity: Identity, keys: ServiceKeys) -> None:
@@ -106,17 +109,16 @@ def replace_files(files: Mapping[Path, bytes], root: Path = ROOT) -> list[Path]:
         file = root / path
         if file.exists() and file.read_bytes() == content:
             continue
-        previous = file.stat() if file.exists() else None
-        write_private(file, content)
+        file.parent.mkdir(parents=True, exist_ok=True)
         if path == MACHINE_SECRET:
-            file.chmod(0o600)
-        elif previous:
-            os.chown(file, previous.st_uid, previous.st_gid)
-            file.chmod(previous.st_mode & 0o777)
+            mode, owner = 0o600, None
+        elif file.exists():
+            previous = file.stat()
+            mode, owner = previous.st_mode & 0o777, (previous.st_uid, previous.st_gid)
         elif path.is_relative_to(ETC):
-            os.chown(file, -1, (root / ETC).stat().st_gid)
-            file.chmod(0o640)
+            mode, owner = 0o640, (-1, (root / ETC).stat().st_gid)
         else:
-            file.chmod(0o644)
+            mode, owner = 0o644, None
+        write_atomically(file, content, mode=mode, owner=owner)
         changed.append(path)
     return changed

@@ -5,14 +5,13 @@ keys are therefore first written to a journal in one atomic step, and `recover` 
 interrupted replacement without a master.
 """
 
-import os
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import structlog
 
-from shared.process.files import fsync_path, write_atomically
+from shared.process.files import write_atomically
 from vmpool.machine.config.machine_files import DH_PARAMETERS, ETC, KEY_FILES, read_keys
 from vmpool.machine.config.service_keys import (
     MASTER_SERVICES,
@@ -49,7 +48,6 @@ class KeyFiles:
     def replace(self, keys: ServiceKeys) -> None:
         """Install new keys and certificates in a crash-safe step."""
         write_atomically(self._root / JOURNAL, msgspec.json.encode(dict(keys)), mode=0o600)
-        fsync_path(self._root / ETC)
         self.recover()
 
     def _apply(self, keys: ServiceKeys) -> None:
@@ -63,9 +61,7 @@ class KeyFiles:
             # The certificate is last, because services reload both files when it changes.
             files = ((key, pair.key, key_mode), (certificate, pair.certificate, 0o644))
             for path, text, mode in files:
-                write_atomically(self._root / path, text.encode(), mode=mode)
-                os.chown(self._root / path, -1, group)
-                fsync_path((self._root / path).parent)
+                write_atomically(self._root / path, text.encode(), mode=mode, owner=(-1, group))
 
     def _access(self, service: Service) -> tuple[int, int]:
         """Return the mode and the group ID of a service's key file; -1 keeps the group."""

@@ -16,6 +16,7 @@ from typing import Final
 from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, is_mounted, mount, unmount
 from shared.limits.names import is_share
+from shared.process.files import fsync_directory
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.machine.config.plan import DeployError, Plan, parse_plan, with_shared_storage
 
@@ -66,6 +67,7 @@ def write_marker(location: str, pool: str, *, allow_local: bool = False) -> None
             )
         try:
             _marker_path(directory, pool).touch()
+            fsync_directory(directory)
         except OSError as error:
             raise DeployError(
                 f"{location} cannot be written by root ({error.strerror}): an NFS server must export it with no_root_squash"

@@ -1,11 +1,13 @@
 """Files are written atomically, with their permissions, and only at the intended path."""
 
+import errno
 import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
-from shared.process.files import write_atomically
+from shared.process.files import fsync_directory, write_atomically
 
 
 def test_the_mode_is_independent_of_the_umask_and_the_previous_file(tmp_path: Path) -> None:
@@ -40,4 +42,17 @@ def test_the_content_is_flushed_before_it_replaces_the_file(
 
     write_atomically(path, b"content")
 
-    assert flushed == [(len(b"content"), False)]
+    assert flushed[0] == (len(b"content"), False)
+
+
+@pytest.mark.parametrize("code", [errno.EINVAL, errno.EACCES, errno.EIO])
+def test_only_an_unsupported_flush_of_a_directory_is_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    def fail(_descriptor: int) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "fsync", fail)
+
+    with pytest.raises(OSError, match="Input/output") if code == errno.EIO else nullcontext():
+        fsync_directory(tmp_path)
