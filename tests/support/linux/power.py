@@ -5,14 +5,17 @@ then. dm-log-writes logs each write once a flush has made it durable, along with
 This needs a kernel with that driver, which machine.py provides.
 
 A `PluggedDisk` loses power while it is in use, which discards the data that is only in the page
-cache. It works with any kernel.
+cache. It works with any kernel that has loop devices. docs/reference/durability.md states which
+faults it cannot show.
 """
 
+import errno
 import fcntl
 import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
@@ -26,6 +29,11 @@ _DISCARD, _MARK = 1 << 2, 1 << 3
 # ext4's EXT4_IOC_SHUTDOWN, and its flag that skips flushing even the journal.
 _SHUTDOWN: Final = 0x8004587D
 _NO_FLUSH: Final = b"\2\0\0\0"
+# Few blocks are written, so that an image is copied quickly.
+_SMALL_METADATA: Final = ("-N", "16384", "-J", "size=4", "-O", "^resize_inode")
+# By default, ext4 writes a file's data along with its rename, which hides a missing fsync. It also
+# commits its journal every five seconds, and initializes inode tables in the background.
+_STRICT_OPTIONS: Final = "data=writeback,noauto_da_alloc,commit=3600,noinit_itable"
 
 
 class _Entry(NamedTuple):
@@ -123,11 +131,12 @@ class LoggedDisk:
 
 
 class PluggedDisk:
-    """A disk that can lose power, mounted at `mount_point`, with its image in `work`."""
+    """A disk that can lose power, mounted at `mount_point`, with its images in `work`."""
 
     def __init__(self, mount_point: Path, work: Path) -> None:
-        self._mount_point = mount_point
-        self._image = work / f"{mount_point.name}.image"
+        self.mount_point = mount_point
+        self._paths = (work / f"{mount_point.name}.{number}.image" for number in count())
+        self._image = next(self._paths)
         mount_point.mkdir(parents=True)
 
     @contextmanager
@@ -135,38 +144,62 @@ class PluggedDisk:
         """Format the disk, and mount it during the block."""
         with self._image.open("wb") as opened:
             opened.truncate(SIZE)
-        _run("mkfs.ext4", "-q", "-E", "nodiscard,lazy_itable_init=1", str(self._image))
+        lazy = "nodiscard,lazy_itable_init=1,lazy_journal_init=1"
+        _run("mkfs.ext4", "-q", *_SMALL_METADATA, "-E", lazy, str(self._image))
         self._mount()
         try:
             yield
         finally:
-            _run("umount", str(self._mount_point))
+            # A failed test may have left a file open. The loop device goes with the last user.
+            if self.mount_point.is_mount():
+                _run("umount", "--lazy", str(self.mount_point))
 
     def flush(self) -> None:
         """Flush all pending writes to the disk."""
-        _run("sync", "--file-system", str(self._mount_point))
+        _run("sync", "--file-system", str(self.mount_point))
 
     def cut(self) -> None:
         """Cut the power. Unflushed writes are lost, and further writes fail."""
-        descriptor = os.open(self._mount_point, os.O_RDONLY)
+        descriptor = os.open(self.mount_point, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _SHUTDOWN, _NO_FLUSH)
         finally:
             os.close(descriptor)
 
-    def restart(self) -> None:
-        """Restore the power by mounting the disk again. No process may be using it."""
-        _run("umount", str(self._mount_point))
+    def capture(self) -> Path:
+        """Return an image of what a power cut would leave now, and keep the disk running."""
+        copy = next(self._paths)
+        _copy_sparse(self._image, copy)
+        return copy
+
+    def restart(self, image: Path | None = None) -> None:
+        """Mount the disk again, or an `image` from `capture`. No process may be using the disk."""
+        _run("umount", str(self.mount_point))
         # Mount a copy, because the kernel retains the failed file system while any older mount
         # namespace contains it.
-        old_image = self._image
-        self._image = old_image.with_name(f"{old_image.name}+")
-        _run("cp", "--sparse=always", str(old_image), str(self._image))
+        old_image, self._image = self._image, image or self.capture()
         old_image.unlink()
         self._mount()
 
     def _mount(self) -> None:
-        _run("mount", "-o", "loop", str(self._image), str(self._mount_point))
+        options = f"loop,{_STRICT_OPTIONS}"
+        _run("mount", "-t", "ext4", "-o", options, str(self._image), str(self.mount_point))
+
+
+def _copy_sparse(source: Path, target: Path) -> None:
+    with source.open("rb", buffering=0) as old, target.open("wb") as new:
+        new.truncate(SIZE)
+        end = 0
+        while True:
+            try:
+                start = old.seek(end, os.SEEK_DATA)
+            except OSError as error:
+                if error.errno == errno.ENXIO:
+                    return
+                raise
+            end = old.seek(start, os.SEEK_HOLE)
+            new.seek(start)
+            new.write(os.pread(old.fileno(), end - start, start))
 
 
 def _run(*argv: str) -> str:
