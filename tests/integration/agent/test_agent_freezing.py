@@ -74,6 +74,22 @@ async def test_a_guest_resumes_after_an_outage_of_the_whole_network() -> None:
         assert bodies(reports, DomainChanged) == []
 
 
+@virtual
+async def test_a_guest_thaws_only_when_the_watchdog_has_the_new_deadline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A watchdog that still acts on the expired deadline would kill the running guest."""
+    async with pool_with_frozen_guest() as pool:
+        with monkeypatch.context() as patch:
+            patch.setattr(pool.watchdogs[1], "is_up_to_date", lambda: False)
+            pool.leader.is_silent = False
+            await anyio.sleep(5.0)
+            assert pool.frozen() == [VM]
+
+        await anyio.sleep(0.1)
+        assert pool.running() == [VM]
+
+
 @pytest.mark.parametrize(
     ("setting", "value"),
     [("host_epoch", 1), ("may_thaw", False)],

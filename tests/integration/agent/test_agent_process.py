@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import sqlite3
 import time
 from functools import partial
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from host_agent.core.control.lease import PeerRequest, PeerResponse
 from host_agent.shell.lease.peers import FRAME_BYTES_MAX, TcpPeers
+from shared.network.listener import ClientConnection
 from shared.protocol.messages import CommandSucceeded, DestroyDomain, ShutdownDomain, StartDomain
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.agent.agent_process import ENDED_S_MAX, Program, ended, leading
@@ -282,3 +284,23 @@ async def test_a_revoked_host_gets_no_answer(tmp_path: Path) -> None:
         async with server.serve(answer_no):
             answer = await client.ask(server.address, QUESTION, timeout_s=20.0)
         assert bool(answer) is is_answered
+
+
+@pytest.mark.parametrize("has_certificates", [True, False])
+async def test_only_a_peer_with_a_certificate_is_exempt_from_eviction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_certificates: bool
+) -> None:
+    ours, exempt = Authority.create("lab"), list[bool]()
+    server = certified(tmp_path / "a", ours) if has_certificates else tcp_peers()
+    monkeypatch.setattr(ClientConnection, "mark_authenticated", lambda _: exempt.append(True))
+    async with server.serve(answer_no):
+        assert await server.ask(server.address, QUESTION, timeout_s=20.0)
+    assert (len(exempt), server.address) == (has_certificates, "")
+
+
+async def test_a_peer_that_cannot_store_its_promise_gives_no_answer() -> None:
+    async def fail(_: PeerRequest) -> PeerResponse:
+        raise sqlite3.OperationalError("the disk is full")
+
+    async with (server := tcp_peers()).serve(fail):
+        assert await server.ask(server.address, QUESTION, timeout_s=20.0) is None

@@ -2,6 +2,7 @@
 
 import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -18,8 +19,14 @@ from host_agent.core.control.lease import (
     PeerResponse,
     Valid,
 )
+from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from shared.protocol.messages import LeaseGranted
-from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from shared.settings.ha_timeout import (
+    RECONNECT_MARGIN_S,
+    TIMEOUT_S_DEFAULT,
+    TIMEOUT_S_MAX,
+    TIMEOUT_S_MIN,
+)
 
 LEASE_S = 6.0
 FENCE_S = 3.0
@@ -306,3 +313,52 @@ def test_a_promise_to_a_dead_peer_is_void_unless_it_was_renewed_meanwhile() -> N
     assert [*guard.without_promises_to(dead).promises] == ["c"]
     renewed = guard.with_promise_to("b", 70.0, 101.0)
     assert renewed.without_promises_to(dead) == renewed
+
+
+def test_the_timeline_after_the_last_grant() -> None:
+    guard = FRESH.with_grant(replace(GRANT, extra_s=60.0), sent_at=100.0)
+    moments = [100.0]
+    while math.isfinite(moment := guard.next_change(moments[-1])):
+        moments.append(moment)
+    assert moments == [100.0, 104.0, 106.0, 166.0 - PROMISE_LEAD_S, 166.0, 167.0]
+    assert (guard.renewal_overdue_at, guard.watchdog_at, guard.loss_at) == (102.0, 168.0, 169.0)
+    extended = guard.with_promises(PROMISE_S_MAX, asked_at=160.0)
+    assert (guard.writes_until, extended.writes_until) == (167.0, 167.0)
+    assert guard.with_failover(110.0).writes_until == 111.0
+    assert guard.hardware_timeout_s == 66
+
+
+@pytest.mark.parametrize(
+    "changes", [{"peers": {}}, {"unbound": UnboundGuests(version=(1, 1), vms=(ALL_VMS,))}], ids=str
+)
+def test_a_host_that_never_self_fences_survives_a_long_stall(changes: dict[str, object]) -> None:
+    guard = FRESH.with_grant(replace(GRANT, **changes), sent_at=0.0)
+    assert guard.hardware_timeout_s == TIMEOUT_S_DEFAULT + RECONNECT_MARGIN_S
+    assert math.isinf(guard.fence_at) is math.isinf(guard.watchdog_at) is ("peers" in changes)
+    assert leased().hardware_timeout_s == TIMEOUT_S_MIN
+
+
+def test_only_leases_without_a_gap_or_a_postponed_failover_add_up() -> None:
+    renewed = leased(10.0).with_grant(GRANT, sent_at=15.0)
+    assert [renewed.leased_s(now) for now in (20.0, 21.0)] == [10.0, 0.0]
+    assert renewed.with_grant(GRANT, sent_at=21.0).leased_s(22.0) == 1.0
+    postponed = replace(GRANT, is_failover_postponed=True)
+    assert renewed.with_grant(postponed, sent_at=16.0).leased_s(17.0) == 1.0
+
+
+def test_a_grant_keeps_the_peers_promises_and_the_newer_list_of_guests() -> None:
+    newer, older = (UnboundGuests(version=(1, n), vms=(str(n),)) for n in (2, 1))
+    guard = FRESH.with_grant(replace(GRANT, unbound=newer), sent_at=0.0)
+    guard = guard.with_promises(100.0, asked_at=1.0)
+    late = guard.with_grant(replace(GRANT, unbound=older), sent_at=2.0)
+    assert (late.unbound, late.run_until) == (newer, guard.run_until)
+    assert guard.with_removal(3.0).host_epoch == FRESH.host_epoch
+
+
+def test_a_peer_is_known_until_a_grant_omits_it_and_a_mere_query_gets_no_promise() -> None:
+    def knows(guard: LeaseGuard, asker: str) -> bool:
+        response, after = guard.answer_peer(PeerRequest(asker=asker, promise_s=0.0), 50.0)
+        assert after.promises == {}
+        return response.knows_asker
+
+    assert [knows(FRESH, "x"), knows(leased(), "b"), knows(leased(), "x")] == [True, True, False]

@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import math
+import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -217,3 +218,28 @@ def test_a_pretimeout_does_not_stop_the_machine_before_the_timeout(
     assert watchdog.arm(KernelDevice(str(tmp_path / "device")), 10) == ""
     watchdog.release()
     assert driver == {set_timeout: 10, set_pretimeout: 0}
+
+
+def test_the_kernels_device_is_fed_and_then_closed_with_the_magic_character(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def round_up(
+        _descriptor: int, _request: int, value: list[int], is_updated: bool = True
+    ) -> None:
+        value[0] += is_updated
+
+    monkeypatch.setattr(fcntl, "ioctl", round_up)
+    (path := tmp_path / "device").touch()
+    device = KernelDevice(str(path))
+    assert device.set_timeout(10) == 11
+    device.feed()
+    link = f"/proc/self/fd/{device.descriptor}"
+    device.release()
+    assert (path.read_bytes(), os.path.realpath(link) == str(path)) == (b"\0V", False)
+
+
+def test_the_search_finds_the_longest_timeout_of_every_driver() -> None:
+    for most_s in range(TIMEOUT_S, 40):
+        watchdog = armed(device := FakeDevice(most_s=most_s, step_s=2))
+        watchdog.change_timeout(device, 37)
+        assert watchdog.timeout_s == device.timeout_s == min(36, most_s + most_s % 2)

@@ -7,16 +7,23 @@ from typing import Any, Final
 
 import pytest
 
-from pool_master.core.ha.bindings import are_bindings_current
+from pool_master.core.ha.bindings import (
+    are_bindings_current,
+    bound_guests,
+    decide_unbound,
+    is_drained,
+    unbound_list_to_send,
+)
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import FencingExemptionsChanged, HaEnabled, HostDeathConfirmed
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_power_fenced
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE
+from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
 from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.protocol.messages import DomainChange, DomainState
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, VmOperation
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -24,13 +31,17 @@ from tests.support.facts import (
     OTHER_VM_UUID,
     POOL,
     VM,
+    VM_UUID,
     a_pool,
     domain_changed,
     domain_observation,
+    host_ref,
     inventory,
+    operation_accepted,
     running,
 )
 from tests.support.spec import Example, given, request_for
+from tests.support.storage import VDI, a_disk
 
 KEEPS_ALL: Final = FencingExemptionsChanged(host=HOST, added=(ALL_VMS,))
 PROTECTED: Final[dict[str, Any]] = {"ha_restart_priority": "restart", "ha_always_run": True}
@@ -148,3 +159,46 @@ def test_guests_whose_power_the_pool_has_cut_start_again() -> None:
     assert HostDeathConfirmed(host=HOST, evidence="fence_x: it is off") in events
     look(example)
     assert sorted(example.pool.restarts) == sorted((VM, OTHER_VM))
+
+
+@pytest.mark.parametrize(
+    ("confirmed", "removed"), [(None, ()), ((VM_UUID,), ("gone",)), ((), (VM_UUID, "gone"))]
+)
+def test_an_exemption_is_logged_before_it_is_sent_and_removed_only_after_the_host_has_dropped_it(
+    confirmed: tuple[str, ...] | None, removed: tuple[str, ...]
+) -> None:
+    outdated = FencingExemptionsChanged(
+        host=HOST, added=(VM_UUID, "gone"), removed=(OTHER_VM_UUID,)
+    )
+    example = half_protected().and_given(outdated)
+    assert unbound_list_to_send(example.pool, example.host()) == ()
+    assert [vm.ref for vm in bound_guests(example.pool, example.host())] == [OTHER_VM]
+
+    (change,) = decide_unbound(example.pool, HOST, confirmed)
+
+    assert change == FencingExemptionsChanged(host=HOST, added=(OTHER_VM_UUID,), removed=removed)
+    assert unbound_list_to_send(example.and_given(change).pool, example.host()) == (OTHER_VM_UUID,)
+    assert are_bindings_current(example.pool) is (VM_UUID in removed)
+    assert decide_unbound(example.pool, HOST, confirmed) == []
+    assert decide_unbound(example.pool, host_ref(9), ()) == []
+    assert are_bindings_current(without_protection().pool)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize("work", ["stale domain", "arriving guest", "disk"])
+def test_a_disabled_host_is_drained_only_without_work_of_its_own(work: str, number: int) -> None:
+    host = host_ref(number)
+    example = a_disk()
+    if work == "stale domain":
+        example.and_given(ev.StaleDomainFound(host=host, vm_uuid=VM_UUID, incarnation=1))
+    elif work == "arriving guest":
+        example.and_given(
+            operation_accepted(VmOperation.POOL_MIGRATE, host=HOST_2, destination=host)
+        )
+    else:
+        example.when_called("VDI.destroy", VDI).then_apply()
+        (operation,) = example.pool.in_flight(StorageOperationRecord).values()
+        host = operation.host
+    assert not is_drained(example.pool, example.host())
+    example.and_given(ev.HostDisabled(host=HOST))
+    assert is_drained(example.pool, example.host()) is (host != HOST)

@@ -7,7 +7,9 @@ from hypothesis import strategies as st
 
 from pool_master.core.leases.authority import (
     ISOLATION_TIMEOUT_S,
+    LEADER_SILENCE_TIMEOUT_S,
     PROMISE_S,
+    WITNESSED_ISOLATION_TIMEOUT_S,
     Authority,
     PredecessorLimits,
     Renewal,
@@ -198,3 +200,18 @@ def test_no_leader_grants_after_its_successor_assumes_that_it_has_stopped(
     )
     # Also where hosts may keep their guests for longer after each lease.
     assert authority.grants_until + authority.grace_s <= heritage.dead_at(answers) + 1e-9
+
+
+def test_a_leader_with_witnesses_notices_its_isolation_sooner_and_can_give_everything_up() -> None:
+    authority = leader(Renewal(beat=1, sent_at=100.0, witnesses=BOTH))
+    authority.record_promise("a", 100.0)
+    limit = 100.0 + WITNESSED_ISOLATION_TIMEOUT_S
+    assert [authority.may_grant(limit + x, -math.inf) for x in (-0.1, 0.0)] == [True, False]
+    assert authority.expires_at == 100.0 + AUTHORITY_S
+    authority.end()
+    assert (authority.masters_with_promise(100.0), authority.expires_at) == ((), -math.inf)
+
+
+def test_a_witness_counts_the_leader_as_active_for_a_time_after_each_request() -> None:
+    (witness := Witness(started_at=0.0)).respond(question(1), 100.0)
+    assert witness.leader_active_until == 100.0 + LEADER_SILENCE_TIMEOUT_S

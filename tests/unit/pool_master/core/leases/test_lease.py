@@ -11,6 +11,7 @@ from pool_master.config import load_config
 from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import GENERAL_OUTAGE_S, LeaseTable, LeaseTimes
 from shared.process.config import ConfigError
+from shared.protocol.peers import GRANT_GAP_S_MAX, PROMISED_S_MIN
 from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 
@@ -254,3 +255,73 @@ def test_no_change_of_the_timeout_declares_a_host_dead_too_early(
         kept_s = (times.lease_s + grace_s + times.fence_s) * (1 + CLOCK_DRIFT)
         stopped_at = max(stopped_at, now + kept_s)
     assert table.surely_dead_at(HOST) > stopped_at
+
+
+def renewed_table(until: float, promised_s: float = 0.0) -> LeaseTable:
+    """Return a table in which HOST got its last lease at 100, and a peer gets one every second."""
+    leases = LeaseTable(TIMES, since=0.0, predecessor=Predecessor(0.0))
+    for now in range(int(until) + 1):
+        leases.grant("peer", now, promised_s=promised_s)
+        if now == 100:
+            leases.grant(HOST, now, 25.0)
+    return leases
+
+
+def test_the_derived_times() -> None:
+    times = LeaseTimes(heartbeat_s=2.0, lease_s=4.0, fence_s=3.0, margin_s=0.5, authority_s=4.0)
+    assert (times.first_request_timeout_s, times.problems()) == (6.0, [])
+    assert times.dead_after_s(100.0) == pytest.approx(107.5 + 100.0 * CLOCK_DRIFT)
+    assert times.promised_dead_after_s == PROMISED_S_MIN + 3.5
+    assert LeaseTimes(lease_s=100.0).grace_s(TIMEOUT_S_MIN) == 0.0
+    assert LeaseTimes(margin_s=0.0).problems()
+
+
+@pytest.mark.parametrize("doubt", ["", "promise", "gap", "late hosts"])
+def test_a_host_must_self_fence_at_the_end_of_its_grace_period_unless_peers_may_hold_it(
+    doubt: str,
+) -> None:
+    ends_at = 100.0 + TIMES.lease_s + 25.0 * (1 + CLOCK_DRIFT)
+    last_grant_at = ends_at - (GRANT_GAP_S_MAX + 1 if doubt == "gap" else 0.0)
+    leases = renewed_table(last_grant_at, promised_s=60.0 * (doubt == "promise"))
+    if doubt == "late hosts":
+        leases.late_hosts_due_at = leases.expires_at(HOST) + 0.1
+    assert [leases.keeps_guests(HOST, ends_at + x) for x in (-0.01, 0.0)] == [True, False]
+    assert [leases.must_self_fence(HOST, ends_at + x) for x in (-0.01, 0.0)] == [False, not doubt]
+    assert leases.surely_dead_at(HOST, has_grace=False) == (
+        ends_at + TIMES.promised_dead_after_s if doubt == "gap" else 100.0 + TIMES.dead_after_s()
+    )
+
+
+@pytest.mark.parametrize("is_provisional", [False, True])
+def test_a_grant_records_the_gap_before_it_and_only_a_full_member_ends_the_gap(
+    is_provisional: bool,
+) -> None:
+    leases = renewed_table(110.0)
+    leases.grant("new", 200.0, is_provisional=is_provisional)
+    assert leases.surely_dead_at(HOST) == 200.0 + TIMES.promised_dead_after_s
+    assert leases.detect_grant_gap(200.5) is is_provisional
+
+
+@pytest.mark.parametrize(("outage_s", "short_s"), [(15.0, math.inf), (20.0, 10.0), (45.0, 0.0)])
+def test_the_time_for_late_hosts_grows_with_the_outage(outage_s: float, short_s: float) -> None:
+    leases = LeaseTable(TIMES, since=0.0, predecessor=Predecessor(0.0, last_seen_at=99.0))
+    for now in (100.0, 100.0 + outage_s, 101.0 + outage_s):
+        leases.record_served_request(now, 50.0)
+    assert leases.late_hosts_due_at == 100.0 + outage_s + TIMES.dead_after_s(50.0) - short_s
+
+
+def test_a_request_is_a_heartbeat_only_while_the_grants_reach_the_host() -> None:
+    leases = LeaseTable(TIMES, since=0.0, predecessor=Predecessor(0.0))
+
+    def heartbeat_after(now: float, *, is_expired: bool) -> float:
+        leases.record_request(HOST, now)
+        leases.record_lease_state(HOST, now, is_expired=is_expired)
+        leases.grant(HOST, now)
+        return leases.last_heartbeat_at(HOST, now)
+
+    steps = [(1.0, False), (2.0, True), (3.0, True), (50.0, True), (51.0, True), (52.0, False)]
+    assert [heartbeat_after(now, is_expired=x) for now, x in steps] == [1, 2, 2, 50, 50, 52]
+    assert leases.last_heartbeat_at(HOST, 52.0 + TIMES.lease_s) == -math.inf
+    for host, since in ((HOST, 52.0), ("silent", 0.0)):
+        due_at = since + TIMES.first_request_timeout_s
+        assert [leases.has_recent_request(host, due_at + x) for x in (-0.1, 0.0)] == [True, False]

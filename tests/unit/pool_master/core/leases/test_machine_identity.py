@@ -4,9 +4,12 @@ from typing import Final
 
 import pytest
 
-from pool_master.core.leases.machine_identity import identity_refusal
+from pool_master.core.leases.machine_identity import decide_boot_accepted, identity_refusal
+from pool_master.core.log.ha_events import HostBootAccepted
 from shared.protocol.machine import Hardware, MachineIdentity
 from shared.protocol.messages import OTHER_BOOT, OTHER_MACHINE, REPLACED, LeaseRequest
+from tests.support.facts import HOST, a_pool, host_ref
+from tests.support.spec import given
 
 BOARD: Final = Hardware("board-1", ("aa:01", "aa:02"))
 KNOWN: Final = MachineIdentity("boot-1", BOARD)
@@ -75,4 +78,14 @@ def test_a_machine_with_frozen_guests_is_not_accepted_after_its_clone_has_acted_
     assert (
         identity_refusal(MachineIdentity("boot-2", BOARD), request, is_active=False, is_dead=True)
         == REPLACED
+    )
+
+
+def test_only_a_new_boot_of_a_known_host_is_recorded() -> None:
+    pool = given(*a_pool(), HostBootAccepted(host=HOST, machine=KNOWN)).pool
+    assert decide_boot_accepted(pool, HOST, COPY) == [HostBootAccepted(host=HOST, machine=COPY)]
+    assert (
+        decide_boot_accepted(pool, HOST, KNOWN)
+        == decide_boot_accepted(pool, host_ref(9), COPY)
+        == []
     )

@@ -5,12 +5,16 @@ from typing import Final
 import pytest
 
 from pool_master.core.leases.authority import Predecessor
-from pool_master.core.leases.first_lease import may_be_full_member
+from pool_master.core.leases.first_lease import (
+    decide_admission,
+    lacks_steady_member,
+    may_be_full_member,
+)
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
-from pool_master.core.log.ha_events import HostAdmitted
+from pool_master.core.log.ha_events import HostAdmitted, HostBecameUnreachable, HostUnresponsive
 from shared.protocol.peers import peers_digest
-from tests.support.facts import HOST, HOST_2, a_pool, host_joined, host_ref, host_uuid
+from tests.support.facts import HOST, HOST_2, VM, a_pool, host_joined, host_ref, host_uuid
 from tests.support.spec import Example, given
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 
@@ -106,3 +110,51 @@ def test_provisional_members_become_full_members_when_all_older_hosts_are_remove
     example = joined(2, ev.HostDeclaredDead(host=HOST, evidence="")).and_given(*provisional)
     assert not may(example, knowing=(2,), steady=(2,))
     assert may(example.and_given(ev.HostForgotten(host=HOST)))
+
+
+PROVISIONAL: Final = HostAdmitted(host=host_ref(NEW), is_provisional=True)
+SILENT: Final = HostUnresponsive(host=HOST_2)
+
+
+@pytest.mark.parametrize(
+    ("facts", "knowing", "is_provisional"),
+    [
+        ([], (1, 2), None),
+        ([], (1,), None),
+        ([SILENT], (1,), True),
+        ([HostBecameUnreachable(host=HOST_2, evidence="")], (1,), True),
+        ([ev.HostDeclaredDead(host=HOST_2, evidence="", survivors=(VM,))], (1,), None),
+        ([SILENT, HostUnresponsive(host=HOST)], (), None),
+        ([SILENT, HostAdmitted(host=HOST, is_provisional=True)], (1,), None),
+        ([SILENT, PROVISIONAL], (1,), None),
+        ([SILENT, PROVISIONAL], (1, 2), False),
+    ],
+)
+def test_a_newcomer_is_provisional_while_only_unresponsive_hosts_do_not_know_it(
+    facts: list[ev.Event], knowing: tuple[int, ...], is_provisional: bool | None
+) -> None:
+    def admit(number: int) -> list[HostAdmitted]:
+        return decide_admission(
+            joined(2).and_given(*facts).pool,
+            host_ref(number),
+            knows_all=lambda uuid: uuid in map(host_uuid, knowing),
+            is_steady=lambda _uuid: False,
+        )
+
+    assert [(x.host, x.is_provisional) for x in admit(NEW) + admit(NEW + 1)] == (
+        [] if is_provisional is None else [(host_ref(NEW), is_provisional)]
+    )
+
+
+@pytest.mark.parametrize(
+    ("suspect", "steady", "is_lacking"),
+    [(2, (), True), (2, (2, NEW), True), (2, (1,), False), (NEW, (), False)],
+)
+def test_beside_a_provisional_member_a_timeout_needs_another_steady_full_member(
+    suspect: int, steady: tuple[int, ...], is_lacking: bool
+) -> None:
+    for facts, expected in (((), False), ((PROVISIONAL,), is_lacking)):
+        pool, uuids = joined(2).and_given(*facts).pool, [host_uuid(x) for x in steady]
+        assert (
+            lacks_steady_member(pool, pool.hosts[host_ref(suspect)], uuids.__contains__) is expected
+        )

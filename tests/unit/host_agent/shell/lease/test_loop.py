@@ -1,0 +1,455 @@
+"""The lease keeper alone: its requests, its promises, and the orders that its watchdog gets."""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from typing import Any, Final, cast
+
+import pytest
+from msgspec.structs import replace
+
+from host_agent.core.control.lease import PROMISE_LEAD_S, PeerRequest, PeerResponse
+from host_agent.core.control.storage_heartbeat import HeartbeatRecord
+from host_agent.shell.lease.loop import (
+    ARRIVAL_QUERY_TIMEOUT_S,
+    LEASE_REPORT_INTERVAL_S,
+    MEMBERSHIP_CHECK_INTERVAL_S,
+    RESTART_GRACE_TIMEOUT_S,
+    LeaseKeeper,
+)
+from host_agent.shell.lease.self_fencing import AGENT_TIMEOUT_S, SelfFencing
+from host_agent.shell.ports.metrics import Metrics
+from host_agent.shell.ports.watchdog import FencingOptions
+from host_agent.shell.simulated.fabric import SimulatedFabric
+from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
+from shared.messaging.bus import BusUnavailable
+from shared.process.background import in_background
+from shared.process.event_loop import loop_time
+from shared.protocol.codec import decode, encode
+from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
+from shared.protocol.machine import MachineIdentity
+from shared.protocol.messages import FORGOTTEN, REPLACED, LeaseGranted, LeaseRefused, LeaseRequest
+from shared.protocol.peers import addresses_digest, peers_digest
+from shared.protocol.version import PROTOCOL_VERSION
+from shared.settings.ha_timeout import PLANNED_RESTART_S
+from tests.support.agents import VM, domain
+from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
+from vmpool.simulator.world.virtual_time import virtual
+
+PEERS: Final = {"a": "address of a", "b": "address of b"}
+GRANT: Final = LeaseGranted(
+    term=1,
+    lease_s=6.0,
+    fence_s=3.0,
+    extra_s=14.0,
+    peers=PEERS,
+    may_thaw=True,
+    unbound=UnboundGuests(version=(1, 1), vms=("spared",)),
+    protocol=PROTOCOL_VERSION,
+)
+NO_LEASE: Final = PeerResponse(host="b", has_lease=False, promise_s_max=900.0)
+HAS_LEASE: Final = replace(NO_LEASE, has_lease=True)
+SOON_S: Final = 0.01
+
+
+class Host:
+    """The leader, the peer "b", the storage and the watchdog of the host "a"."""
+
+    keeper: LeaseKeeper
+    address = PEERS["a"]
+
+    def __init__(self) -> None:
+        self.reply: Any = GRANT
+        self.peer: PeerResponse | None = None
+        self.record: HeartbeatRecord | None = None
+        self.deadline: float | None = None
+        self.requests, self.replies = list[LeaseRequest](), list[object]()
+        self.questions, self.written = list[tuple[PeerRequest, Any]](), list[HeartbeatRecord]()
+        self.options, self.is_enabled, self.is_broken = FencingOptions(), True, False
+        self.disk, self.fabric = MemoryJournalDisk("journal"), SimulatedFabric()
+        self.hypervisor, self.metrics = SimulatedHypervisor(self.fabric, "a"), Metrics()
+
+    @asynccontextmanager
+    async def agent(self, boot_id: str = "boot") -> AsyncIterator[LeaseKeeper]:
+        ports: dict[str, Any] = dict.fromkeys(("bus", "peers", "watchdog", "heartbeat_store"), self)
+        self.keeper = LeaseKeeper(
+            host="a",
+            machine=MachineIdentity(boot_id=boot_id),
+            topic="topic",
+            journal=await open_memory_journal(self.disk),
+            metrics=self.metrics,
+            clock=loop_time,
+            wall_clock_us=lambda: 7,
+            heartbeat_s=1.0,
+            first_lease_s=4.0,
+            first_fence_s=1.5,
+            fencing=SelfFencing(
+                self.hypervisor, responding_storage=lambda _: {}, heartbeat_directory=""
+            ),
+            on_reply=self.replies.append,
+            conditions=lambda: (),
+            wants_dependencies=lambda: True,
+            **ports,
+        )
+        await self.keeper.prepare()
+        async with in_background(self.keeper.run):
+            await asyncio.sleep(SOON_S)
+            yield self.keeper
+
+    async def wait(self, seconds: float, **state: object) -> None:
+        vars(self).update(state)
+        await asyncio.sleep(seconds)
+
+    @property
+    def left_s(self) -> float:
+        """The time until the watchdog's deadline."""
+        return round(cast("float", self.deadline) - loop_time(), 1)
+
+    async def request(self, topic: str, data: bytes, *, timeout_s: float) -> bytes:
+        assert (topic, timeout_s >= 2.0) == ("topic", True)
+        self.requests.append(decode(data, LeaseRequest))
+        if self.reply is None:
+            raise BusUnavailable("no leader")
+        return self.reply if isinstance(self.reply, bytes) else encode(self.reply)
+
+    async def ask(self, address: str, question: PeerRequest, *, timeout_s: float) -> Any:
+        assert (address, question.asker, timeout_s >= 0.5) == (PEERS["b"], "a", True)
+        self.questions.append((question, self.deadline))
+        return self.peer
+
+    async def exchange(self, mine: bytes, others: Iterable[str]) -> dict[str, bytes]:
+        self.written.append(decode(mine, HeartbeatRecord))
+        if self.record is None:
+            return {}
+        answers = {"a": self.written[-1].question} if self.record.answers else {}
+        record = replace(self.record, question=f"b/{len(self.written)}", answers=answers)
+        return dict.fromkeys(others, encode(record))
+
+    async def start(self) -> float | None:
+        return self.deadline
+
+    async def set_deadline(self, deadline: float, options: FencingOptions) -> None:
+        self.deadline, self.options = deadline if self.is_enabled else None, options
+
+    def is_up_to_date(self) -> bool:
+        return True
+
+    def has_failed(self) -> bool:
+        return self.is_broken
+
+
+@virtual
+async def test_a_request_describes_the_host_and_only_its_durable_knowledge() -> None:
+    async with (host := Host()).agent() as keeper:
+        host.disk.stall.begin()
+        await host.wait(1.0, reply=replace(GRANT, peers={**PEERS, "c": "new"}))
+        known = LeaseRequest(
+            host="a",
+            journal="journal",
+            epoch=1,
+            peer_address=PEERS["a"],
+            machine=MachineIdentity(boot_id="boot"),
+            time_us=7,
+            protocol=PROTOCOL_VERSION,
+            conditions=(),
+        )
+        assert host.requests[1] == replace(
+            known,
+            peers_known=peers_digest(["b"]),
+            addresses_known=addresses_digest(PEERS),
+            has_watchdog=True,
+            host_epoch=0,
+            unbound_known=(1, 1),
+            answers_heard=1,
+            wants_dependencies=True,
+        )
+        await host.wait(1.0, reply=None)
+        first, _, third = host.requests
+        assert (first.is_lease_expired, first.host_epoch, first.answers_heard) == (True, -1, 0)
+        assert (third.peers_known, third.addresses_known) == (peers_digest(()), "")
+        assert (third.answers_heard, len(host.replies)) == (2, 2)
+        await keeper.report_conditions(())
+        assert host.requests[-1] == replace(known, is_report_only=True)
+
+
+@virtual
+async def test_the_watchdogs_deadline_moves_only_with_a_grant() -> None:
+    async with (host := Host()).agent() as keeper:
+        timeout_s, losses = keeper.guard.hardware_timeout_s, keeper.losses()
+        assert GRANT.unbound is not None
+        expected = FencingOptions(last_s=1.0, unbound=GRANT.unbound, device_timeout_s=timeout_s)
+        assert (host.left_s, host.options, keeper.host_epoch()) == (22.0, expected, 0)
+        refusal = LeaseRefused(term=1, reason="other", protocol=PROTOCOL_VERSION)
+        for reply in (b"garbage", replace(GRANT, protocol=0), refusal, None):
+            await host.wait(2.0, reply=reply)
+        assert (host.left_s, host.replies[1:]) == (14.0, [refusal] * 2)
+        assert host.options.kill_at - loop_time() == pytest.approx(AGENT_TIMEOUT_S, abs=1.0)
+        assert (keeper.must_fence(), keeper.losses()) == (False, losses)
+        await host.wait(16.0)
+        assert (keeper.must_fence(), keeper.losses()) == (True, losses + 1)
+        host.deadline = None
+        await host.wait(1.0, reply=GRANT, is_broken=True)
+        assert (host.left_s, keeper.may_start()) == (-3.0, False)
+        await host.wait(1.0, is_broken=False)
+        await host.wait(1.0, is_broken=True, deadline=None)
+        assert host.left_s == 21.0, "the order lets the watchdog be replaced"
+
+
+@pytest.mark.parametrize(
+    ("state", "left_s"),
+    [
+        ({"deadline": None}, 8.0),
+        ({"deadline": math.inf}, 8.0),
+        ({}, 17.0),
+        ({"is_enabled": True, "had_watchdog": False}, 8.0),
+        ({"is_enabled": False, "had_watchdog": False}, 22.0),
+        ({"is_enabled": False, "deadline": None}, 8.0),
+    ],
+    ids=str,
+)
+@virtual
+async def test_a_new_agent_inherits_the_deadline_or_allows_one_lease(
+    state: dict[str, Any], left_s: float
+) -> None:
+    host = Host()
+    host.is_enabled = state.get("had_watchdog", True)
+    async with host.agent():
+        pass
+    await host.wait(5.0, reply=None, **state)
+    async with host.agent() as keeper:
+        assert keeper.guard.watchdog_at - loop_time() == pytest.approx(left_s, abs=0.1)
+        assert host.deadline == (keeper.guard.watchdog_at if host.is_enabled else None)
+    if state.get("is_enabled"):
+        await host.wait(0.0, is_enabled=False, deadline=None)
+        async with host.agent() as keeper:
+            assert keeper.guard.watchdog_at - loop_time() < 9.0, "the pool may know the watchdog"
+
+
+@pytest.mark.parametrize("boot_id", ["boot", "next boot"])
+@virtual
+async def test_a_new_agent_needs_promises_and_reports_frozen_guests_only_in_the_same_boot(
+    boot_id: str,
+) -> None:
+    async with (host := Host()).agent():
+        pass
+    await host.wait(0.0, reply=None, deadline=None)
+    async with host.agent(boot_id):
+        await host.wait(2.0)
+        assert any(x.promise_s for x, _ in host.questions) is (boot_id == "boot")
+        assert host.requests[-1].has_frozen_guests is (boot_id == "boot")
+
+
+@virtual
+async def test_a_new_agent_releases_the_promises_that_its_predecessor_may_have_obtained() -> None:
+    async with (host := Host()).agent():
+        await host.wait(2.0, peer=HAS_LEASE)
+        assert host.questions == []
+    async with host.agent():
+        await host.wait(3.0)
+    assert [x.is_release for x, _ in host.questions].count(True) == 1
+
+
+@virtual
+async def test_promises_are_requested_late_and_released_after_the_watchdog_has_dropped_them() -> (
+    None
+):
+    async with (host := Host()).agent() as keeper:
+        await host.wait(20.0 - PROMISE_LEAD_S - 0.1, reply=None, peer=NO_LEASE)
+        assert [x.promise_s for x, _ in host.questions] == [0.0] * round(
+            4.0 / MEMBERSHIP_CHECK_INTERVAL_S
+        )
+        await host.wait(20.0)
+        assert 21.0 <= host.left_s <= 22.0
+        assert keeper.fencing.no_peer_had_lease_at == pytest.approx(loop_time(), abs=0.5)
+        assert len(host.questions) < 50
+
+        await host.wait(3.0, reply=replace(GRANT, extra_s=0.0, lease_s=9.0), questions=[])
+        await host.wait(0.0, reply=replace(GRANT, extra_s=2.0, lease_s=9.0))
+        releases = [(x, at) for x, at in host.questions if x.is_release]
+        assert 4 <= len(releases) <= 7, "a peer without a lease may promise again"
+        assert {x.promise_s for x, _ in releases} == {0.0}
+        assert all(at <= keeper.guard.granted_until + 2.0 for _, at in releases)
+        await host.wait(1.0, peer=HAS_LEASE)
+        await host.wait(3.0, questions=[])
+        assert host.questions == []
+
+
+@pytest.mark.parametrize("peer", [None, HAS_LEASE])
+@virtual
+async def test_a_peer_that_is_silent_or_has_a_lease_proves_nothing(
+    peer: PeerResponse | None,
+) -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.wait(20.0, reply=None, peer=peer)
+        assert (host.left_s, keeper.fencing.no_peer_had_lease_at) == (2.0, -math.inf)
+        await host.wait(keeper.guard.promise_s + 2.0, reply=GRANT, peer=None)
+        await host.wait(3.0, questions=[])
+        assert host.questions == [], "any promise has expired"
+
+
+@virtual
+async def test_a_release_is_journaled_before_it_is_confirmed() -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.wait(7.0, reply=None)
+        await keeper.answer_peer(PeerRequest(asker="b", promise_s=0.5))
+        assert host.disk.synced_values
+        await keeper.answer_peer(PeerRequest(asker="b", promise_s=60.0))
+        await host.wait(1.0, reply=GRANT)
+        assert (round(host.requests[-1].promised_s), keeper.may_start()) == (59, False)
+        host.disk.stall.begin()
+        release = PeerRequest(asker="b", promise_s=0.0, is_release=True)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(keeper.answer_peer(release), 1.0)
+        assert (host.requests[-1].promised_s, keeper.may_start()) == (0.0, True)
+
+
+@pytest.mark.parametrize("dead", ["b", "c"])
+@virtual
+async def test_a_promise_ends_when_its_peer_is_declared_dead(dead: str) -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.wait(7.0, reply=None)
+        await keeper.answer_peer(PeerRequest(asker="b", promise_s=60.0))
+        await host.wait(1.0, reply=replace(GRANT, dead_hosts={dead: 1}))
+        assert keeper.may_start() is (dead == "b")
+        keeper.fencing.unreported_kills.append(VM)
+        assert not keeper.may_start()
+
+
+@virtual
+async def test_promises_are_exchanged_through_the_storage_while_renewals_are_overdue() -> None:
+    async with (host := Host()).agent() as keeper:
+        record = HeartbeatRecord(
+            question="", promise_s=30.0, answers={"a": ""}, promise_s_max=900.0
+        )
+        await host.wait(4 * LEASE_REPORT_INTERVAL_S, record=record)
+        assert (3 <= len(host.written) <= 5, keeper.guard.promises) == (True, {})
+        assert host.written[-1].leased_s > 5.0
+        assert host.written[-1].question.startswith("journal/1/")
+
+        await host.wait(24.0, reply=None)
+
+        assert 21.5 <= host.left_s <= 22.0
+        assert keeper.guard.promises["b"] - loop_time() == pytest.approx(30.0, abs=0.3)
+        assert keeper.fencing.heartbeat_worked_at == pytest.approx(loop_time(), abs=0.3)
+        assert (bool(host.disk.synced_values), "b" in host.written[-1].answers) == (True, True)
+        await host.wait(1.0, record=None)
+        assert keeper.fencing.heartbeat_worked_at < loop_time() - 0.9
+        await host.wait(0.3, record=HeartbeatRecord(question="", dead_hosts={"a": 1}))
+        assert (host.left_s <= 2.0, host.options.kill_at) == (True, -math.inf)
+
+
+@pytest.mark.parametrize(
+    "grant",
+    [
+        replace(GRANT, peers={}),
+        replace(GRANT, unbound=UnboundGuests(version=(1, 1), vms=(ALL_VMS,))),
+    ],
+)
+@virtual
+async def test_a_host_that_never_self_fences_needs_no_heartbeat_and_no_restart_grace(
+    grant: LeaseGranted,
+) -> None:
+    (host := Host()).reply = grant
+    async with host.agent() as keeper:
+        await host.wait(5.0)
+        await keeper.request_restart_grace()
+        assert (host.written, [x for x in host.requests if x.returns]) == ([], [])
+
+
+@pytest.mark.parametrize("reply", [None, GRANT, replace(GRANT, extra_s=PLANNED_RESTART_S)])
+@virtual
+async def test_a_restart_waits_for_a_longer_grace_period_for_a_limited_time(reply: Any) -> None:
+    async with (host := Host()).agent() as keeper:
+        host.reply, began = reply, loop_time()
+        await keeper.request_restart_grace()
+        is_granted = host.left_s > PLANNED_RESTART_S
+        assert loop_time() - began == pytest.approx(0.0 if is_granted else RESTART_GRACE_TIMEOUT_S)
+        assert is_granted is (reply not in (None, GRANT))
+        assert sum(x.returns for x in host.requests) in ((1,) if is_granted else range(8, 20))
+
+
+@pytest.mark.parametrize(("reason", "left_s"), [(FORGOTTEN, -1.0), (REPLACED, 7.0)])
+@pytest.mark.parametrize("term", [0, 1])
+@virtual
+async def test_only_the_current_leaders_refusal_cuts_the_deadline_short(
+    reason: str, left_s: float, term: int
+) -> None:
+    async with (host := Host()).agent():
+        await host.hypervisor.start(domain(), paused=False)
+        await host.wait(
+            1.0, reply=LeaseRefused(term=term, reason=reason, protocol=PROTOCOL_VERSION)
+        )
+        assert host.left_s == (left_s if term else 21.0)
+        assert bool(host.fabric.running_guests()) is not (term == 1 and reason == FORGOTTEN)
+
+
+@virtual
+async def test_no_grant_counts_and_no_guest_thaws_while_outdated_guests_are_being_killed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.hypervisor.start(domain(), paused=False)
+        await host.wait(22.0, reply=None)
+        kill = keeper.fencing.kill_outdated_guests
+
+        async def kill_slowly(*arguments: Any) -> None:
+            host.reply = GRANT
+            await asyncio.sleep(3.5)
+            await kill(*arguments)
+
+        monkeypatch.setattr(keeper.fencing, "kill_outdated_guests", kill_slowly)
+        await host.wait(4.0, reply=replace(GRANT, may_thaw=False))
+        assert (keeper.must_fence(), host.fabric.running_guests()) == (True, [])
+        await host.wait(1.0)
+        assert (host.left_s, keeper.fencing.unreported_kills) == (22.0, [VM])
+
+
+@virtual
+async def test_a_shutdown_kills_the_frozen_guests_and_forbids_the_watchdog_to_freeze() -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.hypervisor.start(domain(), paused=False)
+        await host.wait(22.0, reply=None)
+        await keeper.disable_freezing()
+        assert (host.options.kill_at, keeper.fencing.unreported_kills) == (-math.inf, [VM])
+
+
+@virtual
+async def test_waiters_wake_for_a_change_of_the_lease_but_not_for_a_renewal() -> None:
+    async with (host := Host()).agent() as keeper:
+
+        async def wakes_after_s(**state: object) -> float:
+            vars(host).update(state)
+            began = loop_time()
+            await keeper.changed.wait(timeout_s=3.0)
+            return round(loop_time() - began)
+
+        assert await wakes_after_s() == 3
+        assert await wakes_after_s(reply=replace(GRANT, extra_s=60.0)) == 1
+        await host.wait(4.5, reply=None)
+        assert await wakes_after_s(reply=replace(GRANT, extra_s=60.0)) <= 1
+
+
+@virtual
+async def test_a_newly_enabled_watchdog_is_journaled_before_the_agent_continues() -> None:
+    (host := Host()).is_enabled = False
+    async with host.agent():
+        pass
+
+    def stall() -> None:
+        host.disk.stall.begin()
+
+    host.is_enabled, host.disk.on_flushed = True, stall
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(5.0), host.agent():
+            pass
+
+
+@virtual
+async def test_an_arrival_is_queried_often_and_for_a_limited_time() -> None:
+    async with (host := Host()).agent() as keeper:
+        assert await keeper.query_arrivals(VM) == ()
+        host.reply, began = None, loop_time()
+        assert await keeper.query_arrivals(VM) is None
+        assert loop_time() - began == pytest.approx(ARRIVAL_QUERY_TIMEOUT_S, abs=0.6)
+        assert sum(x.arriving == VM for x in host.requests) > ARRIVAL_QUERY_TIMEOUT_S
