@@ -48,12 +48,17 @@ class Stage:
     detector: FailureDetector
     lost: list[tuple[float, str]] = field(default_factory=list)
     is_second_alive: bool = True
+    discarded: list[str] = field(default_factory=list)
+    # For each commit that declares a host dead, whether the host was refused leases meanwhile.
+    was_refused: list[bool] = field(default_factory=list)
 
     def told(self, commit: Commit) -> None:
         now = asyncio.get_running_loop().time()
         for recorded in commit.events:
             if isinstance(recorded.event, ev.HostDeclaredDead):
                 self.lost.append((now, recorded.event.evidence))
+                uuid = self.writer.pool.hosts[recorded.event.host].uuid
+                self.was_refused.append(self.detector.refuses_lease(uuid))
 
     async def renew(self) -> None:
         while True:
@@ -69,14 +74,15 @@ async def stage(*, hosts: int = 2) -> AsyncIterator[Stage]:
         MemoryLog(MemoryRecords()), Pool(), Tail(), term=1, wall_clock_us=lambda: NOW_US
     )
     leases = LeaseTable(TIMES, since=loop.time(), predecessor=Predecessor(loop.time()))
+    discarded: list[str] = []
     detector = FailureDetector(
         writer,
         leases,
         NO_FENCING,
         may_grant=lambda: True,
-        discard_inventory=lambda _: None,
+        discard_inventory=discarded.append,
     )
-    made = Stage(writer, leases, detector)
+    made = Stage(writer, leases, detector, discarded=discarded)
     writer.listeners.append(made.told)
     work = [asyncio.create_task(each) for each in (writer.run(), made.renew())]
     facts = [*a_pool(hosts), *running(ha_restart_priority="restart"), HaEnabled(pool=POOL)]
@@ -102,6 +108,55 @@ async def test_the_evidence_states_how_long_the_host_really_had_no_lease() -> No
         await asyncio.sleep(60.0)
         ((lost_at, evidence),) = pool.lost
         assert evidence.startswith(f"no lease for {lost_at - began_at:.1f} s")
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+@virtual
+async def test_a_host_gets_no_lease_while_it_is_declared_dead_and_must_report_again(
+    is_confirmed: bool,
+) -> None:
+    async with stage() as pool:
+        due_at = pool.leases.surely_dead_at(host_uuid(1))
+        if is_confirmed:
+            await asyncio.sleep(TIMES.lease_s)
+            await pool.detector.declare_dead(HOST, "the rack burns", OPERATOR)
+        await asyncio.sleep(TIMES.dead_after_s() + 10.0)
+        assert is_confirmed or pool.lost[0][0] == pytest.approx(due_at, abs=0.01)
+        assert (pool.was_refused, pool.discarded) == ([True], [host_uuid(1)])
+        assert not pool.detector.refuses_lease(host_uuid(1))
+
+
+@pytest.mark.parametrize("has_watchdog", [True, False])
+@virtual
+async def test_nothing_is_recorded_about_a_host_that_returns_while_the_log_stalls(
+    has_watchdog: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with stage() as pool:
+        submit = pool.writer.submit
+        facts: list[ev.Event] = [HostWatchdogChanged(host=HOST, has_watchdog=has_watchdog)]
+        await submit(Proposal(lambda _: facts, MASTER, "watchdog", "lease"))
+
+        async def submit_late(proposal: Proposal) -> object:
+            pool.leases.grant(host_uuid(1), asyncio.get_running_loop().time())
+            return await submit(proposal)
+
+        monkeypatch.setattr(pool.writer, "submit", submit_late)
+        await asyncio.sleep(TIMES.dead_after_s() + 1.0)
+        assert pool.discarded == [host_uuid(1)]
+        assert pool.writer.pool.is_reachable(HOST)
+
+
+@virtual
+async def test_a_leader_that_may_be_isolated_first_declares_a_host_only_unreachable() -> None:
+    async with stage() as pool:
+        pool.leases.postponed_until = until = asyncio.get_running_loop().time() + 60.0
+        await asyncio.sleep(TIMES.dead_after_s() - POLL_INTERVAL_S)
+        assert pool.writer.pool.is_reachable(HOST)
+        await asyncio.sleep(2 * POLL_INTERVAL_S + 0.01)
+        assert (pool.writer.pool.hosts[HOST].is_unreachable, pool.lost) == (True, [])
+        await asyncio.sleep(60.0)
+        assert pool.lost[0][0] == pytest.approx(until, abs=POLL_INTERVAL_S)
+        assert pool.discarded == [host_uuid(1)] * 2
 
 
 @virtual

@@ -24,9 +24,20 @@ from pool_master.core.log.ha_events import (
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.failure_detector import FailureDetector
-from pool_master.shell.hosts.fence_checks import CHECK_INTERVAL_S, CONCURRENT_CHECKS_MAX
+from pool_master.shell.hosts.fence_checks import (
+    CHECK_INTERVAL_S,
+    CHECK_RETRY_DELAY_S,
+    CONCURRENT_CHECKS_MAX,
+    FAILED_CHECKS_MAX,
+)
 from pool_master.shell.hosts.fencing import FINGERPRINT_KEY, Fencing
-from pool_master.shell.hosts.power_fencing import CONCURRENT_POLLS_MAX, POWER_CUT_RETRY_DELAY_S
+from pool_master.shell.hosts.power_fencing import (
+    CONCURRENT_POLLS_MAX,
+    FIRST_REQUEST_TIMEOUT_S,
+    POWER_CUT_RETRY_DELAY_S,
+    REJOIN_TIMEOUT_S,
+    SLOW_POLL_INTERVAL_S,
+)
 from pool_master.shell.log.writer import Commit, Proposal, Writer
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
@@ -86,7 +97,7 @@ class Rack:
         )
         self.events: list[ev.Event] = []
         self.writer.listeners.append(self._record)
-        self.refusals = 0
+        self.refusals, self.may_grant, self.discarded = 0, True, list[str]()
         topics, broker = Topics("fencing"), MemoryBroker(random.Random(1))
         broker.ensure_streams(topics)
         key = MemoryKeyValue(MemoryBus(broker, "master"), topics.leader_bucket, FINGERPRINT_KEY)
@@ -127,11 +138,17 @@ class Rack:
             self.writer,
             self.leases,
             self._fencing,
-            may_grant=lambda: True,
-            discard_inventory=lambda _: None,
+            may_grant=lambda: self.may_grant,
+            discard_inventory=self.discarded.append,
         )
         async with in_background(self._renew, self.detector.watch, self.detector.power.run):
             yield
+
+    async def send_requests(self, duration_s: float, *, is_known_boot: bool) -> None:
+        """Let the first host send lease requests that are not granted."""
+        for _ in range(round(duration_s / TIMES.heartbeat_s)):
+            self.detector.power.record_request(self.first.uuid, is_known_boot=is_known_boot)
+            await asyncio.sleep(TIMES.heartbeat_s)
 
     async def _renew(self) -> None:
         while True:
@@ -263,7 +280,62 @@ async def test_a_failing_device_raises_one_alert_and_is_untrusted_until_it_works
         assert (rack.alerts, rack.count(FenceDeviceVerified)) == ([], 2)
 
 
+@virtual
+async def test_only_consecutive_failures_count_and_a_removed_device_is_forgotten() -> None:
+    async with leaderless_rack() as rack:
+        rack.first.device.delay_s = 0.0
+        async with rack.leader():
+            await asyncio.sleep(CHECK_INTERVAL_S - 1.0)
+            for failures in (FAILED_CHECKS_MAX - 1, FAILED_CHECKS_MAX - 1, FAILED_CHECKS_MAX):
+                assert rack.alerts == []
+                rack.first.device.is_failing = True
+                await asyncio.sleep(failures * CHECK_RETRY_DELAY_S - 5.0)
+                rack.first.device.is_failing = False
+                await asyncio.sleep(5.0 + CHECK_INTERVAL_S * (failures < FAILED_CHECKS_MAX))
+        assert rack.alerts == ["FENCE_DEVICE_FAILED"]
+        del rack.devices[rack.first.uuid]
+        async with rack.leader():
+            await asyncio.sleep(1.0)
+        assert (rack.alerts, rack.writer.pool.hosts[HOST].failed_fence_device) == ([], "")
+
+
+@virtual
+async def test_a_device_that_answers_after_its_host_has_gone_silent_is_not_verified() -> None:
+    async with leaderless_rack() as rack, rack.leader():
+        rack.first.device.delay_s = 10.0
+        await asyncio.sleep(1.0)
+        rack.first.is_connected = False
+        await asyncio.sleep(15.0)
+        assert rack.count(FenceDeviceVerified) == 0
+
+
 # --- polling
+
+
+@virtual
+@pytest.mark.parametrize("doubt", ["request", "no authority", "HA disabled"])
+async def test_a_report_of_off_is_discarded_if_it_may_no_longer_be_proof(doubt: str) -> None:
+    async with verified_rack() as rack:
+        rack.first.is_on = rack.first.is_connected = False
+        rack.first.device.delay_s = 10.0
+        await asyncio.sleep(5.0)
+        rack.first.is_on, rack.may_grant = True, doubt != "no authority"
+        if doubt == "request":
+            await rack.send_requests(1.0, is_known_boot=False)
+        if doubt == "HA disabled":
+            await rack.write(ev.HaDisabled(pool=POOL))
+        await asyncio.sleep(10.0)
+        assert (rack.lost, rack.discarded) == ([], [])
+
+
+@virtual
+async def test_a_host_that_stays_unreachable_is_polled_rarely() -> None:
+    async with verified_rack() as rack:
+        rack.first.is_connected = rack.machines[1].is_connected = False
+        await asyncio.sleep(2 * DEAD_AFTER_S)
+        rack.first.actions.clear()
+        await asyncio.sleep(3 * SLOW_POLL_INTERVAL_S)
+        assert rack.first.actions in (["status"] * 2, ["status"] * 3)
 
 
 @virtual
@@ -273,7 +345,7 @@ async def test_a_host_that_is_off_is_lost_when_its_lease_expires_and_polling_end
         await asyncio.sleep(TIMES.lease_s - 0.3)
         assert (rack.lost, rack.first.actions) == ([], ["status"] * 2)
         await asyncio.sleep(0.5)
-        assert rack.lost == [REPORTS_OFF]
+        assert (rack.lost, rack.discarded) == ([REPORTS_OFF], [rack.first.uuid])
         await asyncio.sleep(2 * DEAD_AFTER_S)
         assert rack.first.actions == ["status"] * 2
         assert rack.writer.pool.hosts[HOST].enabled
@@ -360,8 +432,84 @@ async def test_the_power_is_cut_once_after_the_timeout(has_watchdog: bool) -> No
         await asyncio.sleep(DEAD_AFTER_S - SELF_FENCES_AFTER_S - 0.5)
         assert not rack.first.is_on
         assert len(rack.lost) == 1
+        assert rack.discarded == [rack.first.uuid]
         await asyncio.sleep(60.0)
         assert rack.first.actions.count("off") == len(rack.lost) == 1
+
+
+@virtual
+async def test_a_leader_without_authority_neither_cuts_the_power_nor_declares_anything() -> None:
+    async with verified_rack() as rack:
+        rack.first.is_connected = rack.may_grant = False
+        await asyncio.sleep(DEAD_AFTER_S + 5.0)
+        await rack.write(HostWatchdogChanged(host=HOST, has_watchdog=False))
+        await asyncio.sleep(5.0)
+        assert rack.first.is_on
+        assert rack.writer.pool.is_reachable(HOST)
+
+
+@virtual
+async def test_a_host_that_asks_for_a_lease_again_gets_time_to_rejoin() -> None:
+    async with verified_rack() as rack:
+        await rack.write(HostWatchdogChanged(host=HOST, has_watchdog=False))
+        rack.first.is_connected = False
+        await rack.send_requests(DEAD_AFTER_S + REJOIN_TIMEOUT_S - 1.0, is_known_boot=False)
+        assert rack.first.is_on
+        await rack.send_requests(2.0, is_known_boot=False)
+        assert not rack.first.is_on
+
+
+@virtual
+@pytest.mark.parametrize("is_known_boot", [True, False, None])
+async def test_an_operators_request_cuts_the_power_only_of_the_boot_that_it_meant(
+    is_known_boot: bool | None,
+) -> None:
+    """With None, the host sends no requests. It may be booting after an earlier leader's cut."""
+    async with leaderless_rack() as rack:
+        async with rack.leader():
+            await asyncio.sleep(5.0)
+        await rack.write(
+            HostWatchdogChanged(host=HOST, has_watchdog=False), ev.HaDisabled(pool=POOL)
+        )
+        await rack.write(ev.HostFencingRequested(host=HOST))
+        rack.first.is_connected = False
+        async with rack.leader(predecessor_grants_s=5.0):
+            for duration_s, is_on in (
+                (4.0 + TIMES.lease_s, True),
+                (FIRST_REQUEST_TIMEOUT_S - 10.0, not is_known_boot),
+                (10.0, is_known_boot is False),
+            ):
+                if is_known_boot is None:
+                    await asyncio.sleep(duration_s)
+                else:
+                    await rack.send_requests(duration_s, is_known_boot=is_known_boot)
+                assert rack.first.is_on is is_on
+
+
+@virtual
+async def test_an_operators_request_uses_no_untrusted_device() -> None:
+    async with verified_rack() as rack:
+        rack.first.is_connected = False
+        failed = FenceDeviceFailed(host=HOST, fingerprint="a", is_miswired=True)
+        await rack.write(failed, ev.HostFencingRequested(host=HOST))
+        await rack.send_requests(20.0, is_known_boot=True)
+        assert rack.first.is_on
+
+
+@virtual
+@pytest.mark.parametrize("was_failing", [False, True])
+async def test_a_postponed_failover_spares_a_host_whose_device_has_shared_the_outage(
+    was_failing: bool,
+) -> None:
+    async with verified_rack() as rack:
+        rack.first.is_connected, rack.first.device.is_failing = False, was_failing
+        rack.leases.postponed_until = loop_time() + DEAD_AFTER_S + 20.0
+        await asyncio.sleep(10.0)
+        rack.first.device.is_failing = False
+        await asyncio.sleep(DEAD_AFTER_S + 9.0)
+        assert (rack.first.is_on, not rack.lost) == (was_failing, was_failing)
+        await asyncio.sleep(2.0)
+        assert not rack.first.is_on
 
 
 @virtual
