@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import struct
+import threading
 from pathlib import Path
 
 import pytest
@@ -43,3 +44,48 @@ def test_only_an_error_that_is_specific_to_the_locked_descriptor_means_lost_lock
         lock = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 100, 1, 0)
         fcntl.fcntl(image, fcntl.F_OFD_SETLK, lock)
         assert lost_locks.has_lost_locks(os.getpid()) is is_lost
+
+
+def test_a_first_block_is_read_without_the_cache_and_without_moving_the_offset(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flags, real_open = list[int](), os.open
+
+    def open_cached(path: str, requested: int) -> int:
+        flags.append(requested)
+        return real_open(path, os.O_RDONLY)
+
+    monkeypatch.setattr(os, "open", open_cached)
+    (image := tmp_path / "a.qcow2").write_bytes(b"data")
+    assert [lost_locks._is_readable(str(x)) for x in (image, tmp_path / "gone")] == [True, False]
+    assert flags == [os.O_RDONLY | os.O_DIRECT] * 2
+    with image.open("rb") as readable, image.open("ab") as unreadable:
+        assert (lost_locks._read_errno(readable.fileno()), readable.tell()) == (0, 0)
+        assert lost_locks._read_errno(unreadable.fileno()) == errno.EBADF
+
+
+def test_a_descriptor_that_cannot_be_duplicated_is_an_error() -> None:
+    with pytest.raises(OSError, match="pidfd_getfd"):
+        lost_locks._duplicate(os.getpid(), 1 << 30)
+
+
+async def test_a_guest_is_named_only_by_a_probe_that_has_found_lost_locks_in_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    guests, may_end = {"lost": 1, "healthy": 2, "exited": 3, "hangs": 4}, threading.Event()
+
+    def has_lost_locks(pid: int) -> bool:
+        if pid == guests["exited"]:
+            raise ProcessLookupError
+        return pid == guests["lost"] or (pid == guests["hangs"] and may_end.wait(300.0))
+
+    monkeypatch.setattr(lost_locks, "find_guests", {"uri": guests}.get)
+    monkeypatch.setattr(lost_locks, "has_lost_locks", has_lost_locks)
+    probe = lost_locks.LostLockProbe("uri").process_with_lost_locks
+    try:
+        for timeout_s, names in ((0.01, ["hangs"] * 2), (600.0, ["healthy", "exited", "other"])):
+            monkeypatch.setattr(lost_locks, "PROBE_TIMEOUT_S", timeout_s)
+            assert [await probe(name) for name in names] == [None] * len(names)
+        assert await probe("lost") == 1
+    finally:
+        may_end.set()

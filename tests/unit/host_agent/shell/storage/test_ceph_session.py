@@ -2,26 +2,34 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 from msgspec.structs import replace
 
+from host_agent.shell.ports.blocklist import Watchers
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
-from host_agent.shell.storage.ceph.clients import CephClients
-from host_agent.shell.storage.ceph.commands import Rbd
-from host_agent.shell.storage.ceph.session import ENTRY_LIFETIME_S, CephHost, CephSession
-from host_agent.shell.storage.sr_session import LeaderLink
-from shared.protocol.messages import DomainObservation
+from host_agent.shell.storage.ceph.clients import CephClients, assert_may_blocklist
+from host_agent.shell.storage.ceph.commands import Rbd, RbdError
+from host_agent.shell.storage.ceph.session import (
+    ENTRY_LIFETIME_S,
+    RENEWAL_INTERVAL_S,
+    CephHost,
+    CephSession,
+)
+from host_agent.shell.storage.sr_session import KEY_CHECK_INTERVAL_S, LeaderLink
+from shared.protocol.messages import AttachedDisk, DomainObservation, DomainState
 from shared.protocol.sr_access import (
     CLIENTS_PER_VOLUME_MAX,
     BlocklistOrder,
+    BlocklistResult,
     SrRequest,
     SrResponse,
     Verdict,
 )
 from shared.protocol.storage import StorageConfig
-from shared.xenapi.errors import DiskLocked, SrBackendFailure
+from shared.xenapi.errors import DiskLocked, ReportedError, SrBackendFailure, SrBusy
 from vmpool.simulator.memory.ceph import MemoryCeph, MemoryRbdClients
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.world.processes import run_world
@@ -37,21 +45,30 @@ class Stage:
     def __init__(self) -> None:
         self.ceph, self.stall = MemoryCeph(asyncio.get_running_loop().time), StorageStall()
         self.response, self.requests = SrResponse(term=1, access=Verdict()), list[SrRequest]()
-        self.has_hypervisor = True
+        self.has_hypervisor, self.has_leader, self.sources = True, True, list[str]()
         clients = MemoryRbdClients(self.ceph, "host", self.stall)
         self.session = CephSession(SR, CephHost(clients, self._inventory))
 
     async def _inventory(self) -> tuple[DomainObservation, ...]:
         if not self.has_hypervisor:
             raise HypervisorUnavailable("libvirtd is down")
-        return ()
+        disks = tuple(AttachedDisk(device="vda", source=source) for source in self.sources)
+        return (
+            DomainObservation(vm_uuid="vm", incarnation=1, state=DomainState.RUNNING, disks=disks),
+        )
 
-    async def send(self, request: SrRequest) -> SrResponse:
+    async def answer(self, **fields: Any) -> None:
+        self.response = replace(self.response, **fields)
+        self.session.wake()
+        await asyncio.sleep(5.0)
+
+    async def send(self, request: SrRequest) -> SrResponse | None:
         self.requests.append(request)
+        assert len(self.requests) < 2_000, "the session spins"
         refusal = Verdict(error=tuple(DiskLocked(DISK, "not blocklisted yet").description))
         ordered = {order.volume for order in self.response.blocklist}
         claims = tuple(refusal if ordered & x.keys() else Verdict() for x in request.claims)
-        return replace(self.response, claims=claims)
+        return replace(self.response, claims=claims) if self.has_leader else None
 
 
 def run(body: Callable[[Stage], Awaitable[None]]) -> None:
@@ -155,5 +172,188 @@ def test_the_reboots_of_a_guest_do_not_displace_another_client_of_its_shared_dis
                 await stage.session.record([DISK])
                 assert address in stage.requests[-1].clients[DISK]
                 stage.ceph.close(rebooted)
+
+    run(body)
+
+
+def test_a_new_agent_reports_its_guests_volumes_and_clients_and_nothing_before_it_knows_them() -> (
+    None
+):
+    async def body(stage: Stage) -> None:
+        stage.has_hypervisor, stage.sources = False, [f"{SR.location}/{DISK}", "another/other.raw"]
+        client = stage.ceph.open("host", DISK)
+        await asyncio.sleep(10.0)
+        assert stage.requests == []
+        stage.has_hypervisor = True
+        await asyncio.sleep(5.0)
+        state = SrRequest(
+            sr_uuid="sr", term=1, active={DISK: True}, clients={DISK: (client.address,)}
+        )
+        assert stage.requests[-1] == state
+        stage.sources = []
+        stage.session.refresh()
+        await asyncio.sleep(0.1)
+        assert stage.requests[-1] == SrRequest(sr_uuid="sr", term=1)
+
+    run(body)
+
+
+def test_a_volume_is_open_while_any_writer_holds_it() -> None:
+    async def body(stage: Stage) -> None:
+        async with stage.session.activate({DISK: True, "base.raw": False}):
+            assert ({DISK: True, "base.raw": False},) in [x.claims for x in stage.requests]
+            async with stage.session.activate({DISK: True}):
+                pass
+            await asyncio.sleep(30.0)
+            assert stage.requests[-1].active == {DISK: True}
+        await asyncio.sleep(0.1)
+        assert stage.requests[-1].active == {}
+
+    run(body)
+
+
+def test_concurrent_recordings_each_get_their_own_result_and_a_claim_for_writing() -> None:
+    async def body(stage: Stage) -> None:
+        names = [DISK, "second.raw", "closed.raw"]
+        clients = {name: (stage.ceph.open("host", name).address,) for name in names[:2]}
+        calls = (stage.session.record([name]) for name in names)
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        assert [type(x) for x in results] == [type(None), type(None), SrBackendFailure]
+        for name, addresses in clients.items():
+            request = next(x for x in stage.requests if {name: True} in x.claims)
+            assert (request.clients[name], request.active[name]) == (addresses, True)
+        stage.stall.begin()
+        with pytest.raises(SrBackendFailure, match="did not respond"):
+            await stage.session.record([DISK])
+
+    run(body)
+
+
+@pytest.mark.parametrize("access", [None, Verdict(error=tuple(SrBusy("not live").description))])
+def test_nothing_is_granted_or_executed_for_a_host_without_access(access: Verdict | None) -> None:
+    async def body(stage: Stage) -> None:
+        stage.response = replace(stage.response, access=access, renew=(OLD,))
+        with pytest.raises(ReportedError, match="not live" if access else "not respond"):
+            async with stage.session.activate({DISK: True}):
+                pass
+        assert not stage.ceph.rejects(OLD)
+
+    run(body)
+
+
+def test_an_order_is_retried_until_it_works_and_its_result_is_reported() -> None:
+    async def body(stage: Stage) -> None:
+        order = BlocklistOrder(volume=DISK, serial=1, clients=(OLD,))
+        stage.ceph.may_blocklist = False
+        await stage.answer(blocklist=(order,))
+        stage.ceph.may_blocklist = True
+        await asyncio.sleep(9.0)
+        assert (BlocklistResult(order=order),) in [x.blocklisted for x in stage.requests]
+        assert stage.ceph.remaining_s(OLD) > ENTRY_LIFETIME_S / 2
+        await stage.answer(blocklist=())
+        await stage.answer()
+        assert stage.requests[-1].blocklisted == ()
+
+    run(body)
+
+
+def test_a_removed_entry_is_restored_until_the_leader_retires_it() -> None:
+    async def body(stage: Stage) -> None:
+        other = "192.0.2.9:0/8"
+        await stage.answer(renew=(OLD,))
+        await stage.answer(renew=(OLD, other))
+        assert stage.ceph.rejects(other)
+        stage.ceph.remove(OLD)
+        await asyncio.sleep(RENEWAL_INTERVAL_S - 10.0)
+        assert not stage.ceph.rejects(OLD)
+        await asyncio.sleep(10.0)
+        assert stage.ceph.remaining_s(OLD) > ENTRY_LIFETIME_S / 2
+
+        await stage.answer(retire={OLD: 100})
+
+        assert stage.requests[-1].retired == (OLD,)
+        await asyncio.sleep(RENEWAL_INTERVAL_S)
+        assert (stage.ceph.rejects(OLD), stage.ceph.rejects(other)) == (False, True)
+        await stage.answer(retire={}, renew=())
+        await stage.answer()
+        assert len(stage.requests[-1].retired) == 0
+
+    run(body)
+
+
+@pytest.mark.parametrize("cause", ["detached", "unknown"])
+def test_a_session_ends_only_when_the_leader_knows_that_no_volume_is_open(cause: str) -> None:
+    async def body(stage: Stage) -> None:
+        async with stage.session.activate({DISK: True}):
+            stage.session.is_detached = cause == "detached"
+            await stage.answer(is_unknown=cause == "unknown")
+        await asyncio.sleep(0.1)
+        assert (stage.session.is_closed, stage.requests[-1].active) == (True, {})
+        assert len(asyncio.all_tasks()) == 1
+
+    run(body)
+
+
+async def test_the_script_gets_only_single_clients_and_its_results_are_checked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    calls: list[tuple[object, ...]] = []
+    found: dict[str, Any] = {"owners": ["192.0.2.9:0/8"], "watchers": ["192.0.2.9:0/9"]}
+
+    async def run_script(_rbd: Rbd, script: Path, name: str, request: dict[str, Any]) -> object:
+        assert (script.name, request["pool"]) == ("rados_script.py", "vms")
+        calls.append((name, *request["arguments"]))
+        own = {"own": "v2:192.0.2.9:0/1", "watchers": [[OLD]]}
+        return {"blocklist": [found], "renew": 7, "watchers": own}.get(name)
+
+    async def tool(storage: StorageConfig) -> Rbd:
+        return Rbd(storage)
+
+    monkeypatch.setattr(Rbd, "run_script", run_script)
+    clients, order = CephClients(tool), BlocklistOrder(volume=DISK, serial=1, clients=(OLD,))
+    assert await clients.watchers(SR, {DISK}) == {DISK: Watchers((OLD,), (OLD,))}
+    result = BlocklistResult(order=order, **{name: tuple(x) for name, x in found.items()})
+    assert await clients.blocklist(SR, [order], lifetime_s=9) == [result]
+    assert await clients.renew(SR, [OLD], lifetime_s=9) == 7.0
+    await clients.retire(SR, {OLD: 5})
+    await assert_may_blocklist(Rbd(SR))
+    assert calls == [
+        *(("watchers", [DISK]), ("blocklist", [(DISK, (OLD,))], 9), ("renew", (OLD,), 9)),
+        *(("retire", {OLD: 5}), ("check_capability",)),
+    ]
+    found["owners"] = ["192.0.2.9"]
+    with pytest.raises(RbdError, match="single RBD client"):
+        await clients.blocklist(SR, [order], lifetime_s=9)
+
+
+@pytest.mark.parametrize("trouble", ["no leader", "ignored", "no access", "no hypervisor", "none"])
+def test_only_an_unsettled_state_is_sent_often(trouble: str) -> None:
+    async def body(stage: Stage) -> None:
+        async with stage.session.activate({DISK: True}):
+            stage.has_hypervisor, stage.has_leader = (
+                trouble != "no hypervisor",
+                trouble != "no leader",
+            )
+        refusal = Verdict(error=tuple(SrBusy("not live").description))
+        await stage.answer(access={"ignored": None, "no access": refusal}.get(trouble, Verdict()))
+        stage.requests.clear()
+        await asyncio.sleep(KEY_CHECK_INTERVAL_S)
+        assert (len(stage.requests) > 1) is (trouble != "none")
+
+    run(body)
+
+
+def test_a_new_leader_gets_the_state_and_an_orders_result_immediately() -> None:
+    async def body(stage: Stage) -> None:
+        await stage.answer()
+        await stage.answer(term=2)
+        assert stage.requests[-1].term == 2
+        orders = tuple(BlocklistOrder(volume=x, serial=1, clients=(OLD,)) for x in (DISK, "other"))
+        stage.response = replace(stage.response, blocklist=orders)
+        stage.session.wake()
+        await asyncio.sleep(0.001)
+        stage.response = replace(stage.response, blocklist=())
+        await asyncio.sleep(5.0)
+        assert [result.order for result in stage.requests[-1].blocklisted] == list(orders)
 
     run(body)

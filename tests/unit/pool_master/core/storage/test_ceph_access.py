@@ -5,11 +5,13 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
+from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.ha_events import HostBootAccepted
 from pool_master.core.rules.storage.sr_access import lacks_reservations, unpreemptible_accesses
 from pool_master.core.storage import ceph_access
 from pool_master.core.storage.reservation_keys import connected_hosts
 from pool_master.core.storage.sr_access import decide_sr_request
+from shared.hardware.host_conditions import Dependency
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.sr_access import (
     CLIENTS_PER_VOLUME_MAX,
@@ -18,7 +20,7 @@ from shared.protocol.sr_access import (
     SrResponse,
     Verdict,
 )
-from tests.support.facts import VM, a_pool, host_ref, vm_created, vm_started
+from tests.support.facts import VM, a_pool, condition_began, host_ref, vm_created, vm_started
 from tests.support.spec import given
 from tests.support.storage import SR_UUID, an_sr, vbd_created, vdi_created
 
@@ -170,3 +172,46 @@ def test_the_limit_on_clients_drops_none_that_the_host_still_reports() -> None:
     ceph.given(lost())
     clients = ordered(ceph.claim(2))
     assert (GUEST in clients, len(clients)) == (True, CLIENTS_PER_VOLUME_MAX)
+
+
+@pytest.mark.parametrize(
+    ("dependency", "has_guest", "clients"),
+    [
+        (Dependency.HYPERVISOR, False, [GUEST]),
+        (Dependency.HYPERVISOR, True, []),
+        (Dependency.STORAGE, False, []),
+    ],
+)
+def test_a_live_host_is_blocklisted_only_if_it_cannot_tell_that_it_has_closed_an_unused_image(
+    dependency: Dependency, has_guest: bool, clients: list[str]
+) -> None:
+    ceph = Ceph()
+    ceph.given(*[vm_started()] * has_guest, condition_began(host_ref(1), dependency))
+    assert ordered(ceph.claim(2)) == clients
+
+
+def test_a_writer_is_recorded_before_its_client_is_known() -> None:
+    ceph = Ceph()
+    ceph.ask(1)
+    assert ceph.ask(3, claims=({DISK: False},)).claims == ceph.claim(2).claims == (GRANTED,)
+    assert ceph.claim(1).claims[0].error[-1] == "host-2 has not closed the image yet"
+
+
+def test_any_host_fences_a_removed_one_but_not_the_old_boot_of_another() -> None:
+    ceph = Ceph()
+    ceph.given(booted(1, "second"))
+    assert ordered(ceph.ask(2)) == []
+    ceph.given(lost(), ev.HostForgotten(host=host_ref(1)))
+    assert ordered(ceph.ask(2)) == [GUEST]
+    assert "clients of a removed host" in ceph.claim(2).claims[0].error[-1]
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_the_clients_of_the_other_end_of_a_migration_are_spared(is_running: bool) -> None:
+    ceph, other = Ceph(), "192.0.2.2:0/21"
+    access: dict[str, Any] = {"host": host_ref(2), "sr_uuid": SR_UUID, "boot_id": "first"}
+    ceph.given(aev.RbdClientsRecorded(clients={DISK: (other,)}, **access), booted(1, "second"))
+    ceph.given(*[vm_started(host=host_ref(2))] * is_running)
+    (order,) = ceph.ask(1).blocklist
+    response = ceph.ask(1, blocklisted=(BlocklistResult(order=order, owners=(other, TOOL)),))
+    assert ordered(response) == ([] if is_running else [GUEST, TOOL])

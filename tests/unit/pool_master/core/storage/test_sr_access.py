@@ -11,7 +11,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostBootAccepted
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.rules.host_conditions import Usage, prefer_healthy
-from pool_master.core.rules.storage.sr_access import access_of
+from pool_master.core.rules.storage.sr_access import access_of, is_needed
 from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import StorageOperationRecord
@@ -20,9 +20,10 @@ from pool_master.core.storage.deletion import collect_unused_images
 from pool_master.core.storage.sr_access import decide_sr_request
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
+from shared.storage.disk_names import boot_image
 from shared.storage.luns import CLEAR_KEYS, Reservation
 from shared.xenapi.enums import VmOperation
-from shared.xenapi.refs import VdiRef, derive_ref
+from shared.xenapi.refs import VdiRef, derive, derive_ref
 from tests.support.controllers import active_alerts
 from tests.support.facts import (
     OTHER_VM,
@@ -35,12 +36,15 @@ from tests.support.facts import (
     vm_created,
     vm_started,
 )
+from tests.support.luns import ISCSI, a_san_pool, sr_create
+from tests.support.merges import an_image, coalesce
 from tests.support.spec import given
 from tests.support.storage import (
     OTHER_VBD,
     OTHER_VDI,
     SR,
     SR_UUID,
+    VDI,
     an_sr,
     pbd_ref,
     storage_observation,
@@ -674,3 +678,157 @@ def test_a_live_host_is_fenced_in_no_other_case(facts: list[ev.Event]) -> None:
     assert san.claim(2).error
     assert san.lock(2, DISK).error
     assert san.state(1) is KeyState.VALID
+
+
+def obstacle(response: SrResponse) -> tuple[str, bool]:
+    assert response.access is not None
+    return response.access.error[-1] if response.access.error else "", response.access.is_final
+
+
+def test_each_refusal_of_access_says_why_and_whether_waiting_helps() -> None:
+    san = San()
+    assert obstacle(san.ask(1, lun=None)) == ("host-1 cannot read the LUN; check its paths", False)
+    unreserved = Reservation(keys=tuple(san.keys.values()), is_held=False)
+    response = san.ask(1, lun=unreserved, wants_lock=True)
+    assert ("has not registered" in obstacle(response)[0], response.lock) == (True, None)
+    san.given(HostBecameUnreachable(host=host_ref(1), evidence="no watchdog"))
+    assert obstacle(san.ask(1)) == ("host-1 is not live", False)
+    san.restore()
+    san.confirm(2)
+    assert "all hosts have reported" in obstacle(san.ask(2))[0]
+    (san := San(joins=False)).given(sev.PbdDestroyed(pbd=pbd_ref(1)))
+    assert obstacle(san.ask(1)) == ("host-1 has no PBD for the SR", True)
+
+
+def test_only_the_host_that_creates_an_sr_gets_a_key_without_a_pbd_and_only_for_that_sr() -> None:
+    example = given(*a_san_pool(3)).when_called("SR.create", *sr_create(ISCSI)).then_apply()
+    (creation,) = example.pool.in_flight(StorageOperationRecord).values()
+    example.and_given(*an_sr(1, 2, 3))
+
+    def gets_key(host: Any, sr_uuid: str) -> bool:
+        request = SrRequest(sr_uuid=sr_uuid, term=example.pool.term, lun=Reservation())
+        return bool(
+            decide_sr_request(example.pool, host, request, example.next_context("sr"))[1].key
+        )
+
+    new, other = (
+        derive(creation.identity, "SR"),
+        next(x for x in example.pool.hosts if x != creation.host),
+    )
+    assert [gets_key(creation.host, x) for x in (new, "unknown", SR_UUID)] == [True, False, False]
+    assert not gets_key(other, new)
+
+
+@pytest.mark.parametrize("state", [{"active": {DISK: False}}, {"holds_lock": True}], ids=str)
+def test_a_host_cannot_leave_with_a_volume_or_the_lock(state: dict[str, Any]) -> None:
+    san = San()
+    del san.keys[1]
+    assert "still has active volumes" in obstacle(san.ask(1, is_leaving=True, **state))[0]
+    assert (obstacle(san.ask(1, is_leaving=True, lun=None)), san.state(1)) == (
+        ("", False),
+        KeyState.VALID,
+    )
+    for _ in range(2):
+        assert (obstacle(san.ask(1, is_leaving=True)), san.state(1)) == (("", False), None)
+
+
+def test_the_last_host_takes_its_key_with_it_if_no_other_is_fenced() -> None:
+    san = San(joins=False)
+    san.obey(1)
+    assert san.ask(1, is_leaving=True).key == 0
+
+
+def test_a_fenced_hosts_lock_is_taken_from_it_and_a_waiting_host_keeps_its_turn() -> None:
+    san = San()
+    san.lock(1)
+    san.given(lost(1))
+    san.lock(2)
+    san.obey(2)
+    request = SrRequest(
+        sr_uuid=SR_UUID,
+        term=san.pool.term,
+        wants_lock=True,
+        lun=Reservation(keys=tuple(san.keys.values()), is_held=True),
+    )
+    decision = decide_sr_request(
+        san.pool, host_ref(2), request, san.example.next_context("sr"), has_turn=False
+    )
+    assert [type(event) for event in decision.events] == [aev.SrMetadataUnlocked]
+    assert "other hosts are waiting" in str(decision.response.lock)
+
+
+def test_a_change_is_told_of_a_volume_before_a_lock_and_a_claim_is_recorded_once() -> None:
+    san = San()
+    san.given(vm_started())
+    assert (san.claim(1), san.claim(1), san.events, san.lock(1)) == (GRANTED, GRANTED, [], GRANTED)
+    assert san.lock(2, DISK).error == (
+        "VDI_IN_USE",
+        DISK,
+        "a guest or an operation on host-1 uses the volume",
+    )
+
+
+def test_a_restored_pool_adopts_the_key_that_the_host_uses_with_its_volumes() -> None:
+    san = San()
+    own, san.keys[9] = san.keys[1], san.keys[1] + 1
+    san.restore()
+    san.confirm(1, 2, 3)
+    assert san.ask(1, key=own, active={DISK: True}).key == own
+    access = access_of(san.pool, SR_UUID, host_ref(1))
+    assert access is not None
+    assert access.volumes == {DISK: True}
+
+
+def test_a_key_that_was_lost_while_no_agent_used_it_raises_no_alert() -> None:
+    san = San()
+    old = san.keys.pop(1)
+    assert (san.ask(1).key in (0, old), san.alerts()) == (False, [])
+
+
+@pytest.mark.parametrize("has_guest", [True, False])
+def test_a_fenced_host_keeps_a_volume_that_is_no_disk_only_for_a_guest(has_guest: bool) -> None:
+    san, names = San(), ("overlay in flight", OTHER_DISK, boot_image(DISK))
+    san.given(*[vm_started()] * has_guest)
+    for name in (*names, "removed"):
+        san.claim(1, name)
+    san.given(lost(1, *[VM] * has_guest))
+    san.lock(2, "removed")
+    san.obey(2)
+    san.given(alive(1))
+    san.release(1, "removed")
+    assert san.ask(1).stale == ((OTHER_DISK,) if has_guest else names)
+
+
+@pytest.mark.parametrize("operation", ["guest", "copy", "merge"])
+def test_only_the_current_boot_of_the_host_that_does_the_work_needs_a_volume(
+    operation: str,
+) -> None:
+    san, names = San(), [DISK]
+    if operation == "guest":
+        san.given(vm_started())
+        names.append(boot_image(DISK))
+    elif operation == "copy":
+        san.example.when_called("VDI.copy", VDI, SR).then_apply()
+    else:
+        san.given(
+            an_image("0"),
+            an_image("1", "0"),
+            sev.VdiRebased(vdi=VDI, parent=VdiRef("1"), is_found=False),
+        )
+        coalesce(san.example)
+    work = next(iter(san.pool.in_flight(StorageOperationRecord).values()), None)
+    names += [f"{disk.uuid}.qcow2" for disk in work.new_disks] if work else []
+    for holder in san.pool.sr_access[SR_UUID]:
+        is_working = holder.host == (work.host if work else host_ref(1))
+        assert [is_needed(san.pool, holder, x) for x in names] == [is_working] * len(names)
+        assert not is_needed(san.pool, holder, OTHER_DISK)
+        assert not is_needed(san.pool, with_changes(holder, boot_id="earlier"), DISK)
+
+
+def test_without_reservations_a_live_host_is_not_fenced_for_its_lost_paths() -> None:
+    san = San(has_keys=False)
+    san.claim(1)
+    san.given(*loses(1), STOPPED_FOR_LOSS)
+    assert (san.claim(2).is_final, san.state(1)) == (False, KeyState.VALID)
+    san.given(lost(1))
+    assert "no persistent reservations" in san.claim(2).error[3]
