@@ -1,6 +1,7 @@
 """A CommandRunner without an agent: its lease never expires, and progress is discarded."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from host_agent.shell.commands.handlers import Host
@@ -35,16 +36,23 @@ def runner_on(
     lease_losses: Callable[[], int] = lambda: 0,
 ) -> CommandRunner:
     """Return a runner that executes commands on this hypervisor and storage."""
-    host = Host(
+    return runner_for(
+        replace(host_on(hypervisor, storage), scripts=scripts, lease_losses=lease_losses)
+    )
+
+
+def host_on(hypervisor: Hypervisor, storage: Storage) -> Host:
+    """Return the services that command handlers use, on this hypervisor and storage."""
+    return Host(
         hypervisor=hypervisor,
         domains_changed=Notifier(),
-        lease_losses=lease_losses,
+        lease_losses=lambda: 0,
         lease_left_s=lambda: 60.0,
         on_progress=lambda _command, _share: None,
         start_slots=StartSlots(1),
         storage=storage,
         volumes=GuestVolumes(storage),
-        scripts=scripts,
+        scripts=NO_SCRIPTS,
         report_firmware_state=_nothing_to_report,
         transfers=DiskTransfers(storage, Path()),
         libraries=IsoLibraries(),
@@ -52,7 +60,6 @@ def runner_on(
         request_inventory=lambda: None,
         stop_machine=Power().stop,
     )
-    return runner_for(host)
 
 
 def runner_for(host: Host) -> CommandRunner:

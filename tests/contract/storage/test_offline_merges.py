@@ -6,16 +6,21 @@ import time
 import uuid
 from pathlib import Path
 
+import anyio
 import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.commands.merges import assert_no_other_users
+from host_agent.shell.images import offline_merges
 from host_agent.shell.images.chains import read_header
 from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.images.merges import roll_back_unrecorded_merges, set_backing_file
 from host_agent.shell.images.offline_merges import kill_tools_on_lease_expiry
 from host_agent.shell.images.qemu_img import chain_options, copy_into
 from host_agent.shell.ports.storage import Cancelled, CommandControl, Storage
+from host_agent.shell.storage import files
+from host_agent.shell.storage.lvm import images as lvm_images
+from host_agent.shell.storage.lvm.images import QemuVolumeImages
 from shared.protocol.storage import DiskConfig, MergeImages, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.chains import READS, a_chain, overlay, qemu_io
@@ -99,6 +104,60 @@ async def test_a_header_is_no_proof_that_a_killed_guest_finished_its_merge(tmp_p
 
 
 @needs_qemu
+@pytest.mark.parametrize("is_live", [False, True])
+async def test_the_data_is_flushed_before_a_header_changes_and_each_header_afterwards(
+    is_live: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge, steps = await a_chain(storage, sr, has_data=False), list[tuple[str, str]]()
+        merge = replace(merge, siblings=(sibling := await overlay(storage, sr, merge.top),))
+        above, base = (tmp_path / "sr" / name for name in (merge.above, merge.base))
+
+        def relink(image: Path, below: Path) -> None:
+            steps.append(("relink", image.name))
+            set_backing_file(image, below)
+
+        monkeypatch.setattr(offline_merges, "fsync_path", lambda x: steps.append(("flush", x.name)))
+        monkeypatch.setattr(offline_merges, "set_backing_file", relink)
+        if is_live:
+            with pytest.raises(SrBackendFailure, match="is based on"):
+                await storage.finish_merge(sr, merge)
+            set_backing_file(above, base)
+            await storage.finish_merge(sr, merge)
+        else:
+            await storage.merge(sr, merge, calm(), lambda: 60.0)
+
+        offline = [] if is_live else [("flush", merge.base), ("relink", merge.above)]
+        assert steps == [*offline, ("flush", merge.above), ("relink", sibling), ("flush", sibling)]
+
+
+@needs_qemu
+async def test_the_recorded_chain_survives_a_wrong_a_cancelled_and_an_unrecorded_merge(
+    tmp_path: Path,
+) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge, folder = await a_chain(storage, sr, has_data=False), tmp_path / "sr"
+        stranger = await empty_disk(storage, sr)
+        deleted = replace(merge, top=f"{uuid.uuid4()}.qcow2", base=merge.top)
+        for wrong in (replace(merge, siblings=(stranger,)), deleted):
+            with pytest.raises(SrBackendFailure):
+                await storage.merge(sr, wrong, calm(), lambda: 60.0)
+        with pytest.raises(Cancelled):
+            await offline_merges.relink(folder, merge, CommandControl(print, lambda: True))
+        with pytest.raises(SrBackendFailure):
+            set_backing_file(folder / "missing.qcow2", None)
+        disks = [
+            DiskConfig(device="vda", source=str(folder / merge.above), layers=layers)
+            for layers in ((), (merge.top, merge.base))
+        ]
+        set_backing_file(folder / merge.above, folder / merge.base)
+
+        roll_back_unrecorded_merges(disks)
+
+        assert read_header(folder / merge.above).below == merge.top
+
+
+@needs_qemu
 async def test_a_cancelled_pull_leaves_the_disk_usable(tmp_path: Path) -> None:
     async with an_sr(FILES, tmp_path) as (storage, sr):
         pull = replace(await a_chain(storage, sr), is_pull=True)
@@ -108,6 +167,8 @@ async def test_a_cancelled_pull_leaves_the_disk_usable(tmp_path: Path) -> None:
                 sr, pull, CommandControl(shares.append, lambda: bool(shares)), lambda: 60.0
             )
         assert read_header(tmp_path / "sr" / pull.above).below == pull.top
+        assert len(shares) == 1, "the merge stops before its next write"
+        assert 0.0 < shares[0] < 1.0
         qemu_io(tmp_path / "sr" / pull.above, *READS)
 
 
@@ -130,6 +191,29 @@ async def test_a_tool_is_killed_when_the_lease_ends_although_the_agent_hangs(
                 tool.kill()
         await run_merge(storage, merge)
         qemu_io(tmp_path / "sr" / merge.above, *READS)
+
+
+@needs_qemu
+@pytest.mark.parametrize("driver", [files, lvm_images], ids=["files", "LVM"])
+async def test_every_driver_lets_its_tools_be_killed_when_the_lease_is_cut_short(
+    driver: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge, leases_s = await a_chain(storage, sr), [3_600.0]
+
+        async def merge_slowly(directory: Path, *_: object) -> None:
+            argv = ["qemu-img", "commit", "-q", "-d", "-r", "1", str(directory / merge.top)]
+            async with await anyio.open_process(argv) as tool:
+                leases_s.append(0.0)
+                with anyio.fail_after(30):
+                    assert await tool.wait() == -9
+
+        monkeypatch.setattr(driver, "merge_offline", merge_slowly)
+        if driver is files:
+            await storage.merge(sr, merge, calm(), lambda: leases_s[-1])
+        else:
+            await QemuVolumeImages().merge(tmp_path / "sr", merge, calm(), lambda: leases_s[-1])
+        assert leases_s[-1] == 0.0
 
 
 async def a_deep_chain(storage: Storage, sr: StorageConfig) -> list[str]:

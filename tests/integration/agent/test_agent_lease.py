@@ -1,5 +1,8 @@
 """The agent's lease: timely self-fencing, failsafe, promises, and effects on commands."""
 
+from collections.abc import Callable
+from typing import Any
+
 import anyio
 import pytest
 from msgspec import structs
@@ -22,6 +25,8 @@ from shared.protocol.messages import (
     StartDomain,
 )
 from shared.protocol.migration import IncomingVmPermit
+from shared.protocol.storage import StorageConfig
+from tests.contract.storage.chains import a_chain
 from tests.support.agents import (
     FENCE_S,
     HOST,
@@ -54,6 +59,32 @@ async def test_an_isolated_host_kills_its_guests_in_time() -> None:
         changes = bodies(await pool.leader.reports(), DomainChanged)
         assert [change.change for change in changes] == [DomainChange.FENCED]
         assert changes[0].observation.incarnation == 1
+
+
+@virtual
+async def test_an_offline_merge_may_write_only_until_its_host_must_self_fence(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leases: list[Callable[[], float]] = []
+
+    async def merge_forever(*arguments: Any) -> None:
+        leases.append(arguments[-1])
+        await anyio.sleep_forever()
+
+    monkeypatch.setattr(SimulatedStorage, "merge", merge_forever)
+    async with pool_of(3) as pool:
+        storage = SimulatedStorage(pool.storage, "host1")
+        sr = StorageConfig(sr_uuid="sr", type="file", device_config={"location": "/sr"})
+        await storage.attach(sr, is_new=True)
+        merge = await a_chain(storage, sr, has_data=False)
+        await pool.leader.send(HOST, command("merge", merge, vm_uuid="", incarnation=0))
+        await anyio.sleep(2.0)
+        pool.isolate(1)
+        left_s = leases[0]()
+
+        assert left_s == pytest.approx(await seconds_until_fenced(pool), abs=0.1)
+
+        assert leases[0]() <= 0.0
 
 
 @virtual

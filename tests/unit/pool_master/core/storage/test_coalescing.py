@@ -1,29 +1,76 @@
 """The controller merges what the state shows to be unnecessary, and gives way to other work."""
 
+from datetime import timedelta
 from typing import Any, Final
 
 import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.evacuation_events import EvacuationAccepted
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.storage.disks import backing_locations
 from pool_master.core.rules.storage.merges import (
     FAILURES_TOLERATED,
     INTERRUPTIONS_TOLERATED,
+    OVERLAY_BYTES_MIN,
+    SMALL_IMAGE_BYTES,
     cancel_blocking_merges,
+    cancel_merge,
+    failure_text,
+    is_retry_due,
+    needs_overlay,
+    plan_merge,
+    updated_retry_state,
 )
 from pool_master.core.schema.restart_causes import RestartCause
-from pool_master.core.state.storage import StorageOperationRecord
-from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
+from pool_master.core.state.storage import MergeRetry, StorageOperationRecord
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage import coalescing
+from pool_master.core.storage.coalescing import (
+    ALERT_DEPTH,
+    OFFLINE_DELAY_S,
+    URGENT_IMAGES,
+    decide_deep_chains,
+    has_pending_merges,
+)
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
-from shared.protocol.storage import DeleteDisk
-from shared.xenapi.refs import VdiRef
+from shared.hardware.host_conditions import Dependency
+from shared.protocol.codec import EPOCH
+from shared.protocol.messages import CommandSucceeded
+from shared.protocol.storage import DeleteDisk, DiskObservation
+from shared.xenapi.enums import VbdMode, VmOperation
+from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef
 from tests.support.controllers import active_alerts
-from tests.support.facts import GIB, HOST, MASTER, OTHER_VM, VM, host_described, vm_started
+from tests.support.facts import (
+    GIB,
+    HOST,
+    MASTER,
+    OTHER_VM,
+    VM,
+    VM_UUID,
+    condition_began,
+    host_described,
+    host_ref,
+    operation_accepted,
+    vm_started,
+)
 from tests.support.merges import an_image, coalesce, next_action, report_result, running_merge
 from tests.support.spec import Example
-from tests.support.storage import OTHER_VBD, SR, VBD, VDI, a_disk, vbd_created
+from tests.support.storage import (
+    OTHER_VBD,
+    OTHER_VDI,
+    SR,
+    SR_UUID,
+    VBD,
+    VDI,
+    a_disk,
+    pbd_ref,
+    storage_observation,
+    vbd_created,
+    vdi_created,
+)
 
 MIB: Final = 1 << 20
 CLONE: Final = VdiRef("clone")
@@ -304,3 +351,385 @@ def test_a_deep_chain_raises_one_alert_until_it_is_short_again() -> None:
     assert len(measure(example)) == len(measure(example)) == 1
     settle(example)
     assert not measure(example)
+
+
+def edit(example: Example, image: str, **changes: Any) -> Example:
+    """Change an image's record directly, for states that take many steps to reach."""
+    example.pool.put(with_changes(example.pool.vdis[VdiRef(image)], **changes))
+    return example
+
+
+def with_unknown_child(example: Example, image: str) -> Example:
+    example.pool.put(with_changes(example.pool.pbds[pbd_ref(2)], maybe_built_on=(image,)))
+    return example
+
+
+def evacuation(number: int) -> ev.Event:
+    name, host = f"evacuation {number}", host_ref(number)
+    return EvacuationAccepted(
+        task=TaskRef(name), task_uuid=name, name_label=name, host=host, batch_size=1
+    )
+
+
+def more_chains(example: Example, count: int) -> Example:
+    """Add unattached disks that each have one unnecessary image."""
+    for name in (f"disk{number}" for number in range(count)):
+        images = an_image(f"{name}.0"), an_image(f"{name}.1", f"{name}.0")
+        example.and_given(*images, an_image(name, f"{name}.1", managed=True))
+    return example
+
+
+def merge_hosts(example: Example) -> list[int]:
+    merges = coalesce(example).pool.in_flight(StorageOperationRecord).values()
+    return sorted(1 if merge.host == HOST else 2 for merge in merges)
+
+
+@pytest.mark.parametrize("is_live", [False, True])
+def test_the_command_names_the_chain_and_for_a_live_merge_the_guest(is_live: bool) -> None:
+    example = chain(0, 0, 0).and_given(
+        an_image("a", "2", managed=True), an_image("b", "0", managed=True)
+    )
+    example.and_given(an_image("z", "2", managed=True), *[vm_started(incarnation=5)] * is_live)
+    action, disk = next_action(coalesce(example)), example.pool.vdis[VDI].location
+    assert (action.top, action.base, action.layers, action.storage.sr_uuid) == (
+        "2",
+        "1",
+        ("0",),
+        SR_UUID,
+    )
+    assert sorted((action.above, *action.siblings)) == sorted(("a", disk, "z"))
+    guest = (
+        (VM_UUID, 5, example.pool.vbds[VBD].device, 0.0)
+        if is_live
+        else ("", 0, "", OFFLINE_DELAY_S)
+    )
+    assert (action.vm_uuid, action.incarnation, action.device, action.delay_s) == guest
+    assert action.above == disk or not is_live
+
+
+@pytest.mark.parametrize("change", ["new disk", "disk on the base", "unknown child", "no child"])
+def test_a_merge_that_has_become_unsafe_names_no_images(change: str) -> None:
+    example = coalesce(chain(0, 0))
+    if change == "unknown child":
+        with_unknown_child(example, "1")
+    elif change == "no child":
+        example.and_given(sev.VdiRebased(vdi=VDI, parent=NULL_VDI, is_found=False))
+    else:
+        example.and_given(an_image(CLONE, "1" if change == "new disk" else "0", managed=True))
+    action = next_action(example)
+    assert (action.above, action.top, action.base) == ("", "", "")
+
+
+@pytest.mark.parametrize("image", ["0", "1"])
+def test_an_image_that_may_have_an_unknown_child_is_not_merged(image: str) -> None:
+    assert is_idle(with_unknown_child(chain(0, 0), image))
+
+
+@pytest.mark.parametrize(
+    "changes", [{"missing": True}, {"image_of": VM}, {"format": "vhd"}], ids=str
+)
+@pytest.mark.parametrize("image", ["0", "1"])
+def test_a_chain_with_an_unusual_image_is_not_merged(image: str, changes: dict[str, Any]) -> None:
+    assert is_idle(edit(chain(0, 0), image, **changes))
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        [operation_accepted(VmOperation.START_ON)],
+        [vm_started(), HostBecameUnreachable(host=HOST, evidence="no lease")],
+        [vm_started(), evacuation(1)],
+        [vm_started(), condition_began(HOST)],
+        [vm_started(), host_described(1, capabilities=())],
+        [sev.VbdDestroyed(vbd=VBD), vbd_created(mode=VbdMode.RO), vm_started()],
+        [sev.VbdDestroyed(vbd=VBD), vm_started(), vbd_created()],
+    ],
+    ids=["start", "unreachable", "evacuation", "stalled", "incapable", "read-only", "unplugged"],
+)
+def test_no_merge_starts_in_a_guest_that_cannot_finish_it(facts: list[ev.Event]) -> None:
+    assert is_idle(chain(0, 0).and_given(*facts))
+
+
+@pytest.mark.parametrize("cause", ["evacuation", "another guest"])
+def test_an_offline_merge_is_cancelled_once_for_an_evacuation_or_a_guest(cause: str) -> None:
+    example = coalesce(chain(0, 0))
+    assert not running_merge(coalesce(example)).is_cancelling
+    number = 1 if running_merge(example).host == HOST else 2
+    example.and_given(evacuation(number) if cause == "evacuation" else vm_started())
+    assert running_merge(coalesce(example)).is_cancelling
+    assert cancel_merge(running_merge(example)) == []
+    report_result(report_result(example))
+    assert cancel_merge(running_merge(report_result(coalesce(chain(0, 0))))) == []
+
+
+@pytest.mark.parametrize(
+    ("facts", "hosts"),
+    [
+        ([], [1, 1, 2, 2]),
+        ([evacuation(1)], [2, 2]),
+        ([condition_began(HOST, Dependency.STORAGE, subject=SR_UUID)], [2, 2]),
+        ([sev.PbdDetached(pbd=pbd_ref(2))], [1, 1]),
+    ],
+)
+def test_offline_merges_are_spread_over_the_hosts_that_can_do_them(
+    facts: list[ev.Event], hosts: list[int]
+) -> None:
+    assert merge_hosts(more_chains(chain(0).and_given(*facts), 5)) == hosts
+
+
+@pytest.mark.parametrize(
+    ("facts", "hosts"),
+    [([], [1, 2]), ([ev.HostDisabled(host=HOST)], [2, 2])],
+)
+def test_an_idle_and_enabled_host_is_preferred(facts: list[ev.Event], hosts: list[int]) -> None:
+    example = more_chains(chain(0).and_given(*facts), 2)
+    assert merge_hosts(example) == hosts
+    assert not any(x.arguments.delay_s for x in merges_of(example)), "no VM could start"
+
+
+def merges_of(example: Example) -> list[Any]:
+    return list(example.pool.in_flight(StorageOperationRecord).values())
+
+
+@pytest.mark.parametrize("images", [URGENT_IMAGES - 1, URGENT_IMAGES])
+def test_a_long_chain_is_merged_beyond_the_limit_of_the_hosts(images: int) -> None:
+    example = coalesce(more_chains(chain(*[0] * images).and_given(vm_started(), evacuation(1)), 2))
+    example.and_given(ev.VmHalted(vm=VM, reason="shutdown"))
+    assert merge_hosts(example) == [2] * (3 if images == URGENT_IMAGES else 2)
+    assert not any(x.arguments.delay_s for x in merges_of(example))
+
+
+def test_the_number_of_merges_in_the_pool_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(coalescing, "CONCURRENT_MERGES_MAX", 3)
+    example = coalesce(chain(0, 0))
+    assert len(merge_hosts(more_chains(example.and_given(vm_started()), 5))) == 3
+
+
+def test_the_lowest_merge_is_first_and_the_next_follows_without_a_delay() -> None:
+    example = more_chains(coalesce(chain(0, 0, 0)), 1)
+    assert next_action(example).top == "1"
+    action = next_action(report_result(report_result(example)))
+    assert (action.top, action.delay_s) == ("2", 0.0)
+
+
+@pytest.mark.parametrize("restart", ["done", "under way", "none"])
+def test_a_live_merge_is_not_recorded_after_its_guest_was_restarted(restart: str) -> None:
+    """The new guest's host has restored the old chain, and the guest may have written to it."""
+    example = coalesce(chain(0, 0).and_given(vm_started()))
+    if restart == "done":
+        example.and_given(ev.VmHalted(vm=VM, reason="shutdown"), vm_started(incarnation=2))
+    else:
+        incarnation = 2 if restart == "under way" else 1
+        example.and_given(operation_accepted(VmOperation.HARD_REBOOT, 9, incarnation=incarnation))
+    report_result(example)
+    assert example.pool.vdis[VDI].parent == ("0" if restart == "none" else "1")
+
+
+@pytest.mark.parametrize(("sizes", "target"), [((0, 0), "0"), ((MIB, 3 * MIB), "1")])
+def test_the_target_and_the_sr_are_measured_after_a_merge(
+    sizes: tuple[int, int], target: str
+) -> None:
+    example = chain(*sizes)
+    for name, size in (("0", 3 * GIB if target == "1" else GIB), ("1", 2 * GIB)):
+        example.and_given(
+            sev.VdiMeasured(
+                vdi=VdiRef(name), virtual_size=size, physical_utilisation=sizes[int(name)]
+            )
+        )
+    merge = running_merge(coalesce(example))
+    disks = (
+        DiskObservation(location=x, virtual_size=1, physical_utilisation=7 if x == target else 8)
+        for x in (target, "other")
+    )
+    observed = with_changes(storage_observation(*disks), physical_utilisation=9 * GIB)
+    body = CommandSucceeded(
+        command_id=merge.command_id, task=merge.task, vm_uuid="", incarnation=0, storage=observed
+    )
+    example.when_host_reports(body, number=1 if merge.host == HOST else 2).then_apply()
+    image = example.pool.vdis[VdiRef(target)]
+    assert (image.physical_utilisation, image.config.virtual_size) == (7, (2 + int(target)) * GIB)
+    assert example.pool.srs[SR].physical_utilisation == 9 * GIB
+
+
+@pytest.mark.parametrize(("step", "parent"), [(0, "1"), (1, "0")])
+def test_a_merge_whose_host_dies_is_repeated_elsewhere(step: int, parent: str) -> None:
+    example = coalesce(chain(0, 0))
+    example = report_result(example) if step else example
+    example.when_lost(running_merge(example).host).then_apply()
+    assert example.pool.vdis[VDI].parent == parent
+    assert settle(example.after(1)) == ("0",)
+    assert "1" not in example.pool.vdis
+
+
+def test_only_a_leftover_without_any_user_is_deleted() -> None:
+    def is_deleted(example: Example) -> bool:
+        return any(merge.vdi == "left" for merge in merges_of(coalesce(example)))
+
+    def leftover(**changes: Any) -> Example:
+        return edit(chain(0).and_given(an_image("left")), "left", **changes)
+
+    failed, temporary = MergeRetry(failures=1), {"is_temporary": True, "managed": True}
+    assert [is_deleted(leftover(**x)) for x in ({}, {"merge_retry": failed}, temporary)] == [
+        False,
+        True,
+        True,
+    ]
+    assert not is_deleted(with_unknown_child(leftover(merge_retry=failed), "left"))
+    assert not is_deleted(
+        leftover(**temporary).and_given(vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=VdiRef("left")))
+    )
+    now = chain(0).next_context("now").now
+    assert not is_deleted(leftover(merge_retry=MergeRetry(failures=9, ended_at=now)))
+    assert [has_pending_merges(x.pool) for x in (leftover(), leftover(merge_retry=failed))] == [
+        False,
+        True,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lower", "upper", "is_pull"),
+    [(MIB, 2 * MIB, False), (MIB, 2 * MIB + 1, True)],
+)
+def test_a_pull_must_copy_less_than_half_as_much_as_a_commit(
+    lower: int, upper: int, is_pull: bool
+) -> None:
+    assert next_action(coalesce(chain(lower, upper))).is_pull is is_pull
+
+
+@pytest.mark.parametrize(
+    ("size", "is_merged"), [(SMALL_IMAGE_BYTES, True), (SMALL_IMAGE_BYTES + 1, False)]
+)
+def test_a_small_base_is_always_pulled(size: int, is_merged: bool) -> None:
+    assert is_idle(chain(size, is_written=True)) is not is_merged
+
+
+LATER: Final = EPOCH + timedelta(seconds=1)
+
+
+@pytest.mark.parametrize(
+    ("pull", "commit", "is_pull"),
+    [
+        (MergeRetry(failures=1), MergeRetry(failures=2, ended_at=LATER), True),
+        (MergeRetry(failures=1), MergeRetry(failures=2), False),
+        (MergeRetry(is_interrupted=True, ended_at=LATER), MergeRetry(failures=2), True),
+        (MergeRetry(failures=1), MergeRetry(failures=1, ended_at=LATER), False),
+        (None, MergeRetry(failures=2, ended_at=LATER), False),
+    ],
+)
+def test_live_pulls_and_commits_alternate_only_after_both_were_tried(
+    pull: MergeRetry | None, commit: MergeRetry, is_pull: bool
+) -> None:
+    pool = edit(edit(chain(0, 0), "0", merge_retry=pull), "1", merge_retry=commit).pool
+    plan = plan_merge(pool, pool.vdis[VdiRef("0")], is_live=True)
+    assert plan is not None
+    assert plan.is_pull is is_pull
+
+
+@pytest.mark.parametrize(
+    ("sizes", "written", "is_live", "expected"),
+    [
+        ((MIB,), OVERLAY_BYTES_MIN - 1, False, True),
+        ((MIB,), OVERLAY_BYTES_MIN - 1, True, False),
+        ((MIB,), OVERLAY_BYTES_MIN, True, True),
+        ((GIB,), GIB // 11, True, False),
+        ((MIB, MIB), GIB, False, False),
+    ],
+)
+def test_an_overlay_is_added_only_if_its_commit_can_free_space(
+    sizes: tuple[int, ...], written: int, is_live: bool, expected: bool
+) -> None:
+    lower = VdiRef(str(len(sizes) - 1))
+    example = edit(chain(*sizes, is_written=True), VDI, physical_utilisation=written)
+    pool = edit(example, lower, merge_retry=MergeRetry(awaited_free_bytes=1)).pool
+    plan = plan_merge(pool, pool.vdis[lower], is_live=is_live)
+    assert plan is not None
+    assert needs_overlay(pool, plan, is_live=is_live) is expected
+
+
+@pytest.mark.parametrize(
+    ("error", "awaited"),
+    [
+        (("SR_FULL", "500", "20"), 500),
+        (("SR_FULL", "500", "300"), 300),
+        (("SR_FULL", "50", "20"), 101),
+        (("SR_FULL", "500", "many"), 0),
+        (("OTHER", "500", "20"), 0),
+    ],
+)
+def test_a_merge_that_lacks_space_is_retried_early_once_the_missing_bytes_are_free(
+    error: tuple[str, ...], awaited: int
+) -> None:
+    def with_free(free: int) -> Example:
+        return chain(0).and_given(
+            sev.SrMeasured(sr=SR, physical_size=1_000, physical_utilisation=1_000 - free)
+        )
+
+    pool = with_free(100).pool
+    retry = updated_retry_state(pool, image := pool.vdis[VdiRef("0")], error, LATER)
+    assert retry == MergeRetry(ended_at=LATER, failures=1, awaited_free_bytes=awaited)
+    image = with_changes(image, merge_retry=retry)
+    is_due = [is_retry_due(with_free(x).pool, image, LATER) for x in (max(0, awaited - 1), awaited)]
+    assert is_due == [False, bool(awaited)]
+    assert is_retry_due(pool, image, EPOCH), "the clock was set back"
+    assert is_retry_due(pool, image, LATER + timedelta(seconds=1)) is not bool(awaited)
+
+
+def test_an_alert_names_the_disk_and_comes_only_above_the_tolerated_counts() -> None:
+    example = chain(0).and_given(an_image("snapshot", "0", managed=True))
+    pool = edit(example, "snapshot", is_a_snapshot=True).pool
+
+    def text(error: str, **counts: Any) -> str:
+        image = with_changes(pool.vdis[VdiRef("0")], merge_retry=MergeRetry(**counts))
+        return failure_text(pool, image, (error,))
+
+    assert text("OTHER", failures=FAILURES_TOLERATED - 1, interruptions=99) == ""
+    assert text("TASK_CANCELLED", failures=99, interruptions=INTERRUPTIONS_TOLERATED - 1) == ""
+    names = pool.vdis[VDI].uuid, example.vm().config.name_label, pool.srs[SR].name_label
+    assert "disk '{}' of VM '{}' on {} has".format(*names) in text(
+        "OTHER", failures=FAILURES_TOLERATED
+    )
+    for interruptions, is_due in (
+        (INTERRUPTIONS_TOLERATED, True),
+        (INTERRUPTIONS_TOLERATED + 1, False),
+    ):
+        retry = MergeRetry(is_interrupted=True, interruptions=interruptions)
+        assert is_retry_due(pool, with_changes(pool.vdis[VDI], merge_retry=retry), LATER) is is_due
+
+
+def test_a_guest_merges_one_disk_at_a_time_beside_other_merges() -> None:
+    second = an_image("a"), an_image("b", "a"), vdi_created(OTHER_VDI, parent=VdiRef("b"))
+    example = coalesce(more_chains(chain(0), 1)).and_given(*second)
+    example.and_given(
+        an_image("1", "0"), sev.VdiRebased(vdi=VDI, parent=VdiRef("1"), is_found=False)
+    )
+    example.and_given(vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1"), vm_started())
+    assert sorted(merge.vm == VM for merge in merges_of(coalesce(example))) == [False, True]
+
+
+def test_the_guests_own_image_is_the_one_above_a_live_merge_whatever_the_order() -> None:
+    example = chain(0, 0).and_given(an_image("snapshot", "1", managed=True))
+    for parent in (NULL_VDI, VdiRef("1")):
+        example.and_given(sev.VdiRebased(vdi=VDI, parent=parent, is_found=False))
+    example.and_given(an_image("0 first", "1", managed=True), vm_started())
+    assert next_action(coalesce(example)).above == example.pool.vdis[VDI].location
+
+
+def test_a_merge_that_has_failed_less_often_goes_first() -> None:
+    for retry in (MergeRetry(failures=1), MergeRetry(failures=1, interruptions=1)):
+        assert next_action(coalesce(edit(chain(0, 0, 0), "1", merge_retry=retry))).top == "2"
+
+
+@pytest.mark.parametrize("obstacle", ["cancelled", "scan"])
+def test_no_merge_follows_if_other_work_is_waiting(obstacle: str) -> None:
+    example = coalesce(chain(0, 0, 0))
+    if obstacle == "cancelled":
+        example.and_given(*cancel_merge(running_merge(example)))
+    report_result(example)
+    if obstacle == "scan":
+        example.pool.put(with_changes(example.pool.pbds[pbd_ref(1)], scan_due=LATER))
+    assert not merges_of(report_result(example))
+
+
+def test_only_a_disk_is_checked_for_its_depth() -> None:
+    example = edit(chain(*[0] * (ALERT_DEPTH + 1)), VDI, is_a_snapshot=True)
+    assert decide_deep_chains(example.pool, example.next_context("depth")) == []
