@@ -20,13 +20,14 @@ from tests.support.backup_store import (
     BackedUpVm,
     blocks_of,
     drop_block,
+    export_qcow2,
     flip_guest_byte,
     l2_entry,
 )
 from vmpool.backup.file_restore.files import run_with_nbd_disks
 from vmpool.backup.jobs.operations import select_backup
-from vmpool.backup.store import prune
-from vmpool.backup.store.checksums import MANIFEST, read_manifest, write_manifest
+from vmpool.backup.store import prune, recording
+from vmpool.backup.store.checksums import MANIFEST, DamagedFile, read_manifest, write_manifest
 from vmpool.backup.store.damage import DamagedBackup
 from vmpool.backup.store.description import DESCRIPTION, Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
@@ -380,3 +381,32 @@ def test_a_served_disk_refuses_to_read_bad_blocks(vm: BackedUpVm) -> None:
     assert "read 1048576/1048576" in output[0]
     assert "verification failed" not in output[0]
     assert "read failed: Input/output error" in output[0]
+
+
+@pytest.mark.parametrize("cause", ["damaged table", "shrunk disk", "long chain"])
+def test_the_next_backup_is_full_if_the_last_one_is_no_safe_base(
+    vm: BackedUpVm, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recording, "LAYERS_MAX", 3 if cause == "long chain" else 4)
+    if cause == "damaged table":
+        table = vm.image(backups_of(vm)[2]).with_suffix(".sums")
+        table.write_bytes(table.read_bytes()[::-1])
+    new = vm.back_up({}, size=SIZE // 2 if cause == "shrunk disk" else SIZE)
+    assert backing_image(vm.image(new)) is None
+    assert summary(vm) == ([(2, [2])] if cause == "damaged table" else [])
+
+
+def test_an_image_whose_tables_the_storage_has_changed_is_not_published(tmp_path: Path) -> None:
+    image, data = tmp_path / "disk.qcow2", export_qcow2({0: 1}, SIZE)
+
+    def write() -> None:
+        with recording.record_checksums(image, None, {}) as sink:
+            for start in range(0, len(data), BLOCK_BYTES):
+                sink.write(data[start : start + BLOCK_BYTES])
+            sink.truncate(len(data))
+            (draft,) = tmp_path.iterdir()
+            with draft.open("r+b") as file:
+                os.pwrite(file.fileno(), b"!", BLOCK_BYTES - 1)
+
+    with pytest.raises(DamagedFile, match="read back"):
+        write()

@@ -1,0 +1,179 @@
+"""The locks of a backup store exclude exactly the jobs that would harm each other."""
+
+import fcntl
+import itertools
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Final
+
+import pytest
+
+from vmpool.backup.errors import BackupError, BackupNotFound
+from vmpool.backup.store import directory, locks
+from vmpool.backup.store.directory import HELPER_VM_STOP_TIMEOUT_S, Store, TargetBusy
+from vmpool.backup.store.locks import LOCK_TIMEOUT_S, wait_for_lock
+
+JOBS: Final[dict[str, Callable[[Store], AbstractContextManager[object]]]] = {
+    "backup": Store.backup_lock,
+    "boot test": Store.boot_test_lock,
+    "restore": Store.read_lock,
+    "browse": Store.browse_lock,
+    "scrub": lambda store: store.scrub_lock("vm"),
+    "other scrub": lambda store: store.scrub_lock("other"),
+}
+
+
+class Clock:
+    """Replaces the module `time`, and calls `on_sleep` during each wait."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.on_sleep: Callable[[], object] = lambda: None
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+        self.on_sleep()
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    for module in (directory, locks):
+        time = SimpleNamespace(monotonic=lambda: 1_000.0 + clock.now, sleep=clock.sleep)
+        monkeypatch.setattr(module, "time", time)
+    return clock
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Store:
+    (store := Store(tmp_path / "backups")).initialize()
+    return store
+
+
+def is_busy(enter: Callable[[], AbstractContextManager[object]]) -> bool:
+    try:
+        with enter():
+            return False
+    except TargetBusy:
+        return True
+
+
+def is_prune_blocked(store: Store) -> bool:
+    try:
+        store.remove([])
+    except TargetBusy:
+        return True
+    return False
+
+
+def test_only_a_job_of_the_same_kind_is_excluded_and_readers_never_are(store: Store) -> None:
+    for first, second in itertools.product(JOBS, repeat=2):
+        with JOBS[first](store):
+            is_excluded = first == second and first not in ("restore", "browse")
+            assert is_busy(partial(JOBS[second], store)) is is_excluded, (first, second)
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize("job", JOBS)
+def test_a_prune_and_every_job_but_a_running_scrub_exclude_each_other(
+    store: Store, job: str
+) -> None:
+    with JOBS[job](store):
+        assert is_prune_blocked(store) is ("scrub" not in job)
+        assert store.is_being_scrubbed("vm") is (job == "scrub")
+    with (store.directory / ".reading").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert is_busy(lambda: JOBS[job](store))
+
+
+def test_the_lock_files_keep_their_names_for_other_versions(store: Store) -> None:
+    with ExitStack() as stack:
+        for job in JOBS.values():
+            stack.enter_context(job(store))
+    store.remove([])
+    assert sorted(path.name for path in store.directory.glob(".*")) == [
+        *(".adding", ".browsing", ".checking", ".pruning", ".reading"),
+        *(".scrubbing-other", ".scrubbing-vm"),
+    ]
+
+
+@pytest.mark.parametrize("is_obeyed", [True, False])
+def test_a_prune_asks_the_helper_vms_to_exit_and_waits_for_a_limited_time(
+    store: Store, clock: Clock, is_obeyed: bool
+) -> None:
+    with ExitStack() as helper:
+        is_prune_waiting = helper.enter_context(store.browse_lock())
+        assert not is_prune_waiting()
+        clock.on_sleep = lambda: helper.close() if is_obeyed and is_prune_waiting() else None
+
+        assert is_prune_blocked(store) is not is_obeyed
+
+    assert clock.now == pytest.approx(0.1 if is_obeyed else HELPER_VM_STOP_TIMEOUT_S, abs=0.11)
+
+
+def test_a_link_or_directory_in_place_of_a_lock_file_does_not_disable_the_lock(
+    store: Store, tmp_path: Path
+) -> None:
+    (store.directory / ".adding").symlink_to(tmp_path / "elsewhere")
+    (store.directory / ".reading").mkdir()
+    with store.backup_lock():
+        assert is_busy(store.backup_lock)
+        assert is_prune_blocked(store)
+    assert not (tmp_path / "elsewhere").exists()
+
+
+def test_without_its_lock_a_backup_fails_a_restore_runs_and_a_scrub_blocks_all_prunes(
+    store: Store,
+) -> None:
+    for name in (".adding", ".scrubbing-vm"):
+        (store.directory / name / "file").mkdir(parents=True)
+    with pytest.raises(BackupError, match="cannot be locked"), store.backup_lock():
+        pass
+    with store.scrub_lock("vm"):
+        assert is_prune_blocked(store)
+    (store.directory / ".reading").unlink()
+    (store.directory / ".reading/file").mkdir(parents=True)
+    assert not is_busy(store.read_lock)
+    with pytest.raises(BackupNotFound), Store(store.directory / "unmounted").read_lock():
+        pass
+
+
+def test_only_an_exclusive_lock_opens_its_file_for_writing(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """NFS requires that, and read-only media allow nothing else."""
+    modes: list[int] = []
+    monkeypatch.setattr(fcntl, "flock", lambda x, _: modes.append(fcntl.fcntl(x, fcntl.F_GETFL)))
+    with store.boot_test_lock():
+        assert [mode & os.O_ACCMODE for mode in modes] == [os.O_RDWR, os.O_RDONLY]
+
+
+def test_the_leftovers_of_dead_processes_are_deleted_under_the_right_lock(store: Store) -> None:
+    with store.draft_directory("vm", "made") as draft, store.scratch_directory() as scratch:
+        assert Store(scratch).claims_directory == store.claims_directory == store.directory
+        with store.backup_lock():
+            assert (draft.exists(), scratch.exists()) == (False, True)
+        store.remove([])
+        assert not scratch.exists()
+
+
+@pytest.mark.parametrize("busy_s", [0.0, LOCK_TIMEOUT_S - 2.0, LOCK_TIMEOUT_S + 2.0])
+def test_a_lock_is_awaited_for_a_limited_time(clock: Clock, busy_s: float) -> None:
+    held: list[float] = []
+
+    @contextmanager
+    def lock() -> Iterator[None]:
+        if clock.now < busy_s:
+            raise TargetBusy("busy")
+        held.append(clock.now)
+        yield
+        held.clear()
+
+    with pytest.raises(TargetBusy) if busy_s > LOCK_TIMEOUT_S else nullcontext():  # noqa: SIM117
+        with wait_for_lock(lock):
+            assert held == [busy_s]
+    assert not held
