@@ -42,9 +42,12 @@ bench: setup
 faults: setup
 	@$(PYTHON) -m bench.faults --faults $(FAULTS)
 
-# Mutation testing: checks that the tests detect bugs that are injected into a copy of the code.
-mutants: setup
-	@$(PYTHON) -m tests.mutants
+# Mutation testing: checks that the tests detect the planted bugs, and a sample of generated ones.
+SAMPLE ?= 100
+SAMPLE_SEED ?= 0
+mutants:
+	@deploy/setup.sh --for-tests
+	@$(PYTHON) -m tests.mutants --sample=$(SAMPLE) --seed=$(SAMPLE_SEED)
 
 # Runs the tests that are too slow for CI. An interrupted run resumes at the step where it stopped.
 # SEEDS is the number of random pools that are simulated, once with all fault types and once with half of them.

@@ -1,98 +1,110 @@
-"""Mutation testing: checks that the tests detect deliberately planted bugs.
+"""Mutation testing: checks that the tests detect bugs in safety-critical code (ADR 137).
 
-Each mutant in planted.py is applied to a copy of the project, and its tests are run there. The
-working tree is never modified.
-
-    make mutants                                  # all mutants
-    .venv/bin/python -m tests.mutants lease disk  # only if the rule or file has one of the words
-
-The exit code is 1 if a mutant survives, which means that none of its tests failed. test_planted.py
-checks that the mutants still apply to the code.
+Runs the planted mutants, and a random sample of the generated ones, each in a sandbox. Repeat the
+command to resume it. The exit code is 1 if a planted mutant survives, or if the sample's score
+without harmless mutants is below the target.
 """
 
-import os
-import shutil
+import argparse
+import compileall
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Iterable
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.mutants.planted import PLANTED, Mutant
+from tests.mutants.areas import SOURCES
+from tests.mutants.campaign import PACKAGES, STORE, Campaign, Result, mutants_of
+from tests.mutants.mutant import Mutant, digest, read_harmless
+from tests.mutants.planted import PLANTED, Planted
+from tests.mutants.report import report, score, score_table
+from tests.mutants.runs import Copy
+from tests.source_files import ROOT
 
-ROOT: Final = Path(__file__).parents[2]
-NOT_COPIED: Final = shutil.ignore_patterns(".git", ".venv", ".vmpool", ".*_cache", "build")
-TEST_TIMEOUT_S: Final = 60
-RUN_TIMEOUT_S: Final = 600
-PASSED, USAGE_ERROR, NO_TESTS = 0, 4, 5  # pytest's exit codes
+TARGET_PERCENT: Final = 90
+# These operators drop a value or replace it with None, which mostly causes a type error.
+TYPE_BREAKING_OPERATORS: Final = ("argument.removal", "assignment")
+REPORT: Final = STORE / "report.md"
 
 
-def main(words: list[str]) -> int:
-    """Test the mutants whose rule or file contains one of `words`, or all if it is empty.
-
-    Returns:
-        The exit code: 1 if a mutant survives or the tests fail on the unmodified code, else 0.
-    """
-    chosen = [each for each in PLANTED if not words or any(_matches(each, word) for word in words)]
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
+    parser.add_argument("words", nargs="*", help="parts of a mutant's area, file, function or key")
+    parser.add_argument("--sample", type=int, default=100, help="how many generated mutants run")
+    parser.add_argument("--seed", default="0", help="selects the sample")
+    parser.add_argument("--no-planted", action="store_true", help="omit the planted mutants")
+    parser.add_argument("--logic", action="store_true", help=f"omit {TYPE_BREAKING_OPERATORS}")
+    options = parser.parse_args()
+    _check_sandbox()
+    planted = [x for x in PLANTED if _matches(x.as_mutant(), "planted", options.words)]
+    sample = _sample(options) if options.sample else []
+    harmless = {entry.key: entry.reason for entry in read_harmless()}
+    for package in (*PACKAGES, "deploy", "tests"):  # The sandbox cannot write bytecode.
+        compileall.compile_dir(ROOT / package, quiet=1)
     with tempfile.TemporaryDirectory(prefix="vmpool-mutants-") as directory:
-        copy = Path(directory) / "vmpool"
-        shutil.copytree(ROOT, copy, ignore=NOT_COPIED)
-        print("the tests on unmodified code", end=" ", flush=True)
-        if not _passes(copy, dict.fromkeys(path for each in chosen for path in each.tests)):
-            print("fail, so they cannot detect mutants")
-            return 1
-        print("pass")
-        survivors = [
-            mutant
-            for number, mutant in enumerate(chosen, 1)
-            if not _is_caught(copy, mutant, f"{number:3}/{len(chosen)}")
-        ]
-    print(f"{len(chosen)} mutants tested, {len(chosen) - len(survivors)} caught")
-    return 1 if survivors else 0
+        campaign = Campaign(Copy(Path(directory)))
+        results = list(_run(campaign, [] if options.no_planted else planted, sample))
+    STORE.mkdir(parents=True, exist_ok=True)
+    REPORT.write_text("\n".join([*report(results, harmless, campaign.skipped), ""]), "utf-8")
+    print("", *score_table(results, harmless), f"\nThe survivors are in {REPORT}.", sep="\n")
+    for each in (x for x in results if x.verdict.is_caught and x.mutant.key in harmless):
+        print(f"{each.mutant.key} fails {each.test}, so it can be removed from harmless.toml.")
+    problems = list(_problems(results, harmless))
+    print(*problems, sep="\n")
+    return 1 if problems else 0
 
 
-def _matches(mutant: Mutant, word: str) -> bool:
-    return word in mutant.rule or word in mutant.file
+def _check_sandbox() -> None:
+    """Exit unless every test of the sandbox passes on this machine. A skipped test does not."""
+    argv = [sys.executable, "-m", "pytest", "-q", "--noconftest", "tests/mutants/test_sandbox.py"]
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
+    if done.returncode or "skipped" in done.stdout:
+        raise SystemExit(f"No mutant has run, because the sandbox does not work:\n{done.stdout}")
 
 
-def _is_caught(copy: Path, mutant: Mutant, number: str) -> bool:
-    """Apply a mutant to the project in `copy`, and return whether one of its tests fails."""
-    file = copy / mutant.file
-    text = file.read_text(encoding="utf-8")
-    print(number, end=" ", flush=True)
-    began = time.monotonic()
-    file.write_text(text.replace(mutant.old, mutant.new), encoding="utf-8")
-    try:
-        is_caught = not _passes(copy, mutant.tests)
-    finally:
-        file.write_text(text, encoding="utf-8")
-    result = "caught  " if is_caught else "SURVIVED"
-    print(f"{result} {time.monotonic() - began:5.1f} s  {mutant.rule} ({mutant.file})", flush=True)
-    return is_caught
+def _matches(mutant: Mutant, area: str, words: Sequence[str]) -> bool:
+    text = f"{area} {mutant.file}::{mutant.place} {mutant.key}"
+    return not words or any(word in text for word in words)
 
 
-def _passes(copy: Path, tests: Iterable[str]) -> bool:
-    options = ("-x", "-q", "--no-header", "-p", "no:cacheprovider", f"--timeout={TEST_TIMEOUT_S}")
-    try:
-        done = subprocess.run(
-            [sys.executable, "-m", "pytest", *options, *tests],
-            cwd=copy,
-            # PYTHONPATH overrides the installed package, which is the working tree. Cached bytecode
-            # saves each run from compiling the unchanged files.
-            env={**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": ""},
-            capture_output=True,
-            text=True,
-            timeout=RUN_TIMEOUT_S,
-            check=False,
+def _sample(options: argparse.Namespace) -> list[Mutant]:
+    """Return a uniform sample. Edits of other code, or a larger size, keep a mutant in it."""
+    mutants = [
+        mutant
+        for file, group in SOURCES.items()
+        for mutant in mutants_of(file)
+        if _matches(mutant, group.area, options.words)
+        and not (options.logic and mutant.operator in TYPE_BREAKING_OPERATORS)
+    ]
+    size, seed = options.sample, options.seed
+    print(
+        f"sampling {min(size, len(mutants))} of {len(mutants)} generated mutants with seed {seed}"
+    )
+    return sorted(mutants, key=lambda mutant: digest(seed, mutant.key))[:size]
+
+
+def _run(campaign: Campaign, planted: list[Planted], sample: list[Mutant]) -> Iterator[Result]:
+    chosen: list[Planted | Mutant] = [*planted, *sample]
+    for number, each in enumerate(chosen, 1):
+        if isinstance(each, Planted):
+            result = campaign.test_planted(each.as_mutant(), each.tests)
+        else:
+            result = campaign.test_generated(each)
+        mutant, progress = result.mutant, f"{number:3}/{len(chosen)} {result.seconds:5.1f} s"
+        print(
+            f"{progress} {mutant.key} {result.verdict}: {mutant.file}, {mutant.place}", flush=True
         )
-    except subprocess.TimeoutExpired:
-        return False  # A hang counts as a failure.
-    if done.returncode in {USAGE_ERROR, NO_TESTS}:
-        raise SystemExit(f"pytest ran no tests:\n{done.stdout}{done.stderr}")
-    return done.returncode == PASSED
+        yield result
+
+
+def _problems(results: Sequence[Result], harmless: dict[str, str]) -> Iterator[str]:
+    for result in results:
+        if result.area == "planted" and not result.verdict.is_caught:
+            yield f"A planted mutant has survived: {result.mutant.place}"
+    if score([x for x in results if x.area != "planted"], harmless) < TARGET_PERCENT:
+        yield f"The score is below the target of {TARGET_PERCENT} %."
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())
