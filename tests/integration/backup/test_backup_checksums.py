@@ -410,3 +410,15 @@ def test_an_image_whose_tables_the_storage_has_changed_is_not_published(tmp_path
 
     with pytest.raises(DamagedFile, match="read back"):
         write()
+
+
+def test_a_prune_keeps_all_older_images_below_a_broken_one_without_checksums(
+    vm: BackedUpVm,
+) -> None:
+    """Neither a header nor a manifest says on which of them the broken image is based."""
+    first, second, _ = (remove_checksums(vm, backup) for backup in backups_of(vm))
+    vm.back_up({}, full=True)
+    vm.image(second).write_bytes(b"")
+    with pytest.raises(IncompletePrune, match="may depend on them"):
+        vm.store.remove([first])
+    assert vm.restored_blocks(first) == vm.expected_blocks(first)

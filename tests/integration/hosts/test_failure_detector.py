@@ -101,13 +101,14 @@ async def stage(*, hosts: int = 2) -> AsyncIterator[Stage]:
 @virtual
 async def test_the_evidence_states_how_long_the_host_really_had_no_lease() -> None:
     async with stage() as pool:
-        began_at = asyncio.get_running_loop().time()
+        await asyncio.sleep(2.0)
+        pool.leases.grant(host_uuid(1), began_at := asyncio.get_running_loop().time())
         pool.is_second_alive = False
         await asyncio.sleep(60.0)
         pool.is_second_alive = True
         await asyncio.sleep(60.0)
         ((lost_at, evidence),) = pool.lost
-        assert evidence.startswith(f"no lease for {lost_at - began_at:.1f} s")
+        assert evidence == f"no lease for {lost_at - began_at:.1f} s"
 
 
 @pytest.mark.parametrize("is_confirmed", [False, True])

@@ -293,6 +293,7 @@ async def test_only_consecutive_failures_count_and_a_removed_device_is_forgotten
                 rack.first.device.is_failing = False
                 await asyncio.sleep(5.0 + CHECK_INTERVAL_S * (failures < FAILED_CHECKS_MAX))
         assert rack.alerts == ["FENCE_DEVICE_FAILED"]
+        assert [x.is_miswired for x in rack.events if isinstance(x, FenceDeviceFailed)] == [False]
         del rack.devices[rack.first.uuid]
         async with rack.leader():
             await asyncio.sleep(1.0)

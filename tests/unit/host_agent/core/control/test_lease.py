@@ -350,7 +350,8 @@ def test_a_grant_keeps_the_peers_promises_and_the_newer_list_of_guests() -> None
     newer, older = (UnboundGuests(version=(1, n), vms=(str(n),)) for n in (2, 1))
     guard = FRESH.with_grant(replace(GRANT, unbound=newer), sent_at=0.0)
     guard = guard.with_promises(100.0, asked_at=1.0)
-    late = guard.with_grant(replace(GRANT, unbound=older), sent_at=2.0)
+    late = guard.with_grant(replace(GRANT, term=0, unbound=older), sent_at=2.0)
+    assert (late.term, late.with_grant(replace(GRANT, term=2), sent_at=3.0).term) == (1, 2)
     assert (late.unbound, late.run_until) == (newer, guard.run_until)
     assert guard.with_removal(3.0).host_epoch == FRESH.host_epoch
 
