@@ -15,6 +15,7 @@ from vmpool.cli.sim.command import parse_fault_kinds
 from vmpool.client.errors import UsageError
 from vmpool.client.exit_codes import EXIT_REFUSED, EXIT_USAGE
 from vmpool.client.output import progress_bar as progress
+from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.faults.draw import draw_faults
 from vmpool.simulator.faults.schedule import AgentCrash, PowerCut
@@ -164,6 +165,23 @@ def test_interrupted_campaign_is_resumed(
     assert run("--seed", "1", "--seeds", "4", *words) == EXIT_REFUSED
     monkeypatch.undo()
     assert run("--seed", "1", "--seeds", "4", *words) == EXIT_REFUSED
+
+
+def test_required_situations_add_up_over_all_runs_of_a_campaign(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    ledger = tmp_path / "seeds.jsonl"
+    words = ["--faults", "guest-acts", "--hours", "0.003", "--resume", str(ledger)]
+    words += ["--require-situations"]
+    for _ in ("simulated", "resumed"):
+        assert run(*words) == EXIT_REFUSED
+        error = capsys.readouterr().err
+        assert "guests_thawed" in error
+        assert "guest_stopped_itself" not in error
+    others = {x.name.lower(): 1 for x in Situation if x is not Situation.GUEST_STOPPED_ITSELF}
+    with ledger.open("a") as file:
+        print(json.dumps({"setting": "other faults", "seed": 9, "situations": others}), file=file)
+    assert run(*words) == 0
 
 
 def test_swarm_enables_different_fault_kinds_for_each_seed() -> None:

@@ -110,6 +110,14 @@ HaFlag = Annotated[
 SanFlag = Annotated[
     bool, typer.Option("--san", help="Put the disks on a SAN in every seed, not only in some.")
 ]
+SituationsFlag = Annotated[
+    bool,
+    typer.Option(
+        "--require-situations",
+        help="Fail if a dangerous situation occurs neither in these seeds nor in any seed of the "
+        "--resume file.",
+    ),
+]
 
 
 # The options that can be combined with --scenario. The scenario defines everything else.
@@ -146,6 +154,7 @@ def sim(
     san: SanFlag = False,
     timeline: TimelineFile = None,
     resume: LedgerFile = None,
+    require_situations: SituationsFlag = False,
     reruns: Reruns = 40,
     jobs: JobsOption = 0,
     scenario: ScenarioOption = "",
@@ -175,18 +184,33 @@ def sim(
         log="" if from_log is None else validate_log_file(from_log),
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)
-    _run_and_report(range(seed, seed + seeds), reporter, terminal, jobs=jobs, resume=resume)
+    wanted = range(seed, seed + seeds)
+    summary = _run_and_report(wanted, reporter, terminal, jobs=jobs, resume=resume)
+    if require_situations:
+        assert_all_situations(summary)
 
 
 def _run_and_report(
     seeds: range, reporter: ResultReporter, terminal: Terminal, *, jobs: int, resume: Path | None
-) -> None:
-    """Run the seeds and print the results. Exit with code 1 if a seed has failed."""
+) -> "Summary":
+    """Run the seeds, and print and return the results. Exit with code 1 if a seed has failed."""
     started_at = time.monotonic()
     summary = run_campaign(seeds, reporter.config, jobs, terminal, resume)
     reporter.show(summary, terminal, took_s=time.monotonic() - started_at)
     if summary.failed or summary.failed_before:
         raise typer.Exit(EXIT_REFUSED)
+    return summary
+
+
+def assert_all_situations(summary: "Summary") -> None:
+    """Raise an `OperationError` that names each `Situation` that the campaign never reached."""
+    from vmpool.simulator.checks.coverage import Situation
+
+    if missed := [x.name.lower() for x in Situation if not summary.situations[x]]:
+        raise OperationError(
+            f"no seed reached these situations, so they are untested: {', '.join(missed)}. "
+            "Run more seeds, with all kinds of faults."
+        )
 
 
 def reject_conflicting_options(context: typer.Context) -> None:
@@ -293,8 +317,8 @@ def run_campaign(
     """Simulate the seeds in `jobs` processes with a progress bar, and return their summary.
 
     The first violation of each failing seed is printed. If a `resume` file is given, the seeds that
-    it lists as finished are skipped, and new results are appended to it. Its earlier failures are
-    included in the summary.
+    it lists as finished are skipped, and new results are appended to it. Its earlier failures and
+    situations are included in the summary.
 
     Raises:
         UsageError: --only names a fault that the first seed does not generate.
@@ -308,7 +332,7 @@ def run_campaign(
         ledger = Ledger(resume, config)
     except OSError as error:
         raise OperationError(f"--resume requires a writable file: {error}") from error
-    summary = Summary(failed_before=ledger.failed_records(seeds))
+    summary = Summary(failed_before=ledger.failed_records(seeds), situations=ledger.situations)
     left = ledger.remaining(seeds)
     with progress_bar(len(left), terminal) as bar:
         for outcome in run_seeds(left, config, jobs=jobs, on_progress=bar.show):

@@ -69,6 +69,7 @@ class Summary:
         checked_operations: The number of operations that were checked for linearizability.
         aborted_searches: The number of VMs whose linearizability check hit the step limit.
         failed_before: The ledger records of the seeds that failed in an earlier run.
+        situations: The counts of these seeds, plus those of all seeds in the ledger.
     """
 
     seeds: int = 0

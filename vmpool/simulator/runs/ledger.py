@@ -1,19 +1,25 @@
 """Records the finished seeds of a long campaign, so that it can be resumed.
 
-The file has one line of JSON per seed. Incomplete lines and lines for other configurations are ignored.
+The file has one line of JSON per seed. Incomplete lines are ignored. Lines for other configurations
+count only towards the situations that the campaign has reached.
 """
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.runs.simulation import Outcome
 from vmpool.simulator.world.config import SimulationConfig
 
 
 class Ledger:
     """The finished seeds for one configuration. If `path` is None, nothing is stored.
+
+    Attributes:
+        situations: The situations of all seeds that the file contained when it was opened.
 
     Raises:
         OSError: the file cannot be created or read.
@@ -23,6 +29,7 @@ class Ledger:
         self._path = path
         self._config = config.command(0)
         self._done: dict[int, dict[str, Any]] = {}
+        self.situations: Counter[Situation] = Counter()
         if path is not None:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.touch()
@@ -34,6 +41,8 @@ class Ledger:
             record = json.loads(line)
         except ValueError:
             return
+        counts = record.get("situations", {})
+        self.situations.update({x: counts.get(x.name.lower(), 0) for x in Situation})
         if record.get("setting") == self._config:
             self._done[record["seed"]] = record
 
@@ -61,6 +70,7 @@ class Ledger:
             "seed": outcome.seed,
             "violations": list(outcome.violations),
             "replay": outcome.replay,
+            "situations": {x.name.lower(): count for x, count in outcome.situations.items()},
         }
         with self._path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(record) + "\n")
