@@ -20,6 +20,7 @@ from pool_master.shell.hosts import commands
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.log.pool_clock import PoolClock
 from pool_master.shell.log.writer import Writer
+from vmpool.simulator.checks.coverage import SCRIPTED
 from vmpool.simulator.scenarios.player import play
 from vmpool.simulator.scenarios.reader import load_scenario, scenario_names
 
@@ -29,6 +30,7 @@ ENOUGH = 60
 
 def test_there_are_enough_scenarios() -> None:
     assert len(scenario_names()) >= ENOUGH
+    assert set(SCRIPTED.values()) <= set(scenario_names())
 
 
 def marks_of(name: str) -> list[pytest.MarkDecorator]:
@@ -42,6 +44,8 @@ def marks_of(name: str) -> list[pytest.MarkDecorator]:
 def test_scenario_passes(name: str) -> None:
     played = play(load_scenario(name))
     assert played.is_passed, str(played)
+    required = {x.name.lower() for x, scenario in SCRIPTED.items() if scenario == name}
+    assert required <= {mark.kind for mark in played.timeline.marks}
 
 
 def test_a_scenario_writes_the_same_log_again() -> None:

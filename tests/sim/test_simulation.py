@@ -14,7 +14,6 @@ import pytest
 
 from host_agent.shell.simulated import storage
 from tests.support.parallel import background_processes
-from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.faults.draw import STORAGE_POINTS, TRANSFER_POINTS, draw_faults
 from vmpool.simulator.memory import images
 from vmpool.simulator.runs.campaign import Summary
@@ -26,11 +25,11 @@ from vmpool.simulator.world.config import (
     FENCE_DEVICES,
     INSTALLED_POOL,
     KINDS,
-    MERGES,
     OUTAGES,
     PCI_DEVICES,
     SAN,
     TIMEOUT_CHANGES,
+    TRIGGERED,
     SimulationConfig,
 )
 
@@ -69,14 +68,16 @@ def run_batch(seeds: tuple[int, ...]) -> Summary:
     configs = [SimulationConfig()]
     if SEEDS >= ENOUGH and set(seeds) <= set(failed_before()):
         configs.append(SimulationConfig(kinds=BASIC_FAULTS))  # with the faults that there were then
-        newer = (*FENCE_DEVICES, *MERGES, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL, *SAN)
+        newer = (*FENCE_DEVICES, *TRIGGERED, *OUTAGES, *TIMEOUT_CHANGES, *INSTALLED_POOL, *SAN)
         configs.append(without((*newer, *DEGRADED_HOSTS, *CEPH_DISKS, *PCI_DEVICES)))
+        if any(map(configs[0].has_triggered_faults, seeds)):
+            configs.append(without(TRIGGERED))
         if any(map(configs[0].has_degraded_hosts, seeds)):
-            configs.append(without((*MERGES, *DEGRADED_HOSTS)))
+            configs.append(without((*TRIGGERED, *DEGRADED_HOSTS)))
         if any(map(configs[0].has_ceph_disks, seeds)):
-            configs.append(without((*MERGES, *CEPH_DISKS)))
+            configs.append(without((*TRIGGERED, *CEPH_DISKS)))
         if any(map(configs[0].has_pci_devices, seeds)):
-            configs.append(without((*MERGES, *PCI_DEVICES)))
+            configs.append(without((*TRIGGERED, *PCI_DEVICES)))
     for config in configs:
         for seed in seeds:
             summary.add(simulate(seed, config))
@@ -98,13 +99,6 @@ def found() -> dict[tuple[int, ...], Summary]:
 def test_invariants_hold_under_random_faults(seeds: tuple[int, ...]) -> None:
     failed = found()[seeds].failed
     assert not failed, "\n\n".join(map(str, failed))
-
-
-@pytest.mark.timeout(3_600)
-@pytest.mark.skipif(ONE is not None or SEEDS < ENOUGH, reason="too few seeds for everything")
-@pytest.mark.parametrize("situation", Situation)
-def test_every_dangerous_situation_occurs(situation: Situation) -> None:
-    assert sum(summary.situations[situation] for summary in found().values()) > 0
 
 
 # These kinds add hardware instead of faults.

@@ -203,10 +203,12 @@ def _run_and_report(
 
 
 def assert_all_situations(summary: "Summary") -> None:
-    """Raise an `OperationError` that names each `Situation` that the campaign never reached."""
-    from vmpool.simulator.checks.coverage import Situation
+    """Raise an `OperationError` that names each required `Situation` that never occurred."""
+    from vmpool.simulator.checks.coverage import SCRIPTED, Situation
 
-    if missed := [x.name.lower() for x in Situation if not summary.situations[x]]:
+    if missed := [
+        x.name.lower() for x in Situation if not summary.situations[x] and x not in SCRIPTED
+    ]:
         raise OperationError(
             f"no seed reached these situations, so they are untested: {', '.join(missed)}. "
             "Run more seeds, with all kinds of faults."

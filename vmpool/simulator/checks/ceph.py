@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from shared.protocol.messages import DomainConfig, DomainState
+from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.checks.san import ONLY_DEAD_ARE_FENCED
 from vmpool.simulator.memory.ceph import RbdClient
@@ -94,6 +95,7 @@ class CephChecks:
         for vm_uuid, clients in self._clients.items():
             vm = next((x for x in pool.vms.values() if x.uuid == vm_uuid), None)
             for opening in (x for x, client in clients.items() if client.address == address):
+                self._checks.observer.count(Situation.CLIENT_BLOCKLISTED, opening.host)
                 host = pool.hosts.get(vm.resident_on) if vm else None
                 is_there = host is not None and host.name_label == opening.host
                 if vm and is_there and vm.incarnation == opening.incarnation:

@@ -4,6 +4,7 @@ The masters' own state is never taken as the truth. Domains are checked after ev
 first violation ends the run. The checks that also apply to real processes are in `log_checks`.
 """
 
+import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable
@@ -53,6 +54,8 @@ class Checks(LogChecks):
         self.contracts = Contracts(cluster, self.pool, self.fail)
         self.contracts.on_self_fenced = self.fencing.check_kill
         self.listeners: list[Callable[[ev.RecordedEvent], None]] = []
+        # Is set after each log record, change of a domain and LVM command. Waiters clear it.
+        self.changed = asyncio.Event()
         self._cluster = cluster
         self._last_verified_records: dict[str, ReplicaRecord] = {}
         self._state_checks = StateChecks(cluster.loop.time, self.fail)
@@ -84,12 +87,14 @@ class Checks(LogChecks):
 
     def _on_domains_changed(self, vms: list[str]) -> None:
         store = self._cluster.store
+        self.changed.set()
         for vm_uuid in vms:
             found = store.find(vm_uuid)
             running = [
                 (host, x) for host, x in found if is_executing(x) and host not in store.frozen
             ]
             self.observer.record_guest(vm_uuid, [(host, domain.state) for host, domain in running])
+            self.observer.record_freezes(vm_uuid, dict(found))
             shown = ", ".join(_describe_domain(host, domain) for host, domain in found)
             self.log(f"fabric {vm_uuid[:8]}: {shown or 'gone'}")
             if len(running) > 1:
@@ -150,6 +155,7 @@ class Checks(LogChecks):
         if subject == self._cluster.topics.log:
             self._state_checks.record_changes(self.replay_record(data))
             self.fencing.record_timeout(since=self.clock())
+            self.changed.set()
         else:
             self.contracts.on_stored(subject, data)
 

@@ -20,7 +20,7 @@ from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.storage.luns import SHARED_GROUP_PREFIX
 from shared.xenapi.refs import HostRef, PbdRef, VmRef
 from vmpool.simulator.checks.contracts import is_executing
-from vmpool.simulator.checks.coverage import Situation
+from vmpool.simulator.checks.coverage import POOL, Situation
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.memory.san import DeviceMapping, Initiator, MemoryLun, SanObserver
 from vmpool.simulator.world.cluster import Cluster, Host
@@ -75,7 +75,7 @@ class SanChecks(SanObserver):
             self._cluster.san_guests.on_domains_changed(vm_uuid)
 
     def _count(self, situation: Situation) -> None:
-        self._checks.observer.counts[situation] += 1
+        self._checks.observer.count(situation, POOL)
 
     def _on_late_write(self, name: str) -> None:
         self._checks.log(f"san: a write of an ended guest arrives from {name}")
@@ -96,6 +96,7 @@ class SanChecks(SanObserver):
     def on_metadata_read(self, host: Initiator, lun: MemoryLun) -> None:
         """Check that no other host is changing the metadata (I39)."""
         self._checks.log(f"san: {host.name} begins a change of the metadata")
+        self._checks.changed.set()
         if lun.accepts(host.name):
             for other in self._unfenced(lun, but=host):
                 if lun in other.changes:

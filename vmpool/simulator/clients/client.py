@@ -7,7 +7,7 @@ after a delay, without knowing whether its call was executed.
 
 import asyncio
 import random
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import Any, Final
 
 from msgspec import msgpack
@@ -44,6 +44,12 @@ LIKELY_OPERATIONS: Final = {
         "power_state_reset",
     ),
     "Paused": ("unpause", "unpause", "hard_shutdown", "hard_reboot", "power_state_reset"),
+}
+# The operations of a client that mostly migrates VMs.
+MIGRATING_OPERATIONS: Final = {
+    "Halted": ("start",),
+    "Running": (*("pool_migrate",) * 5, "hard_shutdown"),
+    "Paused": ("unpause",),
 }
 ALL_OPERATIONS: Final = tuple(
     dict.fromkeys(name for names in LIKELY_OPERATIONS.values() for name in names)
@@ -179,6 +185,7 @@ class Client:
         # Alternative fields, one set of which each VM of its random actions gets.
         self.variants: tuple[dict[str, Any], ...] = ()
         self.excluded: Container[str] = ()  # The objects that it must not use.
+        self.likely_operations: Mapping[str, tuple[str, ...]] = LIKELY_OPERATIONS
         self.pause_s = 0.4  # The mean time between two operations.
         self.task_polls_max = TASK_POLLS_MAX
         self._world = world
@@ -228,7 +235,7 @@ class Client:
         vm = self._rng.choice(vms)
         state = await self.session.call("VM.get_power_state", vm)
         names = (
-            LIKELY_OPERATIONS.get(state, ALL_OPERATIONS)
+            self.likely_operations.get(state, ALL_OPERATIONS)
             if self._rng.random() < 0.85
             else ALL_OPERATIONS
         )

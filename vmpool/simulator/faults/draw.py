@@ -30,6 +30,7 @@ from vmpool.simulator.faults.san import (
     VolumeFull,
 )
 from vmpool.simulator.faults.schedule import (
+    Action,
     AgentCrash,
     AgentPause,
     BadDirectLinks,
@@ -57,7 +58,6 @@ from vmpool.simulator.faults.schedule import (
     MasterDrift,
     MasterPause,
     MasterStop,
-    MergeCrash,
     MigrationTrouble,
     PeersCut,
     PeersOneWay,
@@ -72,6 +72,7 @@ from vmpool.simulator.faults.schedule import (
     TimeoutChanges,
     TransferTrouble,
 )
+from vmpool.simulator.faults.steering import add_triggered_faults
 from vmpool.simulator.world.config import (
     ADDITIONAL_FAULTS,
     BASIC_FAULTS,
@@ -86,11 +87,9 @@ from vmpool.simulator.world.config import (
     HOST_RECOVERY,
     INSTALLED_MACHINES,
     INSTALLED_POOL,
-    KINDS,
     LOCKS,
     MACHINE_CLONES,
     MACHINES,
-    MERGES,
     NETWORK_AND_ADMINISTRATORS,
     OPERATOR_ACTIONS,
     OUTAGES,
@@ -104,6 +103,7 @@ from vmpool.simulator.world.config import (
     SPLITS,
     STORAGE,
     TIMEOUT_CHANGES,
+    TRIGGERED,
     SimulationConfig,
 )
 
@@ -194,6 +194,9 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
             group, bounds
         )
     faults = _add_outages(faults, seed, config)
+    if config.has_triggered_faults(seed):
+        # With all of these faults, the pool would begin few operations for a trigger to wait for.
+        faults = [x for n, x in enumerate(faults) if isinstance(x, Action) or n % SPARSE_STEP == 0]
     moves = random.Random(f"disk moves/{seed}").random() < DISK_MOVES_SHARE
     moves &= DISK_MOVES[0] in config.kinds_of(seed)
     transferring = random.Random(f"transfers/{seed}")
@@ -208,29 +211,28 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
     faults += _san_faults(seed, config)
     copying = random.Random(f"machine copies/{seed}")
     faults += _FaultGenerator(copying, config, seed).draw_some(MACHINE_CLONES, (0, 1))
-    # Merge faults are not part of the default selection, so existing seeds reproduce the same runs.
-    if config.kinds != KINDS:
-        merging = random.Random(f"merges/{seed}")
-        faults += _FaultGenerator(merging, config, seed).draw_some(MERGES, (0, 2))
+    if config.has_triggered_faults(seed):
+        faults = add_triggered_faults(faults, seed, config)
     if config.has_degraded_hosts(seed):
         faults = _add_dependency_faults(faults, seed, config)
     if config.fault_rate:
         wanted = round(config.fault_rate * config.duration_s(seed) / S_PER_HOUR)
         draw = _FaultGenerator(random.Random(f"troubles/{seed}"), config, seed)
-        kinds = [x for x in config.kinds_of(seed) if x not in MERGES or config.kinds != KINDS]
+        kinds = config.kinds_of(seed)
         others = (
             *INSTALLED_POOL,
             *FENCE_DEVICES,
             *SAN,
             *CEPH_DISKS,
             *PCI_DEVICES,
+            *TRIGGERED,
             *(() if config.has_san(seed) else SAN_FAULTS),
             *DEGRADED_HOSTS,
             *(() if config.has_degraded_hosts(seed) else (*DEPENDENCY_FAULTS, *HOST_RECOVERY)),
         )
         faults = draw.draw_exactly(tuple(x for x in kinds if x not in others), wanted)
     if config.is_installed(seed):
-        faults = [part for fault in faults for part in _expand_to_machine(fault, seed)]
+        faults = [part for fault in faults for part in expand_to_machine(fault, seed)]
     drawn = sorted(faults, key=lambda fault: fault.at)
     return tuple(x for number, x in enumerate(drawn, 1) if not config.only or number in config.only)
 
@@ -251,7 +253,7 @@ def _add_outages(faults: list[Fault], seed: int, config: SimulationConfig) -> li
     return faults
 
 
-def _expand_to_machine(fault: Fault, seed: int) -> list[Fault]:
+def expand_to_machine(fault: Fault, seed: int) -> list[Fault]:
     """Return the faults that `fault` implies if host N, master N and nats-server N share a machine.
 
     A host's power cut or pause also crashes or pauses its master and its nats-server. A switch
@@ -550,13 +552,6 @@ FAULT_KINDS: Final = {
     "switch-outage": FaultKind(1, SwitchOutage),
     "copies": FaultKind(1, CopyUse),
     "direct-links": FaultKind(1, BadDirectLinks, piece_s=(0.0, 0.5, 5.0)),
-    "merge-crash": FaultKind(
-        1,
-        MergeCrash,
-        lasts=_remaining_time,
-        after_s=lambda draw: round(draw.rng.uniform(0.0, 2.0), 3),
-        loses_power=_coin_flip,
-    ),
     "machine-copy": FaultKind(1, MachineCopy, is_noticed=_coin_flip, host=_random_host),
     "cable-cut": FaultKind(
         3,

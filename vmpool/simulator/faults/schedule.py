@@ -360,14 +360,18 @@ class HomeLost(Fault):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MergeCrash(Fault):
-    """The next host to merge disk images crashes `after_s` seconds into the merge.
+class TriggeredFault(Fault):
+    """A fault of `kind` that waits for the moment in which it leads to the situation `aim`.
 
-    It loses power if `loses_power` is set, and otherwise only its agent is killed.
+    It begins `after_s` seconds into that moment, and continues for `downtime_s`. For an outage,
+    that time counts from the freeze or failover, and for a fault point from the first failed call.
+    `at` and `lasts` limit the wait and the fault together.
     """
 
+    aim: str
+    kind: str
     after_s: float
-    loses_power: bool
+    downtime_s: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -389,9 +393,11 @@ class TransferTrouble(HypervisorTrouble):
 
 # --- running the schedule
 
-# The schedule entries that need the pool state: workloads, operator actions, and a fault that waits
-# for a merge.
-Action = Maintenance | HostRecovery | Protection | TimeoutChanges | DiskUse | CopyUse | MergeCrash
+# The schedule entries that need the pool state: workloads, operator actions, and the faults that
+# wait for a state.
+Action = (
+    Maintenance | HostRecovery | Protection | TimeoutChanges | DiskUse | CopyUse | TriggeredFault
+)
 RunAction = Callable[[Action], Coroutine[None, None, None]]
 
 

@@ -31,7 +31,13 @@ from vmpool.simulator.checks.overdue_restarts import RestartChecks
 from vmpool.simulator.checks.responses import check_responses
 from vmpool.simulator.checks.san import SanChecks
 from vmpool.simulator.checks.vm_replication import ReplicationChecks, ReservedVms
-from vmpool.simulator.clients.client import Client, Refused, Unreachable, Watcher
+from vmpool.simulator.clients.client import (
+    MIGRATING_OPERATIONS,
+    Client,
+    Refused,
+    Unreachable,
+    Watcher,
+)
 from vmpool.simulator.clients.disk_client import DiskClient
 from vmpool.simulator.clients.operator import Operator
 from vmpool.simulator.clients.pci_setup import add_pci_devices, share_pci_devices
@@ -39,9 +45,8 @@ from vmpool.simulator.clients.replication_client import MINIMAL_MEMORY, Replicat
 from vmpool.simulator.clients.san_setup import LUN_ID, populate_san
 from vmpool.simulator.clients.transfer_client import TransferClient
 from vmpool.simulator.faults.dependencies import Impairment
-from vmpool.simulator.faults.draw import draw_faults
+from vmpool.simulator.faults.draw import draw_faults, expand_to_machine
 from vmpool.simulator.faults.fault import Fault
-from vmpool.simulator.faults.merging import crash_next_merge
 from vmpool.simulator.faults.san import PathLoss
 from vmpool.simulator.faults.schedule import (
     Action,
@@ -49,12 +54,13 @@ from vmpool.simulator.faults.schedule import (
     DiskUse,
     HostRecovery,
     HypervisorHang,
-    MergeCrash,
     PowerCut,
     Protection,
     TimeoutChanges,
+    TriggeredFault,
     run_schedule,
 )
+from vmpool.simulator.faults.triggered import run_triggered_fault
 from vmpool.simulator.runs.fence_devices import add_fence_devices
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, INSTALLED_TIMES
 from vmpool.simulator.world.cluster import Cluster
@@ -193,6 +199,8 @@ class Simulation:
         # Otherwise the replicated VMs would rarely be running when their host fails.
         for client in self.clients[1:]:
             client.excluded = self.replication_checks
+            if config.has_triggered_faults(seed):  # Many of these faults wait for a migration.
+                client.likely_operations = MIGRATING_OPERATIONS
         self.clients[0].excluded = ReservedVms(self.replication_checks, self.checks.pool)
         self.operator = Operator(self.cluster, self.checks, timeout_s=config.ha_timeout_s(seed))
         self.watcher = Watcher(self.cluster, self.checks)
@@ -360,8 +368,8 @@ class Simulation:
             )
             self._extend_patience(self.replication_clients[-1])
             await self.replication_clients[-1].use_replication(lasts=action.lasts)
-        elif isinstance(action, MergeCrash):
-            await crash_next_merge(self.cluster, lambda: self.checks.pool, action)
+        elif isinstance(action, TriggeredFault):
+            await run_triggered_fault(self.cluster, self.checks, action, expand=self._expand)
         elif isinstance(action, HostRecovery):
             await self.operator.recover(action)
         elif isinstance(action, Protection):
@@ -370,6 +378,10 @@ class Simulation:
             await self.operator.change_timeout(action)
         else:
             await self.operator.maintain(action)
+
+    def _expand(self, fault: Fault) -> list[Fault]:
+        is_installed = self.config.is_installed(self.seed)
+        return expand_to_machine(fault, self.seed) if is_installed else [fault]
 
     async def _use_disks(self, action: DiskUse) -> None:
         using = self.disk_clients[:1]

@@ -57,8 +57,8 @@ NETWORK_AND_ADMINISTRATORS: Final = ("machine-stop", "switch-outage")
 # In half of the seeds, a client has replicated VMs, and one of their hosts fails. The links on
 # which hosts send replicas can be slow or broken.
 REPLICATION: Final = ("copies", "direct-links")
-# Merges are so short that the other faults rarely hit one.
-MERGES: Final = ("merge-crash",)
+# In some seeds, most faults wait for moments that are so short that chance rarely hits one.
+TRIGGERED: Final = ("triggered",)
 # A machine boots from a clone of another machine's disk.
 MACHINE_CLONES: Final = ("machine-copy",)
 # A machine loses its network, or the storage of one host stalls.
@@ -99,7 +99,7 @@ KINDS: Final = (
     *PROTECTION,
     *NETWORK_AND_ADMINISTRATORS,
     *REPLICATION,
-    *MERGES,
+    *TRIGGERED,
     *MACHINE_CLONES,
     *OUTAGES,
     *TIMEOUT_CHANGES,
@@ -117,6 +117,7 @@ KINDS: Final = (
 INSTALLED_MACHINES: Final = 3
 RESERVATIONS_SHARE: Final = 0.75
 PCI_SHARE: Final = 0.3
+TRIGGERED_SHARE: Final = 0.5
 DEGRADED_SHARE: Final = 0.2
 DEGRADED_SAN_SHARE: Final = 0.4
 # A run with degraded hosts is long enough for a condition to begin, for the agent to restart
@@ -255,6 +256,17 @@ class SimulationConfig:
         is_plain = not (is_special or self.has_degraded_hosts(seed))
         return is_plain and is_drawn and PCI_DEVICES[0] in self.kinds_of(seed)
 
+    def has_triggered_faults(self, seed: int) -> bool:
+        """Return whether a seed has faults that wait for a state of the pool.
+
+        Half of the seeds without a `fault_rate` have, provided that the kind "triggered" is
+        enabled. Seeds with degraded hosts have none, because their check of restarts needs the
+        times of all faults.
+        """
+        is_drawn = random.Random(f"triggered/{seed}").random() < TRIGGERED_SHARE
+        is_possible = TRIGGERED[0] in self.kinds_of(seed) and not self.has_degraded_hosts(seed)
+        return is_drawn and is_possible and not self.fault_rate
+
     def has_reservations(self, seed: int) -> bool:
         """Return whether a seed's LUN has persistent reservations, as three in four do."""
         return random.Random(f"reservations/{seed}").random() < RESERVATIONS_SHARE
@@ -263,10 +275,11 @@ class SimulationConfig:
         """Return whether HA protects every VM from the start.
 
         That is the case with `is_protected`, and in six of seven installed pools and new pools with
-        a SAN or with degraded hosts.
+        a SAN or with degraded hosts. Pools with guests in Ceph and triggered faults have it too.
         """
         is_usual = self.is_installed(seed) or (self.has_san(seed) and not self.log)
         is_usual |= self.has_degraded_hosts(seed)
+        is_usual |= self.has_ceph_guests(seed) and self.has_triggered_faults(seed)
         return self.is_protected or (is_usual and seed % 7 != 5)
 
     def ha_timeout_s(self, seed: int) -> int:
