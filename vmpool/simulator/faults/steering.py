@@ -17,7 +17,7 @@ from vmpool.simulator.world.config import FAULT_PHASE_S, SimulationConfig
 # The share of the pools with protected VMs that get an outage, and the weight of each outage.
 OUTAGE_SHARE: Final = 0.75
 OUTAGE_WEIGHTS: Final = {
-    Situation.THAWED_BEFORE_DEADLINE: 4.0,
+    Situation.THAWED_BEFORE_DEADLINE: 7.0,
     Situation.THAWED_AFTER_DEADLINE: 3.0,
     Situation.VM_RESTARTED: 4.0,
     Situation.CLIENT_BLOCKLISTED: 30.0,
@@ -112,6 +112,8 @@ def _impossible(seed: int, config: SimulationConfig, others: list[Fault]) -> set
         (config.starts_protected(seed), (*HA_MOMENTS, Moment.LVM_CHANGE)),
         (config.has_ceph_guests(seed), (Situation.CLIENT_BLOCKLISTED,)),
         (config.has_san(seed), (Situation.REJOINED_WITH_GUESTS, Moment.LVM_CHANGE)),
+        # A fence device cuts the power before the host freezes its guests.
+        (not config.has_fence_devices(seed), (Situation.THAWED_BEFORE_DEADLINE,)),
         (config.has_pci_devices(seed), (Moment.PCI_START,)),
         (any(isinstance(x, Maintenance) for x in others), (Moment.EVACUATION,)),
         (moves or config.has_san(seed), (Moment.PREPARATION,)),
