@@ -184,13 +184,12 @@ def sim(
         log="" if from_log is None else validate_log_file(from_log),
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)
-    wanted = range(seed, seed + seeds)
-    summary = _run_and_report(wanted, reporter, terminal, jobs=jobs, resume=resume)
+    summary = _run(range(seed, seed + seeds), reporter, terminal, jobs=jobs, resume=resume)
     if require_situations:
         assert_all_situations(summary)
 
 
-def _run_and_report(
+def _run(
     seeds: range, reporter: ResultReporter, terminal: Terminal, *, jobs: int, resume: Path | None
 ) -> "Summary":
     """Run the seeds, and print and return the results. Exit with code 1 if a seed has failed."""

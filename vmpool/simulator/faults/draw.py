@@ -193,10 +193,7 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
         faults += _FaultGenerator(random.Random(f"{name}/{seed}"), config, seed).draw_some(
             group, bounds
         )
-    faults = _add_outages(faults, seed, config)
-    if config.has_triggered_faults(seed):
-        # With all of these faults, the pool would begin few operations for a trigger to wait for.
-        faults = [x for n, x in enumerate(faults) if isinstance(x, Action) or n % SPARSE_STEP == 0]
+    faults = _thin_out(_add_outages(faults, seed, config), seed, config)
     moves = random.Random(f"disk moves/{seed}").random() < DISK_MOVES_SHARE
     moves &= DISK_MOVES[0] in config.kinds_of(seed)
     transferring = random.Random(f"transfers/{seed}")
@@ -251,6 +248,16 @@ def _add_outages(faults: list[Fault], seed: int, config: SimulationConfig) -> li
     if config.has_installed_times(seed):
         faults += draw.draw_exactly(TIMEOUT_CHANGES, rng.randint(0, 1))
     return faults
+
+
+def _thin_out(faults: list[Fault], seed: int, config: SimulationConfig) -> list[Fault]:
+    """Return the operator's actions and every fourth fault, if the seed has triggered faults.
+
+    With all faults, the pool would begin few operations for a trigger to wait for.
+    """
+    if not config.has_triggered_faults(seed):
+        return faults
+    return [x for n, x in enumerate(faults) if isinstance(x, Action) or n % SPARSE_STEP == 0]
 
 
 def expand_to_machine(fault: Fault, seed: int) -> list[Fault]:
