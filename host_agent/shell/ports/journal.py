@@ -33,9 +33,9 @@ from shared.process.sqlite import open_database
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.version import earlier_build_error
 
-SCHEMA_VERSION: Final = 2
+SCHEMA_VERSION: Final = 3
 # The schema version of 0.2.0, the first release.
-FIRST_SCHEMA_VERSION: Final = 2
+FIRST_SCHEMA_VERSION: Final = 3
 ROWS_PER_INSERT_MAX: Final = 100
 _INSERT: Final = "INSERT INTO changes (data) VALUES"
 FULL_DISK_RETRY_DELAY_S: Final = 0.5

@@ -10,8 +10,8 @@ from typing import Final
 
 # Increase FORMAT when older versions cannot restore a new backup. Every version must read all
 # formats from FIRST_FORMAT on, which version 0.2.0 writes.
-FORMAT: Final = 5
-FIRST_FORMAT: Final = 5
+FORMAT: Final = 6
+FIRST_FORMAT: Final = 6
 MANIFEST: Final = "manifest.json"
 LOG: Final = "log.sqlite"
 ARCHIVE: Final = "archive"

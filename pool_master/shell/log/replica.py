@@ -32,9 +32,9 @@ from shared.process.background import shield
 from shared.process.sqlite import Database, open_database
 from shared.protocol.version import earlier_build_error
 
-SCHEMA_VERSION: Final = 3
+SCHEMA_VERSION: Final = 4
 # The schema version of 0.2.0, the first release.
-FIRST_SCHEMA_VERSION: Final = 3
+FIRST_SCHEMA_VERSION: Final = 4
 # Long, because another process writes savepoints to this database, and they may be large.
 BUSY_TIMEOUT_S: Final = 60.0
 BATCH_RECORDS_MAX: Final = 1_000

@@ -14,7 +14,7 @@ from vmpool.machine.config.plan import FIRST_PLAN_FORMAT, new_plan
 pytestmark = pytest.mark.skipif(shutil.which("dpkg") is None, reason="needs dpkg")
 PLAN, AGENT = "etc/vmpool/plan.json", "etc/vmpool/agent.toml"
 CLONE = "opt/vmpool/.venv/lib/python3.11/site-packages/vmpool-{}.dist-info/METADATA"
-EARLIER, CURRENT = "0.1.0+debian12", "0.2.0~dev0+debian12"
+EARLIER, CURRENT = "0.2.0~dev0+debian12", "0.2.0+debian12"
 CURRENT_PLAN = msgspec.json.format(msgspec.json.encode(new_plan("lab", 1))).decode()
 EARLIER_PLAN = f'{{"pool": "lab", "format": {FIRST_PLAN_FORMAT - 1}}}'
 
@@ -27,6 +27,7 @@ EARLIER_PLAN = f'{{"pool": "lab", "format": {FIRST_PLAN_FORMAT - 1}}}'
         pytest.param("", {PLAN: '{"pool": "lab"}'}, True, id="plan without a format"),
         pytest.param(EARLIER, {AGENT: ""}, True, id="earlier manual configuration"),
         pytest.param("", {AGENT: "", CLONE.format("0.1.0"): ""}, True, id="earlier clone"),
+        pytest.param("", {AGENT: "", CLONE.format("0.2.0.dev0"): ""}, True, id="development clone"),
         pytest.param("", {}, False, id="first installation"),
         pytest.param(EARLIER, {}, False, id="earlier package without a pool"),
         pytest.param(CURRENT, {PLAN: CURRENT_PLAN, AGENT: ""}, False, id="current pool"),

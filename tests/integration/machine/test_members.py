@@ -123,7 +123,7 @@ async def test_machines_of_an_earlier_build_and_of_this_one_do_not_form_a_pool(
     if earlier == "the master":
         app.routes[:] = [x for x in app.routes if getattr(x, "path", "") != JOIN_PATH]
     else:
-        monkeypatch.setattr(client, "JOIN_PATH", "/join")
+        monkeypatch.setattr(client, "JOIN_PATH", "/v1/join")
     join = partial(client.join, token, "n2", "10.0.0.2", Identity.new(), is_host=True)
     async with serve_http(app, [TcpListener(host=LOOPBACK, tls=tls)], HttpLimits()) as server:
         monkeypatch.setattr(client, "PORT", server.port)

@@ -34,8 +34,8 @@ from vmpool.machine.config.nats_config import MASTER, SERVER
 MASTERS: Final = 3
 # Increase this when the previous version would misread the plan. Every version must read all
 # formats from FIRST_PLAN_FORMAT on, which version 0.2.0 writes. deploy/package/preinst checks it too.
-PLAN_FORMAT: Final = 3
-FIRST_PLAN_FORMAT: Final = 3
+PLAN_FORMAT: Final = 4
+FIRST_PLAN_FORMAT: Final = 4
 NAME_PATTERN: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9.-]{0,61}[a-zA-Z0-9])?")
 SHARED_PATH_PATTERN: Final = re.compile(r"(/[\w+.-]+)+")
 ADDRESS_PATTERN: Final = re.compile(r"[a-zA-Z0-9.-]+")

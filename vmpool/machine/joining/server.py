@@ -55,7 +55,7 @@ from vmpool.machine.config.service_keys import (
 from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.membership import new_token
 from vmpool.machine.joining.messages import (
-    EARLIER_BUILD_JOIN_PATH,
+    EARLIER_BUILD_JOIN_PATHS,
     JOIN_PATH,
     MEMBER_PATH,
     PACKAGE_PATH,
@@ -135,7 +135,7 @@ def make_app(store: PlanStore, packages: Path) -> Starlette:
             Route(f"{PACKAGE_PATH}/{{digest}}", package),
             Route(STORAGE_PATH, storage, methods=["POST"]),
             Route(JOIN_PATH, join, methods=["POST"]),
-            Route(EARLIER_BUILD_JOIN_PATH, _refuse_earlier_build, methods=["POST"]),
+            *(Route(x, _refuse_earlier_build, methods=["POST"]) for x in EARLIER_BUILD_JOIN_PATHS),
             Route(MEMBER_PATH, member, methods=["POST"]),
             Route(JOINING_PATH, token, methods=["POST"]),
         ]
