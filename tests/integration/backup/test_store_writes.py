@@ -19,6 +19,7 @@ import pytest
 from host_agent.core.images.blocks import BLOCK_BYTES
 from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.restore_points import SEQUENCE_MAX
+from shared.process.files import temporary_path, write_atomically
 from shared.xenapi.enums import BackupCompression, SnapshotPurpose
 from tests.contract.storage.srs import needs_qemu
 from tests.support.backup_store import NOISE, SIZE, BackedUpVm, Pattern, export_qcow2
@@ -27,7 +28,7 @@ from vmpool.backup.store import directory
 from vmpool.backup.store.checksums import DamagedFile
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
 from vmpool.backup.store.directory import Store
-from vmpool.backup.store.file_io import read_file, write_atomically
+from vmpool.backup.store.file_io import read_file
 from vmpool.backup.store.images import assert_self_contained, backing_image
 from vmpool.backup.store.qcow2_tables import open_tables
 from vmpool.backup.store.space import NoSpace
@@ -234,7 +235,7 @@ def test_a_file_is_replaced_by_a_flushed_one_and_never_through_a_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, flushes = tmp_path / "file", Flushes(monkeypatch)
-    (tmp_path / ".file").symlink_to("victim")
+    temporary_path(path).symlink_to("victim")
     write_atomically(path, b"data")
     assert flushes.around(path)[0] >= inodes(path)
     assert list(tmp_path.iterdir()) == [path]
