@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from vmpool.client.errors import ApiError, NotFound, OperationError
+from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
@@ -34,9 +34,9 @@ def remove(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         machines = client.call("pool.get_machines", *client.call("pool.get_all"))
-        uuid, name = _find_machine(machines, host)
-        is_master = name in client.call("pool.get_masters")
         found = client.call("host.get_all_records").items()
+        uuid, name = find_machine(machines, {x["uuid"]: x["name_label"] for _, x in found}, host)
+        is_master = name in client.call("pool.get_masters")
         ref = next((ref for ref, record in found if record["uuid"] == uuid), "")
         if ref and dead:
             _declare_dead(client, ref, name, dead)
@@ -53,15 +53,30 @@ def remove(
     terminal.print_json({"uuid": uuid, "name": name, "was_master": is_master})
 
 
-def _find_machine(machines: Mapping[str, Mapping[str, str]], wanted: str) -> tuple[str, str]:
-    """Return the UUID and the name of the machine with this name or UUID.
+def find_machine(
+    machines: Mapping[str, Mapping[str, str]], labels: Mapping[str, str], wanted: str
+) -> tuple[str, str]:
+    """Return the UUID and the name of the machine with this name, name label or UUID.
+
+    Args:
+        machines: The result of `pool.get_machines`. A machine's name is fixed when it joins.
+        labels: The name label of each host, by UUID. `vmpool host list` shows the labels.
 
     Raises:
         NotFound: No machine matches.
+        UsageError: Several machines or hosts match.
     """
-    for uuid, machine in machines.items():
-        if wanted in {uuid, machine["name"]}:
-            return uuid, machine["name"]
+    matches = {uuid for uuid, machine in machines.items() if wanted in {uuid, machine["name"]}}
+    matches |= {uuid for uuid, label in labels.items() if label == wanted}
+    if wanted in machines:
+        matches = {wanted}
+    if len(matches) > 1:
+        raise UsageError(
+            f"several machines are named {wanted}: use one of the UUIDs "
+            f"{', '.join(sorted(matches))}"
+        )
+    for uuid in matches & machines.keys():
+        return uuid, machines[uuid]["name"]
     raise NotFound(
         f"the pool has no machine {wanted} that joined with a token; use `vmpool host forget` to "
         "remove other hosts"
