@@ -155,45 +155,47 @@ def test_guests_move_between_releases_as_while_a_pool_is_upgraded(
 
 
 @pytest.mark.nightly
-def test_a_machine_is_upgraded_to_the_next_release_by_apt_while_its_guest_runs(
+@pytest.mark.timeout(3_600)
+def test_all_machines_are_upgraded_to_the_next_release_by_apt_while_a_guest_runs(
     packages: dict[str, Path], tmp_path: Path
 ) -> None:
     with mixed_pool(tmp_path, packages, *["bookworm"] * 3) as machines:
-        first, second, _ = machines
+        first = machines[0]
         until(
             lambda: is_replicated(first),
             what="the event log has three replicas",
             timeout_s=START_S_MAX,
         )
         first.vmpool(*INSTALL, "--name", "db")
-        first.vmpool("vm", "migrate", "db", "--to", second.name)
         first.vmpool("vm", "protect", "db")
         first.vmpool("ha", "enable", "--tolerate", "1")
-
-        first.vmpool("host", "evacuate", second.name)
-        second.command("sed", "-i", "s/bookworm/trixie/", "/etc/apt/sources.list")
-        second.install_packages(by="update")
-        shutil.copy(packages["trixie"], second.shared)
-        second.install_packages(f"/srv/{packages['trixie'].name}", by="full-upgrade")
-        second.shut_down()
-        second.boot()
-        # The outage was too short for the pool to notice, so the pool still waits for the shutdown
-        # to finish.
-        enable = partial(first.run, "host", "enable", second.name)
-        until(
-            lambda: enable().returncode == 0, what="the host can be enabled", timeout_s=AGAIN_S_MAX
-        )
-        until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
-
-        assert "debian13" in second.command("dpkg-query", "--show", "vmpool")
-        until(
-            partial(are_complete, machines),
-            what="the event log has three replicas",
-            timeout_s=START_S_MAX,
-        )
-        for machine in (first, second):
+        for machine in machines:
+            if home_of("db", machines) != machine.name:
+                first.vmpool("vm", "migrate", "db", "--to", machine.name)
+            upgrade_to_trixie(machine, machines, packages["trixie"])
             first.vmpool("vm", "migrate", "db", "--to", machine.name)
         assert starts(machines) == {"db": 1}
+
+
+def upgrade_to_trixie(machine: BootedMachine, machines: list[BootedMachine], package: Path) -> None:
+    """Follow "Upgrade to the next Debian release" in docs/how-to/deploy.md."""
+    machine.vmpool("host", "evacuate", machine.name)
+    machine.command("sed", "-i", "s/bookworm/trixie/", "/etc/apt/sources.list")
+    machine.install_packages(by="update")
+    shutil.copy(package, machine.shared)
+    machine.install_packages(f"/srv/{package.name}", by="full-upgrade")
+    machine.shut_down()
+    machine.boot()
+    # If the outage was too short for the pool to notice, it still waits for the shutdown to finish.
+    enable = partial(machine.run, "host", "enable", machine.name)
+    until(lambda: enable().returncode == 0, what="the host can be enabled", timeout_s=AGAIN_S_MAX)
+    until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
+    assert "debian13" in machine.command("dpkg-query", "--show", "vmpool")
+    until(
+        partial(are_complete, machines),
+        what="the event log has three replicas",
+        timeout_s=START_S_MAX,
+    )
 
 
 @needs_browser
