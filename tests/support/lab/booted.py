@@ -107,6 +107,13 @@ class BootedMachine(InstalledMachine):
         subprocess.run(["cp", "--archive", str(theirs), str(own)], check=True)
         self.mount_root()
 
+    def reinstall(self) -> None:
+        """Replace the operating system by a new one without vmpool. The machine must be off."""
+        subprocess.run(["umount", "--recursive", "--lazy", str(self.directory)], check=True)
+        for layer in self.layers():
+            shutil.rmtree(layer)
+        self.prepare()
+
     def argv(self, *command: str) -> list[str]:
         """The command line that runs a command on this machine."""
         enter = ("nsenter", f"--target={self._init_pid()}", "--all")

@@ -35,7 +35,7 @@ ALTERNATIVES: Final[dict[str, str]] = {
     "host-backup": "back up the host like any Linux server; `vmpool pool backup` saves the pool's state",
     "host-crashdump-list": "crashdump-list lists the crash dumps of VMs",
     "host-cpu-info": "use host-param-get param-name=cpu_info",
-    "host-set-hostname-live": "use host-param-set hostname=…",
+    "host-set-hostname-live": "run `hostnamectl hostname NAME` on the host",
     "vm-recover": "use `vmpool backup restore`",
     "vm-disk-resize": "use vdi-resize uuid=… disk-size=…",
     "vm-crashdump-list": "use crashdump-list vm-uuid=…",

@@ -386,7 +386,7 @@ def admit(plan: Plan, machine: Machine) -> Plan:
         raise DeployError(
             f"the pool has a machine named {machine.name} already: choose another name with "
             "--name. If this is the same machine after a reinstallation, first run `vmpool host "
-            f"revoke {machine.name}` on a master"
+            f"remove {machine.name} --dead reinstalled` on another machine"
         )
     taken = {name for each in plan.members for name in (each.name, each.address)}
     if taken & {machine.name, machine.address}:

@@ -119,7 +119,7 @@ def test_new_masters_are_configured_and_manual_settings_are_preserved(four: Plan
 
 
 def test_a_name_is_given_once_and_again_after_it_was_revoked(four: Plan) -> None:
-    with pytest.raises(DeployError, match="vmpool host revoke n4"):
+    with pytest.raises(DeployError, match="vmpool host remove n4 --dead"):
         admit(four, machine("n4"))
     again = admit(revoke(four, four.machines[3]), machine("n4"))
     assert again.member("n4") is again.machines[4]
