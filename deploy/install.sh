@@ -83,7 +83,10 @@ set_libvirt_locale() {
         settings=/etc/systemd/system/$daemon.service.d/vmpool.conf
         [[ ! -f $settings ]] || continue
         mkdir -p "${settings%/*}"
-        printf '[Service]\nEnvironment=LC_ALL=C.UTF-8 LANGUAGE=C\n' >"$settings"
+        printf '[Service]\nEnvironment=LC_ALL=C.UTF-8 LANGUAGE=C\n' >"${settings%/*}/.draft"
+        sync "${settings%/*}/.draft"
+        mv "${settings%/*}/.draft" "$settings"
+        sync "${settings%/*}" /etc/systemd/system/
         systemctl daemon-reload
         ! systemctl is-active --quiet "$daemon.service" || systemctl restart "$daemon.service"
     done
