@@ -1,8 +1,9 @@
 # shellcheck shell=bash
 # Source this file in scripts that run tests. It sets TMPDIR to a new directory for all test files.
 # When the script exits, the labs, processes and files that the tests left behind are identified by
-# that directory, and removed. The script may set TEST_DIRECTORY to use an existing directory.
-TMPDIR=${TEST_DIRECTORY:-$(mktemp --directory "${TMPDIR:-/tmp}/vmtest-XXXX")}
+# that directory, and removed. The script may name an existing directory instead, in a variable
+# that no user's environment has by accident.
+TMPDIR=${vmpool_directory_to_remove:-$(mktemp --directory "${TMPDIR:-/tmp}/vmtest-XXXX")}
 export TMPDIR
 
 clean_up() {

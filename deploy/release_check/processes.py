@@ -23,6 +23,8 @@ POLL_INTERVAL_S: Final = 0.5
 # The time that an interrupted command has for its own teardown.
 GRACE_PERIOD_S: Final = 60
 CLEAN_UP_TIMEOUT_S: Final = 600
+# Variables with these prefixes can deselect or shorten tests, which the results would not show.
+NOT_INHERITED: Final = ("PYTEST_ADDOPTS", "VMPOOL_")
 
 
 def temporary_directory() -> Path:
@@ -53,13 +55,14 @@ def running(argv: Sequence[str], root: Path, *, log: Path) -> Iterator[subproces
     temporary_directory().mkdir(mode=0o700)
     # Without cached bytecode, each of the tests' processes would compile all of vmpool again.
     settings = {"TMPDIR": str(temporary_directory()), "PYTHONDONTWRITEBYTECODE": ""}
+    inherited = {name: x for name, x in os.environ.items() if not name.startswith(NOT_INHERITED)}
     with log.open("a") as output:
         print("+", *argv, file=output, flush=True)
         # `timeout` forwards the signal to all processes of its group, and kills them if they remain.
         process = subprocess.Popen(
             ["timeout", f"--kill-after={GRACE_PERIOD_S}", "0", *argv],
             cwd=root,
-            env={**os.environ, **settings},
+            env=inherited | settings,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -97,7 +100,7 @@ def remove_leftovers(stop_commands: Sequence[Sequence[str]] = ()) -> None:
     """Run `stop_commands`, and remove the temporary directory with its labs and processes."""
     if not (directory := temporary_directory()).exists():
         return
-    script = "TEST_DIRECTORY=$0; . deploy/test-directory.sh"
+    script = "vmpool_directory_to_remove=$0; . deploy/test-directory.sh"
     for argv in stop_commands:
         subprocess.run(argv, cwd=PROJECT, check=False, timeout=CLEAN_UP_TIMEOUT_S)
     _kill_processes_of(directory)
