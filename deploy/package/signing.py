@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from shared.process.files import fsync_directory
 from shared.untrusted.package_signature import signature_member, signed_content
 
 SIGNING_KEY: Final = "SIGNING_KEY"
@@ -100,14 +101,38 @@ def signing_key(name: str) -> Iterator[SigningKey]:
             if name:
                 key.gpg("--import", name)
             elif not key.home.exists():
-                key.home.mkdir(mode=0o700, parents=True)
-                user_id = f"vmpool packages of {getpass.getuser()} at {socket.gethostname()}"
-                key.gpg(
-                    "--passphrase", "", "--quick-generate-key", user_id, "ed25519", "sign", "never"
-                )
+                _generate_key(key.home)
             yield key
         finally:
-            subprocess.run(["gpgconf", "--homedir", str(key.home), "--kill", "all"], check=False)
+            _stop_agent(key.home)
+
+
+def _generate_key(home: Path) -> None:
+    """Create the directory `home` with a new key, atomically and durably.
+
+    Machines accept updates only with this key. If a concurrent build has created it, that key stays.
+    """
+    home.parent.mkdir(parents=True, exist_ok=True)
+    user_id = f"vmpool packages of {getpass.getuser()} at {socket.gethostname()}"
+    with tempfile.TemporaryDirectory(prefix="", dir=home.parent) as directory:
+        draft = SigningKey(Path(directory))
+        try:
+            draft.gpg(
+                "--passphrase", "", "--quick-generate-key", user_id, "ed25519", "sign", "never"
+            )
+        finally:
+            _stop_agent(draft.home)
+        subprocess.run(["sync", "--file-system", directory], check=True)
+        try:
+            draft.home.rename(home)
+        except OSError:
+            if not home.exists():
+                raise
+    fsync_directory(home.parent)
+
+
+def _stop_agent(home: Path) -> None:
+    subprocess.run(["gpgconf", "--homedir", str(home), "--kill", "all"], check=False)
 
 
 def default_key_home() -> Path:
