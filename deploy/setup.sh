@@ -114,6 +114,10 @@ main() {
     # do.
     exec 9<deploy/setup.sh
     flock 9
+    if [[ -e $VENV && ! -w $VENV ]]; then
+        report "$VENV belongs to another user, for example after \`sudo make install\`: run \`sudo make clean\`, or use another clone" >&2
+        exit 1
+    fi
     local python missing
     python=$(pick_python)
     missing=$(missing_packages "$python")
