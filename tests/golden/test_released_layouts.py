@@ -4,6 +4,7 @@ Other tests write and read these formats with the same code, so they would not n
 values here are those of the release. Do not edit them: keep the code compatible instead.
 """
 
+import hashlib
 import zipfile
 from pathlib import Path
 from typing import Final
@@ -40,6 +41,11 @@ def test_the_data_of_the_release_is_not_refused_as_that_of_an_earlier_build() ->
     assert backup_format.FIRST_FORMAT == 6
     assert journal.FIRST_SCHEMA_VERSION == 3
     assert plan.FIRST_PLAN_FORMAT == 4
+
+
+def test_the_tables_of_the_log_replica_change_only_with_its_schema_version() -> None:
+    digest = hashlib.sha256(" ".join(replica._TABLES.split()).encode()).hexdigest()
+    assert replica.SCHEMA_VERSION > 4 or digest.startswith("c3a4531d30b5ec8e")
 
 
 def test_subjects_streams_and_buckets_keep_their_names() -> None:
