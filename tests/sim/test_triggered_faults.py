@@ -47,9 +47,13 @@ def test_outage_ends_between_the_freeze_and_the_leaders_deadline() -> None:
     assert Situation.FROZEN_GUEST_KILLED not in found
 
 
-@pytest.mark.parametrize("config", [SimulationConfig(), SimulationConfig(kinds=(SWARM,))])
-def test_a_campaign_aims_at_every_situation_that_has_a_trigger(config: SimulationConfig) -> None:
-    seeds = filter(config.has_triggered_faults, range(1, 501))
+# A swarm disables half of the kinds for each seed, and some situations need three kinds.
+@pytest.mark.parametrize(("kinds", "count"), [((), 500), ((SWARM,), 2_000)])
+def test_a_campaign_aims_at_every_situation_that_has_a_trigger(
+    kinds: tuple[str, ...], count: int
+) -> None:
+    config = SimulationConfig(kinds=kinds) if kinds else SimulationConfig()
+    seeds = filter(config.has_triggered_faults, range(1, count + 1))
     faults = (x for seed in seeds for x in draw_faults(seed, config))
     aims = {x.aim for x in faults if isinstance(x, TriggeredFault)}
     assert aims == {situation.name.lower() for situation in AIMS}
