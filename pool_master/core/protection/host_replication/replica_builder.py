@@ -9,7 +9,7 @@ Safety:
 
 - Changes are applied only to an unmodified clone of the previous replica's disk, whose content is
   known to equal the previous snapshot.
-- A partially imported disk is discarded.
+- A partially imported disk is discarded, and so is a disk that a user has attached to a VM.
 - The new replica replaces the previous one only after all its disks are complete (I25).
 """
 
@@ -59,7 +59,8 @@ def next_replica_step(
         if copy is None:
             yield from _create_replica_disk(pool, vm, replication, disk, context)
             return
-        if copy.missing:  # The import was interrupted.
+        # The import was interrupted, or a user has attached the disk to a VM, which may change it.
+        if copy.missing or vbds_of_vdi(pool, copy.ref):
             yield replication_advanced(vm, replication.disk_discarded(copy.ref))
             return
         if copy.content != disk.uuid:

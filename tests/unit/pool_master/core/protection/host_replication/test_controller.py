@@ -31,6 +31,7 @@ from tests.support.facts import (
     HOST,
     HOST_2,
     OTHER_VM,
+    OTHER_VM_UUID,
     POOL,
     VM,
     a_pool,
@@ -170,6 +171,17 @@ def test_a_replica_that_lacks_a_disk_does_not_count() -> None:
     go_on(example.and_given(sev.VdiDestroyed(vdi=gone)))
     (replica,) = replicas_of(example.pool, example.vm())
     assert len(example.pool.linked_refs("VM.VBDs", replica.ref)) == 2
+
+
+def test_a_disk_that_a_user_attaches_during_its_transfer_is_replaced_and_not_deleted() -> None:
+    example = ordered()
+    while not (copies := [x.ref for x in example.pool.vdis.values() if x.config.SR == THERE]):
+        step(example)
+        work(example)
+    other = vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=copies[0])
+    go_on(example.and_given(*other))
+    assert len(replicas_of(example.pool, example.vm())) == 1
+    assert [*example.pool.linked_refs("VDI.VBDs", copies[0])] == [OTHER_VBD]
 
 
 def test_a_partial_replica_is_discarded_and_recreated() -> None:
