@@ -41,6 +41,7 @@ def archive(key: SigningKey, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         monkeypatch.setattr(nats_server, "_list_archives", lambda: [f"copy:{directory}"])
         monkeypatch.setattr(nats_server, "SNAPSHOTS", f"copy:{directory}/snapshots")
         monkeypatch.setenv("XDG_CACHE_HOME", str(directory / "cache"))
+        monkeypatch.setenv("SOURCE_DATE_EPOCH", "1")  # Equal packages then have equal hashes.
         publish(directory, FIRST, key)
         nats_server.update_pin()
         cached_package().unlink()
