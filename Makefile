@@ -56,7 +56,7 @@ release-check:
 	@$(PYTHON) -m deploy.release_check $(CHECK)
 
 # An open-ended campaign: simulates SEEDS random pools, once with all fault types and once with half of them.
-# Two cores simulate 3,500 to 7,500 pools per hour. A run with the same FIRST_SEED resumes the campaign.
+# Two cores simulate about 1,300 pools per hour. A run with the same FIRST_SEED resumes the campaign.
 SEEDS ?= 50000
 FIRST_SEED ?= $(shell date +%Y%m)000000
 seeds: setup

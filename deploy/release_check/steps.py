@@ -236,7 +236,13 @@ STEPS: Final = (
         without=("nightly",),
         environment=("VMPOOL_SIM_SEEDS=200",),
     ),
-    Step("sim-seeds", "1,000 fresh seeds", minutes=15, command=("sh", "-c", CAMPAIGN)),
+    Step(
+        "sim-seeds",
+        "1,000 fresh seeds",
+        minutes=45,
+        minutes_max=120,
+        command=("sh", "-c", CAMPAIGN),
+    ),
     Step(
         "examples",
         "fresh examples of Hypothesis",
