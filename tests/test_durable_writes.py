@@ -15,7 +15,7 @@ UNFLUSHED_WRITE: Final = re.compile(
 AGENT: Final = "host_agent/shell/"
 # The modules that write or rename files directly, by reason.
 EXEMPT: Final = {
-    "flushes by itself, or its caller does": (
+    "calls fsync directly, or its caller does": (
         f"{AGENT}libvirt/adoption.py",
         "shared/process/files.py",
         "vmpool/backup/store/checksums.py",

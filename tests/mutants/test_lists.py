@@ -18,7 +18,7 @@ def missing(paths: tuple[str, ...]) -> list[str]:
 @pytest.mark.parametrize("mutant", PLANTED, ids=lambda mutant: mutant.rule)
 def test_a_planted_fault_has_its_place_in_the_code_and_its_tests(mutant: Planted) -> None:
     text = (ROOT / mutant.file).read_text(encoding="utf-8")
-    assert text.count(mutant.old) == 1, "the code has changed: plant the fault anew"
+    assert text.count(mutant.old) == 1, "the code has changed: update the planted bug"
     compile(text.replace(mutant.old, mutant.new), mutant.file, "exec")
     assert missing(mutant.tests) == []
 

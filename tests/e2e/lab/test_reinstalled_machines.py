@@ -27,7 +27,8 @@ pytestmark = BOOTED
 def machines(
     package: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[list[BootedMachine]]:
-    with pool_with_guests(tmp_path_factory.mktemp("anew"), "anew", installs(package)) as machines:
+    directory = tmp_path_factory.mktemp("rejoin")
+    with pool_with_guests(directory, "rejoin", installs(package)) as machines:
         yield machines
 
 

@@ -1,4 +1,4 @@
-"""What a host writes into its storage heartbeats, and what it concludes from those of its peers."""
+"""Tests the content of a host's storage heartbeats, and the evaluation of its peers' heartbeats."""
 
 import os
 from collections.abc import Iterable
