@@ -19,7 +19,8 @@ from shared.xenapi.enums import JobPurpose
 from shared.xenapi.validation import Area, CheckResult, Outcome, Report, Selection
 from tests.e2e.lab import planted_faults
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
-from tests.support.cli import vmpool
+from tests.support.cli import COMMAND_TIMEOUT_S, environment
+from tests.support.forked import run_forked
 from tests.support.http import short_directory
 from tests.support.lab.networks import own_network
 from tests.support.pool import RunningPool, running_pool, until
@@ -45,8 +46,18 @@ class ValidatedPool:
     disks: Path
 
     def validate(self, *words: str, code: int) -> Report:
-        output = vmpool(self.pool, "validate", "--json", *words, code=code).stdout
-        return logged(msgspec.json.decode(output, type=Report))
+        """Return a new report. After another exit code, fail with only its failed rows."""
+        done = run_forked(
+            ["validate", "--json", *words],
+            stdin="",
+            environment=environment(self.pool.data),
+            timeout_s=COMMAND_TIMEOUT_S,
+        )
+        assert done.stdout, done.stderr
+        assert "Traceback" not in done.stderr
+        report = logged(msgspec.json.decode(done.stdout, type=Report))
+        assert done.returncode == code, [*rows(report, Outcome.FAILED).values()]
+        return report
 
     def contents(self) -> list[object]:
         """Return everything that a validation could leave behind."""
