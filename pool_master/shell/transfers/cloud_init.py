@@ -98,7 +98,8 @@ async def _attach_seed_disk(
     host = host_name(name, vm.uuid)
     # A VM of hardware version 1 keeps its DHCP identity, and thus its address.
     is_new = has_current_hardware(vm.config.platform)
-    files = seed_files(settings, vm.uuid, host, identifies_by_mac=is_new)
+    # The largest list of keys takes a quarter of a second to format.
+    files = await asyncio.to_thread(seed_files, settings, vm.uuid, host, identifies_by_mac=is_new)
     image = await asyncio.to_thread(build_seed_image, files)
     file = StreamedFile("cidata.iso", len(image), _as_stream(image))
     label = f"{name} cloud-init"
