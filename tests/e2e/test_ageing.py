@@ -48,6 +48,8 @@ class Fault(Enum):
     CLOCK_JUMP = auto()
 
 
+@pytest.mark.nightly
+@pytest.mark.timeout(3_600)
 def test_a_week_with_each_kind_of_fault() -> None:
     nights = (None, None, Fault.DAMAGED_BACKUP, Fault.FULL_STORAGE, Fault.KILLED_PROCESS)
     age_pool((*nights, Fault.CLOCK_JUMP, None), seed=1)

@@ -525,6 +525,7 @@ def test_a_partial_restore_of_a_dead_machine_is_removed(
     xenapi.VDI.destroy(other)
 
 
+@pytest.mark.nightly
 def test_files_of_a_backup_are_downloaded_through_the_pool(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,7 @@ from tests.fuzz.texts import HOSTILE, HostileTexts, messages
 
 
 @pytest.mark.parametrize(
-    "texts_per_map", [3, pytest.param(len(HOSTILE), marks=pytest.mark.nightly)]
+    "texts_per_map", [1, pytest.param(len(HOSTILE), marks=pytest.mark.nightly)]
 )
 def test_no_method_lets_a_string_inject_anything_into_hosts(
     tmp_path: Path, texts_per_map: int

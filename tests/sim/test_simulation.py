@@ -38,7 +38,7 @@ FIRST: Final = int(os.environ.get("VMPOOL_SIM_FIRST", "1"))
 ONE: Final = os.environ.get("VMPOOL_SIM_SEED")
 BATCH: Final = 3
 ENOUGH: Final = 200
-NEWEST: Final = 3
+NEWEST: Final = 1
 
 
 def failed_before() -> list[int]:

@@ -80,6 +80,7 @@ def found() -> dict[str, list[str]]:
         )
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(1_200)  # the first one waits for all
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_planted_bug_is_detected(bug: Bug) -> None:
