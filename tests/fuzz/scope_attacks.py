@@ -7,6 +7,7 @@ from typing import Any, Final
 from pool_master.core.rules.access.rights import PUBLIC, ids_in
 from pool_master.core.schema.datamodel import ApiMethod, Kind, Parameter
 from pool_master.core.state.pool import TABLE_OF_CLASS
+from shared.alerts.alert_type import ROUTINE
 from shared.xenapi.enums import Role
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE, typed
 from tests.support.scopes import SECRET, WEB, Teams, User
@@ -72,8 +73,7 @@ class Attack:
                 or (ref in self.foreign and key in {"VIFs", "allowed_operations"})
             }
             for ref in (*self.foreign, *self.public)
-            # The pool forgets tasks that have ended.
-            if ref in now and not (now[ref][0] == "task" and now[ref][1]["status"] != "pending")
+            if ref in now and not _may_expire(*now[ref])
         }
 
     def told(self, answer: object, given: object) -> list[str]:
@@ -96,6 +96,13 @@ class Attack:
         if class_name == "VM":
             return [*foreign, teams.templates[0], self.public[-1]]
         return foreign or teams.refs.get(class_name, [])[:2]
+
+
+def _may_expire(class_name: str, record: dict[str, Any]) -> bool:
+    """Return whether the pool deletes an object to make room for newer ones, whoever owns them."""
+    if class_name == "message":
+        return int(record["priority"]) >= ROUTINE
+    return class_name == "task" and record["status"] != "pending"
 
 
 def variants(attack: Attack, parameter: Parameter, own: dict[str, str]) -> list[Any]:  # noqa: PLR0911 - one return a case

@@ -126,7 +126,7 @@ class NumberAttack(Attack):
     def changes(self) -> list[tuple[str, str, Any]]:
         """Return the reference, field and new value of each change to the objects of others."""
         after = self.of_others()
-        assert after.keys() >= self.before.keys()
+        assert [record for ref, record in self.before.items() if ref not in after] == []
         fields = (
             (ref, key) for ref, record in self.before.items() for key in record if key not in PLAN
         )
