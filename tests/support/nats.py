@@ -10,6 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from nats.aio.client import Client
+from nats.aio.transport import TcpTransport
+
 from pool_master.shell.process.nats_server import find_binary
 from shared.messaging.bus import MESSAGE_BYTES_MAX
 from shared.messaging.nats_bus import Credentials, NatsBus, connect
@@ -17,6 +20,23 @@ from shared.process.supervision import Child
 from tests.support.parallel import free_port
 
 RESPONSE_TIMEOUT_S: Final = 60.0
+
+
+@asynccontextmanager
+async def plain_client() -> AsyncIterator[Client]:
+    """Yield an unconnected nats-py client, whose socket is closed after the block.
+
+    If the server refuses or ends the connection, `Client.close` alone may leave the socket open.
+    """
+    client = Client()
+    try:
+        yield client
+    finally:
+        if client.is_connected or client.is_reconnecting:
+            await client.close()
+        if isinstance(client._transport, TcpTransport) and client._transport._bare_io_writer:
+            client._transport._bare_io_writer.transport.abort()
+            await asyncio.sleep(0)  # The socket is closed in a callback.
 
 
 class RunningNats:

@@ -12,6 +12,7 @@ from nats.errors import Error as NatsError
 
 from pool_master.shell.sessions.credentials import consumer_token, consumer_user
 from shared.messaging.nats_bus import Credentials
+from tests.support.nats import plain_client
 from vmpool.machine.config.plan import Plan
 
 # The UUIDs of two consumers.
@@ -38,19 +39,16 @@ async def connected_consumer(directory: Path, url: str) -> AsyncIterator[Client]
     async def ignore(_: Exception) -> None:
         """Leave the error to the caller."""
 
-    client = Client()
-    await client.connect(
-        url,
-        user=nats_settings(directory)["user"],
-        password=(directory / "token").read_text(),
-        tls=ssl.create_default_context(cafile=directory / "ca.pem"),
-        allow_reconnect=False,
-        error_cb=ignore,
-    )
-    try:
+    async with plain_client() as client:
+        await client.connect(
+            url,
+            user=nats_settings(directory)["user"],
+            password=(directory / "token").read_text(),
+            tls=ssl.create_default_context(cafile=directory / "ca.pem"),
+            allow_reconnect=False,
+            error_cb=ignore,
+        )
         yield client
-    finally:
-        await client.close()
 
 
 async def can_read_events(directory: Path, url: str) -> bool:

@@ -7,11 +7,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from nats.aio.client import Client
-
 from shared.messaging.nats_bus import Credentials
 from shared.messaging.nkeys import Nkey
 from shared.messaging.topics import Topics
+from tests.support.nats import plain_client
 
 POOL = "lab"
 TOPICS = Topics(POOL)
@@ -69,21 +68,18 @@ async def intruder(url: str, who: Credentials, *, tries: int = 60) -> AsyncItera
     async def refused(_: Exception) -> None:
         """Refusals are what is hoped for."""
 
-    client, signature = Client(), None
-    if who.nkey_seed_file:
-        key = Nkey.from_seed(Path(who.nkey_seed_file).read_text())  # noqa: ASYNC240
-        client._public_nkey, signature = key.public, lambda nonce: key.sign(nonce.encode())
-    user, password = who.user or None, who.password or None
-    await client.connect(
-        url,
-        user=user,
-        password=password,
-        signature_cb=signature,
-        error_cb=refused,
-        tls=who.tls,
-        max_reconnect_attempts=tries,
-    )
-    try:
+    async with plain_client() as client:
+        signature = None
+        if who.nkey_seed_file:
+            key = Nkey.from_seed(Path(who.nkey_seed_file).read_text())  # noqa: ASYNC240
+            client._public_nkey, signature = key.public, lambda nonce: key.sign(nonce.encode())
+        await client.connect(
+            url,
+            user=who.user or None,
+            password=who.password or None,
+            signature_cb=signature,
+            error_cb=refused,
+            tls=who.tls,
+            max_reconnect_attempts=tries,
+        )
         yield client
-    finally:
-        await client.close()
