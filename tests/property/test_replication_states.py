@@ -58,7 +58,7 @@ def take(old: Any, name: str, now: datetime, *, choice: bool) -> Any:
         "precloned": lambda: (f"{new}-disk", new),
         "swapped": lambda: (sr, now),
         "displaced": lambda: (sr, now),
-        "with_common_base": lambda: (new, old.base, {}),
+        "with_common_base": lambda: (new, {}),
         "disk_added": lambda: (f"{new}-disk", next(iter(old.ahead.values()), new)),
         "disk_discarded": lambda: (next(iter(old.copies.values()), new),),
         "copy_completed": lambda: (new, 4096),
@@ -89,8 +89,10 @@ def check_objects(old: Any, name: str, new: Any, *, choice: bool) -> None:
         released = set(old.unused[:1])
     elif name == "copy_completed":
         released = set(old.copies.values())  # They now belong to the replica.
-    elif name in {"failed_over", "with_common_base"}:
-        released = {old.replica, getattr(old, "base", NULL_VM)}
+    elif name == "failed_over":
+        released = {old.replica}  # It now holds the VM's former disks.
+    elif name == "with_common_base":
+        released = {old.base}  # There is none after a failover.
     assert tracked(old) - tracked(new) <= released
     may_delete_replica = name == "copy_completed" or (name == "stopped" and not choice)
     if isinstance(old, ConfiguredReplication) and not may_delete_replica:

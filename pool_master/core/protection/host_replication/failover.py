@@ -273,7 +273,7 @@ def _reverse_replication(pool: Pool, vm: Vm, replica: Vm, context: Context) -> l
             for number, vbd in enumerate(disks)
             if copies.get(vbd.config.userdevice) in source_of_copy
         }
-        reverse = reverse.with_common_base(created_vm(snapshot_context), replication.base, equal)
+        reverse = reverse.with_common_base(created_vm(snapshot_context), equal)
     return [*snapshotted, ev.VmReplicationAdvanced(vm=vm.ref, replication=reverse)]
 
 

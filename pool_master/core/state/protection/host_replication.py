@@ -205,9 +205,13 @@ class _Active(_Configured, frozen=True, kw_only=True):
         )
 
     def failed_over(self, former_sr: SrRef, now: datetime) -> "IdleReplication":
-        """Reverse the direction after a failover: replicate to the SR that the VM has left."""
+        """Reverse the direction after a failover: replicate to the SR that the VM has left.
+
+        The base is in that SR. It takes the replica's place, so that the next replica replaces it.
+        """
         return IdleReplication(
             sr=former_sr,
+            replica=self.base,
             task=self.task,
             unused=self.leftover_refs,
             every_s=self.every_s,
@@ -250,9 +254,9 @@ class IdleReplication(_Active, frozen=True, kw_only=True, tag="idle"):
         """Replicate to another SR, because the VM has moved to `self.sr` and cannot swap."""
         return with_changes(self.redirected(sr), ordered_at=now, snapshot_time=EPOCH)
 
-    def with_common_base(self, base: VmRef, replica: VmRef, equal: dict[VdiRef, VdiRef]) -> Self:
-        """Record two snapshots with the same content, so that the next copy is incremental."""
-        return with_changes(self, base=base, replica=replica, equal=equal)
+    def with_common_base(self, base: VmRef, equal: dict[VdiRef, VdiRef]) -> Self:
+        """Record a snapshot with the content of `replica`, so that the next copy is incremental."""
+        return with_changes(self, base=base, equal=equal)
 
 
 class CopyingReplication(_Active, frozen=True, kw_only=True, tag="copying"):

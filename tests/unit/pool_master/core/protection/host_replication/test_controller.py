@@ -562,6 +562,21 @@ def test_reverse_replication_is_incremental_and_keeps_the_newer_data() -> None:
     assert example.pool.vdis[example.pool.vbds[VbdRef(vbd)].config.VDI].config.SR == SR
 
 
+def test_a_failover_whose_snapshot_is_refused_leaves_no_working_snapshot_behind() -> None:
+    example = ordered()
+    go_on(example)
+    (replica,) = replicas_of(example.pool, example.vm())
+    example = example.and_given(ev.VmHalted(vm=VM, reason="shut down"))
+    example = example.when_called("VM.set_blocked_operations", VM, {"snapshot": ""}).then_apply()
+    example = example.when_called("VM.fail_over", replica.ref).then_apply()
+    example = example.when_called("VM.set_blocked_operations", VM, {}).then_apply()
+    told = go_on(example)
+    assert [x.base for x in told if isinstance(x, ExportDisk)] == [None]
+    example = example.when_called("VM.stop_replication", VM, True).then_apply()
+    go_on(example)
+    assert [*example.pool.linked_refs("VM.snapshots", VM)] == [replica.ref]
+
+
 @pytest.mark.parametrize(("is_at_rest", "lost"), [(True, "0 s"), (False, "127 s")])
 def test_failover_to_the_replica_of_an_unchanged_vm_loses_nothing(
     *, is_at_rest: bool, lost: str
