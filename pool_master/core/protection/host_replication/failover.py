@@ -207,7 +207,8 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         raise error
     vm_disks = {vbd.config.userdevice: vbd for vbd in disks_of(pool, vm)}
     copies = {vbd.config.userdevice: vbd for vbd in disks_of(pool, self)}
-    for vbd in copies.values():
+    # An operation's result would be applied to the other content. Those of a dead host have ended.
+    for vbd in (*vm_disks.values(), *copies.values()):
         if operations := vdi_in(pool, vbd).current_operations:
             raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
     if not hosts_with_access(pool, [vdi_in(pool, vbd).config.SR for vbd in copies.values()]):

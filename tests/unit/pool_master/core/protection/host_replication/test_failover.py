@@ -14,6 +14,7 @@ from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.reconciler.host_death import decide_host_lost
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
@@ -120,6 +121,19 @@ def test_a_vm_fails_over_only_when_it_has_certainly_stopped() -> None:
     example.when_called("VM.fail_over", replica).then_refused(
         "VM_BAD_POWER_STATE", VM, "halted", "running"
     )
+
+
+def test_a_vm_does_not_fail_over_during_an_operation_on_its_own_disk() -> None:
+    """The operation's result would be applied to the replica's content."""
+    example, replica = replicated()
+    example = example.and_given(ev.VmHalted(vm=VM, reason="shut down"))
+    example = example.when_called("VDI.clone", VDI, {}).then_apply()
+    refusal = example.when_called("VM.fail_over", replica).refusal
+    assert refusal is not None
+    assert refusal.description[:3] == ["OTHER_OPERATION_IN_PROGRESS", "VDI", VDI]
+
+    lost = decide_host_lost(example.pool, HOST, "no lease")
+    example.and_given(*lost).when_called("VM.fail_over", replica).then_apply()
 
 
 def test_snapshots_of_a_vm_reverted_to_a_replica_are_not_replicas() -> None:
