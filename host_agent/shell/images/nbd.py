@@ -7,6 +7,7 @@ image may open a second connection.
 
 import asyncio
 import os
+import signal
 import socket
 import struct
 import subprocess
@@ -38,6 +39,7 @@ _OPTION: Final = struct.Struct(">8sII")
 _EXPORT: Final = struct.Struct(">QH")
 _REQUEST: Final = struct.Struct(">IHHQQI")
 _REPLY: Final = struct.Struct(">IIQ")
+_CREDENTIALS: Final = struct.Struct("iII")
 _MAGIC, _OPTION_MAGIC = b"NBDMAGIC", b"IHAVEOPT"
 _REQUEST_MAGIC, _REPLY_MAGIC = 0x25609513, 0x67446698
 _CLIENT_FLAGS: Final = 3  # fixed newstyle, without padding
@@ -288,15 +290,39 @@ async def retry_during_merges(layers: Sequence[str], read: Callable[[], Awaitabl
 
 
 def remove_stale_socket_directories() -> None:
-    """Remove the empty socket directories that killed agents have left behind.
+    """End the servers that killed agents have left behind, and remove their empty directories.
 
-    qemu-nbd removes its own sockets.
+    qemu-nbd removes its own socket when it exits. A later call then removes the directory.
     """
     for directory in Path(tempfile.gettempdir()).glob(f"{_DIRECTORY_PREFIX}*"):
         creator_pid = directory.name.removeprefix(_DIRECTORY_PREFIX).partition("-")[0]
         if not Path("/proc", creator_pid).exists():
+            with suppress(OSError):  # No server is left.
+                _terminate_server(directory)
             with suppress(OSError):  # It is not empty, or belongs to another user.
                 directory.rmdir()
+
+
+def _terminate_server(directory: Path) -> None:
+    """Send SIGTERM to the qemu-nbd that listens in a socket directory of this user.
+
+    The kernel sends that signal when the agent dies, but qemu-nbd ignores it during its start. The
+    server would then wait for its first client indefinitely, and keep the image locked.
+
+    Raises:
+        OSError: No server listens there.
+    """
+    if directory.lstat().st_uid != os.geteuid():
+        return
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        probe.connect(str(directory / "socket"))
+        credentials = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, _uid, _gid = _CREDENTIALS.unpack(credentials)
+    # In another PID namespace, the directory's name says nothing about the server's agent.
+    is_local = Path(f"/proc/{pid}/ns/pid").readlink() == Path("/proc/self/ns/pid").readlink()
+    if is_local and Path(f"/proc/{pid}/comm").read_text() == "qemu-nbd\n":
+        os.kill(pid, signal.SIGTERM)
 
 
 @asynccontextmanager

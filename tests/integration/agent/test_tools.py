@@ -7,15 +7,20 @@ import socket
 import subprocess
 import sys
 import tempfile
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 import uvloop
 
 from host_agent.shell.images.nbd import NbdImage, remove_stale_socket_directories
-from tests.support.nats import state_of
+from tests.support.http import short_directory
+from tests.support.nats import RESPONSE_TIMEOUT_S, state_of
 from tests.support.pool import until
 
+# Above the kernel's maximum.
+UNUSED_PID = 2**22 + 1
 AGENT = """
 import sys, time
 from shared.process.launcher_client import LAUNCHER
@@ -97,6 +102,33 @@ def test_an_agent_removes_the_temporary_files_of_killed_agents(
     remove_stale_socket_directories()
 
     assert [*temporary.iterdir()] == [in_use]
+
+
+@pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="takes qemu-nbd")
+def test_an_agent_ends_a_server_that_has_missed_the_death_of_its_agent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with short_directory() as temporary, ExitStack() as stack:
+        monkeypatch.setattr(tempfile, "tempdir", str(temporary))
+        servers = []
+        for agent in (UNUSED_PID, os.getpid()):
+            (directory := temporary / f"vmpool-nbd-{agent}-x").mkdir()
+            path = directory / "socket"
+            argv = ["qemu-nbd", "--persistent", f"--socket={path}", "--format=raw", "null-co://"]
+            servers.append(stack.enter_context(subprocess.Popen(argv)))
+            stack.callback(servers[-1].kill)
+            until(partial(greets, path), what="qemu-nbd has started")
+        orphaned, used = servers
+
+        remove_stale_socket_directories()
+
+        assert orphaned.wait(RESPONSE_TIMEOUT_S) == 0
+        assert used.poll() is None
+
+
+def greets(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as client:
+        return client.connect_ex(str(path)) == 0 and bool(client.recv(1))
 
 
 def test_a_request_to_a_killed_qemu_nbd_fails_as_a_storage_error() -> None:
