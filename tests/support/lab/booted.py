@@ -181,6 +181,13 @@ class BootedMachine(InstalledMachine):
             return int(found[0]) if found else 0
         return 0
 
+    def _runs(self, process: Path) -> bool:
+        # Some services have a private network, such as virtlogd on Debian 13.
+        init = self._init_pid() if self._container else 0
+        return super()._runs(process) or (
+            init != 0 and (process / "ns/pid").samefile(f"/proc/{init}/ns/pid")
+        )
+
     def _is_up(self) -> bool:
         if not self._init_pid():
             assert self._container is not None

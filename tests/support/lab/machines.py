@@ -127,13 +127,16 @@ class CleanMachine:
 
         Arguments in a command line are separated by NUL characters.
         """
-        namespace, found = self._netns.stat(), []
+        found = []
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):  # The process has exited.
-                is_here = os.path.samestat((process / "ns/net").stat(), namespace)
-                if is_here and pattern.encode() in (process / "cmdline").read_bytes():
+                if self._runs(process) and pattern.encode() in (process / "cmdline").read_bytes():
                     found.append(int(process.name))
         return sorted(found)
+
+    def _runs(self, process: Path) -> bool:
+        """Return whether the process with this directory in /proc belongs to the machine."""
+        return (process / "ns/net").samefile(self._netns)
 
     def in_network(self, *command: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run a program of the test machine in this machine's network namespace."""
