@@ -13,8 +13,8 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.reconciler.commands import plan_commands
-from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.reconciler.host_death import decide_host_lost
+from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
