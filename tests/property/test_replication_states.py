@@ -90,7 +90,7 @@ def check_objects(old: Any, name: str, new: Any, *, choice: bool) -> None:
     elif name == "copy_completed":
         released = set(old.copies.values())  # They now belong to the replica.
     elif name == "failed_over":
-        released = {old.replica}  # It now holds the VM's former disks.
+        released = {old.replica}  # A user now decides when it is deleted.
     elif name == "with_common_base":
         released = {old.base}  # There is none after a failover.
     assert tracked(old) - tracked(new) <= released
