@@ -99,7 +99,7 @@ class Attack:
 
 
 def _may_expire(class_name: str, record: dict[str, Any]) -> bool:
-    """Return whether the pool deletes an object to make room for newer ones, whoever owns them."""
+    """Return whether the pool may evict this object when it reaches its limit for the class."""
     if class_name == "message":
         return int(record["priority"]) >= ROUTINE
     return class_name == "task" and record["status"] != "pending"

@@ -297,7 +297,7 @@ def remove_stale_socket_directories() -> None:
     for directory in Path(tempfile.gettempdir()).glob(f"{_DIRECTORY_PREFIX}*"):
         creator_pid = directory.name.removeprefix(_DIRECTORY_PREFIX).partition("-")[0]
         if not Path("/proc", creator_pid).exists():
-            with suppress(OSError):  # No server is left.
+            with suppress(OSError):  # It has already exited. Otherwise the next agent retries.
                 _terminate_server(directory)
             with suppress(OSError):  # It is not empty, or belongs to another user.
                 directory.rmdir()

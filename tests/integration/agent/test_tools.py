@@ -104,8 +104,8 @@ def test_an_agent_removes_the_temporary_files_of_killed_agents(
     assert [*temporary.iterdir()] == [in_use]
 
 
-@pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="takes qemu-nbd")
-def test_an_agent_ends_a_server_that_has_missed_the_death_of_its_agent(
+@pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="needs qemu-nbd")
+def test_an_agent_terminates_only_the_nbd_servers_of_dead_agents(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with short_directory() as temporary, ExitStack() as stack:
