@@ -69,7 +69,7 @@ from pool_master.core.vm.creation import destroy as destroy_vm
 from pool_master.core.vm.snapshots import snapshot as snapshot_vm
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.settings.definitions import REPLICATION_INTERVAL
-from shared.xenapi.enums import PowerState, VdiOperation
+from shared.xenapi.enums import PowerState, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     OtherOperationInProgress,
     ReportedError,
@@ -438,7 +438,14 @@ def _delete_unused(
     """Yield the events that delete an unused snapshot or disk, one disk per step.
 
     A disk that is in use is left to its user.
+
+    Raises:
+        OtherOperationInProgress: `ref` may be the result of a snapshot that is still in flight,
+            such as the one that a failover takes.
     """
+    exists = ref in pool.vms or ref in pool.vdis
+    if not exists and VmOperation.SNAPSHOT in vm.current_operations.values():
+        raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
     try:
         if disks := _deletable_disks(pool, ref):
             yield from destroy_vdi(pool, context, disks[0])

@@ -208,6 +208,8 @@ class _Active(_Configured, frozen=True, kw_only=True):
         """Reverse the direction after a failover: replicate to the SR that the VM has left.
 
         The base is in that SR. It takes the replica's place, so that the next replica replaces it.
+        If the VM has failed over to an older replica, the last one remains until a user deletes it,
+        because it holds newer data (I27).
         """
         return IdleReplication(
             sr=former_sr,

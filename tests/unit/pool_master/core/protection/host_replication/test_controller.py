@@ -577,6 +577,21 @@ def test_a_failover_whose_snapshot_is_refused_leaves_no_working_snapshot_behind(
     assert [*example.pool.linked_refs("VM.snapshots", VM)] == [replica.ref]
 
 
+def test_a_replication_that_is_stopped_during_the_snapshot_of_a_failover_deletes_it() -> None:
+    example = ordered()
+    go_on(example)
+    (replica,) = replicas_of(example.pool, example.vm())
+    example = example.and_given(ev.VmHalted(vm=VM, reason="shut down"))
+    example = example.when_called("VM.fail_over", replica.ref).then_apply()
+    example = example.when_called("VM.stop_replication", VM, True).then_apply()
+    while step(example):
+        for operation in [*example.pool.in_flight(StorageOperationRecord).values()]:
+            if operation.kind is not StorageTask.SNAPSHOT:
+                _done(example, operation)
+    go_on(example)
+    assert [*example.pool.linked_refs("VM.snapshots", VM)] == [replica.ref]
+
+
 @pytest.mark.parametrize(("is_at_rest", "lost"), [(True, "0 s"), (False, "127 s")])
 def test_failover_to_the_replica_of_an_unchanged_vm_loses_nothing(
     *, is_at_rest: bool, lost: str
