@@ -2,7 +2,8 @@
 
 import contextlib
 import os
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
 from deploy.package.fresh import build_for_release
+from deploy.package.rootfs import building
 from deploy.package.signing import signing_key
 from tests.e2e.lab.updates import build_commit, has_commit
 from tests.golden.releases import recorded_releases
@@ -52,6 +54,16 @@ def stage() -> Iterator[LabPool]:
                 Lab.open(pool.data / "lab").down()
 
 
+def _built_once(factory: pytest.TempPathFactory, name: str, build: Callable[[Path], Path]) -> Path:
+    """Return the file that `build` creates in a new directory. All workers of a run share it."""
+    own = factory.getbasetemp()
+    link = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / name
+    with building(link):
+        if not link.exists():
+            link.symlink_to(build(Path(tempfile.mkdtemp(prefix=name, dir=link.parent))))
+    return link.resolve()
+
+
 @pytest.fixture(scope="session")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The package of this version: the file that VMPOOL_PACKAGE names, or a new build.
@@ -61,7 +73,9 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if prebuilt := os.environ.get("VMPOOL_PACKAGE"):
         return Path(prebuilt)
     with signing_key("") as key:
-        return build_for_release(chosen_release(), tmp_path_factory.mktemp("package"), key)
+        return _built_once(
+            tmp_path_factory, "package", lambda out: build_for_release(chosen_release(), out, key)
+        )
 
 
 @pytest.fixture(scope="session")
@@ -77,10 +91,12 @@ def base_package(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         pytest.fail(
             f"this clone lacks the release {BASE_VERSION}: run `git fetch origin {release.commit}`"
         )
-    return build_commit(release.commit, tmp_path_factory.mktemp("base"))
+    return _built_once(tmp_path_factory, "base", partial(build_commit, release.commit))
 
 
 @pytest.fixture(scope="session")
 def next_package(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of `package` with NEXT_VERSION."""
-    return next_version(package, tmp_path_factory.mktemp("next"), NEXT_VERSION)
+    return _built_once(
+        tmp_path_factory, "next", lambda out: next_version(package, out, NEXT_VERSION)
+    )
