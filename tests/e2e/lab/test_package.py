@@ -25,6 +25,7 @@ OF_THIS_LAB = (
     *("libvirt:", "during an incoming migration", "the clock is not synchronized", "no KVM"),
     *("VMs on this host reach no external network", "qemu-img is not", "swtpm_setup is not"),
     *("the frame filter cannot be loaded", "the accelerator and the kernel watchdog are unknown"),
+    *(f"on {x}, the frame filter has failed (nftables: [Errno 2]" for x in ("n1", "n2")),
 )
 
 
@@ -98,6 +99,8 @@ def test_updating_and_removing_the_package_does_not_harm_running_guests(
         program.write_text(f"#!/bin/sh\n{does}\n")
         program.chmod(0o755)
     (machine.directory / "run/systemd/system").mkdir(parents=True)
+    # The master has run as root so far. systemd would have given its state to the unit's user.
+    machine.command("chown", "--recursive", "vmpool:", "/var/lib/vmpool/master")
     kept.touch()
     units = [*(machine.directory / "etc/systemd/system").glob("vmpool-*.service")]
     machine.command("systemd-analyze", "verify", *(f"/etc/systemd/system/{x.name}" for x in units))
