@@ -99,10 +99,14 @@ STORAGE: Final = (
 )
 # These files overload the machine on purpose, so nothing may run beside them.
 OVERLOAD: Final = ("tests/e2e/lab/test_load_balancing.py", "tests/e2e/lab/test_short_leases.py")
-# These files run on Debian 13 only. They test little that differs on Debian 12.
+# These files run on Debian 13 only. They test little that differs on Debian 12, where other files
+# test the package, the units, the updates, and guests under that release's libvirt and QEMU.
 ONLY_ON_13: Final = (
     *(f"tests/e2e/lab/test_{x}.py" for x in ("fault_matrix", "forecast", "simulated_from_log")),
     *(f"tests/e2e/lab/test_{x}.py" for x in ("second_factor", "web_ui_tasks", "xen_orchestra")),
+    *(f"tests/e2e/lab/test_{x}.py" for x in ("backup_schedules", "debian_life", "earlier_build")),
+    *(f"tests/e2e/lab/test_{x}.py" for x in ("cloned_machines", "reinstalled_machines")),
+    *(f"tests/e2e/lab/test_{x}.py" for x in ("second_site_faults", "update_with_replication")),
     *(f"tests/servers/test_{x}.py" for x in ("cloud_init", "fence_agent", "make_run")),
     *(f"tests/servers/test_{x}.py" for x in ("rate_limits", "validate_apparmor")),
 )
