@@ -220,6 +220,18 @@ def go_through(stage: Bench, vm: str, outcome: Outcome) -> dict[str, Any]:
     return record
 
 
+def is_accepted(stage: Bench, vm: str, method: str, crash: tuple[str, str]) -> bool:
+    """Return whether the event log has the call, as it must if the leader lived to append it.
+
+    A leader that dies just before the append may already have written the record ahead to its own
+    disk. Its successor then appends the record, so both outcomes are correct.
+    """
+    events = [(each["type"], each["cause"]) for each in stage.history(vm)]
+    is_logged = ("OperationAccepted", method) in events
+    assert is_logged or crash == ("self", "before_append:OperationAccepted"), crash
+    return is_logged
+
+
 def crash_starts(stage: Bench, crashes: Iterable[tuple[str, str]]) -> None:
     """Start a VM for each victim and moment."""
     for victim, moment in crashes:
@@ -229,7 +241,7 @@ def crash_starts(stage: Bench, crashes: Iterable[tuple[str, str]]) -> None:
         stage.arm(moment, victim)
         outcome = stage.call("VM.start_on", vm, stage.hosts[0], False, False)
         record = go_through(stage, vm, outcome)
-        is_promised = (victim, moment) != ("self", "before_append:OperationAccepted")
+        is_promised = is_accepted(stage, vm, "VM.start_on", (victim, moment))
         expected = "Running" if is_promised or outcome.is_acknowledged else "Halted"
         assert record["power_state"] == expected, (victim, moment, outcome.failure)
 
@@ -244,7 +256,7 @@ def crash_migrations(stage: Bench, crashes: Iterable[tuple[str, str]]) -> None:
         stage.arm(moment, victim)
         outcome = stage.call("VM.pool_migrate", vm, stage.hosts[1], {})
         record = go_through(stage, vm, outcome)
-        is_promised = (victim, moment) != ("self", "before_append:OperationAccepted")
+        is_promised = is_accepted(stage, vm, "VM.pool_migrate", (victim, moment))
         arrived = record["resident_on"] == stage.hosts[1]
         assert record["power_state"] == "Running"
         assert arrived == (is_promised or outcome.is_acknowledged), (victim, moment)
