@@ -18,6 +18,8 @@ from tests.support.facts import (
     operation_accepted,
     running,
     task,
+    vm_created,
+    vm_started,
 )
 from tests.support.spec import given
 from vmpool.simulator.checks.log_checks import Guest, LogChecks
@@ -32,8 +34,10 @@ def call(method: str, *values: Any, at: float, answer: Success | Failure = DONE)
     return CallRecord(method, [VM, *values], at, "master1", at + 1.0, answer)
 
 
-def wrong(*calls: CallRecord, log: list[ev.RecordedEvent] | None = None) -> list[str]:
-    checks = LogChecks(float, History(list(calls)))
+def wrong(
+    *calls: CallRecord, log: list[ev.RecordedEvent] | None = None, begins_after: int = 0
+) -> list[str]:
+    checks = LogChecks(float, History(list(calls), begins_after=begins_after))
     checks.recorded = log or []
     checks.origins = [(1, 0.0) for _ in checks.recorded]
     check_responses(checks)
@@ -70,6 +74,19 @@ def test_call_is_not_executed_more_often_than_it_was_accepted() -> None:
     assert wrong(CREATED, known, unknown, log=log) == []
     (text,) = wrong(CREATED, known, refused, log=log)
     assert f"VM.start of {VM} was called 1 times, but executed 2 times" in text
+
+
+def test_events_before_the_history_need_no_call() -> None:
+    """`make faults` starts a new history after each injection."""
+    accepted, succeeded = started(1)
+    events = [(1, vm_created()), (2, accepted), (3, vm_started()), (3, succeeded)]
+    log = [
+        ev.RecordedEvent(sequence, 1, 0, ALICE, f"c{command}", "VM.start", event)
+        for sequence, (command, event) in enumerate(events, 1)
+    ]
+    read = call("VM.get_power_state", at=1.0, answer=Success("Running"))
+    assert wrong(read, log=log, begins_after=len(log)) == []
+    assert len(wrong(read, log=log)) == 2
 
 
 def test_pool_and_hosts_are_compared_both_ways() -> None:

@@ -381,7 +381,7 @@ class _PoolOperations:
         """
         effects: list[tuple[type, VmRef]] = []
         for each in group:
-            is_client_event = each.actor.kind is ev.ActorKind.USER
+            is_client_event = is_caused_by_client(each, self._history)
             match each.event:
                 case ev.OperationAccepted(task=task, operation=kind) if is_client_event:
                     if is_modelled(each):
@@ -447,6 +447,11 @@ class _PoolOperations:
             case _:
                 return
         yield vm, written_at, applied_at, after, f"{type(event).__name__} without a client call"
+
+
+def is_caused_by_client(recorded: ev.RecordedEvent, history: History) -> bool:
+    """Return whether a user caused the event after the beginning of the history."""
+    return recorded.actor.kind is ev.ActorKind.USER and recorded.sequence > history.begins_after
 
 
 def is_modelled(recorded: ev.RecordedEvent) -> bool:

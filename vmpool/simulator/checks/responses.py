@@ -13,6 +13,7 @@ from vmpool.simulator.checks.client_consistency import (
     ConsistencyResult,
     check_consistency,
     has_unknown_outcome,
+    is_caused_by_client,
     is_modelled,
 )
 from vmpool.simulator.checks.log_checks import NO_DUPLICATES, LogChecks
@@ -71,7 +72,7 @@ def _count_executions(checks: LogChecks) -> Counter[Key]:
     executed: Counter[Key] = Counter()
     in_flight: dict[TaskRef, Key] = {}
     for recorded in checks.recorded:
-        is_client_event = recorded.actor.kind is ev.ActorKind.USER
+        is_client_event = is_caused_by_client(recorded, checks.history)
         match recorded.event:
             case ev.OperationAccepted(task=task, vm=vm) if is_client_event and is_modelled(
                 recorded

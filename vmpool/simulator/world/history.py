@@ -48,7 +48,7 @@ class History:
 
     Attributes:
         known_at: For each log position, the time by which the leader had applied it.
-        begins_after: The number of events that existed before the run.
+        begins_after: The number of events that existed before the first of `calls`.
     """
 
     calls: list[CallRecord] = field(default_factory=list)
