@@ -3,15 +3,19 @@
 import json
 import re
 from pathlib import Path
+from typing import Final
 
 import pytest
 
 from tests.support.cli import run_vmpool, vmpool
 from tests.support.pool import RunningPool, running_pool, until
+from tests.support.repetitions import shortened
 from tests.support.vms import vm_record
 from vmpool.simulator.runs.incident import load_incident
 
 pytestmark = pytest.mark.nats
+# A seed takes several seconds, and each command has a timeout.
+SEEDS_PER_COMMAND: Final = 10
 
 
 def use(pool: RunningPool) -> None:
@@ -28,7 +32,7 @@ def use(pool: RunningPool) -> None:
     [
         (2, "none"),
         # Each real pool's log produces different runs, which may find new bugs.
-        pytest.param(100, "", marks=pytest.mark.nightly, id="with faults"),
+        pytest.param(shortened(100), "", marks=pytest.mark.nightly, id="with faults"),
     ],
 )
 def test_a_simulation_continues_from_the_exported_log_of_a_real_pool(
@@ -57,7 +61,10 @@ def test_a_simulation_continues_from_the_exported_log_of_a_real_pool(
     types = [event["type"] for line in lines for event in line["events"]]
     assert types.count("VmStarted") == 2
     assert [line["hash"] for line in lines[:-1]] == [line["previous_hash"] for line in lines[1:]]
-    words = ["--from-log", str(file), "--seeds", str(seeds), "--faults", faults]
-    outcome = json.loads(run_vmpool(tmp_path, "sim", *words, "--jobs", "1", "--json").stdout)
-    assert (outcome["seeds"], outcome["violations"]) == (seeds, [])
-    assert outcome["events"] > seeds * len(types)
+    words = ["sim", "--from-log", str(file), "--faults", faults, "--jobs", "1", "--json"]
+    for first in range(0, seeds, SEEDS_PER_COMMAND):
+        count = min(SEEDS_PER_COMMAND, seeds - first)
+        done = run_vmpool(tmp_path, *words, "--seed", str(first), "--seeds", str(count))
+        outcome = json.loads(done.stdout)
+        assert (outcome["seeds"], outcome["violations"]) == (count, [])
+        assert outcome["events"] > count * len(types)
