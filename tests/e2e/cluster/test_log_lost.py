@@ -70,13 +70,14 @@ def test_a_log_that_every_server_has_lost_is_restored_from_the_log_replicas(
         assert code == EXIT_BROKEN_HISTORY
         assert RESTORE_COMMAND in cluster.parts["master1"].log.read_text()
 
-        other = str(cluster.state("master2") / "log.sqlite")
-        told = json.loads(restore(cluster, "--dry-run", "--json", other))
+        # The runbook asks for all log replicas, because only the last leader's may be complete.
+        others = [str(cluster.state(name) / "log.sqlite") for name in ("master2", "master3")]
+        told = json.loads(restore(cluster, "--dry-run", "--json", *others))
         assert (told["stream_records"], told["restored"]) == (0, 0)
-        assert "--yes" in restore(cluster, "--json", other, code=1)
-        told = json.loads(restore(cluster, "--json", "--yes", other))
+        assert "--yes" in restore(cluster, "--json", *others, code=1)
+        told = json.loads(restore(cluster, "--json", "--yes", *others))
         assert told["restored"] == told["missing"] == told["replica_records"] > 0
-        assert "nothing to restore" in restore(cluster, other)
+        assert "nothing to restore" in restore(cluster, *others)
 
         for name in cluster.addresses:
             cluster.parts[name].start()
