@@ -197,8 +197,11 @@ def scheduling_scope(nodeid: str) -> str:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """With `--dist loadfile`, send all tests of a `scheduling_scope` to the same worker."""
-    if config.getvalue("dist") != "loadfile":
+    """With `--dist loadfile`, send all tests of a `scheduling_scope` to the same worker.
+
+    The slow tests are scheduled by file, because one worker would need an hour for their groups.
+    """
+    if config.getvalue("dist") != "loadfile" or config.getvalue("markexpr").startswith("nightly"):
         return None
     scheduler = LoadFileScheduling(config, log)
     scheduler._split_scope = scheduling_scope
