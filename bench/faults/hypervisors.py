@@ -28,7 +28,7 @@ class Hypervisors(Protocol):
     """The hypervisors of all hosts."""
 
     def running(self) -> set[Guest]:
-        """Return the guests that are executing, without paused ones."""
+        """Return the guests that are executing, without paused and frozen ones."""
         ...
 
     def guests(self) -> list[Guest]:
@@ -81,6 +81,7 @@ class SimulatedHosts:
             for host in self._store.hosts()
             for domain in self._store.domains(host)
             if domain.state is DomainState.RUNNING
+            and not domain.is_frozen
             and not domain.comes_from
             and not domain.is_undecided
         }
@@ -133,7 +134,8 @@ class LabHosts:
         return {
             Guest(host, vm_uuid, incarnation)
             for host, vm_uuid, state, incarnation in self._active_domains()
-            if self._is_running(state)
+            # libvirt reports a guest as running although self-fencing has stopped its process.
+            if self._is_running(state) and _is_qemu_executing(self._host(host), vm_uuid)
         }
 
     def _is_running(self, state: int) -> bool:
@@ -177,12 +179,7 @@ class LabHosts:
 
     def _surviving_domains(self, host: LabHost) -> list[ActiveDomain]:
         """Return the domains from libvirtd's last response whose QEMU process still exists."""
-        directory = host.directory / "run/libvirt/qemu"
-        return [
-            each
-            for each in self._last_domains.get(host.name, [])
-            if _is_qemu_alive(directory, each[1])
-        ]
+        return [x for x in self._last_domains.get(host.name, []) if _qemu_state(host, x[1])]
 
     def _clear_cache(self, host: str) -> None:
         """Drop a host's connection and cached incarnations, as a new libvirtd reuses IDs."""
@@ -227,11 +224,20 @@ class LabHosts:
         return vm_record("", **memory, PV_kernel=str(build_guest(self._kernels)))
 
 
-def _is_qemu_alive(pid_directory: Path, vm_uuid: str) -> bool:
-    """Return whether the VM's QEMU process exists, according to its PID file."""
+def _is_qemu_executing(host: LabHost, vm_uuid: str) -> bool:
+    return _qemu_state(host, vm_uuid) not in {"", "T"}
+
+
+def _qemu_state(host: LabHost, vm_uuid: str) -> str:
+    """Return the state letter of the VM's QEMU process, or "" if it has ended or been killed.
+
+    A stopped process that is killed leaves the state "T" while it exits.
+    """
     try:
-        pid = int((pid_directory / f"{NAME_PREFIX}{vm_uuid}.pid").read_text())
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][:1]
+        pid = int((host.directory / f"run/libvirt/qemu/{NAME_PREFIX}{vm_uuid}.pid").read_text())
+        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except (OSError, ValueError):
-        return False
-    return state != "Z"
+        return ""
+    status = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+    is_killed = int(status["ShdPnd"], 16) & (1 << (signal.SIGKILL - 1))
+    return "" if is_killed or status["State"].startswith("Z") else status["State"][0]
