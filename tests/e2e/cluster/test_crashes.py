@@ -291,7 +291,7 @@ def test_operations_survive_the_crash_of_any_part(
 ) -> None:
     """Each kind of crash once; the simulator goes through all moments, and so do the tests below, for minutes."""
     with bench(tmp_path, monkeypatch) as stage:
-        crash_starts(stage, [("self", "after_append:OperationAccepted")])
+        crash_starts(stage, product(["self"], ["after_append:OperationAccepted", "after_dispatch"]))
         crash_migrations(
             stage,
             [("self", "before_append:VmMigrated"), ("nats", "after_append:OperationAdvanced")],

@@ -37,7 +37,7 @@ def instrument_master() -> None:
     from shared.messaging.nats_bus import NatsBus
     from shared.protocol.codec import decode
 
-    append, publish = JetStreamLog.append, NatsBus.publish
+    append, request = JetStreamLog.append, NatsBus.request
     notable_events = (
         "OperationAccepted",
         "OperationAdvanced",
@@ -55,17 +55,17 @@ def instrument_master() -> None:
         crash_point(f"after_append:{kind}")
         return position
 
-    async def crashing_publish(self: Any, subject: str, data: bytes, **options: Any) -> int:
+    async def crashing_request(self: Any, subject: str, data: bytes, **options: Any) -> bytes:
         is_command = subject.endswith(".command")
         if is_command:
             crash_point("before_dispatch")
-        sequence = await publish(self, subject, data, **options)
+        response = await request(self, subject, data, **options)
         if is_command:
             crash_point("after_dispatch")
-        return sequence
+        return response
 
     JetStreamLog.append = crashing_append  # type: ignore[method-assign]
-    NatsBus.publish = crashing_publish  # type: ignore[method-assign]
+    NatsBus.request = crashing_request  # type: ignore[method-assign]
 
 
 def instrument_agent() -> None:
