@@ -227,12 +227,16 @@ def test_a_host_with_a_full_disk_keeps_its_lease_and_its_guests(
 ) -> None:
     with protected_guest_on_full_host(monkeypatch) as (stage, guest):
         api, agent = stage.api, stage.pool.pids["host1"]
-        task = api.Async.VM.start_on(stage.guest("new").vm, stage.hosts["host1"], False, False)
+        new = stage.guest("new")
+        task = api.Async.VM.start_on(new.vm, stage.hosts["host1"], False, False)
 
         wait_for_ticks(guest, OUTAGE_TICKS)
 
         until(lambda: "HOST_DEGRADED" in active_alerts(api), what="alert", timeout_s=60)
-        assert api.task.get_status(task) == "pending", "a command ran without a journal entry"
+        # The pool cancels a start that a healthy host could take over (ADR 112).
+        until(lambda: api.task.get_status(task) != "pending", what="the start is cancelled")
+        assert api.task.get_status(task) == "cancelling", "the host responded without its journal"
+        assert qemus_of(new) == [], "a command ran without a journal entry"
         assert api.event.get_log({"type": "HostDeclaredDead"}) == []
         assert stage.pool.pids["host1"] == agent
         assert guest.ticks() == sorted(guest.ticks()), "the guest was restarted"
