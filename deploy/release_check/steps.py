@@ -97,8 +97,11 @@ STORAGE: Final = (
     "tests/contract/storage/test_machine_luns.py",
     "tests/e2e/test_ageing.py",
 )
-# These files overload the machine on purpose, so nothing may run beside them.
-OVERLOAD: Final = ("tests/e2e/lab/test_load_balancing.py", "tests/e2e/lab/test_short_leases.py")
+# Nothing may run beside these files. The first two overload the machine on purpose, and the last
+# one has a time limit that includes the start of QEMU.
+ALONE: Final = tuple(
+    f"tests/e2e/lab/test_{x}.py" for x in ("load_balancing", "short_leases", "nfs_locks")
+)
 # These files run on Debian 13 only. They test little that differs on Debian 12, where other files
 # test the package, the units, the updates, and guests under that release's libvirt and QEMU.
 ONLY_ON_13: Final = (
@@ -161,12 +164,12 @@ STEPS: Final = (
         minutes=85,
         minutes_max=110,
         paths=("tests/e2e/lab",),
-        ignored=OVERLOAD,
+        ignored=ALONE,
         without=("ceph", "installed"),
         workers=3,
         environment=("VMPOOL_SEED={seed}",),
     ),
-    Step("lab-overload", "real hosts without CPU time to spare", minutes=50, paths=OVERLOAD),
+    Step("lab-overload", "real hosts that need both CPUs", minutes=50, paths=ALONE),
     *(
         Step(
             f"programs-{number}",
