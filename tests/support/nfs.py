@@ -16,10 +16,11 @@ import pytest
 from host_agent.shell.storage import shares
 from tests.support.lab.booted import BootedMachine
 
-CAN_SERVE: Final = (
-    os.geteuid() == 0
-    and shutil.which("rpc.nfsd") is not None
-    and "\tnfsd\n" in Path("/proc/filesystems").read_text()
+needs_nfs_server: Final = pytest.mark.skipif(
+    os.geteuid() != 0
+    or shutil.which("rpc.nfsd") is None
+    or "\tnfsd\n" not in Path("/proc/filesystems").read_text(),
+    reason="there is no NFS server; test_other_kernel.py runs it under User Mode Linux",
 )
 
 CAN_MOUNT: Final = (

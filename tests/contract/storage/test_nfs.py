@@ -22,10 +22,10 @@ from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.storage.sr_types import type_named
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.srs import MIB, a_clone, names_in, needs_qemu
-from tests.support.nfs import CAN_SERVE, running_nfs_server
+from tests.support.nfs import needs_nfs_server, running_nfs_server
 
 SHARE: Final = "127.0.0.1:/"
-pytestmark = [needs_qemu, pytest.mark.skipif(not CAN_SERVE, reason="there is no NFS server")]
+pytestmark = [needs_qemu, needs_nfs_server]
 
 
 @pytest.fixture

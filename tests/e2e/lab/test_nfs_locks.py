@@ -27,7 +27,7 @@ from host_agent.shell.lease.watchdog_guests import is_frozen
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_DEFAULT
 from tests.support.http import short_directory
 from tests.support.lab.networks import own_network
-from tests.support.nfs import CAN_SERVE, running_nfs_server
+from tests.support.nfs import needs_nfs_server, running_nfs_server
 from tests.support.pool import RunningPool, until
 from tests.support.vms import halted_vm
 
@@ -39,7 +39,6 @@ pytestmark = [
     pytest.mark.timeout(3600),
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
 ]
-needs_nfs = pytest.mark.skipif(not CAN_SERVE, reason="there is no NFS server")
 
 # The default of the Linux NFS server.
 LEASE_S: Final = 90
@@ -218,7 +217,7 @@ def test_vms_run_soon_after_frozen_guests_release_their_locks() -> None:
         assert ran_s < RESTART_TIMEOUT_S
 
 
-@needs_nfs
+@needs_nfs_server
 def test_a_guest_whose_nfs_locks_were_revoked_is_restarted(nfs_pool: LabPool) -> None:
     vm = nfs_pool.start_vm("writer", WRITE_AT_EVERY_TICK)
 
@@ -232,7 +231,7 @@ def test_a_guest_whose_nfs_locks_were_revoked_is_restarted(nfs_pool: LabPool) ->
     nfs_pool.api.VM.hard_shutdown(vm)
 
 
-@needs_nfs
+@needs_nfs_server
 def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: LabPool) -> None:
     """No host has a lease, and the first one reaches neither its peer nor the NFS server."""
     api, lab = nfs_pool.api, nfs_pool.lab
@@ -264,7 +263,7 @@ def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: Lab
     api.pool.disable_ha()
 
 
-@needs_nfs
+@needs_nfs_server
 def test_a_guest_survives_a_restart_of_its_agent_during_an_nfs_outage(nfs_pool: LabPool) -> None:
     api, services, host = nfs_pool.api, nfs_pool.services, nfs_pool.lab.hosts[0]
     api.pool.enable_ha([], {})
@@ -295,7 +294,7 @@ def test_a_guest_survives_a_restart_of_its_agent_during_an_nfs_outage(nfs_pool: 
     api.pool.disable_ha()
 
 
-@needs_nfs
+@needs_nfs_server
 def test_vms_start_soon_after_the_nfs_server_releases_a_dead_hosts_locks(nfs_pool: LabPool) -> None:
     vms = nfs_pool.lose_first_host()
     released_at = lease_end(nfs_pool.lab.hosts[0])

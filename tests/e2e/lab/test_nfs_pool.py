@@ -12,7 +12,7 @@ import pytest
 from deploy.lab.preflight import lab_unavailable_reason
 from tests.e2e.lab.pools import answers, client_of, hosts_with_storage, live
 from tests.support.lab.machines import CleanMachine, clean_machines
-from tests.support.nfs import CAN_SERVE, running_nfs_server
+from tests.support.nfs import needs_nfs_server, running_nfs_server
 from tests.support.pool import until
 
 pytestmark = [
@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.nightly,
     pytest.mark.timeout(3600),
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
-    pytest.mark.skipif(not CAN_SERVE, reason="there is no NFS server"),
+    needs_nfs_server,
 ]
 # The second kernel runs as a slow process.
 START_S_MAX = 900.0

@@ -38,7 +38,10 @@ iface bond0.5 inet static
 
 pytestmark = [
     pytest.mark.nightly,
-    pytest.mark.skipif(OWN_KERNEL not in os.environ, reason="changes the machine's network"),
+    pytest.mark.skipif(
+        OWN_KERNEL not in os.environ,
+        reason="changes the machine's network; test_uplinks.py runs it under User Mode Linux",
+    ),
 ]
 
 
