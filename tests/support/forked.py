@@ -1,7 +1,8 @@
 """Starts vmpool's processes from a fork server, which saves the time for imports.
 
 Each child is a separate process with its own environment, files and exit code, as if a shell had
-started it. The fork server and all its children exit with the test process.
+started it. It is in the network namespace of the calling thread. The fork server and all its
+children exit with the test process.
 
 All children show the fork server's command line in /proc, except for the services that `vmpool up`
 starts. Those are forked from `vmpool up` and rewrite their command lines, because tests use these
@@ -24,6 +25,7 @@ import time
 import traceback
 from asyncio.subprocess import Process
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -44,6 +46,26 @@ DESCRIPTORS_MAX: Final = 1 << 20
 # The fork server preloads this module, which then imports all of vmpool.
 CONTEXT: Final = get_context("forkserver")
 CONTEXT.set_forkserver_preload([__name__])
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkNamespace:
+    """The network namespace of a thread: its file in /proc, and its inode number."""
+
+    path: Path
+    inode: int
+
+    @classmethod
+    def current(cls) -> "NetworkNamespace":
+        """Return the namespace of the calling thread."""
+        path = Path("/proc/thread-self").resolve() / "ns/net"
+        return cls(path, path.stat().st_ino)
+
+    def join(self) -> None:
+        """Move the calling thread into the namespace. Requires root, unless it is already there."""
+        if self.current().inode != self.inode:
+            with self.path.open("rb") as file:
+                assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0, "setns has failed"
 
 
 def service_argv(argv: Sequence[str]) -> list[str]:
@@ -170,10 +192,9 @@ class ForkedProcess:
     def __init__(
         self, module: str, argv: list[str], environment: dict[str, str], files: list[str]
     ) -> None:
+        arguments = (module, argv, environment, files, NetworkNamespace.current())
         # A daemon process is not waited for at the end of the test run.
-        self._process = CONTEXT.Process(
-            target=_run_main, args=(module, argv, environment, files), daemon=True
-        )
+        self._process = CONTEXT.Process(target=_run_main, args=arguments, daemon=True)
         self._argv = argv
         self._process.start()
         assert self._process.pid is not None
@@ -199,9 +220,16 @@ class ForkedProcess:
         self._process.kill()
 
 
-def _run_main(module: str, argv: list[str], environment: dict[str, str], files: list[str]) -> None:
+def _run_main(
+    module: str,
+    argv: list[str],
+    environment: dict[str, str],
+    files: list[str],
+    network: NetworkNamespace,
+) -> None:
     """Run a module's `main` in this process; `files` become stdin, stdout and stderr."""
     die_with_parent()
+    network.join()
     os.environ.clear()
     os.environ.update(environment)
     time.tzset()
