@@ -24,6 +24,8 @@ _DYNAMIC, _DIFFERENCING = 3, 4
 # The Content-Length that Xen Orchestra sends if it does not know the size. It also sends this in
 # the preliminary request that finds the redirect target, which has no body.
 _UNKNOWN_LENGTH: Final = 1 << 50
+# The default of Xen Orchestra's setting httpInactivityTimeout.
+_INACTIVITY_S: Final = 300.0
 
 
 class XenOrchestra:
@@ -155,11 +157,13 @@ def _http_request(
 ) -> tuple[int, str, bytes]:
     """Send one request, and return the status, the Location header and the body."""
     parts = urlsplit(url)
-    connection = http.client.HTTPConnection(parts.netloc, timeout=60)
+    connection = http.client.HTTPConnection(parts.netloc, timeout=_INACTIVITY_S)
     if parts.scheme == "https":
         # As if the user had enabled Xen Orchestra's option to skip certificate verification.
         unchecked = ssl._create_unverified_context()
-        connection = http.client.HTTPSConnection(parts.netloc, timeout=60, context=unchecked)
+        connection = http.client.HTTPSConnection(
+            parts.netloc, timeout=_INACTIVITY_S, context=unchecked
+        )
     target = parts.path + (f"?{parts.query}" if parts.query else "")
     connection.putrequest(method, target, skip_accept_encoding=True)
     for name, value in headers.items():
