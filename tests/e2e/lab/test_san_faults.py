@@ -171,6 +171,7 @@ class Stage:
         pool = self.pool
         wait_until(lambda: pool.is_live(host), "the host is back")
         pool.wait_until_attached(self.sr)
+        wait_until(lambda: not pool.has_storage_condition(host), "the host can access the SR")
         wait_until(lambda: not self.pending_tasks(), "all tasks end")
         pool.call("host.enable", pool.host_ref(host))
         self.wait_until_running(self.protected)
@@ -208,7 +209,7 @@ class Stage:
         self.wait_for_recovery(host)
         for guest, boot_count in zip(survivors, boot_counts, strict=True):
             self.wait_until_running(guest)
-            assert guest.boot_count() == boot_count, f"the guest {guest.uuid} was restarted"
+            assert guest.boot_count() == boot_count, self.pool.describe_restart(guest)
         assert self.problems() == []
 
     def crash_during(self, activity: Activity, service: str) -> None:
@@ -217,7 +218,7 @@ class Stage:
         host = self.reach(activity, random.Random(f"{activity} {service}"))
         self.pool.crash_service(service, host)
         self.wait_for_recovery(host)
-        assert self.protected.boot_count() == boot_count, "the protected guest was restarted"
+        assert self.protected.boot_count() == boot_count, self.pool.describe_restart(self.protected)
         assert self.problems() == []
 
     def collect_garbage(self) -> None:

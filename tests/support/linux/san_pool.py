@@ -143,6 +143,23 @@ class SanPool:
         metrics = self.call("host.get_metrics", self.host_ref(host))
         return bool(self.call("host_metrics.get_live", metrics))
 
+    def has_storage_condition(self, host: LinuxMachine) -> bool:
+        """Return whether a host reports a storage problem, because of which it is given no VM."""
+        conditions = self.call("host.get_conditions", self.host_ref(host)).values()
+        return any(x["dependency"] == "storage" for x in conditions)
+
+    def describe_restart(self, guest: CheckingGuest) -> str:
+        """Return each host's kernel messages about crashes, and the end of the guest's QEMU log.
+
+        The consoles omit these kernel messages, and they are lost when a host is powered off.
+        """
+        log = f"/var/log/libvirt/qemu/{domain_name(guest.uuid)}.log"
+        command = (
+            f"dmesg | grep -iE 'segfault|killed|sig='; grep -E '^[0-9]{{4}}-|rror' {log} | tail"
+        )
+        reports = (f"{host.name}:\n{host.run(command).output}" for host in self.san.hosts)
+        return "\n".join((f"the guest {guest.uuid} was restarted", *reports))
+
     def runs_process_of(self, host: LinuxMachine, guest: CheckingGuest) -> bool:
         """Return whether a host has a QEMU process for the guest, whatever the pool believes."""
         return host.run(f"kill -0 $(</run/libvirt/qemu/{domain_name(guest.uuid)}.pid)").code == 0
