@@ -255,16 +255,21 @@ def test_write_access_to_shared_storage_makes_no_host_open_its_own_files(stage: 
     guest.wait_for_output(r"tick 2 ")
     api.VM.suspend(guest.vm)
     memory = stage.disks / api.VDI.get_location(api.VM.get_suspend_VDI(guest.vm))
-    saved, console = memory.read_bytes(), str(guest.console).encode()
-    assert console in saved
-    # Substitute the path of a host file, to which the host's libvirt would write.
-    memory.write_bytes(saved.replace(console, b"/etc/cron.d/mine".rjust(len(console), b"/"), 1))
+    saved = memory.read_bytes()
+    memory.write_bytes(with_other_path(saved, api.VM.get_PV_kernel(guest.vm), "/etc/shadow"))
     refused_by_host(api.VM.resume, guest.vm, False, False)
-    memory.write_bytes(saved)
+    # The host replaces the console log with its own, so the guest's output still arrives there.
+    memory.write_bytes(with_other_path(saved, str(guest.console), "/etc/cron.d/mine"))
     before = len(guest.output)
     api.VM.resume(guest.vm, False, False)
     guest.wait_for_output(r"tick \d+ ", after=before)
     api.VM.hard_shutdown(guest.vm)
+
+
+def with_other_path(image: bytes, path: str, other: str) -> bytes:
+    """Return a memory image of the same size, whose definition names `other` instead of `path`."""
+    assert path.encode() in image
+    return image.replace(path.encode(), other.rjust(len(path), "/").encode())
 
 
 def knocked(address: str) -> int:
