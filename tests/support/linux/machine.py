@@ -51,6 +51,7 @@ _START: Final = """\
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LC_ALL=C.UTF-8
 mount -t tmpfs tmpfs /run
 mkdir -p /dev/shm /dev/pts /run/lock && mount -t tmpfs tmpfs /dev/shm && mount -t devpts devpts /dev/pts
+ln -s /proc/self/fd /dev/fd && ln -s fd/0 /dev/stdin && ln -s fd/1 /dev/stdout && ln -s fd/2 /dev/stderr
 ip link set lo up
 echo /usr/local/sbin/modprobe >/proc/sys/kernel/modprobe
 /lib/systemd/systemd-udevd --daemon
