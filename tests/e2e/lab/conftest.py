@@ -64,6 +64,13 @@ def _built_once(factory: pytest.TempPathFactory, name: str, build: Callable[[Pat
     return link.resolve()
 
 
+def _package_for(release: str, factory: pytest.TempPathFactory) -> Path:
+    with signing_key("") as key:
+        return _built_once(
+            factory, f"package-{release}", lambda out: build_for_release(release, out, key)
+        )
+
+
 @pytest.fixture(scope="session")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The package of this version: the file that VMPOOL_PACKAGE names, or a new build.
@@ -72,10 +79,13 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """
     if prebuilt := os.environ.get("VMPOOL_PACKAGE"):
         return Path(prebuilt)
-    with signing_key("") as key:
-        return _built_once(
-            tmp_path_factory, "package", lambda out: build_for_release(chosen_release(), out, key)
-        )
+    return _package_for(chosen_release(), tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """The packages for Debian 12 and 13, by code name."""
+    return {x: _package_for(x, tmp_path_factory) for x in ("bookworm", "trixie")}
 
 
 @pytest.fixture(scope="session")
