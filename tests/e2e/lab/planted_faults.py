@@ -81,11 +81,11 @@ def unwritable_backing_images(lab: Lab, host: LabHost, api: Any, directory: Path
     Lab hosts have no AppArmor, so each new backing image is mounted read-only. The fault ends with
     the first failed merge, so the pool's next attempt succeeds.
     """
-    protected = set[str]()
+    protected, earlier = set[str](), api.task.get_all_records_where(FAILED_MERGES).keys()
     with ExitStack() as mounts:
 
         def protect_new_images() -> None:
-            if api.task.get_all_records_where(FAILED_MERGES):
+            if api.task.get_all_records_where(FAILED_MERGES).keys() - earlier:
                 mounts.close()
                 return
             images = api.VDI.get_all_records_where('field "managed" = "false"').values()
