@@ -59,7 +59,7 @@ def test_all_machines_connect_a_vlan_and_a_bond_and_one_that_joins_later_too(
     tmp_path: Path,
 ) -> None:
     if not has_vlans():
-        pytest.skip("this kernel has no VLANs: they are tried under another")
+        pytest.skip("this kernel has no VLANs: another test runs it under User Mode Linux")
     with clean_machines(tmp_path, "uplinks", 2, CleanMachine) as machines:
         first, second = machines
         told = first.vmpool("pool", "init", "--name", first.name, "--masters", "1", "--bridge")

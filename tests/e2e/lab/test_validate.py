@@ -2,6 +2,7 @@
 
 import contextlib
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
+from host_agent.core.control.conditions import ROUND_INTERVAL_S
 from shared.backup.managed_state import OwningJob
 from shared.protocol.machine_login import MachineLogin
 from shared.xenapi.enums import JobPurpose
@@ -93,7 +95,9 @@ def site(shared_pool: ValidatedPool) -> Iterator[ValidatedPool]:
     with contextlib.suppress(AssertionError):
         until(lambda: shared_pool.contents() == before, what="nothing is left", timeout_s=30)
     assert shared_pool.contents() == before
-    # A host's condition outlasts the planted fault, and would refuse the next test's VMs.
+    # A host's condition outlasts the planted fault, and would refuse the next test's VMs. It can
+    # even begin after the fault, at the end of the current round of probes.
+    time.sleep(2 * ROUND_INTERVAL_S)
     hosts = shared_pool.api.host.get_all_records
     until(
         lambda: all(
