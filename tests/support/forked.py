@@ -34,6 +34,7 @@ from typing import Any, Final, NoReturn
 from shared.process.own_python import PYTHON_COMMAND
 from shared.process.programs import die_with_parent
 from tests.support.blocking_calls import detector
+from tests.support.linux.network import join_network_namespace
 
 CLI_PACKAGE: Final = "vmpool.cli"
 # The services that are started with `python -m`.
@@ -65,7 +66,7 @@ class NetworkNamespace:
         """Move the calling thread into the namespace. Requires root, unless it is already there."""
         if self.current().inode != self.inode:
             with self.path.open("rb") as file:
-                assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0, "setns has failed"
+                join_network_namespace(file)
 
 
 def service_argv(argv: Sequence[str]) -> list[str]:

@@ -1,7 +1,5 @@
 """Builds the Ethernet frames of a hostile guest, and observes which of them pass a bridge."""
 
-import ctypes
-import os
 import secrets
 import socket
 import struct
@@ -12,6 +10,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
+from tests.support.linux.network import join_network_namespace
+
 GUEST_MAC: Final = "02:00:00:00:00:66"
 GUEST_IPV6: Final = "fe80::66"
 BROADCAST: Final = "ff:ff:ff:ff:ff:ff"
@@ -20,7 +20,6 @@ LLDP: Final = "01:80:c2:00:00:0e"
 ARP, RARP, IPV4, IPV6, DOT1Q, DOT1AD = 0x0806, 0x8035, 0x0800, 0x86DD, 0x8100, 0x88A8
 SOLICITATION, ADVERTISEMENT, REDIRECT = 135, 136, 137
 _ALL: Final = 0x0003
-_CLONE_NEWNET: Final = 0x40000000
 _TIMEOUT_S: Final = 20.0
 
 
@@ -88,11 +87,8 @@ def socket_in(netns: Path, family: int, kind: int) -> socket.socket:
     """Return a new socket in the network namespace `netns`, without moving the caller."""
 
     def create() -> socket.socket:
-        descriptor = os.open(netns, os.O_RDONLY)
-        try:
-            assert ctypes.CDLL(None).setns(descriptor, _CLONE_NEWNET) == 0
-        finally:
-            os.close(descriptor)
+        with netns.open("rb") as namespace:
+            join_network_namespace(namespace)
         return socket.socket(family, kind)
 
     with ThreadPoolExecutor(1) as thread:

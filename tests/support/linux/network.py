@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import IntEnum
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _CLONE_NEWNET: Final = 0x40000000
 _TEST_PROCESS_NUMBER: Final = 254
 
@@ -47,6 +48,12 @@ def ip(*commands: str) -> None:
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
+def join_network_namespace(namespace: BinaryIO) -> None:
+    """Move the calling thread into the network namespace of an open file. Requires root."""
+    if _LIBC.setns(namespace.fileno(), _CLONE_NEWNET):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
 @contextmanager
 def new_network_namespace() -> Iterator[None]:
     """Move the calling thread into a new network namespace during the block.
@@ -54,14 +61,13 @@ def new_network_namespace() -> Iterator[None]:
     Threads and processes that the block starts inherit the namespace. The kernel removes the
     namespace and its interfaces when the last of them has exited.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
     with Path("/proc/thread-self/ns/net").open("rb") as original:
-        if libc.unshare(_CLONE_NEWNET):
+        if _LIBC.unshare(_CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         try:
             yield
         finally:
-            assert libc.setns(original.fileno(), _CLONE_NEWNET) == 0
+            join_network_namespace(original)
 
 
 @contextmanager
