@@ -2,6 +2,7 @@
 
 import base64
 import struct
+from typing import Final
 
 import pytest
 from hypothesis import given
@@ -18,6 +19,8 @@ from tests.unit.host_agent.core.firmware.nvram_images import (
     nvram,
     variable,
 )
+
+SECURE_BOOT: Final = ("KEK", "db", "dbx", "SecureBootEnable", "CustomMode", "VendorKeysNv")
 
 
 def names(saved: str) -> list[str]:
@@ -44,7 +47,9 @@ def names(saved: str) -> list[str]:
     )
 )
 def test_variables_are_the_same_in_another_firmware(wanted: dict[str, bytes]) -> None:
-    wanted.pop("MTC", None)
+    # The tests below cover the boot counter, and the variables that depend on a platform key.
+    for name in ("MTC", *([] if "PK" in wanted else SECURE_BOOT)):
+        wanted.pop(name, None)
     saved = export_variables(nvram(*(variable(name, data) for name, data in wanted.items())))
     elsewhere = nvram_image(nvram(space=2 * SPACE), saved)
 
