@@ -2,7 +2,8 @@
 
 A VM that is not Halted is first shut down by a separate operation, after which `decide_reverts`
 continues. If the snapshot includes the guest's memory, the VM ends up Suspended. The disks that the
-revert replaces are deleted afterwards. Disks that were added after the snapshot stay in their SR.
+revert replaces are deleted afterwards. Disks that were added or detached after the snapshot stay in
+their SR.
 """
 
 from dataclasses import replace
@@ -73,7 +74,8 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     """Revert the snapshot's VM to the state that it had when the snapshot was taken.
 
     A VM that is not Halted is forcibly shut down first. After a revert to a checkpoint, the VM is
-    Suspended, and resumes from the saved state.
+    Suspended, and resumes from the saved state. The disks that the snapshot's disks replace are
+    deleted. To keep such a disk, detach it before the revert.
 
     The VM keeps its allowed-hosts, its VIFs if any of them is locked, the rate limits that an
     operator has set, and the settings that the caller may not set.
@@ -183,8 +185,9 @@ def complete_revert(
 ) -> list[ev.Event]:
     """Return the events that revert the VM and delete the replaced disks.
 
-    All new disks must be complete. A replaced disk is kept if another VM has a VBD for it, if it
-    cannot be destroyed now, or if its VBD in the snapshot is marked `is_added`.
+    All new disks must be complete. A replaced disk is kept if the VM no longer has a VBD for it, if
+    another VM has one, if it cannot be destroyed now, or if its VBD in the snapshot is marked
+    `is_added`.
     """
     disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
     role = role_of_task(pool, operation.task)
@@ -194,8 +197,8 @@ def complete_revert(
         if old is None or any(vbd.is_added for vbd in _vbds_of_disk(pool, snapshot, source)):
             continue
         events.append(sev.VdiReplaced(vdi=old.ref, by=disks[source]))
-        others = [vbd for vbd in vbds_of_vdi(pool, old.ref) if vm.ref != vbd.config.VM]
-        if others or vdi_operation_error(pool, old, VdiOperation.DESTROY):
+        users = {vbd.config.VM for vbd in vbds_of_vdi(pool, old.ref)}
+        if users != {vm.ref} or vdi_operation_error(pool, old, VdiOperation.DESTROY):
             continue
         identity = f"{operation.identity}/old/{number}"
         kind, host, sr = StorageTask.DESTROY, operation.host, old.config.SR

@@ -220,7 +220,7 @@ def _implicitly_changed_disks(rights: Rights, method: str, record: Any) -> list[
     """
     pool, refs = rights.pool, []
     if method == "VM.revert" and isinstance(record, Vm):
-        # A revert deletes the snapshot's source disks, whichever VM has them now.
+        # A revert takes the snapshots away from these disks, whichever VM has them now.
         refs = [vdi_in(pool, vbd).snapshot_of for vbd in disks_of(pool, record)]
     elif method == "VBD.set_mode" and isinstance(record, Vbd):
         refs = [record.config.VDI]

@@ -171,6 +171,16 @@ def test_a_reverted_vm_has_new_disks_and_what_they_replace_is_destroyed() -> Non
     example.when_called("VM.start", VM, False, False).then_apply()
 
 
+def test_a_revert_keeps_a_disk_that_was_detached_after_the_snapshot() -> None:
+    example = snapped().when_called("VBD.destroy", VBD).then_apply()
+    example = example.skip_commands(10).when_called("VM.revert", KEPT).then_apply()
+    host_succeeded(example, 11, *made_by("c11", "VDI/0")).then_apply()
+    (vbd,) = record(example, "VM", VM)["VBDs"]
+    assert record(example, "VBD", vbd)["VDI"] == NEW_VDI
+    assert record(example, "VDI", VDI)["current_operations"] == {}
+    assert not example.pool.in_flight(StorageOperationRecord)
+
+
 def test_changed_blocks_are_still_tracked_after_a_revert() -> None:
     example = snapped().when_called("VDI.enable_cbt", VDI).then_apply()
     example = example.skip_commands(10).when_called("VM.revert", KEPT).then_apply()
