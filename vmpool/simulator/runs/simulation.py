@@ -408,7 +408,7 @@ class Simulation:
         """
         await asyncio.sleep(until - self.loop.time())
         timeout_s = recovery_timeout_s(self.checks)
-        deadline = self.loop.time() + timeout_s + self._merge_backoff_s()
+        deadline = self.loop.time() + timeout_s + self._backoff_s()
         healthy_since, merging = None, self.disk_checks.merge_tasks()
         while True:
             # A VM's images are merged one after another, so each new merge restarts the timeout.
@@ -441,8 +441,10 @@ class Simulation:
                 return
             await asyncio.sleep(0.5)
 
-    def _merge_backoff_s(self) -> float:
-        """Return a bound for the backoff of merges that have failed throughout a long fault."""
+    def _backoff_s(self) -> float:
+        """Return a bound for the backoff of plugs and merges that failed during a long fault."""
+        if any(x.plug_failures > FAILURES_TOLERATED for x in self.checks.pool.pbds.values()):
+            return self.duration_s
         retries = (x.merge_retry for x in self.checks.pool.vdis.values())
         has_failed = any(x is not None and x.failures > FAILURES_TOLERATED for x in retries)
         return self.duration_s if has_failed and self.config.has_degraded_hosts(self.seed) else 0.0
