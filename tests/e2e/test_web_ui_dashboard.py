@@ -168,6 +168,13 @@ def test_the_command_palette_does_not_call_the_network_of_a_snapshot_unused(
     xenapi.network.destroy(network)
 
 
+def test_the_heading_of_a_hosts_card_takes_one_line(page: Any) -> None:
+    open_view(page, "Hosts")
+    heading = page.locator(".host h2").first
+    name = heading.get_by_role("link").bounding_box()
+    assert heading.bounding_box()["height"] < 1.5 * name["height"]
+
+
 def test_a_vm_on_a_dead_host_does_not_count_as_running(
     page: Any, xenapi: Any, make_vm: MakeVm
 ) -> None:
