@@ -44,7 +44,7 @@ from pool_master.core.migration.hand_over import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.networks.vifs import vifs_of
-from pool_master.core.rules.storage.disks import vbds_of_vm
+from pool_master.core.rules.storage.disks import vbds_of_vm, vms_of_vdi
 from pool_master.core.rules.storage.space import allocated_bytes
 from pool_master.core.schema.datamodel import EMPTY_MAP, command
 from pool_master.core.state import arguments as args
@@ -278,9 +278,9 @@ def _handle_commit_response(
 ) -> list[ev.Event]:
     """Return the events for the destination pool's response to the commit request.
 
-    If the VM has arrived, it is destroyed in this pool. Its disks are deleted too, unless the
-    destination host was declared dead. If the VM is absent there, it becomes Halted here. Any other
-    response produces no events.
+    If the VM has arrived, it is destroyed in this pool. The disks that no other VM has are deleted
+    too, unless the destination host was declared dead. If the VM is absent there, it becomes Halted
+    here. Any other response produces no events.
 
     The task ends when the VM is destroyed or halted. It succeeds only in the state ARRIVED. The
     VM's other operations fail if it is destroyed.
@@ -304,7 +304,7 @@ def _handle_commit_response(
                 for other in pool.operations_of(vm)
                 if other.task != task
             ]
-            disks = list(operation.arguments.srs)
+            disks = [x for x in operation.arguments.srs if vms_of_vdi(pool, x) <= {vm.ref}]
             # Keep the disks. If the destination host never returns, they are the only copy.
             if response.state is MigrationState.LOST:
                 return [*waiting, end, ev.VmDestroyed.of(vm)]

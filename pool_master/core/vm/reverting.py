@@ -44,6 +44,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vdi,
     vbds_of_vm,
     vdi_in,
+    vms_of_vdi,
 )
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import operation
@@ -197,8 +198,8 @@ def complete_revert(
         if old is None or any(vbd.is_added for vbd in _vbds_of_disk(pool, snapshot, source)):
             continue
         events.append(sev.VdiReplaced(vdi=old.ref, by=disks[source]))
-        users = {vbd.config.VM for vbd in vbds_of_vdi(pool, old.ref)}
-        if users != {vm.ref} or vdi_operation_error(pool, old, VdiOperation.DESTROY):
+        is_own = vms_of_vdi(pool, old.ref) == {vm.ref}
+        if not is_own or vdi_operation_error(pool, old, VdiOperation.DESTROY):
             continue
         identity = f"{operation.identity}/old/{number}"
         kind, host, sr = StorageTask.DESTROY, operation.host, old.config.SR

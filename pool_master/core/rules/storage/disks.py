@@ -133,6 +133,11 @@ def _writers_of(pool: Pool, vdi: VdiRef) -> tuple[VmRef, ...]:
     return tuple(vbd.config.VM for vbd in writable if is_vbd_in_use(pool, vbd))
 
 
+def vms_of_vdi(pool: Pool, vdi: VdiRef) -> set[VmRef]:
+    """Return the VMs, templates and snapshots that have a VBD for the disk, in any power state."""
+    return {vbd.config.VM for vbd in vbds_of_vdi(pool, vdi)}
+
+
 def users_of(pool: Pool, vdi: Vdi) -> list[Vbd]:
     """Return the VBDs through which guests use the disk, or may start to at any moment."""
     return [vbd for vbd in vbds_of_vdi(pool, vdi.ref) if is_vbd_in_use(pool, vbd)]

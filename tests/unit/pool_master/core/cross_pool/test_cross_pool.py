@@ -40,6 +40,8 @@ from shared.xenapi.refs import NULL, NetworkRef, VtpmRef, derive, derive_ref
 from tests.support.facts import (
     HOST,
     HOST_3,
+    OTHER_VM,
+    OTHER_VM_UUID,
     VM,
     VM_UUID,
     a_pool,
@@ -50,7 +52,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, assert_halted, request_for
 from tests.support.spec import given as has
-from tests.support.storage import VBD, VDI, record
+from tests.support.storage import SECOND, VBD, VDI, record, vbd_created
 from tests.unit.pool_master.core.cross_pool.two_pools import (
     SEND,
     THERE,
@@ -388,6 +390,17 @@ def test_a_tpm_that_has_had_state_requires_it_in_the_destination_pool() -> None:
 def holds_old_tpm(example: Example) -> bool:
     """Whether a host has yet to remove what the VM's TPM held."""
     return VTPM_STATE in {stale.incarnation for stale in example.pool.stale_domains.values()}
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_the_source_disk_is_deleted_unless_another_vm_has_it(is_shared: bool) -> None:
+    other = vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(SECOND, vm=OTHER_VM)
+    pools = TwoPools(here=resting(*other if is_shared else ())).send()
+    for step in ("ask", "ask", "there", "ask", "ask"):
+        STEPS[step](pools)
+    assert VM not in pools.here.pool.vms
+    operations = record(pools.here, "VDI", VDI)["current_operations"]
+    assert [*operations.values()] == ([] if is_shared else ["destroy"])
 
 
 def test_a_halted_vm_that_stays_leaves_no_disk_behind() -> None:
