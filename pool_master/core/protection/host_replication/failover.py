@@ -20,6 +20,7 @@ import math
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from itertools import count
 from typing import Any
 
 from pool_master.core.apply.transaction import Draft
@@ -47,6 +48,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vdi,
     vbds_of_vm,
     vdi_in,
+    vms_of_vdi,
 )
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import AlertRaised, new_alert_event
@@ -57,7 +59,7 @@ from pool_master.core.state.protection.host_replication import (
     PendingDeletion,
     StoppedReplication,
 )
-from pool_master.core.state.storage import Vbd, Vdi
+from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.vdi import created_vdi, guard_vdi
@@ -86,9 +88,6 @@ from shared.xenapi.refs import (
     SrRef,
     VdiRef,
 )
-
-# The alert that a VM needs a manual failover, because its replica is too old or its replication is
-# stopped.
 
 
 @call(command, role=Role.VM_ADMIN, result=created_vm)
@@ -193,7 +192,8 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     """vmpool extension: fail a halted VM over to this replica.
 
     The VM keeps its UUID, VDIs and VIFs, and its disks get the replica's contents. The replica
-    becomes a snapshot with the previous contents of the VM's disks, which may be inaccessible.
+    becomes a snapshot with the previous contents of the VM's disks, which may be inaccessible. A
+    disk that another VM has too keeps its contents, and the VM gets the replica's disk instead.
     XenAPI reference 6.9.
     """
     vm = pool.vms.get(self.snapshot_of)
@@ -205,27 +205,18 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
     if error := vtpm_failover_error(pool, vm):
         raise error
-    vm_disks = {vbd.config.userdevice: vbd for vbd in disks_of(pool, vm)}
-    copies = {vbd.config.userdevice: vbd for vbd in disks_of(pool, self)}
     # An operation's result would be applied to the other content. Those of a dead host have ended.
-    for vbd in (*vm_disks.values(), *copies.values()):
+    for vbd in (*disks_of(pool, vm), *disks_of(pool, self)):
         if operations := vdi_in(pool, vbd).current_operations:
             raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
-    if not hosts_with_access(pool, [vdi_in(pool, vbd).config.SR for vbd in copies.values()]):
+    srs = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, self)]
+    if not hosts_with_access(pool, srs):
         raise NoHostsAvailable
-    exchanged: list[ev.Event] = [
-        sev.VdisSwapped(vdi=vm_disks[device].config.VDI, other=vbd.config.VDI)
-        for device, vbd in copies.items()
-        if device in vm_disks
-    ]
-    added = [vbd for device, vbd in vm_disks.items() if device not in copies]
-    srs = [vdi_in(pool, vbd).config.SR for vbd in copies.values()]
     media = inaccessible_media(pool, vm.ref, hosts_with_access(pool, srs))
     draft = Draft(pool, context)
     draft.add(
         *(sev.VbdEjected(vbd=vbd.ref) for vbd in media),
-        *exchanged,
-        *_move_disks_to_snapshot(pool, self, added, context),
+        *_exchange_disks(pool, vm, self, context),
         _set(self, "name_label", _lost_data_snapshot_name(pool, vm, context)),
         # The snapshot now holds newer data than the replica did.
         _set(self, "snapshot_time", _last_write_time(pool, vm, context)),
@@ -447,19 +438,25 @@ def _lost_data_snapshot_name(pool: Pool, vm: Vm, context: Context) -> str:
     return f"{vm.config.name_label} until {format_time(_last_write_time(pool, vm, context), seconds=True)}"
 
 
-def _move_disks_to_snapshot(
-    pool: Pool, snapshot: Vm, vbds: list[Vbd], context: Context
-) -> list[ev.Event]:
-    """Return the events that move the VBDs which the replica lacks from the VM to `snapshot`.
+def _exchange_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev.Event]:
+    """Return the events that give the VM the replica's data, and the replica the VM's.
 
-    These disks were added after the replica was taken, and may be inaccessible too.
+    Normally, two disks swap their contents. A disk that was added after the replica was taken, or
+    that another VM has too, moves to the replica unchanged. No clean-up deletes such a disk (I36).
     """
-    number = len(vbds_of_vm(pool, snapshot.ref))
-    return [
-        event
-        for index, vbd in enumerate(vbds, number)
-        for event in (
-            sev.VbdDestroyed(vbd=vbd.ref),
-            new_vbd(context.command_id, index, with_changes(vbd.config, VM=snapshot.ref)),
-        )
-    ]
+    copies = {vbd.config.userdevice: vbd for vbd in disks_of(pool, replica)}
+    numbers = count(len(vbds_of_vm(pool, replica.ref)))
+    events: list[ev.Event] = []
+    for vbd in disks_of(pool, vm):
+        disk, copy = vbd.config.VDI, copies.get(vbd.config.userdevice)
+        if copy is not None and vms_of_vdi(pool, disk) == {vm.ref}:
+            events.append(sev.VdisSwapped(vdi=disk, other=copy.config.VDI))
+            continue
+        events.append(sev.VbdDestroyed(vbd=vbd.ref))
+        if copy is not None:
+            config = with_changes(vbd.config, VDI=copy.config.VDI)
+            events.append(sev.VbdDestroyed(vbd=copy.ref))
+            events.append(new_vbd(context.command_id, next(numbers), config))
+        moved = new_vbd(context.command_id, next(numbers), with_changes(vbd.config, VM=replica.ref))
+        events.append(with_changes(moved, is_added=True))
+    return events

@@ -16,7 +16,8 @@ from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.reconciler.host_death import decide_host_lost
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.managed_state import set_state
-from pool_master.core.rules.storage.disks import layers_of
+from pool_master.core.rules.storage.disks import disks_of, layers_of
+from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.transfers.access import TransferCaller
@@ -29,6 +30,8 @@ from tests.support.facts import (
     HOST,
     HOST_2,
     HOST_3,
+    OTHER_VM,
+    OTHER_VM_UUID,
     POOL,
     VM,
     a_pool,
@@ -39,6 +42,7 @@ from tests.support.facts import (
 from tests.support.merges import coalesce, running_merge
 from tests.support.spec import Example, given
 from tests.support.storage import (
+    SECOND,
     SR,
     VBD,
     VDI,
@@ -187,6 +191,24 @@ def test_a_disk_added_after_the_replica_moves_to_the_lost_data_snapshot() -> Non
     ]
     assert [(x.userdevice, x.VDI) for x in held] == [("0", COPY), ("1", late)]
     assert example.pool.linked_refs("VM.VBDs", VM) == (VBD,)
+    assert [x.ref for x in own_disks(example.pool, example.vm(replica))] == [COPY]
+
+
+def test_a_failover_does_not_change_a_disk_that_another_vm_has() -> None:
+    example, replica = replicated()
+    example = example.and_given(
+        ev.VmHalted(vm=VM, reason="its host is lost"),
+        vm_created(OTHER_VM, OTHER_VM_UUID),
+        vbd_created(SECOND, vm=OTHER_VM),
+        LOST,
+    )
+    before = example.pool.vdis[VDI].location
+    example = example.when_called("VM.fail_over", replica).then_apply()
+    assert example.pool.vdis[VDI].location == before
+    for vm, disk in ((VM, COPY), (replica, VDI), (OTHER_VM, VDI)):
+        (vbd,) = disks_of(example.pool, example.vm(vm))
+        assert (vbd.config.userdevice, disk) == ("0", vbd.config.VDI)
+    assert example.when_called("VM.start", VM, False, False).refusal is None
 
 
 def _image(ref: VdiRef, **changes: Any) -> sev.VdiCreated:
