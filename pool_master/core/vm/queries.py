@@ -107,6 +107,7 @@ def boot_record_method(fields: tuple[Field, ...]) -> ApiMethod:
 def get_own_disks(pool: Pool, self: Vm) -> tuple[VdiRef, ...]:
     """vmpool extension: return the disks that a cleanup deletes together with the VM.
 
-    Shared disks, ISOs, and disks that were added later are excluded.
+    Shared disks, ISOs, and disks that were added later are excluded. A VM whose `destroy` is
+    blocked has none.
     """
     return tuple(disk.ref for disk in own_disks(pool, self))

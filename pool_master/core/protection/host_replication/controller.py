@@ -71,6 +71,7 @@ from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.settings.definitions import REPLICATION_INTERVAL
 from shared.xenapi.enums import PowerState, VdiOperation, VmOperation
 from shared.xenapi.errors import (
+    OperationBlocked,
     OtherOperationInProgress,
     ReportedError,
     SrFull,
@@ -437,7 +438,7 @@ def _delete_unused(
 ) -> Iterator[ev.Event]:
     """Yield the events that delete an unused snapshot or disk, one disk per step.
 
-    A disk that is in use is left to its user.
+    A disk that is in use, and a snapshot whose `destroy` is blocked, are left to their user.
 
     Raises:
         OtherOperationInProgress: `ref` may be the result of a snapshot that is still in flight,
@@ -453,6 +454,6 @@ def _delete_unused(
             return
         if (snapshot := pool.vms.get(VmRef(ref))) is not None:
             yield from destroy_vm(pool, context, snapshot)
-    except VdiInUse:
+    except (VdiInUse, OperationBlocked):
         pass
     yield replication_advanced(vm, replication.unused_deleted(ref))

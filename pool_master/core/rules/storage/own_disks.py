@@ -10,14 +10,18 @@ from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
+from shared.xenapi.enums import VmOperation
 
 
 def own_disks(pool: Pool, vm: Vm) -> list[Vdi]:
     """Return the disks that a clean-up may delete together with the VM.
 
     CDs, ISOs, disks that have another VBD, and disks that were attached later (`Vbd.is_added`) are
-    excluded.
+    excluded. The result is empty if the VM's `destroy` is blocked, because clean-ups delete the
+    disks first.
     """
+    if VmOperation.DESTROY in vm.config.blocked_operations:
+        return []
     return [vdi_in(pool, vbd) for vbd in disks_of(pool, vm) if has_own_disk(pool, vbd)]
 
 

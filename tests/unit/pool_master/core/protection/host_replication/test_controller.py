@@ -184,6 +184,20 @@ def test_a_disk_that_a_user_attaches_during_its_transfer_is_replaced_and_not_del
     assert [*example.pool.linked_refs("VDI.VBDs", copies[0])] == [OTHER_VBD]
 
 
+def test_a_replica_whose_deletion_is_blocked_keeps_its_disk_and_replication_continues() -> None:
+    example = ordered()
+    go_on(example)
+    (kept,) = replicas_of(example.pool, example.vm())
+    example = example.when_called("VM.add_to_blocked_operations", kept.ref, "destroy", "evidence")
+    example = example.then_apply()
+    for _ in range(2):
+        go_on(example.after(EVERY))
+    assert record(example, "VM", VM)["replication"]["state"] == "ok"
+    assert len(replicas_of(example.pool, example.vm())) == 2
+    (vbd,) = record(example, "VM", kept.ref)["VBDs"]
+    assert record(example, "VBD", vbd)["VDI"] in example.pool.vdis
+
+
 def test_a_partial_replica_is_discarded_and_recreated() -> None:
     example = ordered()
     while not (running := example.pool.in_flight(StorageOperationRecord)) or not any(
