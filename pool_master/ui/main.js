@@ -1,1 +1,1 @@
-import"./chunk-S47RKIVA.js";
+import"./chunk-KR57NKNZ.js";

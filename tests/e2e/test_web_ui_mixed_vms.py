@@ -8,6 +8,7 @@ from shared.xenapi.jobs import PLANNED_FAILOVER
 from shared.xenapi.refs import VmRef
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, open_view, region, table_row
+from tests.support.pool import until
 from tests.support.storage import vbd_record
 
 pytestmark = [needs_browser, pytest.mark.nightly]
@@ -117,6 +118,28 @@ def test_a_refused_disk_does_not_prevent_the_deletion_of_the_others(
     xenapi.VM.destroy(vm)
     for vdi in (attached, claimed):
         xenapi.VDI.destroy(vdi)
+
+
+def test_a_deleted_template_leaves_a_disk_that_was_attached_read_only(
+    page: Any, xenapi: Any, make_vm: MakeVm, homes: dict[str, str]
+) -> None:
+    template = VmRef(make_vm("borrower"))
+    disk: dict[str, Any] = {"SR": homes["host1"], "virtual_size": str(1 << 20), "type": "user"}
+    disk |= {"sharable": False, "read_only": False, "other_config": {}}
+    lent, own = (xenapi.VDI.create({**disk, "name_label": x}) for x in ("lent", "own"))
+    xenapi.VBD.create(vbd_record(template, lent) | {"mode": "RO"})
+    xenapi.VBD.create(vbd_record(template, own))
+    xenapi.VM.set_is_a_template(template, True)
+    page.reload()
+    open_view(page, "VMs")
+    page.get_by_role("link", name="Templates", exact=True).click()
+    table_row(page, "borrower").get_by_role("button", name="Delete").click()
+
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+
+    until(lambda: own not in xenapi.VDI.get_all(), what="the template's own disk is deleted")
+    assert xenapi.VDI.get_current_operations(lent) == {}
+    xenapi.VDI.destroy(lent)
 
 
 def test_a_pool_stays_connected_if_one_of_its_replications_cannot_be_stopped(

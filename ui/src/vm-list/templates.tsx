@@ -37,7 +37,8 @@ export function Templates() {
 
 function Actions({ template: { ref, name_label: name } }: { template: Vm }) {
   async function remove() {
-    const detail = "VMs created from this template are kept. This cannot be undone.";
+    const detail =
+      "The template's disks are deleted too. VMs created from it are kept. This cannot be undone.";
     if (
       await showDialog({
         title: `Delete template ${name}`,

@@ -176,11 +176,20 @@ async function setAutostart(vm: Vm, isEnabled: boolean): Promise<void> {
     await setOtherConfig("pool", pool.value.ref, AUTO_POWERON, "true");
 }
 
-/** Delete a VM or snapshot. With `withDisks`, also delete its disks that no other VM uses. */
+/** Delete a VM or snapshot. With `withDisks`, also delete the disks that it owns and no other VM uses. */
 export async function deleteVm(vm: Ref, withDisks: boolean): Promise<void> {
   const devices = await call<Ref[]>("VM.get_VBDs", vm);
-  const vbds = await Promise.all(devices.map((device) => call<Vbd>("VBD.get_record", device)));
-  const disks = vbds.filter((vbd) => vbd.type === "Disk" && !vbd.empty).map((vbd) => vbd.VDI);
+  const vbds = await Promise.all(
+    devices.map((device) => call<Vbd & { other_config: object }>("VBD.get_record", device)),
+  );
+  const own = await call<Ref[]>("VM.get_own_disks", vm);
+  const isSnapshot = await call<boolean>("VM.get_is_a_snapshot", vm);
+  // A disk that is attached read-only does not belong to the VM, unless it is marked.
+  const disks = own.filter((disk) =>
+    vbds.some(
+      (vbd) => vbd.VDI === disk && (isSnapshot || vbd.mode === "RW" || "owner" in vbd.other_config),
+    ),
+  );
   await runTask("VM.destroy", vm);
   if (!withDisks) return;
   for (const disk of disks) {

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-WNC2TJOC.js";import"./chunk-T4FBWOG5.js";import"./chunk-5K6YVKXG.js";import"./chunk-J5TXLBL7.js";import"./chunk-IUESV6UV.js";import"./chunk-S47RKIVA.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-5SQIED3I.js";import"./chunk-ZORPO4M6.js";import"./chunk-2A4RZOOG.js";import"./chunk-JOGMS4KE.js";import"./chunk-A2JHDCQT.js";import"./chunk-S47RKIVA.js";export{o as HostTable};

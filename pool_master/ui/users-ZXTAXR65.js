@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-FSF2KZOO.js";import"./chunk-Q4BCMUJC.js";import"./chunk-D5V6ECV2.js";import"./chunk-EX7MSN6E.js";import"./chunk-45GGBOVZ.js";import"./chunk-KV2FHVJL.js";import"./chunk-5DGAAMMQ.js";import"./chunk-A2JHDCQT.js";import"./chunk-S47RKIVA.js";export{o as UsersView,m as issueToken,r as userActions};
