@@ -188,8 +188,8 @@ def test_a_replica_whose_deletion_is_blocked_keeps_its_disk_and_replication_cont
     example = ordered()
     go_on(example)
     (kept,) = replicas_of(example.pool, example.vm())
-    example = example.when_called("VM.add_to_blocked_operations", kept.ref, "destroy", "evidence")
-    example = example.then_apply()
+    block = ("VM.add_to_blocked_operations", kept.ref, "destroy", "evidence")
+    example = example.when_called(*block).then_apply()
     for _ in range(2):
         go_on(example.after(EVERY))
     assert record(example, "VM", VM)["replication"]["state"] == "ok"
