@@ -116,12 +116,14 @@ def has_conflicting_user(pool: Pool, vdi: Vdi, *, for_vm: VmRef, writes: bool) -
 
     A disk has either one writer or many readers, unless it is sharable. The VBDs of `for_vm` itself
     do not count. A VDI that a VM needs as a memory image or migration destination cannot be
-    attached at all. `writes` is whether `for_vm` needs write access.
+    attached at all, nor can one that another VM is moving. `writes` is whether `for_vm` needs write
+    access.
     """
     if is_image_held(pool, vdi):
         return True
     if vdi.config.sharable:
-        return False
+        others = (pool.vms[ref] for ref in _writers_of(pool, vdi.ref) if ref != for_vm)
+        return any(vdi.ref in moves_of(x) for vm in others for x in pool.operations_of(vm))
     users = (x.config.VM for x in users_of(pool, vdi)) if writes else _writers_of(pool, vdi.ref)
     return any(vm != for_vm for vm in users)
 

@@ -6,6 +6,7 @@ from typing import Any, Final
 import pytest
 
 from pool_master.core.log import events as ev
+from pool_master.core.log.events import FieldSet
 from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.log.storage_events import VdiMeasured
 from pool_master.core.migration.hand_over import decide_space_exhausted, incoming_permits
@@ -26,6 +27,8 @@ from shared.xenapi.refs import NULL_VM, HostRef, SrRef, VdiRef, derive_ref
 from tests.support.facts import (
     HOST,
     HOST_2,
+    OTHER_VM,
+    OTHER_VM_UUID,
     VM,
     a_pool,
     domain_observation,
@@ -103,6 +106,16 @@ def test_a_guest_moves_with_its_disk_in_three_steps() -> None:
     assert record(example, "VDI", NEW)["missing"] is False
     assert record(example, "VBD", VBD)["currently_attached"] is True
     assert deleted(example) == [(VDI, HOST)]
+
+
+def test_another_vm_cannot_start_with_a_sharable_disk_that_is_moving() -> None:
+    sharable = FieldSet(object_class="VDI", ref=VDI, field="sharable", value=True)
+    other = sharable, vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(SECOND, vm=OTHER_VM)
+    start = ("VM.start", OTHER_VM, False, False)
+    assert apart().and_given(*other).when_called(*start).refusal is None
+    refusal = migrating().and_given(*other).when_called(*start).refusal
+    assert refusal is not None
+    assert refusal.description[:2] == ["VDI_IN_USE", VDI]
 
 
 def test_a_destination_disk_cannot_be_used_during_the_migration() -> None:
