@@ -198,13 +198,27 @@ def complete_revert(
         if old is None or any(vbd.is_added for vbd in _vbds_of_disk(pool, snapshot, source)):
             continue
         events.append(sev.VdiReplaced(vdi=old.ref, by=disks[source]))
-        is_own = vms_of_vdi(pool, old.ref) == {vm.ref}
-        if not is_own or vdi_operation_error(pool, old, VdiOperation.DESTROY):
+        if vms_of_vdi(pool, old.ref) != {vm.ref}:
+            events += _return_other_snapshots(pool, vm, old.ref)
+            continue
+        if vdi_operation_error(pool, old, VdiOperation.DESTROY):
             continue
         identity = f"{operation.identity}/old/{number}"
         kind, host, sr = StorageTask.DESTROY, operation.host, old.config.SR
         events.append(begin_storage(identity, "VDI.destroy", kind, host=host, sr=sr, vdi=old.ref))
     return events
+
+
+def _return_other_snapshots(pool: Pool, vm: Vm, disk: VdiRef) -> list[ev.Event]:
+    """Return the events that give a replaced disk back the snapshots that are not the VM's.
+
+    VDI.revert of such a snapshot would otherwise overwrite the VM's new disk.
+    """
+    return [
+        ev.FieldSet(object_class="VDI", ref=ref, field="snapshot_of", value=disk)
+        for ref in pool.linked_refs("VDI.snapshots", disk)
+        if all(pool.vms[x].snapshot_of != vm.ref for x in vms_of_vdi(pool, VdiRef(ref)))
+    ]
 
 
 def _vbds_of_disk(pool: Pool, vm: Vm, disk: VdiRef) -> list[Vbd]:

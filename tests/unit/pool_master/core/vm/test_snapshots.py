@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import (
     HostNetwork,
 )
@@ -172,13 +173,16 @@ def test_a_reverted_vm_has_new_disks_and_what_they_replace_is_destroyed() -> Non
 
 
 def test_a_revert_keeps_a_disk_that_was_detached_after_the_snapshot() -> None:
-    example = snapped().when_called("VBD.destroy", VBD).then_apply()
+    later = with_changes(vdi_created(OTHER_VDI), snapshot_of=VDI)
+    example = snapped().when_called("VBD.destroy", VBD).then_apply().and_given(later)
     example = example.skip_commands(10).when_called("VM.revert", KEPT).then_apply()
     host_succeeded(example, 11, *made_by("c11", "VDI/0")).then_apply()
     (vbd,) = record(example, "VM", VM)["VBDs"]
     assert record(example, "VBD", vbd)["VDI"] == NEW_VDI
     assert record(example, "VDI", VDI)["current_operations"] == {}
     assert not example.pool.in_flight(StorageOperationRecord)
+    assert record(example, "VDI", VDI)["snapshots"] == [OTHER_VDI]
+    assert record(example, "VDI", NEW_VDI)["snapshots"] == [KEPT_VDI]
 
 
 def test_changed_blocks_are_still_tracked_after_a_revert() -> None:
