@@ -109,7 +109,7 @@ class Failover:
             yield from self._request_handover(self.remote, record)
         replica = chosen or last_replica(self.local, vm)
         # The revert would discard all that the VM has written since another command's failover.
-        if "start" not in api(self.local).VM.get_blocked_operations(vm):
+        if not held_replica(self.local, vm).source:
             raise SiteError(f"{record['name_label']} has already failed over to this pool")
         progress_label = f"Reverting to {replica['name_label']}"
         task_api(self.local, self.progress, progress_label).VM.revert(replica["ref"])
