@@ -454,6 +454,9 @@ def _delete_unused(
             return
         if (snapshot := pool.vms.get(VmRef(ref))) is not None:
             yield from destroy_vm(pool, context, snapshot)
-    except (VdiInUse, OperationBlocked):
+    except VdiInUse:
         pass
+    except OperationBlocked:
+        # A failover must not use, and thereby change, a snapshot that a user keeps.
+        yield set_state(VmRef(ref), "replicates", "")
     yield replication_advanced(vm, replication.unused_deleted(ref))

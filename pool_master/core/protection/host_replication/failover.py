@@ -45,6 +45,7 @@ from pool_master.core.rules.storage.disks import (
     has_no_disk,
     hosts_with_access,
     inaccessible_media,
+    users_of,
     vbds_of_vdi,
     vbds_of_vm,
     vdi_in,
@@ -209,6 +210,8 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     for vbd in (*disks_of(pool, vm), *disks_of(pool, self)):
         if operations := vdi_in(pool, vbd).current_operations:
             raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
+        if self.ref == vbd.config.VM and users_of(pool, vdi_in(pool, vbd)):
+            raise VdiInUse(vbd.config.VDI, VdiOperation.UPDATE)
     srs = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, self)]
     if not hosts_with_access(pool, srs):
         raise NoHostsAvailable
@@ -449,14 +452,35 @@ def _exchange_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[e
     events: list[ev.Event] = []
     for vbd in disks_of(pool, vm):
         disk, copy = vbd.config.VDI, copies.get(vbd.config.userdevice)
-        if copy is not None and vms_of_vdi(pool, disk) == {vm.ref}:
+        if copy is not None and _may_swap(pool, vm, disk, copy.config.VDI):
             events.append(sev.VdisSwapped(vdi=disk, other=copy.config.VDI))
             continue
         events.append(sev.VbdDestroyed(vbd=vbd.ref))
         if copy is not None:
             config = with_changes(vbd.config, VDI=copy.config.VDI)
             events.append(sev.VbdDestroyed(vbd=copy.ref))
+            events += _prepare_as_replacement(copy.config.VDI, pool.vdis[disk])
             events.append(new_vbd(context.command_id, next(numbers), config))
         moved = new_vbd(context.command_id, next(numbers), with_changes(vbd.config, VM=replica.ref))
         events.append(with_changes(moved, is_added=True))
     return events
+
+
+def _may_swap(pool: Pool, vm: Vm, disk: VdiRef, copy: VdiRef) -> bool:
+    """Return whether no other VM has `disk`, and `copy` is not known to be of another disk."""
+    equal = vm.replication.equal if isinstance(vm.replication, ActiveReplication) else {}
+    # Either the copy or its counterpart in the base snapshot is a snapshot of the source disk.
+    pair = (pool.vdis.get(ref) for ref in (copy, *(x for x in equal if equal[x] == copy)))
+    sources = {x.snapshot_of for x in pair if x is not None and x.is_a_snapshot}
+    return vms_of_vdi(pool, disk) == {vm.ref} and (not sources or disk in sources)
+
+
+def _prepare_as_replacement(copy: VdiRef, disk: Vdi) -> list[ev.Event]:
+    """Return the events that let a VM use `copy`, which may be a snapshot, as it used `disk`."""
+    fields = {
+        "read_only": disk.config.read_only,
+        "sharable": disk.config.sharable,
+        "is_a_snapshot": False,
+        "snapshot_of": NULL_VDI,
+    }
+    return [ev.FieldSet(object_class="VDI", ref=copy, field=k, value=v) for k, v in fields.items()]

@@ -13,6 +13,7 @@ from pool_master.core.protection.host_replication import controller, slots
 from pool_master.core.protection.host_replication.configuration import RETRY_DELAY_S_MIN
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.rules.replica_queries import protecting_replicas, replicas_of
+from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
@@ -193,9 +194,24 @@ def test_a_replica_whose_deletion_is_blocked_keeps_its_disk_and_replication_cont
     for _ in range(2):
         go_on(example.after(EVERY))
     assert record(example, "VM", VM)["replication"]["state"] == "ok"
-    assert len(replicas_of(example.pool, example.vm())) == 2
+    (latest,) = replicas_of(example.pool, example.vm())
+    assert latest.ref != kept.ref
     (vbd,) = record(example, "VM", kept.ref)["VBDs"]
     assert record(example, "VBD", vbd)["VDI"] in example.pool.vdis
+
+
+def test_a_failover_does_not_change_a_disk_that_has_replaced_the_replicated_one() -> None:
+    example = ordered()
+    go_on(example)
+    (replica,) = replicas_of(example.pool, example.vm())
+    (copy,) = (vbd.config.VDI for vbd in disks_of(example.pool, replica))
+    example.and_given(ev.VmHalted(vm=VM, reason="shut down"))
+    example.when_called("VBD.destroy", VBD).then_apply()
+    example.and_given(vdi_created(OTHER_VDI), vbd_created(OTHER_VBD, vdi=OTHER_VDI))
+    before = example.pool.vdis[OTHER_VDI].location
+    example.when_called("VM.fail_over", replica.ref).then_apply()
+    assert example.pool.vdis[OTHER_VDI].location == before
+    assert [vbd.config.VDI for vbd in disks_of(example.pool, example.vm())] == [copy]
 
 
 def test_a_partial_replica_is_discarded_and_recreated() -> None:

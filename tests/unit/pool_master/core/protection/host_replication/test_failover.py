@@ -200,6 +200,8 @@ def test_a_failover_does_not_change_a_disk_that_another_vm_has() -> None:
         ev.VmHalted(vm=VM, reason="its host is lost"),
         vm_created(OTHER_VM, OTHER_VM_UUID),
         vbd_created(SECOND, vm=OTHER_VM),
+        # After a migration to the replica's host, a read-only snapshot becomes the replica.
+        ev.FieldSet(object_class="VDI", ref=COPY, field="read_only", value=True),
         LOST,
     )
     before = example.pool.vdis[VDI].location
@@ -209,6 +211,16 @@ def test_a_failover_does_not_change_a_disk_that_another_vm_has() -> None:
         (vbd,) = disks_of(example.pool, example.vm(vm))
         assert (vbd.config.userdevice, disk) == ("0", vbd.config.VDI)
     assert example.when_called("VM.start", VM, False, False).refusal is None
+
+
+def test_a_vm_does_not_fail_over_to_a_disk_that_another_guest_uses() -> None:
+    example, replica = replicated()
+    example.and_given(
+        ev.VmHalted(vm=VM, reason="shut down"),
+        vm_created(OTHER_VM, OTHER_VM_UUID),
+        vbd_created(SECOND, vm=OTHER_VM, vdi=COPY),
+    ).when_called("VM.start", OTHER_VM, False, False).then_apply()
+    example.when_called("VM.fail_over", replica).then_refused("VDI_IN_USE", COPY, "update")
 
 
 def _image(ref: VdiRef, **changes: Any) -> sev.VdiCreated:
