@@ -172,6 +172,8 @@ def _(pool: Pool, event: DeviceOperationAccepted, recorded: RecordedEvent) -> To
     touched = begin_task(pool, event, recorded, is_cancellable=False)
     pool.operations[event.task] = struct_from(DeviceOperation, event)
     pool.link(DEVICE_OPERATIONS_LINK, event.device, event.task)
+    if (vbd := pool.vbds.get(VbdRef(event.device))) is not None:
+        mark_written(pool, vbd)  # The guest can write even if its host never reports a plug.
     if event.vdi != NULL_VDI:
         pool.link(PENDING_INSERTS_LINK, event.vdi, event.device)
     if (host := pool.hosts.get(HostRef(event.device))) is not None:

@@ -11,7 +11,7 @@ from pool_master.core.apply.evacuation import (
 from pool_master.core.apply.load import await_measurements
 from pool_master.core.apply.operation_task import begin_task, move_task
 from pool_master.core.apply.passthrough import update_attached_pcis
-from pool_master.core.apply.plugging import end_device_operation
+from pool_master.core.apply.plugging import end_device_operation, mark_written
 from pool_master.core.apply.storage_operation import end_storage_operation
 from pool_master.core.apply.vm import (
     RESERVING,
@@ -22,7 +22,8 @@ from pool_master.core.apply.vm import (
 )
 from pool_master.core.log import events as ev
 from pool_master.core.rules.capacity.load import hosts_of_load_migration
-from pool_master.core.rules.storage.disks import vdis_held
+from pool_master.core.rules.domains import CREATES_DOMAIN
+from pool_master.core.rules.storage.disks import vbds_of_vm, vdis_held
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.units import format_size
@@ -134,6 +135,7 @@ def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> To
     vm = pool.vms.get(event.vm)
     if vm is None:
         return touched
+    _mark_disks_written(pool, operation)
     placed_us, chosen_host, chosen_us = vm.placed_us, vm.chosen_host, vm.chosen_us
     if event.operation in RESERVING:
         placed_us = recorded.time_us
@@ -158,6 +160,16 @@ def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> To
         chosen_us=chosen_us,
     )
     return [*touched, *_held_vdis(operation), *_put_with_devices(pool, vm, event.pci_claims)]
+
+
+def _mark_disks_written(pool: Pool, operation: Operation) -> None:
+    """Mark the VM's disks as modified if the operation creates a domain (I26).
+
+    The guest can run and write even if its host never reports the start.
+    """
+    if operation.kind in CREATES_DOMAIN:
+        for vbd in vbds_of_vm(pool, operation.vm):
+            mark_written(pool, vbd)
 
 
 def _put_with_devices(pool: Pool, vm: Vm, new_claims: tuple[PciClaim, ...] = ()) -> Touched:
@@ -254,6 +266,8 @@ def _end_vm_operation(
         await_measurements(pool, hosts_of_load_migration(operation), recorded)
     if vm is None:
         return touched_hosts
+    if isinstance(event, ev.TaskFailed):
+        _mark_disks_written(pool, operation)  # A disk may have been added since the acceptance.
     if (restart := pool.restarts.get(vm.ref)) is not None and restart.is_locked:
         # If a disk is still locked, VmRestartPostponed follows.
         pool.restarts[vm.ref] = with_changes(restart, is_locked=restart.task != task)

@@ -30,7 +30,7 @@ HALT_CAUSES: Final = {
     DomainChange.DESTROYED: HaltCause.DESTROYED,
     DomainChange.FENCED: HaltCause.HOST_SELF_FENCED,
 }
-_CREATES_DOMAIN: Final = (*operations_with(Trait.BOOTS), *operations_with(Trait.RESTORES))
+CREATES_DOMAIN: Final = (*operations_with(Trait.BOOTS), *operations_with(Trait.RESTORES))
 
 
 def is_domain_active(seen: DomainObservation) -> bool:
@@ -137,7 +137,7 @@ def _active_domain_events(
     """Return the events for an active domain; none if the log agrees or the report is outdated."""
     if seen is None or seen.incarnation < vm.incarnation:
         return []
-    is_created = operation.kind in _CREATES_DOMAIN and seen.incarnation == operation.incarnation
+    is_created = operation.kind in CREATES_DOMAIN and seen.incarnation == operation.incarnation
     if vm.power_state in {PowerState.HALTED, PowerState.SUSPENDED} and not is_created:
         return []  # Outdated: another operation has since stopped that domain.
     host, state = operation.host, power_state_of(seen)

@@ -6,6 +6,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.storage_events import VdiRebased
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import DeviceOperation
@@ -427,3 +428,10 @@ def test_a_guest_that_is_not_running_keeps_its_medium(event: ev.Event, actual: s
     running_vm(event).when_called("VBD.insert", DRIVE, CD).then_refused(
         "VM_BAD_POWER_STATE", VM, "halted, running", actual
     )
+
+
+def test_a_disk_counts_as_written_before_the_host_reports_its_plug() -> None:
+    example = running_vm(VdiRebased(vdi=OTHER_VDI, parent=CD))
+    assert example.pool.vdis[OTHER_VDI].is_pristine
+    example.when_called("VBD.plug", SECOND).then_apply()
+    assert not example.pool.vdis[OTHER_VDI].is_pristine

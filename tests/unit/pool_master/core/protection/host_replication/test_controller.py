@@ -638,6 +638,18 @@ def test_failover_to_the_replica_of_an_unchanged_vm_loses_nothing(
     assert f"at most the last {lost} of writes are lost" in said
 
 
+def test_a_start_that_the_host_never_reported_counts_as_a_change_of_the_disks() -> None:
+    example = ordered().and_given(ev.VmHalted(vm=VM, reason="shut down"))
+    go_on(example)
+    (replica,) = replicas_of(example.pool, example.vm())
+    example.when_called("VM.start", VM, False, False).then_apply()
+    assert not example.pool.vdis[VDI].is_pristine
+    example.after(EVERY).when_lost(HOST).then_apply()
+    example.when_called("VM.fail_over", replica.ref).then_apply()
+    said = next(x.body for x in example.pool.alerts.values() if x.name == "VM_FAILED_OVER")
+    assert "the last 0 s" not in said
+
+
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
