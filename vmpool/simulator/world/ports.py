@@ -411,6 +411,8 @@ class WorldHypervisor(SimulatedHypervisor):
         self._daemon, self.starts.first_daemon = daemon, daemon.generation
         self._impairments, self._own = impairments, impairments[host_name]
         self._stall = stall
+        # The VM UUIDs and incarnations of the guests without disks that are starting.
+        self._diskless: set[tuple[str, int]] = set()
         self._description = description
         self._boots = boots
         if description is not None:
@@ -448,6 +450,8 @@ class WorldHypervisor(SimulatedHypervisor):
 
     async def start(self, config: DomainConfig, *, paused: bool) -> DomainObservation:
         await self._own.wait((Component.BRIDGE,) if config.nics else ())
+        if not config.disks:
+            self._diskless.add((config.vm_uuid, config.incarnation))
         observation = await super().start(config, paused=paused)
         self._boots.record_start(self._host, config)
         return observation
@@ -471,7 +475,9 @@ class WorldHypervisor(SimulatedHypervisor):
             if is_abandoned and not self._fabric.is_dead(self._host):
                 create()
 
-        await self._wait_for_dependencies(name)
+        is_diskless = guest in self._diskless
+        self._diskless.discard(guest)
+        await self._wait_for_dependencies(name, is_diskless=is_diskless)
         await daemon.wait_until_responsive()
         generation, due_at = daemon.generation, loop_time() + self._timings.start_s
         record_response = self.starts.announce(*guest, generation)
@@ -503,14 +509,16 @@ class WorldHypervisor(SimulatedHypervisor):
         await self._wait_for_dependencies(name)
         await super()._simulate_call(name, duration_s=duration_s)
 
-    async def _wait_for_dependencies(self, name: str) -> None:
+    async def _wait_for_dependencies(self, name: str, *, is_diskless: bool = False) -> None:
         await self._daemon.wait_until_responsive()
         if self._own.active:
             if self._own.has(Component.HYPERVISOR, Failure.FAILS):
                 await asyncio.sleep(RECONNECT_TIMEOUT_S)
                 raise HypervisorUnavailable(f"the simulated hypervisor of {self._host} is down")
             await self._own.wait(START_COMPONENTS if name in {"start", "resume"} else ())
-        if name in STORAGE_CALLS:
+        # A stall delays every start, but an impaired SR affects only the guests that use it.
+        is_spared = is_diskless and self._own.has(Component.STORAGE, Failure.HANGS)
+        if name in STORAGE_CALLS and not is_spared:
             await self._stall.wait()
 
 
