@@ -4,9 +4,13 @@
 // "constructor". Neither Biome nor the type checker has a rule for this. A key whose type lists its
 // values is allowed, unless that type comes from a cast.
 
+import { createRequire } from "node:module";
 import { relative, resolve } from "node:path";
 import { SyntaxKind } from "typescript/ast";
 import { API, TypeFlags } from "typescript/sync";
+
+// TypeScript needs this function, which Debian 12's Node.js 18 lacks.
+process.getBuiltinModule ??= createRequire(import.meta.url);
 
 const api = new API({ cwd: process.cwd() });
 const config = resolve("tsconfig.json");
