@@ -162,6 +162,8 @@ class _Connection:
             get_info=ldap3.NONE,
             connect_timeout=SERVER_TIMEOUT_S / 2,  # leaves time for a second address of the name
         )
+        # ldap3 calls this for each address that it has tried, and leaves a failed socket open.
+        server.update_availability = self._close_failed_socket
         self._ldap = ldap3.Connection(
             server,
             auto_referrals=False,
@@ -173,6 +175,10 @@ class _Connection:
         self._ldap.open(read_server_info=False)
         if not is_ldaps and not self._ldap.start_tls(read_server_info=False):
             raise DirectoryUnavailable("the server refuses StartTLS")
+
+    def _close_failed_socket(self, _address: object, is_connected: object) -> None:
+        if not is_connected and self._ldap.socket is not None:
+            self._ldap.socket.close()
 
     def _wrap_socket(self, connection: Any, **_options: bool) -> None:
         connection.socket = self._socket = _tls_context(self._config.ca_certificate).wrap_socket(
