@@ -23,6 +23,7 @@ from tests.support.browser import (
     BROWSER,
     logged_in,
     needs_browser,
+    needs_playwright,
     new_context,
     open_form,
     open_view,
@@ -767,6 +768,7 @@ def test_logging_in_or_out_applies_to_all_tabs(page: Any, simulated_pool: Runnin
         each.get_by_label("User").wait_for()
 
 
+@needs_playwright
 def test_logging_in_at_a_provider_returns_to_the_open_view(
     browser: Any, simulated_pool: RunningPool, make_vm: MakeVm
 ) -> None:
@@ -973,6 +975,7 @@ def test_on_a_phone_long_names_make_nothing_wider_than_the_screen(
         pytest.param(FURTHER_VIEWS, id="further", marks=pytest.mark.nightly),
     ],
 )
+@needs_playwright
 def test_the_web_ui_has_no_accessibility_barriers(
     page: Any, xenapi: Any, make_vm: MakeVm, views: tuple[tuple[str, str, str], ...]
 ) -> None:

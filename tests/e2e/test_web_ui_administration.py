@@ -20,7 +20,15 @@ from shared.xenapi.refs import MessageRef
 from tests.e2e.conftest import MakeVm
 from tests.e2e.replicated_vms import destroy_replicated, replicate
 from tests.e2e.sdk.transfers import attach, new_disk
-from tests.support.browser import logged_in, needs_browser, open_form, open_view, region, table_row
+from tests.support.browser import (
+    logged_in,
+    needs_browser,
+    needs_playwright,
+    open_form,
+    open_view,
+    region,
+    table_row,
+)
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, polling_in_background, running_pool, until
 from tests.support.vms import halted_vm
@@ -185,6 +193,7 @@ NO_HOSTS: Final = {"error": {"code": 1, "message": "NO_HOSTS_AVAILABLE", "data":
 
 
 @pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
+@needs_playwright
 def test_a_failed_start_after_a_failover_does_not_offer_an_older_replica(
     page: Any, pool: RunningPool, xenapi: Any, make_vm: MakeVm, homes: dict[str, str]
 ) -> None:
@@ -205,6 +214,7 @@ def test_a_failed_start_after_a_failover_does_not_offer_an_older_replica(
     destroy_replicated(pool, xenapi, vm)
 
 
+@needs_playwright
 def test_the_copy_of_an_image_is_destroyed_if_it_cannot_be_attached(page: Any, xenapi: Any) -> None:
     image = new_disk(xenapi, name="cloud image")
     respond_to(page, {"Async.VBD.create": NO_HOSTS})
@@ -304,6 +314,7 @@ def test_a_request_and_its_outcome_are_one_line(page: Any, xenapi: Any, make_vm:
     assert "root" in line.first.inner_text()
 
 
+@needs_playwright
 def test_one_more_machine_is_added(page: Any, xenapi: Any) -> None:
     (pool,) = xenapi.pool.get_all()
     xenapi.pool.set_machines(pool, {str(uuid4()): {"name": "host1", "needed": ""}})

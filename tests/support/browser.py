@@ -28,6 +28,10 @@ BROWSER: Final = os.environ.get("VMPOOL_BROWSER", CHROMIUM)
 needs_browser: Final = pytest.mark.skipif(
     missing_packages(BROWSER) != "", reason=f"needs the Debian package {missing_packages(BROWSER)}"
 )
+# For a test that changes the pool before its first call that WebDriver does not support.
+needs_playwright: Final = pytest.mark.skipif(
+    BROWSER != CHROMIUM, reason="not supported with WebDriver"
+)
 
 
 @contextmanager

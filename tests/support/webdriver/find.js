@@ -12,15 +12,19 @@ const ROLES = {
   region: "section[aria-label], section[aria-labelledby], [role=region]",
   row: "tr",
   searchbox: "input[type=search]",
+  table: "table",
 };
 
 const isShown = (element) => {
   const box = element.getBoundingClientRect();
   return element.checkVisibility({ visibilityProperty: true }) && box.width > 0 && box.height > 0;
 };
+const isDisabled = (element) => element.matches(":disabled, [aria-disabled=true]");
 const tidy = (text) => text.replace(/[\s\u200b]+/g, " ").trim();
-const fits = (text, wanted, isExact) =>
-  isExact ? tidy(text) === tidy(wanted) : tidy(text).toLowerCase().includes(tidy(wanted).toLowerCase());
+function fits(text, wanted, isExact) {
+  if (wanted.pattern) return new RegExp(wanted.pattern).test(tidy(text));
+  return isExact ? tidy(text) === tidy(wanted) : tidy(text).toLowerCase().includes(tidy(wanted).toLowerCase());
+}
 
 /** The text that a screen reader announces for a node. A list's options are not part of its name. */
 function spoken(node) {
@@ -52,7 +56,7 @@ const KINDS = {
   label: (from, text, isExact) => within(from, "*").filter((element) => labelsOf(element).some((label) => fits(label, text, isExact))),
   placeholder: (from, text, isExact) => within(from, "[placeholder]").filter((element) => fits(element.placeholder, text, isExact)),
   text: (from, text, isExact) =>
-    within(from, ":not(script, style, head, head *)").filter(
+    [...new Set([...from.filter((scope) => scope !== document), ...within(from, ":not(script, style, head, head *)")])].filter(
       (element) => hasText(element, text, isExact) && ![...element.children].some((child) => hasText(child, text, isExact)),
     ),
   saying: (from, text) => from.filter((element) => hasText(element, text, false)),

@@ -6,6 +6,7 @@ covered. They fail if it matches several elements.
 """
 
 import json
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,7 +27,7 @@ STATES: Final = {
 POINT: Final = """
     if (found.length > 1) throw new Error(`there are ${found.length}`);
     const [element] = found;
-    if (!element || !isShown(element) || element.matches(":disabled")) return null;
+    if (!element || !isShown(element) || isDisabled(element)) return null;
     if (element.getAnimations({ subtree: false }).some(({ playState }) => playState === "running")) return null;
     const middle = () => {
         const { left, top, width, height } = element.getClientRects()[0];
@@ -68,9 +69,16 @@ class SearchScope:
     def _within(self, *step: Any) -> "Locator":
         return Locator(self.page, (*self.steps, step))
 
-    def get_by_role(self, role: str, *, name: str | None = None, exact: bool = False) -> "Locator":
-        """Locate elements by ARIA role and accessible name."""
-        return self._within("role", role, name, exact)
+    def get_by_role(
+        self, role: str, *, name: str | re.Pattern[str] | None = None, exact: bool = False
+    ) -> "Locator":
+        """Locate elements by ARIA role and accessible name. The flags of a pattern are ignored."""
+        wanted = {"pattern": name.pattern} if isinstance(name, re.Pattern) else name
+        return self._within("role", role, wanted, exact)
+
+    def get_by_title(self, title: str) -> "Locator":
+        """Locate elements by a part of their title attribute."""
+        return self._within("css", f"[title*={json.dumps(title)} i]")
 
     def get_by_label(self, text: str, *, exact: bool = False) -> "Locator":
         """Locate elements by their label."""
@@ -165,7 +173,7 @@ class Locator(SearchScope):
 
     def is_disabled(self) -> bool:
         """Return whether the element is disabled."""
-        return bool(self._property("matches(':disabled')"))
+        return bool(self._wait_and_evaluate("found.length === 1", "isDisabled(found[0])"))
 
     def get_attribute(self, name: str) -> str | None:
         """Return the value of an attribute, or None if the element lacks it."""
@@ -242,17 +250,18 @@ class Locator(SearchScope):
             self.page.keyboard.press("Delete")
 
     def select_option(self, label: str) -> None:
-        """Select the option with this label in a drop-down list."""
+        """Select the option with this value or label in a drop-down list."""
         self.focus()  # otherwise WebKit fires no event if the same option is selected again
         option = self._wait_and_evaluate(
             f"found[0].querySelectorAll('option').length && {_option(label)}", _option(label)
         )
         self.page.call("ElementClick", id=option[ELEMENT])
 
-    def set_input_files(self, path: Path) -> None:
-        """Select a file in a file input."""
+    def set_input_files(self, files: Path | list[Path]) -> None:
+        """Select one or more files in a file input."""
+        paths = files if isinstance(files, list) else [files]
         field = self._wait_and_evaluate("found.length === 1", "found[0]")
-        self.page.call("ElementSendKeys", id=field[ELEMENT], text=str(path))
+        self.page.call("ElementSendKeys", id=field[ELEMENT], text="\n".join(map(str, paths)))
 
     def dispatch_event(self, name: str) -> None:
         """Dispatch a synthetic mouse event, such as "click", on the first match, even if hidden."""
@@ -282,5 +291,6 @@ DRAG: Final = """(element) => {
 
 
 def _option(label: str) -> str:
-    """Return a JavaScript expression for the option of `found[0]` that has this label."""
-    return f"[...found[0].options].find((option) => fits(option.text, {json.dumps(label)}, true))"
+    """Return a JavaScript expression for the option of `found[0]` with this value or label."""
+    text = json.dumps(label)
+    return f"[...found[0].options].find((x) => x.value === {text} || fits(x.text, {text}, true))"
