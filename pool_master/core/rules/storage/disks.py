@@ -123,9 +123,17 @@ def has_conflicting_user(pool: Pool, vdi: Vdi, *, for_vm: VmRef, writes: bool) -
         return True
     if vdi.config.sharable:
         others = (pool.vms[ref] for ref in _writers_of(pool, vdi.ref) if ref != for_vm)
-        return any(vdi.ref in moves_of(x) for vm in others for x in pool.operations_of(vm))
+        return any(_is_moving(x, vdi.ref) for vm in others for x in pool.operations_of(vm))
     users = (x.config.VM for x in users_of(pool, vdi)) if writes else _writers_of(pool, vdi.ref)
     return any(vm != for_vm for vm in users)
+
+
+def _is_moving(operation: Operation, vdi: VdiRef) -> bool:
+    """Return whether the operation copies the disk to another SR, in this pool or in another."""
+    arguments = operation.arguments
+    if isinstance(arguments, args.Outgoing):
+        return vdi in arguments.srs and not arguments.is_check
+    return vdi in moves_of(operation)
 
 
 @cached

@@ -403,6 +403,19 @@ def test_the_source_disk_is_deleted_unless_another_vm_has_it(is_shared: bool) ->
     assert [*operations.values()] == ([] if is_shared else ["destroy"])
 
 
+@pytest.mark.parametrize("source", [leaving, resting])
+def test_another_vm_cannot_start_with_a_sharable_disk_that_is_being_copied(
+    source: Callable[..., Example],
+) -> None:
+    sharable = FieldSet(object_class="VDI", ref=VDI, field="sharable", value=True)
+    other = sharable, vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(SECOND, vm=OTHER_VM)
+    start = ("VM.start", OTHER_VM, False, False)
+    assert source(*other).when_called(*start).refusal is None
+    refusal = TwoPools(here=source(*other)).send().here.when_called(*start).refusal
+    assert refusal is not None
+    assert refusal.description[:2] == ["VDI_IN_USE", VDI]
+
+
 def test_a_halted_vm_that_stays_leaves_no_disk_behind() -> None:
     """The host there may be copying still: what it writes is deleted after it has stopped."""
     pools = TwoPools(here=resting()).send()
