@@ -467,12 +467,13 @@ def _exchange_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[e
 
 
 def _may_swap(pool: Pool, vm: Vm, disk: VdiRef, copy: VdiRef) -> bool:
-    """Return whether no other VM has `disk`, and `copy` is not known to be of another disk."""
+    """Return whether no other VM has either disk, and `copy` is not known to be of another."""
     equal = vm.replication.equal if isinstance(vm.replication, ActiveReplication) else {}
     # Either the copy or its counterpart in the base snapshot is a snapshot of the source disk.
     pair = (pool.vdis.get(ref) for ref in (copy, *(x for x in equal if equal[x] == copy)))
     sources = {x.snapshot_of for x in pair if x is not None and x.is_a_snapshot}
-    return vms_of_vdi(pool, disk) == {vm.ref} and (not sources or disk in sources)
+    is_unshared = vms_of_vdi(pool, disk) == {vm.ref} and len(vms_of_vdi(pool, copy)) == 1
+    return is_unshared and (not sources or disk in sources)
 
 
 def _prepare_as_replacement(copy: VdiRef, disk: Vdi) -> list[ev.Event]:

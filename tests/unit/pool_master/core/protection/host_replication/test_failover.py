@@ -213,6 +213,19 @@ def test_a_failover_does_not_change_a_disk_that_another_vm_has() -> None:
     assert example.when_called("VM.start", VM, False, False).refusal is None
 
 
+def test_a_halted_vm_with_the_disk_of_a_replica_keeps_its_contents_in_a_failover() -> None:
+    example, replica = replicated()
+    example.and_given(
+        ev.VmHalted(vm=VM, reason="shut down"),
+        vm_created(OTHER_VM, OTHER_VM_UUID),
+        vbd_created(SECOND, vm=OTHER_VM, vdi=COPY),
+    )
+    before = example.pool.vdis[COPY].location
+    example.when_called("VM.fail_over", replica).then_apply()
+    assert example.pool.vdis[COPY].location == before
+    assert [vbd.config.VDI for vbd in disks_of(example.pool, example.vm())] == [COPY]
+
+
 def test_a_vm_does_not_fail_over_to_a_disk_that_another_guest_uses() -> None:
     example, replica = replicated()
     example.and_given(
