@@ -16,6 +16,7 @@ TEST_TIMEOUT_S: Final = 7_200
 # The end of each server's journal at the start of a test.
 CURSORS: Final = pytest.StashKey[dict[Server, str]]()
 POOL: Final = pytest.StashKey[ServerPool]()
+WAS_RUNNING: Final = pytest.StashKey[bool]()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -23,12 +24,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 @pytest.fixture(scope="session")
-def session_pool() -> Iterator[ServerPool]:
+def session_pool(pytestconfig: pytest.Config) -> Iterator[ServerPool]:
     """The pool. It keeps running after the tests if it was running before them."""
     if reason := lab_unavailable_reason():
         pytest.exit(reason, returncode=1)
     pool = ServerPool(chosen_release())
-    was_running = bool(pool.native.pid)
+    was_running = pytestconfig.stash[WAS_RUNNING] = bool(pool.native.pid)
     try:
         pool.up()
         yield pool
@@ -37,14 +38,23 @@ def session_pool() -> Iterator[ServerPool]:
             pool.down()
 
 
+@pytest.fixture(scope="module")
+def module_pool(session_pool: ServerPool, request: pytest.FixtureRequest) -> Iterator[ServerPool]:
+    """The pool. After a file with a failed test, the next file starts from the checkpoint."""
+    failures = request.session.testsfailed
+    yield session_pool
+    if request.session.testsfailed > failures and not request.config.stash[WAS_RUNNING]:
+        session_pool.down()
+
+
 @pytest.fixture
-def pool(session_pool: ServerPool, request: pytest.FixtureRequest) -> ServerPool:
+def pool(module_pool: ServerPool, request: pytest.FixtureRequest) -> ServerPool:
     """The running pool, for a test that cleans up after itself."""
-    if not session_pool.native.pid:
-        session_pool.up()
-    request.node.stash[POOL] = session_pool
-    request.node.stash[CURSORS] = {each: each.journal_cursor() for each in session_pool.servers}
-    return session_pool
+    if not module_pool.native.pid:
+        module_pool.up()
+    request.node.stash[POOL] = module_pool
+    request.node.stash[CURSORS] = {each: each.journal_cursor() for each in module_pool.servers}
+    return module_pool
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.support.servers.images import ceph_archive
 from tests.support.servers.pool import OPERATION_TIMEOUT_S, ServerPool
 from tests.support.servers.server import SLOWDOWN
 
-VALIDATION_TIMEOUT_S: Final = 3_600.0
+VALIDATION_TIMEOUT_S: Final = 2_400.0
 # Ceph's default, as the servers' slow clocks measure it.
 WATCH_TIMEOUT_S: Final = 30 * SLOWDOWN
 GUEST_PROFILE: Final = "cat /proc/$(cat /run/libvirt/qemu/vmpool-{uuid}.pid)/attr/current"

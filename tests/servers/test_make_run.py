@@ -11,7 +11,7 @@ from tests.support.servers.images import server_image
 from tests.support.servers.pool import ServerPool
 from tests.support.servers.server import Server
 
-DEMO_TIMEOUT_S = 3_600.0
+DEMO_TIMEOUT_S = 2_400.0
 END = "make run ended with"
 
 

@@ -4,7 +4,8 @@ from tests.support.servers.guests import MARK, lab_guest, temporary_guest, uniqu
 from tests.support.servers.pool import ServerPool
 
 
-def test_a_replica_follows_the_writes_of_a_running_guest(pool: ServerPool) -> None:
+def test_a_replica_follows_the_writes_of_a_running_guest(disposable_pool: ServerPool) -> None:
+    pool = disposable_pool  # The SRs remain.
     directory = f"/srv/{unique_name('local')}"
     srs = []
     for server in pool.servers:

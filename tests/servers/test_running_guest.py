@@ -13,11 +13,11 @@ from vmpool.validation.guest import vif_record
 
 
 @pytest.fixture(scope="module")
-def guest(session_pool: ServerPool) -> Iterator[Guest]:
-    session_pool.up()
-    with temporary_guest(session_pool, *lab_guest(session_pool), "--network=none") as guest:
+def guest(module_pool: ServerPool) -> Iterator[Guest]:
+    module_pool.up()
+    with temporary_guest(module_pool, *lab_guest(module_pool), "--network=none") as guest:
         drive = (f"vm-uuid={guest.uuid}", "device=3", "type=CD", "mode=RO")
-        session_pool.vmpool("vbd-create", *drive)
+        module_pool.vmpool("vbd-create", *drive)
         guest.start("s1")
         yield guest
 

@@ -5,7 +5,7 @@ import json
 from shared.xenapi.validation import Area, Outcome
 from tests.support.servers.pool import ServerPool
 
-VALIDATION_TIMEOUT_S = 5_400.0
+VALIDATION_TIMEOUT_S = 2_400.0
 
 
 def test_the_pool_passes_its_validation(disposable_pool: ServerPool) -> None:

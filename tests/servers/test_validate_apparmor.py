@@ -12,7 +12,7 @@ from tests.support.pool import until
 from tests.support.servers.pool import OPERATION_TIMEOUT_S, ServerPool
 from vmpool.client.errors import ApiError
 
-VALIDATION_TIMEOUT_S: Final = 3_600.0
+VALIDATION_TIMEOUT_S: Final = 2_400.0
 # Redefines the function that allows a commit to write to the backing images.
 REVERT_FIX: Final = """
 cd /opt/vmpool/.venv/lib/python3*/site-packages
