@@ -155,8 +155,9 @@ def _apply_limits(pid: int, limits: Mapping[int, tuple[int, int]]) -> None:
     with suppress(OSError):  # The process may have exited already.
         for kind, limit in limits.items():
             resource.prlimit(pid, kind, limit)
-        os.setpriority(os.PRIO_PROCESS, pid, _NICENESS)
         Path(f"/proc/{pid}/oom_score_adj").write_text(_OOM_SCORE_ADJ)
+        # Without privileges, this fails if the priority is already lower.
+        os.setpriority(os.PRIO_PROCESS, pid, _NICENESS)
 
 
 @contextmanager
