@@ -7,8 +7,8 @@
 # Every Python package is installed from the lock files in requirements/, with its hash checked.
 #
 # The script is fast and silent if there is nothing to do. Downloads are retried a limited number of
-# times. Unavailable packages are reported together, and the setup continues without them. Verbose
-# output goes to .venv/setup.log.
+# times. Unavailable packages are reported together, and the setup continues without them, unless
+# the tests would lack libvirt. Verbose output goes to .venv/setup.log.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -62,6 +62,7 @@ readonly TEST_PACKAGES=(
     "chromium command -v chromium"
     "firefox-esr command -v firefox-esr"
     "webkit2gtk-driver command -v WebKitWebDriver"
+    "webkitgtk-webdriver command -v WebKitWebDriver" # its name after Debian 13
     "xvfb command -v Xvfb"
     "npm command -v npm"
     "restic command -v restic"
@@ -222,11 +223,12 @@ fingerprint() {
 report_missing() {
     local missing=$1
     [[ -n $missing ]] || return 0
+    [[ $OPTION != --for-* ]] || can_build_libvirt || die_without_libvirt "$missing"
     report "these packages are missing (Debian names): $missing"
     if can_build_libvirt; then
         report "a lab of real libvirt hosts may not work without them. To install them, run:"
     else
-        report "libvirt-python cannot be built, so hosts are simulated and libvirt tests are skipped. To fix this, run:"
+        report "libvirt-python cannot be built, so hosts are simulated and the tests cannot run. To fix this, run:"
     fi
     report "    sudo apt-get install --no-install-recommends $missing"
 }
@@ -234,6 +236,14 @@ report_missing() {
 can_build_libvirt() {
     command -v cc >/dev/null && pkg-config --exists libvirt 2>/dev/null
 }
+
+die_without_libvirt() {
+    local missing=$1
+    report "the tests require libvirt and QEMU. To install them and the other programs that tests use, run:"
+    # shellcheck disable=SC2046 # split the list into packages
+    report "    sudo apt-get install --no-install-recommends $missing $(filter_known_to_apt $(filter_missing "${TEST_PACKAGES[@]}"))"
+    exit 1
+} >&2
 
 die_without_python() {
     report "Python 3.11 or newer is required, but was not found under any of these names: ${PYTHONS[*]}"

@@ -49,7 +49,6 @@ def embedded_pool() -> Iterator[RunningPool]:
     Create its VMs with `--network none`. The host sees this machine's bridges, including the
     temporary ones of other workers' labs.
     """
-    pytest.importorskip("libvirt")
     if os.geteuid() != 0 or shutil.which("qemu-system-x86_64") is None:
         pytest.skip("an embedded QEMU driver needs root and qemu-system-x86_64")
     # Use a short directory name, because the path of QEMU's socket is limited to 107 characters.

@@ -97,7 +97,6 @@ def age_pool(
 
     The backups go to the S3 target `repository`, or else to a directory.
     """
-    pytest.importorskip("libvirt")
     with running_workload(seed, repository, compression) as workload:
         checks, random = (S3Checks if repository else Checks)(workload), workload.random
         repair_at: dict[str, datetime] = {}

@@ -53,7 +53,6 @@ from tests.support.commands import runner_on
 from tests.support.counting_guest import count_records, install, wait_for_writes
 from tests.support.loop_volumes import EXTENT_BYTES, LoopLvm, loop_lvm, loop_storage
 
-pytest.importorskip("libvirt")
 pytestmark = [pytest.mark.libvirt, pytest.mark.nightly]
 
 SIZE: Final = 512 << 20

@@ -19,7 +19,6 @@ from shared.protocol.storage import DiskConfig
 from tests.contract.conftest import SMALL_FILESYSTEM_BYTES
 from tests.contract.hypervisors import config, running_hypervisor
 
-pytest.importorskip("libvirt")
 pytestmark = pytest.mark.libvirt
 
 MIB: Final = 1 << 20

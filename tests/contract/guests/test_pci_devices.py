@@ -5,6 +5,7 @@ No test touches a device of this machine. tests/servers/test_pci.py passes one t
 
 from typing import Any, Final
 
+import libvirt
 import pytest
 from defusedxml.ElementTree import fromstring
 from msgspec.structs import replace
@@ -76,7 +77,6 @@ def test_a_card_has_one_slot_that_survives_other_changes(chipset: str, *, is_ado
 @pytest.mark.libvirt
 @pytest.mark.parametrize("cpu", [None, GuestCpu(model="Nehalem")])
 def test_libvirt_accepts_the_definition_with_room_for_large_bars(cpu: GuestCpu | None) -> None:
-    libvirt = pytest.importorskip("libvirt")
     guest = with_cards({0: 0}, platform={"device-model": "q35"}, cpu=cpu)
     xml = with_address_bits(
         domain_xml(guest, DomainEmulation(driver="qemu", accelerator="kvm")), 40

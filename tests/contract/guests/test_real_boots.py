@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+import libvirt
 import pytest
 
 from host_agent.core.domains.xml import domain_name
@@ -20,7 +21,6 @@ from host_agent.shell.libvirt.settings import LibvirtSettings
 from shared.protocol.storage import DiskConfig
 from tests.contract.hypervisors import config, embedded_root_folder
 
-libvirt = pytest.importorskip("libvirt")
 pytestmark = [
     pytest.mark.libvirt,
     pytest.mark.skipif(

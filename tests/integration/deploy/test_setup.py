@@ -56,3 +56,14 @@ def test_setup_refuses_a_package_with_another_hash(clone: Path) -> None:
     assert done.returncode != 0
     assert "DO NOT MATCH THE HASHES" in done.stderr
     assert not list(clone.glob(".venv/lib/*/site-packages/anyio"))
+
+
+def test_without_libvirt_the_tests_do_not_start_and_the_remedy_is_named(clone: Path) -> None:
+    programs = clone / "programs"
+    programs.mkdir()
+    (programs / "apt-get").symlink_to("/bin/true")
+    settings = f"PATH={programs}:{os.environ['PATH']}", "PKG_CONFIG_LIBDIR=/nonexistent"
+    done = run_in(clone, "env", *settings, "make", "test")
+    assert done.returncode != 0
+    assert re.search(r"sudo apt-get install .*libvirt-dev", done.stderr), done.stderr
+    assert "pytest" not in done.stdout + done.stderr

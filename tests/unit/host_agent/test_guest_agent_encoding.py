@@ -3,9 +3,8 @@
 from typing import Any
 from unittest.mock import Mock
 
+import libvirt_qemu
 import pytest
-
-libvirt_qemu = pytest.importorskip("libvirt_qemu")
 
 HOST_NAME = 8
 XML = """<domain><devices><channel type='unix'>

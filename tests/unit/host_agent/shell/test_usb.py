@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import libvirt
 import pytest
 from msgspec.structs import replace
 
@@ -56,7 +57,6 @@ def test_a_device_is_known_by_its_port_and_kind(folder: Path) -> None:
 
 @pytest.mark.libvirt
 def test_a_usb_device_survives_a_round_trip_through_libvirt() -> None:
-    libvirt = pytest.importorskip("libvirt")
     emulation = DomainEmulation(driver="qemu", accelerator="tcg", arch="x86_64")
     xml = with_usb_devices(domain_xml(config(), emulation), {UsbAddress(1, 9): KEY})
     assert has_device(xml, usb_alias(KEY))

@@ -1,10 +1,11 @@
 """The devices and Hyper-V enlightenments of hardware version 2 in the domain XML."""
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from xml.etree.ElementTree import Element
 
 import defusedxml.ElementTree
+import libvirt
 import pytest
 from msgspec.structs import replace
 
@@ -214,7 +215,6 @@ def test_definitions_for_kvm_match_the_schema_of_libvirt(
     sample: DomainConfig, platform: dict[str, str]
 ) -> None:
     """The test driver validates against the RELAX NG schema before it parses a definition."""
-    libvirt: Any = pytest.importorskip("libvirt")
     cpu = GuestCpu(model="EPYC", has=("aes",), lacks=("mpx",))
     wanted = replace(sample, platform={**sample.platform, **platform}, cpu=cpu)
     xml = with_io_uring(domain_xml(wanted, KVM), lambda _file: True)

@@ -2,6 +2,7 @@
 
 from xml.etree.ElementTree import Element, tostring
 
+import libvirt
 import pytest
 
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
@@ -93,7 +94,6 @@ def test_the_clock_offset_is_in_seconds() -> None:
 @pytest.mark.parametrize("emulation", [KVM, TCG, DomainEmulation(driver="xen")])
 def test_libvirt_accepts_every_definition(emulation: DomainEmulation) -> None:
     """Given no KVM and no Xen here: its test driver holds a definition of its own type to the same schema."""
-    libvirt = pytest.importorskip("libvirt")
     connection = libvirt.open("test:///default")
     platform = {"viridian": "true", "timeoffset": "60", "nx": "false", "cloud-init": "i=1;h=web"}
     platform["cores-per-socket"] = "1"

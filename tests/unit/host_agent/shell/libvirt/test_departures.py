@@ -9,8 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-pytest.importorskip("libvirt")
-
 from host_agent.shell.libvirt import connection, hypervisor
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from shared.protocol.messages import MigrateDomain

@@ -91,7 +91,6 @@ def test_kvm_without_hardware_support_is_rejected_without_a_probe(root: Path) ->
 async def test_a_host_changes_to_kvm_once_a_probe_has_booted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    pytest.importorskip("libvirt")
     hypervisor = adapter.LibvirtHypervisor(LibvirtSettings(uri="test:///default"))
     results = [(KVM, Reason.UNVERIFIED), (KVM, Reason.VERIFIED)]
     in_use = []
