@@ -157,8 +157,9 @@ def _repair(workload: Workload, checks: Checks, name: str) -> None:
     """Act as the administrator: try every backup of a VM, and delete the damaged backups."""
     for point in checks.backups_of(name):
         checks.check_restore(name, point)
-    if any(point.damage for point in checks.backups_of(name)):
-        vmpool(workload.pool, "backup", "scrub", name, code=1)
+    # A scrub also finds damage that no restore reads, such as an L2 entry beyond the disk's end.
+    codes = {1} if any(point.damage for point in checks.backups_of(name)) else {0, 1}
+    if vmpool(workload.pool, "backup", "scrub", name, code=codes).returncode == 1:
         workload.cli("backup", "destroy", name, "--damaged", "--yes")
     workload.cli("backup", "scrub", name)
     del checks.damaged_since[name]

@@ -47,16 +47,18 @@ def reset_sigint() -> None:
 
 
 def run_vmpool(
-    data: Path, *words: str, code: int = 0, stdin: str = ""
+    data: Path, *words: str, code: int | set[int] = 0, stdin: str = ""
 ) -> subprocess.CompletedProcess[str]:
     """Run one command with the data directory `data`, and with `stdin` as standard input.
 
-    Assert that it exits with `code`, prints no traceback, and with --json prints only JSON.
+    Assert that it exits with `code` (or one of them), prints no traceback, and with --json prints
+    only JSON.
     """
     done = run_forked(
         list(words), stdin=stdin, environment=environment(data), timeout_s=COMMAND_TIMEOUT_S
     )
-    assert done.returncode == code, f"{words}: {done.returncode}\n{done.stdout}\n{done.stderr}"
+    codes = code if isinstance(code, set) else {code}
+    assert done.returncode in codes, f"{words}: {done.returncode}\n{done.stdout}\n{done.stderr}"
     assert "Traceback" not in done.stderr
     if "--json" in words and not {"events", "enrol", "serve"} & {*words} and is_native(words):
         assert isinstance(json.loads(done.stdout), dict | list), "stdout is one JSON document"
@@ -69,7 +71,11 @@ def is_native(words: tuple[str, ...]) -> bool:
 
 
 def vmpool(
-    pool: RunningPool, *words: str, code: int = 0, stdin: str = "", data: Path | None = None
+    pool: RunningPool,
+    *words: str,
+    code: int | set[int] = 0,
+    stdin: str = "",
+    data: Path | None = None,
 ) -> subprocess.CompletedProcess[str]:
     """Run one command against a local pool, as `run_vmpool` does."""
     return run_vmpool(data or pool.data, *words, code=code, stdin=stdin)
