@@ -82,7 +82,7 @@ def run_under_linux(
     layer = package_layer(cache, packages)
     with tempfile.TemporaryDirectory(prefix="vmpool-linux-") as name:
         work = Path(name)
-        argv = _prepare_kernel(layer, work, command, memory=_MEMORY)
+        argv = [*_on_one_cpu(0), *_prepare_kernel(layer, work, command, memory=_MEMORY)]
         console = work / "console"
         with console.open("wb") as output:
             running = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
@@ -156,7 +156,7 @@ class LinuxMachine:
             # Each process of the machine is a process of the test machine. In a PID namespace,
             # they all end with the kernel.
             self._kernel = subprocess.Popen(
-                [*self._cpu_affinity(), "unshare", "--pid", "--kill-child", *argv],
+                [*_on_one_cpu(self.number), "unshare", "--pid", "--kill-child", *argv],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -217,14 +217,6 @@ class LinuxMachine:
         assert result.code == 0, f"{self.name}: {script}\n{result.output}"
         return result.output
 
-    def _cpu_affinity(self) -> tuple[str, ...]:
-        """Return a command prefix that runs the kernel and all its processes on one CPU.
-
-        Each system call switches to the kernel's process and back, which is slow between CPUs.
-        """
-        cpus = sorted(os.sched_getaffinity(0))
-        return ("taskset", "--cpu-list", str(cpus[self.number % len(cpus)]))
-
     def _cable(self, network: Network) -> str:
         return f"m{self.number}n{network}"
 
@@ -242,6 +234,15 @@ class LinuxMachine:
                 f"{sys.executable} -I -S {server}",
             )
         )
+
+
+def _on_one_cpu(number: int) -> tuple[str, ...]:
+    """Return a command prefix that runs a kernel and all its processes on one CPU.
+
+    Each system call switches to the kernel's process and back, which is slow between CPUs.
+    """
+    cpus = sorted(os.sched_getaffinity(0))
+    return ("taskset", "--cpu-list", str(cpus[number % len(cpus)]))
 
 
 def _prepare_kernel(layer: Path, work: Path, command: str, *, memory: str) -> list[str]:
