@@ -91,6 +91,10 @@ class LabPool:
         alerts = self.api.message.get_all_records().values()
         return "\n".join(alert["body"] for alert in alerts if alert["obj_uuid"] == uuid)
 
+    def has_storage_condition(self, host: LabHost) -> bool:
+        conditions = self.api.host.get_conditions(self.host_ref(host)).values()
+        return any(x["dependency"] == "storage" for x in conditions)
+
     def lose_first_host(self) -> dict[str, str]:
         """Start a protected and a best-effort VM, then disconnect and freeze their host. Return the VMs by priority."""
         self.api.pool.enable_ha([], {})
@@ -257,6 +261,7 @@ def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: Lab
         until(lambda: image.stat().st_mtime_ns > written_at, what="the guest writes")  # noqa: B023
     metrics = api.host.get_metrics(nfs_pool.host_ref(second))
     until(lambda: api.host_metrics.get_live(metrics), what="the second host is live again")
+    until(lambda: not any(map(nfs_pool.has_storage_condition, lab.hosts)), what="the SR responds")
     assert is_qemu(qemu), "the guest was restarted"
     assert api.event.get_log({"type": "HostDeclaredDead"}) == []
     api.VM.hard_shutdown(vm)
@@ -271,10 +276,7 @@ def test_a_guest_survives_a_restart_of_its_agent_during_an_nfs_outage(nfs_pool: 
     api.VM.set_ha_restart_priority(vm, "restart")
     (image,) = nfs_pool.images.rglob(nfs_pool.image_name_of(vm))
     (qemu,) = (pid for pid in nfs_pool.lab.processes_on(host) if is_qemu(pid))
-
-    def is_reported() -> bool:
-        conditions = api.host.get_conditions(nfs_pool.host_ref(host)).values()
-        return any(x["dependency"] == "storage" for x in conditions)
+    is_reported = partial(nfs_pool.has_storage_condition, host)
 
     with dropped_nfs_responses(host):
         until(is_reported, what="the host reports the outage")
