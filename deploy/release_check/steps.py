@@ -80,7 +80,8 @@ ENVIRONMENT: Final = ("VMPOOL_LENGTH_PERCENT=25", "VMPOOL_PACKAGE=")
 # The estimated minutes of the longest files, until the record has their durations.
 LONG_FILES: Final = {
     "tests/contract/storage/test_machine_luns.py": 20,
-    "tests/contract/storage/test_other_kernel.py": 40,
+    "tests/contract/storage/test_other_kernel.py": 30,
+    "tests/contract/storage/test_other_kernel_lvm.py": 40,
     "tests/e2e/cluster/test_load_balancing.py": 25,
     "tests/e2e/lab/test_debian_upgrade.py": 40,
     "tests/e2e/lab/test_fault_matrix.py": 45,
@@ -93,10 +94,11 @@ LONG_FILES: Final = {
     "tests/e2e/test_load_balancing.py": 17,
     "tests/servers/test_watchdog.py": 20,
 }
-# Each of these files occupies about one CPU for a long time. The first two bring their own kernel,
-# and run the storage tests that this machine's kernel may have no drivers for.
+# Each of these files occupies about one CPU for a long time. The first three bring their own
+# kernel, and run the storage tests that this machine's kernel may have no drivers for.
 STORAGE: Final = (
     "tests/contract/storage/test_other_kernel.py",
+    "tests/contract/storage/test_other_kernel_lvm.py",
     "tests/contract/storage/test_machine_luns.py",
     "tests/e2e/test_ageing.py",
 )

@@ -1,4 +1,4 @@
-"""The storage contract for the LVM driver. test_other_kernel.py runs it with a device mapper."""
+"""The storage contract for the LVM driver. test_other_kernel_lvm.py provides a device mapper."""
 
 import asyncio
 import os

@@ -72,9 +72,9 @@ class CommandResult:
 
 
 def run_under_linux(
-    command: str, *, cache: Path, packages: tuple[str, ...], timeout_s: float
+    command: str, *, cache: Path, packages: tuple[str, ...], timeout_s: float, cpu: int = 0
 ) -> CommandResult:
-    """Run a shell command under User Mode Linux, with additional Debian packages.
+    """Run a shell command under User Mode Linux on one CPU, with additional Debian packages.
 
     Raises:
         LinuxUnavailable: A required package or tool is not available.
@@ -82,7 +82,7 @@ def run_under_linux(
     layer = package_layer(cache, packages)
     with tempfile.TemporaryDirectory(prefix="vmpool-linux-") as name:
         work = Path(name)
-        argv = [*_on_one_cpu(0), *_prepare_kernel(layer, work, command, memory=_MEMORY)]
+        argv = [*_on_one_cpu(cpu), *_prepare_kernel(layer, work, command, memory=_MEMORY)]
         console = work / "console"
         with console.open("wb") as output:
             running = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
